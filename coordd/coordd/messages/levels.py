@@ -28,7 +28,7 @@ from coordd.messages.command import Command
 from coordd.messages.versioned_fields import fields_level
 
 FIRST = 1
-SUPPORTED = 13
+SUPPORTED = 14
 """The highest level that this version knows. Read it as `levels.SUPPORTED`: tests raise it."""
 
 
@@ -109,6 +109,8 @@ SNAPSHOT_DIGEST = Feature(13, "etcd snapshots end with a SHA-256 digest.")
 NODE_RESPELLING = Feature(13, "An agent can change the case of its node name.")
 RESTORE_DROPS_NODE_OWNERS = Feature(13, "A restore drops the owners of nodes that it removes.")
 PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains permissions.")
+
+REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so a retry gets the current wording.")
 NAMES = HOST_NAMES
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}

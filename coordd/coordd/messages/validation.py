@@ -1,20 +1,21 @@
 """Limits for the content of a registration. Agent and catalog use the same rules, so the servers
 never refuse what an agent has accepted.
 
-Each function returns the reason why something is refused, or None. The limits decide what a command
-does on every server, and the texts are replicated as replies. So changing either needs a new
-feature level.
+Each `*_refusal` function returns why something is refused, or None; its `*_fault` twin returns the
+text. The limits decide what a command does on every server, so changing one needs a feature level.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import wraps
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import NamedTuple, ParamSpec
 
 import msgspec
 
 from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, CheckDetails, LaterFields, ServiceDefinition, ServiceDetails
+from coordd.messages.refusals import Invalid, Refused
 from coordd.settings.formats import is_host
 
 NAME_LENGTH = 128
@@ -53,32 +54,32 @@ def _bounds(level: int) -> _Bounds:
     return _BOUNDS[max(since for since in _BOUNDS if since <= level)]
 
 
-def name_fault(what: str, name: str, strict: bool = False, length: int = NAME_LENGTH) -> str | None:
+def name_refusal(what: str, name: str, strict: bool = False, length: int = NAME_LENGTH) -> Refused | None:
     """Check a name: 1 to `length` characters, and no control characters. With `strict`, only
     letters, digits and - . _ are allowed."""
     if not name:
-        return f"missing {what}"
+        return Refused(Invalid.MISSING_NAME, what)
     if len(name) > length:
-        return f"{what} is longer than {length} characters"
+        return Refused(Invalid.TOO_LONG, what, length)
     if strict and not _STRICT.fullmatch(name):
-        return f"{what} {name!a} may hold only letters, digits and - . _"
+        return Refused(Invalid.NAME_CHARACTERS, what, name)
     if _CONTROL.search(name):
-        return f"{what} {name!a} holds control characters"
+        return Refused(Invalid.CONTROL_CHARACTERS, what, name)
     return None
 
 
-def text_fault(what: str, text: str, limit: int = TEXT_LENGTH) -> str | None:
-    return f"{what} is longer than {limit} characters" if len(text) > limit else None
+def text_refusal(what: str, text: str, limit: int = TEXT_LENGTH) -> Refused | None:
+    return Refused(Invalid.TOO_LONG, what, limit) if len(text) > limit else None
 
 
-def address_fault(what: str, address: str) -> str | None:
-    return name_fault(what, address, length=ADDRESS_LENGTH) if address else None
+def address_refusal(what: str, address: str) -> Refused | None:
+    return name_refusal(what, address, length=ADDRESS_LENGTH) if address else None
 
 
-def host_fault(*addresses: str) -> str | None:
+def host_refusal(*addresses: str) -> Refused | None:
     """Check addresses, which must be IP addresses or host names. Empty ones are accepted."""
     wrong = next((address for address in addresses if address and not is_host(address)), None)
-    return None if wrong is None else f"{wrong!a} is neither an IP address nor a host's name"
+    return None if wrong is None else Refused(Invalid.NOT_A_HOST, wrong)
 
 
 def hosts_of(service: ServiceDefinition) -> tuple[str, ...]:
@@ -98,74 +99,93 @@ def dns_fault(service: str) -> str | None:
     """Check whether DNS can find a service with this name. It may be registered all the same."""
     if _LABEL.fullmatch(service):
         return None
-    return (
-        f"DNS can't find {service!a}: there a service's name is one label of letters, digits, - and _, up to 63 of them"
-    )
+    return f"DNS can't find {service!a}: a service name must be 1 to 63 letters, digits, - and _"
 
 
-def map_fault(entries: Mapping[str, str]) -> str | None:
+def map_refusal(entries: Mapping[str, str]) -> Refused | None:
     if len(entries) > MAX_META:
-        return f"at most {MAX_META} entries are allowed in a map"
+        return Refused(Invalid.MAP_TOO_LARGE, MAX_META)
     for name, value in entries.items():
-        problem = text_fault("name of a map's entry", name, 128) or text_fault("value of a map's entry", value, 512)
-        if problem is not None:
-            return problem
+        refusal = text_refusal("name of a map's entry", name, 128) or text_refusal("value of a map's entry", value, 512)
+        if refusal is not None:
+            return refusal
     return None
 
 
-def service_fault(service: ServiceDefinition, level: int = _PRESENT) -> str | None:
-    return next((problem for problem in _service_faults(service, _bounds(level)) if problem is not None), None)
+def service_refusal(service: ServiceDefinition, level: int = _PRESENT) -> Refused | None:
+    return next((refusal for refusal in _service_refusals(service, _bounds(level)) if refusal is not None), None)
 
 
-def _service_faults(service: ServiceDefinition, bounds: _Bounds) -> Iterator[str | None]:
-    yield name_fault("service name", service.name)
-    yield name_fault("service id", service.id, length=bounds.service_id)
-    yield address_fault("service address", service.address)
-    yield map_fault(service.meta)
+def _service_refusals(service: ServiceDefinition, bounds: _Bounds) -> Iterator[Refused | None]:
+    yield name_refusal("service name", service.name)
+    yield name_refusal("service id", service.id, length=bounds.service_id)
+    yield address_refusal("service address", service.address)
+    yield map_refusal(service.meta)
     if len(service.tags) > bounds.tags:
-        yield f"a service has at most {bounds.tags} tags"
+        yield Refused(Invalid.TOO_MANY_TAGS, bounds.tags)
     for tag in service.tags:
-        yield text_fault("tag", tag, bounds.tag)
+        yield text_refusal("tag", tag, bounds.tag)
     if sum(map(len, service.tags)) > TAGS_LENGTH:
-        yield f"the tags of a service have at most {TAGS_LENGTH} characters"
-    yield _port_fault(service.port)
+        yield Refused(Invalid.TAGS_TOO_LONG, TAGS_LENGTH)
+    yield _port_refusal(service.port)
     for weight in (service.weight_passing, service.weight_warning):
         if not 0 <= weight <= MAX_WEIGHT:
-            yield f"weight {weight} is not between 0 and {MAX_WEIGHT}"
+            yield Refused(Invalid.WEIGHT_RANGE, weight, MAX_WEIGHT)
     if len(service.tagged_addresses) > MAX_META:
-        yield f"a service has at most {MAX_META} tagged addresses"
+        yield Refused(Invalid.TOO_MANY_TAGGED_ADDRESSES, MAX_META)
     for name, (address, port) in service.tagged_addresses.items():
-        yield text_fault("name of a tagged address", name, 128)
-        yield address_fault("tagged address", address)
-        yield _port_fault(port)
+        yield text_refusal("name of a tagged address", name, 128)
+        yield address_refusal("tagged address", address)
+        yield _port_refusal(port)
 
 
-def _port_fault(port: int) -> str | None:
-    return None if 0 <= port <= MAX_PORT else f"port {port} is not between 0 and {MAX_PORT}"
+def _port_refusal(port: int) -> Refused | None:
+    return None if 0 <= port <= MAX_PORT else Refused(Invalid.PORT_RANGE, port, MAX_PORT)
 
 
-def details_fault(details: ServiceDetails | LaterFields | CheckDetails) -> str | None:
+def details_refusal(details: ServiceDetails | LaterFields | CheckDetails) -> Refused | None:
     if isinstance(details, LaterFields):
-        return text_fault(
+        return text_refusal(
             f"JSON of the later fields of a {details.thing}", msgspec.json.encode(details.values).decode()
         )
     if isinstance(details, CheckDetails):
-        return text_fault("check definition", details.definition)
+        return text_refusal("check definition", details.definition)
     return (
-        text_fault("service kind", details.kind, 128)
-        or text_fault("name of the service in the mesh", details.mesh_for, NAME_LENGTH)
-        or text_fault("mesh definition of a service", details.mesh)
+        text_refusal("service kind", details.kind, 128)
+        or text_refusal("name of the service in the mesh", details.mesh_for, NAME_LENGTH)
+        or text_refusal("mesh definition of a service", details.mesh)
     )
 
 
-def check_fault(check: CheckDefinition, level: int = _PRESENT) -> str | None:
-    return next((problem for problem in _check_faults(check, _bounds(level)) if problem is not None), None)
+def check_refusal(check: CheckDefinition, level: int = _PRESENT) -> Refused | None:
+    return next((refusal for refusal in _check_refusals(check, _bounds(level)) if refusal is not None), None)
 
 
-def _check_faults(check: CheckDefinition, bounds: _Bounds) -> Iterator[str | None]:
-    yield name_fault("check id", check.id, length=bounds.check_id)
-    yield text_fault("check name", check.name, 512)
-    yield text_fault("check output", check.output, MAX_OUTPUT)
-    yield text_fault("check notes", check.notes, TEXT_LENGTH)
+def _check_refusals(check: CheckDefinition, bounds: _Bounds) -> Iterator[Refused | None]:
+    yield name_refusal("check id", check.id, length=bounds.check_id)
+    yield text_refusal("check name", check.name, 512)
+    yield text_refusal("check output", check.output, MAX_OUTPUT)
+    yield text_refusal("check notes", check.notes, TEXT_LENGTH)
     for text in (check.type, check.interval, check.timeout):
-        yield text_fault("check type, interval and timeout", text, 128)
+        yield text_refusal("check type, interval and timeout", text, 128)
+
+
+_P = ParamSpec("_P")
+
+
+def _as_text(validate: Callable[_P, Refused | None]) -> Callable[_P, str | None]:
+    @wraps(validate)
+    def fault(*args: _P.args, **kwargs: _P.kwargs) -> str | None:
+        return None if (refusal := validate(*args, **kwargs)) is None else str(refusal)
+
+    return fault
+
+
+name_fault = _as_text(name_refusal)
+text_fault = _as_text(text_refusal)
+address_fault = _as_text(address_refusal)
+host_fault = _as_text(host_refusal)
+map_fault = _as_text(map_refusal)
+service_fault = _as_text(service_refusal)
+details_fault = _as_text(details_refusal)
+check_fault = _as_text(check_refusal)

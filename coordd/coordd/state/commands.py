@@ -19,6 +19,7 @@ from coordd.messages import mirror as copy_messages
 from coordd.messages.command import Command, CommandResult, Done
 from coordd.messages.keyspace import KvOutcome
 from coordd.messages.query import Transacted
+from coordd.messages.refusals import Refused
 from coordd.state import groups, levels, settings
 from coordd.state.access import acl, enrolment, permissions, roles
 from coordd.state.access.permissions import ACL_WRITE, INTERNAL, OPERATOR_WRITE, Needs, Permissions, nothing
@@ -27,7 +28,6 @@ from coordd.state.datacenters import datacenters, mirror
 from coordd.state.dedup import Clients
 from coordd.state.events import events, timeline
 from coordd.state.keys import commits, etcd_operations, intents, kv, mvcc, transactions
-from coordd.state.limits import Refused
 from coordd.state.locks import forced_release, locks, sessions
 from coordd.state.rows import Rows
 from coordd.state.services import catalog, health, prepared_queries

@@ -16,8 +16,10 @@ import msgspec
 from coordd.messages.command import CommandResult, Done, ExpireClients, Failure, RegisterClient
 from coordd.messages.entry import CommandHeader
 from coordd.messages.keyspace import KvOutcome
+from coordd.messages.refusals import Busy, Conflict, Invalid, Refused, UnknownClient
 from coordd.messages.results import Transacted, without_details
-from coordd.state.limits import MAX_TIME, Refused, check_text
+from coordd.state import refusals
+from coordd.state.limits import MAX_TIME, check_text
 from coordd.state.rows import Rows
 from coordd.state.schema import ClientRow
 
@@ -54,29 +56,28 @@ class Clients:
     def usage(self) -> tuple[int, int]:
         return self._rows.clients.count, self._rows.limits.clients
 
-    def known_result(self, header: CommandHeader) -> CommandResult | None:
+    def known_result(self, header: CommandHeader) -> CommandResult | Refused | None:
         """Return the result of a duplicate or invalid write, which must not be applied. Return None
         if the write is new: apply it, then call `record`."""
-        index = self._rows.index
         number = header.number
         client = self._open.get(header.client) or self._client(header.client)
         if client is None:
-            return Failure(index, "unknown-client", "this client's registration has expired; register again")
+            return Refused(UnknownClient.CLIENT_EXPIRED)
         if not 1 <= header.lowest <= number <= MAX_TIME:
-            return Failure(index, "invalid", "a numbered write needs 1 <= lowest <= number")
+            return Refused(Invalid.SEQUENCE_RANGE)
         self._dirty.add(header.client)
         client.last_seen = self._rows.now
         if header.lowest > client.lowest:
             client.lowest = header.lowest
         if number < client.lowest:
-            return Failure(index, "invalid", f"write {number} was already acknowledged")
+            return Refused(Invalid.ALREADY_ACKNOWLEDGED, number)
         if (reply := client.replies.get(number)) is not None:
-            return reply
+            return refusals.replayed(reply) if type(reply) is Failure else reply
         limit = self._rows.limits.replies_for_one_client
         if len(client.replies) >= limit:
             client.forget_acknowledged()
         if len(client.replies) >= limit:
-            return Failure(index, "busy", "too many outstanding writes; wait for replies and raise `lowest`")
+            return Refused(Busy.TOO_MANY_OUTSTANDING)
         return None
 
     def has_result(self, client: int, number: int) -> bool:
@@ -86,29 +87,32 @@ class Clients:
     def result_of(self, client: int, number: int) -> CommandResult | None:
         """Return the stored result of a write, or None if it has none or has been acknowledged."""
         known = self._client(client)
-        return known.replies.get(number) if known is not None else None
+        reply = known.replies.get(number) if known is not None else None
+        return refusals.replayed(reply) if type(reply) is Failure else reply
 
-    def record(self, header: CommandHeader, result: CommandResult | Transacted | KvOutcome) -> None:
+    def record(self, header: CommandHeader, result: CommandResult | Transacted | KvOutcome | Refused) -> None:
         """Store the result of a write that was just applied. For a transaction only its outcome is
         kept, because the values that it returned may be large."""
+        if type(result) is Refused:
+            result = Failure(self._rows.index, result.code, refusals.stored(result, self._rows.feature_level))
         if (client := self._open.get(header.client)) is not None:  # None: it expired itself
             client.replies[header.number] = result if type(result) is Done else without_details(result)
 
     def register(self, rows: Rows, command: RegisterClient) -> Done:
         check_text("client name", command.name, 256)
         if rows.clients.count >= rows.limits.clients:
-            raise Refused("busy", "too many clients are registered; try again later")
+            raise Refused(Busy.TOO_MANY_CLIENTS)
         client = command.id or rows.index
         if not 0 < client <= MAX_TIME:
-            raise Refused("invalid", "a client's identity must be below 2**63")
+            raise Refused(Invalid.CLIENT_ID_RANGE)
         if rows.clients.get(client) is not None:
-            raise Refused("conflict", "this client identity is in use: draw another")
+            raise Refused(Conflict.CLIENT_ID_IN_USE)
         rows.clients.put(ClientRow(client, command.name, rows.now, 1, "{}"))
         return Done(client)
 
     def expire(self, rows: Rows, command: ExpireClients) -> Done:
         if len(command.clients) > rows.limits.rows_for_one_command:
-            raise Refused("invalid", "too many clients in one command")
+            raise Refused(Invalid.TOO_MANY_IN_COMMAND, "clients")
         for client in command.clients:
             if 0 < client <= MAX_TIME:
                 self._open.pop(client, None)

@@ -27,12 +27,13 @@ from coordd.messages.groups import (
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.mirror import YieldKeys
 from coordd.messages.query import KvList, Query, ReadTransaction
+from coordd.messages.refusals import Busy, Conflict, Invalid, Moved, NotFound, Refused
 from coordd.messages.shard_map import may_span
 from coordd.state.access.permissions import OPERATOR_WRITE, Permission, Permissions
 from coordd.state.datacenters.mirror_rules import overlapping
 from coordd.state.keys.mvcc import position as history_position
 from coordd.state.keys.ranges import keys_within
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import DatacenterRow, GroupRow, HomeRow
 from coordd.state.topics import KV, fold
@@ -62,9 +63,9 @@ def require_here(rows: Rows, item: Command | Query) -> None:
     except (ConflictError, InvalidError) as error:
         in_pages = isinstance(item, KvList) and item.after is not None  # clients merge such pages
         is_redirected = in_pages or (rows.feature_level >= levels.TWO_PHASE_COMMIT and _goes_to_coordinator(rows, item))
-        raise Refused("moved" if is_redirected else error.code, error.text) from error
+        raise Refused(Invalid.RELAYED, error.text, code="moved" if is_redirected else error.code) from error
     if cluster:
-        raise Refused("moved", f"these keys live in {cluster[:64]!a}, which clients of this version find by themselves")
+        raise Refused(Moved.KEYS_MOVED, cluster[:64])
 
 
 def _goes_to_coordinator(rows: Rows, item: Command | Query) -> bool:
@@ -77,7 +78,7 @@ def check_cluster_name(what: str, text: str) -> None:
     """Raises: Refused if `cluster_name` in the servers' files could not have this value."""
     check_name(what, text, strict=True, length=63)
     if "." in text or "_" in text or text != text.strip("-"):
-        raise Refused("invalid", f"{what} {text!a} may hold only letters, digits, and hyphens between them")
+        raise Refused(Invalid.CLUSTER_NAME_CHARACTERS, what, text)
 
 
 def add(rows: Rows, command: AddGroup) -> Done:
@@ -88,29 +89,29 @@ def add(rows: Rows, command: AddGroup) -> Done:
         check_name("leader", command.leader, strict=True)
     check_text("secret", command.secret, _SECRET_LENGTHS.stop - 1)
     if len(command.secret) not in _SECRET_LENGTHS:
-        raise Refused("invalid", f"a group's secret has at least {_SECRET_LENGTHS.start} characters")
+        raise Refused(Invalid.GROUP_SECRET_LENGTH, _SECRET_LENGTHS.start)
     if rows.groups.get(name) is not None:
         return Done(rows.index, ok=False)
     if (parent := rows.homes.get("")) is not None:
-        raise Refused("conflict", f"this is a group itself: add it to {parent.cluster[:64]!a}")
+        raise Refused(Conflict.NESTED_GROUP, parent.cluster[:64])
     if fold(name) == fold(command.known_as) or any(
         fold(str(datacenter)) == fold(name) for datacenter in rows.datacenters.column("name", "")
     ):
-        raise Refused("conflict", f"another cluster is named {name} already")
+        raise Refused(Conflict.GROUP_NAME_TAKEN, name)
     taken = {row.number for row in rows.groups.select("ORDER BY name")}
     if len(taken) >= MAX_GROUPS:
-        raise Refused("busy", f"at most {MAX_GROUPS} groups can be beside a cluster")
+        raise Refused(Busy.TOO_MANY_GROUPS, MAX_GROUPS)
     known = rows.configuration
     number = _free_number(known.members if known is not None else (), taken)
     servers = (
         tuple(_server_in_group(member, number) for member in known.members if member.voter) if known is not None else ()
     )
     if not servers:
-        raise Refused("conflict", "this cluster has no servers yet")
+        raise Refused(Conflict.NO_SERVERS)
     if high := next(
         (server.address for server in servers if int(server.address.rpartition(":")[2]) > _HIGHEST_PORT), ""
     ):
-        raise Refused("conflict", f"the group would be at {high[:64]}, and there is no such port")
+        raise Refused(Conflict.GROUP_PORT_RANGE, high[:64])
     rows.groups.put(GroupRow(name, number, command.secret, command.leader, command.known_as, rows.index))
     # Its id is learned when it is reached.
     rows.datacenters.put(
@@ -128,7 +129,7 @@ def _free_number(members: tuple[Member, ...], taken: set[int]) -> int:
     for number in range(1, MAX_GROUPS + 1):
         if number not in taken and used.isdisjoint(address_of(address, number) for address in own):
             return number
-    raise Refused("conflict", "the ports of servers on one host are too close to each other for another group")
+    raise Refused(Conflict.NO_FREE_GROUP_PORTS)
 
 
 def _server_in_group(member: Member, number: int) -> ServerElsewhere:
@@ -140,9 +141,9 @@ def remove(rows: Rows, command: RemoveGroup) -> Done:
         return Done(rows.index, ok=False)
     homes = rows.homes.select("WHERE cluster = ? ORDER BY prefix", (command.name,))
     if homes and not command.lost:
-        raise Refused("conflict", f"the keys below {homes[0].prefix[:64]!a} live there: move them first")
+        raise Refused(Conflict.GROUP_HAS_KEYS, homes[0].prefix[:64])
     if copies := rows.copies.column("prefix", "WHERE peer = ? ORDER BY prefix", (command.name,)):
-        raise Refused("conflict", f"the keys below {str(copies[0])[:64]!a} are still on their way from there")
+        raise Refused(Conflict.GROUP_IS_MOVING, str(copies[0])[:64])
     for home in homes:
         rows.homes.put(home._replace(cluster="", stage=2, epoch=home.epoch + 1))
         rows.touch(KV, home.prefix)
@@ -167,7 +168,7 @@ def belong(rows: Rows, command: BelongTo) -> Done:
     """Record this group's root cluster."""
     check_name("name of the first cluster", command.name, strict=True, length=63)
     if rows.groups.count or (rows.homes.get("") or HomeRow("", command.name, 2, 0, 0)).cluster != command.name:
-        raise Refused("conflict", "this cluster belongs to another one, or has groups itself")
+        raise Refused(Conflict.ALREADY_IN_A_GROUP)
     old = rows.datacenters.get(command.name)
     created = old.create_index if old is not None else rows.index
     servers = to_json(command.servers)
@@ -186,34 +187,33 @@ def move(rows: Rows, command: MoveKeys) -> Done:
     prefix, to = command.prefix, command.to
     check_text("prefix", prefix, rows.limits.key_bytes)
     if not prefix:
-        raise Refused("invalid", "a group gets keys with a prefix, not all keys")
+        raise Refused(Invalid.MOVES_ALL_KEYS)
     parent = rows.homes.get("")
     if rows.groups.get(to) is None and (parent is None or parent.cluster != to):
-        raise Refused("not-found", f"there is no group {to[:64]!a}")
+        raise Refused(NotFound.UNKNOWN_GROUP, to[:64])
     there = rows.datacenters.need(to)
     if not there.cluster_id:
-        raise Refused("conflict", f"{to} was not reached yet: try again")
+        raise Refused(Conflict.GROUP_NOT_REACHED, to)
     home = rows.homes.get(prefix)
     if home is not None and home.cluster == to:
         return Done(rows.index, ok=False)
     if home is not None and home.cluster:
-        raise Refused("conflict", f"the keys live in {home.cluster}: move them from there")
+        raise Refused(Conflict.MOVE_FROM_OWNER, home.cluster)
     if parent is not None and home is None:
-        raise Refused("conflict", f"the keys live in {parent.cluster}")
+        raise Refused(Conflict.KEYS_IN_ROOT, parent.cluster)
     if other := overlapping(prefix, (str(moved) for moved in rows.homes.column("prefix", "WHERE prefix <> ''"))):
-        raise Refused("conflict", f"{other[:64]!a} overlaps, and was moved already")
+        raise Refused(Conflict.MOVE_OVERLAPS, other[:64])
     where, bounds, _ = keys_within(rows, prefix, prefix_end(prefix), rows.kv)
     if held := rows.kv.column("key", f"WHERE {where} AND session <> '' LIMIT 1", bounds):
-        raise Refused("conflict", f"{str(held[0])[:64]!a} belongs to a session or lease, which can't move")
+        raise Refused(Conflict.MOVES_HELD_KEY, str(held[0])[:64])
     if home is None and rows.homes.count >= MAX_SHARDS:
-        raise Refused("busy", f"at most {MAX_SHARDS} prefixes can move")
+        raise Refused(Busy.TOO_MANY_SHARDS, MAX_SHARDS)
     for copy in rows.copies.select("ORDER BY prefix"):
         if not (copy.prefix.startswith(prefix) or prefix.startswith(copy.prefix)):
             continue
         if is_colocated(rows, copy.peer):
-            raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: try again")
-        text = f"the keys below {copy.prefix[:64]!a} have to do with datacenter {copy.peer[:64]}: unfollow them first"
-        raise Refused("conflict", text)
+            raise Refused(Conflict.MOVE_UNFINISHED, copy.peer[:64])
+        raise Refused(Conflict.MOVES_MIRRORED_KEYS, copy.prefix[:64], copy.peer[:64])
     history_position(rows)  # mirroring the remaining changes requires the MVCC history
     rows.homes.put(HomeRow(prefix, to, 0, 1 + (home.epoch if home is not None else 0), rows.index))
     rows.touch(KV, prefix)  # wake the waiting mirror, so that it gets the last chunk
@@ -260,10 +260,10 @@ def known_epoch(rows: Rows, prefix: str, source: str) -> int:
         require_here(rows, KvList(prefix))
         return 0
     if not _live_remote(rows, prefix):
-        raise Refused("conflict", f"the keys below {prefix[:64]!a} live here")
+        raise Refused(Conflict.KEYS_ARE_LOCAL, prefix[:64])
     home = rows.homes.get(prefix)
     if home is not None and home.cluster and not home.stage:
-        raise Refused("conflict", f"the keys are still on their way to {home.cluster[:64]}")
+        raise Refused(Conflict.KEYS_IN_TRANSIT, home.cluster[:64])
     return home.epoch if home is not None else 0
 
 

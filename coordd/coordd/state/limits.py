@@ -1,4 +1,4 @@
-"""Limits of the replicated state, and errors for commands that exceed them.
+"""Limits of the replicated state.
 
 Limits affect what a command does, so they must be the same on every server. Changing one requires a
 new feature level.
@@ -7,9 +7,8 @@ new feature level.
 import msgspec
 
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
-from coordd.messages.command import Failure
-from coordd.messages.validation import NAME_LENGTH, TEXT_LENGTH, name_fault, text_fault
-from coordd.types import Index
+from coordd.messages.refusals import Refused
+from coordd.messages.validation import NAME_LENGTH, TEXT_LENGTH, name_refusal, text_refusal
 
 MAX_TIME = (1 << 63) - 1
 """The largest time that SQLite can store. Later times are clamped to it."""
@@ -55,34 +54,18 @@ class Limits(msgspec.Struct, frozen=True):
     timeline: int = 16_384
 
 
-class Refused(Exception):  # noqa: N818  # no error of the program: a normal outcome, never seen outside the state
-    """A command is rejected. Raised before anything was changed.
-
-    The text becomes replicated state and must be identical on all servers. Format external input
-    with `!a`, because `!r` depends on the Python version, and never include a library's message.
-    """
-
-    def __init__(self, code: str, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-        self.text = text
-
-    def failure(self, index: Index) -> Failure:
-        return Failure(index, self.code, self.text[:MAX_FAILURE_TEXT])
-
-
 def check_name(what: str, name: str, strict: bool = False, length: int = NAME_LENGTH) -> None:
-    refuse_for(name_fault(what, name, strict, length))
+    refuse_for(name_refusal(what, name, strict, length))
 
 
 def check_text(what: str, text: str, limit: int = TEXT_LENGTH) -> None:
-    refuse_for(text_fault(what, text, limit))
+    refuse_for(text_refusal(what, text, limit))
 
 
-def refuse_for(problem: str | None) -> None:
-    """Raises: Refused if `messages.validation` reported a problem."""
-    if problem is not None:
-        raise Refused("invalid", problem)
+def refuse_for(refusal: Refused | None) -> None:
+    """Raise the refusal that `messages.validation` has returned, if any."""
+    if refusal is not None:
+        raise refusal
 
 
 def later(time: int, milliseconds: int) -> int:

@@ -41,7 +41,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.token_changes import RecentChanges
-from coordd.errors import DamagedError, DiskFullError, InternalError, InvariantError, StorageError, invariant
+from coordd.errors import DamagedError, DiskFullError, InvariantError, StorageError, invariant
 from coordd.messages import levels
 from coordd.messages.archive import FinishRestore
 from coordd.messages.command import (
@@ -67,8 +67,9 @@ from coordd.messages.levels import FIRST
 from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import Health, KvGet, Query, QueryResult, ServiceHealth
+from coordd.messages.refusals import Internal, Refused
 from coordd.services.query_selection import select_instances
-from coordd.state import queries, views
+from coordd.state import queries, refusals, views
 from coordd.state.access import invalidation, lookups
 from coordd.state.access.acl import accessor_is_free
 from coordd.state.access.authorizers import Authorizers
@@ -94,7 +95,7 @@ from coordd.state.keys import retention
 from coordd.state.keys.read_ahead import ReadAhead
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.levels import require_format, require_supported
-from coordd.state.limits import Limits, Refused
+from coordd.state.limits import Limits
 from coordd.state.locks import locks, sessions
 from coordd.state.rows import Rows
 from coordd.state.schema import MetaRow
@@ -387,9 +388,9 @@ class Machine(LeaderQueries):
             rows.reap_topics()
         if header.client and known is None:
             self.clients.record(header, result)
-        return result
+        return refusals.failure(result, self.applied) if type(result) is Refused else result
 
-    def _run(self, command: Command) -> Result:
+    def _run(self, command: Command) -> Result | Refused:
         try:
             if not self._undoable or isinstance(command, _UNDO_THEMSELVES):
                 return self._commands.run(command)
@@ -397,18 +398,16 @@ class Machine(LeaderQueries):
                 try:
                     return self._commands.run(command)
                 except Refused as refusal:  # what it has noted about locks stays, as without a savepoint
-                    return refusal.failure(self.applied)
+                    return refusal.with_traceback(None)
         except Refused as refusal:
-            return refusal.failure(self.applied)
+            return refusal.with_traceback(None)
         except LASTING:
             raise
         except Exception as error:
             if not self._undoable:
                 raise _CommandBugError from error
             self.fault = error
-            return Failure(
-                self.applied, InternalError.code, "the servers met a fault of their own: nothing was changed"
-            )
+            return Refused(Internal.BUG)
 
     def _finish(self) -> None:
         """Write everything that was kept in memory into the transaction."""
@@ -519,7 +518,7 @@ class Machine(LeaderQueries):
         """Return the failure of a command that requires no permission, if it is certain to fail, or
         None. That includes an invitation that has expired by `date`."""
         refused = self._commands.refusal(command, date)
-        return refused.failure(self.applied) if refused is not None else None
+        return refusals.failure(refused, self.applied) if refused is not None else None
 
     # --- budgets ----------------------------------------------------------------------------------------------------
 

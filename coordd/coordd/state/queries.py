@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, get_args
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.errors import invariant, request_error
+from coordd.errors import invariant
 from coordd.messages import query as q
 from coordd.messages.acl_query import ExplainTokens, ListAuthMethods, ListBindingRules, ListRoles, OwnToken
 from coordd.messages.autopilot import GetAutopilot
@@ -20,6 +20,7 @@ from coordd.messages.keyspace import GetHistory, KvRead, ListKvEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
 from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQueries
+from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.results import Troubles
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.two_phase import ListIntents
@@ -34,7 +35,6 @@ from coordd.state.events import events, timeline
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING, OWNER
 from coordd.state.keys import etcd_operations, intents, kv, mvcc, transactions
-from coordd.state.limits import Refused
 from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
 from coordd.state.rows import Rows, from_json, to_json
@@ -85,7 +85,7 @@ def answer(rows: Rows, query: q.Query, authorizer: Authorizer, accessor: str) ->
         groups.require_here(rows, query)
         return _KINDS[type(query)].answer(rows, query, authorizer, accessor)
     except Refused as refusal:
-        raise request_error(refusal.code, refusal.text) from refusal
+        raise refusal.as_error() from refusal
 
 
 def topics(query: q.Query) -> tuple[Topic, ...]:
@@ -117,7 +117,7 @@ def _list_nodes(rows: Rows, query: q.ListNodes, authorizer: Authorizer, accessor
     filters = {column: value for column, value in (("node_id", query.node_id), ("address", query.address)) if value}
     chosen = " AND ".join([f"WHERE {readable.text}", *(f"{column} = ?" for column in filters)])
     if len(query.later) > _MAX_LATER_FIELDS:
-        raise Refused("invalid", f"too many node fields in one query: the limit is {_MAX_LATER_FIELDS}")
+        raise Refused(Invalid.TOO_MANY_NODE_FIELDS, _MAX_LATER_FIELDS)
     if query.later:
         matches = " OR ".join(["(field.key = ? AND field.value = ?)"] * len(query.later))
         chosen += f" AND EXISTS (SELECT 1 FROM {_NODE_FIELDS} AND ({matches}))"  # noqa: S608  placeholders only
@@ -298,7 +298,7 @@ def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str],
             conditions.append(f"{column} = ?")
             values.append(value)
     if len(query.ids) > _MAX_IDS:
-        raise Refused("invalid", f"too many check ids in one query: the limit is {_MAX_IDS}")
+        raise Refused(Invalid.TOO_MANY_CHECK_IDS, _MAX_IDS)
     if query.ids:
         conditions += [] if restricted else ["node IN (SELECT node FROM nodes)"]
         conditions.append(f"id IN ({', '.join('?' * len(query.ids))})")

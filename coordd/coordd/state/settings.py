@@ -5,7 +5,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.command import Done
-from coordd.state.limits import Refused
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state.rows import Rows, to_json
 from coordd.state.schema import AdmissionRow, SettingRow
 
@@ -18,7 +18,7 @@ def set_autopilot(rows: Rows, command: SetAutopilot) -> Done:
     settings = command.settings
     numbers = (settings.last_contact_ms, settings.max_trailing_logs, settings.min_quorum, settings.stabilization_ms)
     if not all(0 <= number <= _LARGEST for number in numbers):
-        raise Refused("invalid", f"the numbers of these settings are from 0 to {_LARGEST}")
+        raise Refused(Invalid.AUTOPILOT_RANGE, _LARGEST)
     old = rows.settings.get(_AUTOPILOT)
     if command.cas is not None and command.cas != (old.modify_index if old is not None else 0):
         return Done(rows.index, ok=False)

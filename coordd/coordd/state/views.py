@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from coordd.access.authorizer import Authorizer, Span
-from coordd.errors import InvalidError
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, ServiceDefinition, SessionBehavior
 from coordd.messages.coordinate import Coordinate
@@ -17,6 +16,7 @@ from coordd.messages.query import (
     ServiceInfo,
     SessionInfo,
 )
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state import pages
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.keys.kv import unsigned
@@ -137,7 +137,7 @@ def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[
 
 
 def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[str]:
-    """Return only the names of these keys, without reading the values. Raises: InvalidError."""
+    """Return only the names of these keys, without reading the values. Raises: Refused."""
     parts = list(pages.readable(prefix, "", authorizer))
     _check_size(sum(rows.kv.scalar(f"sum({_KEY_BYTES} + 5)", where, bounds) for where, bounds in parts))
     return [str(key) for where, bounds in parts for key in rows.kv.column("key", f"{where} ORDER BY key", bounds)]
@@ -145,7 +145,7 @@ def keys_with_prefix(rows: Rows, prefix: str, authorizer: Authorizer) -> list[st
 
 def _check_size(size: int) -> None:
     if size > _LARGEST_LIST:
-        raise InvalidError(f"more than {_LARGEST_LIST >> 20} MiB of keys begin so; ask for a longer prefix")
+        raise Refused(Invalid.RESULT_TOO_LARGE, _LARGEST_LIST >> 20)
 
 
 def folded_keys(keys: Iterable[str], query: KvList, following: str = "") -> Keys:

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from functools import reduce
 from pathlib import Path
 from typing import get_args
+from unittest.mock import patch
 
 import msgspec
 
@@ -49,9 +50,11 @@ from coordd.messages.mirror import (
     YieldKeys,
 )
 from coordd.messages.prepared_query import DeletePreparedQuery, PreparedQuery, PutPreparedQuery
+from coordd.messages.refusals import Refused
 from coordd.messages.timeline import Before
 from coordd.state.commands import Result
 from coordd.state.machine import Machine
+from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
 from tests.unit.state.harness import SECOND, entry
 from tests.unit.state.test_properties import random_command, random_steps
@@ -818,13 +821,18 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
 
 
 def replay(entries: Iterable[tuple[Term, bytes]]) -> list[Line]:
-    """What today's code makes of a log."""
+    """Apply a log with today's code. Refusals appear as they are stored, since their wording may change."""
     machine = Machine.open(":memory:")
     lines = []
     try:
-        for index, (term, one) in enumerate(entries, start=1):
-            (applied,) = machine.apply(index, [(term, one)])
-            lines.append(Line(index, term, kind_of(one), one.hex(), applied.result, f"{machine.digest:032x}"))
+        with (
+            patch.object(Refused, "__str__", lambda refusal: stored(refusal, machine.feature_level, None)),
+            patch("coordd.state.refusals.replayed", lambda failure: failure),
+        ):
+            for index, (term, encoded) in enumerate(entries, start=1):
+                (applied,) = machine.apply(index, [(term, encoded)])
+                digest = f"{machine.digest:032x}"
+                lines.append(Line(index, term, kind_of(encoded), encoded.hex(), applied.result, digest))
         assert machine.verify()
     finally:
         machine.close()

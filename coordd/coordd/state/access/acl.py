@@ -13,6 +13,7 @@ from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, parse_rul
 from coordd.errors import InvalidError
 from coordd.messages import acl, levels
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
+from coordd.messages.refusals import Conflict, Denied, Invalid, Refused
 from coordd.state.access import invalidation, lookups, permission_changes
 from coordd.state.access.schema import (
     AclSettingsRow,
@@ -23,7 +24,7 @@ from coordd.state.access.schema import (
     TokenRow,
 )
 from coordd.state.file.tables import Table
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json
 
 HASH_BYTES = 32
@@ -72,19 +73,19 @@ def require_startable(rows: Rows, command: AclBootstrap | acl.AclStart) -> None:
     """Raises: Refused if the first management token was made already, or the command is invalid."""
     before = started(rows)
     if before and isinstance(command, AclBootstrap):
-        raise Refused("denied", f"ACLs were bootstrapped at index {before}; use the token made then")
+        raise Refused(Denied.ALREADY_BOOTSTRAPPED, before)
     if before and isinstance(command, acl.AclStart) and command.reset != before:
-        raise Refused("denied", f"ACL bootstrap no longer allowed (reset index: {before})")
+        raise Refused(Denied.BOOTSTRAP_NOT_ALLOWED, before)
     accessor = command.accessor
     if isinstance(command, acl.AclStart):
         check_text("description", command.description, 1024)
         check_text("sealed secret", command.sealed + command.key, _MAX_SEALED_LENGTH)
     check_name("accessor", accessor, strict=True)
     if accessor == ANONYMOUS:
-        raise Refused("invalid", f"{ANONYMOUS!a} is the accessor of those without a token; draw another one")
+        raise Refused(Invalid.ANONYMOUS_ACCESSOR, ANONYMOUS)
     _check_secret(rows, accessor, command.secret_hash)
     if rows.tokens.get(accessor) is not None:
-        raise Refused("conflict", f"token {accessor!a} exists already; draw another accessor")
+        raise Refused(Conflict.TOKEN_EXISTS, accessor)
 
 
 def configure(rows: Rows, command: acl.AclConfigure) -> Done:
@@ -133,7 +134,7 @@ def put_policy(rows: Rows, command: AclPutPolicy) -> Done:
     _check_rules(rows, command.rules)
     old = rows.policies.get(command.name)
     if old is None and rows.feature_level >= levels.BUILTIN_POLICIES and builtin(command.name) is not None:
-        raise Refused("invalid", f"policy {command.name!a} is built in")
+        raise Refused(Invalid.BUILTIN_POLICY, command.name)
     _write_policy(rows, old, command.name, command.description, command.rules)
     details = rows.policy_details.get(command.name)
     if details is not None:
@@ -148,18 +149,18 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     check_text("description", command.description, 1024)
     check_text("rules as written", command.text, 2 * 64 * 1024)
     if len(command.datacenters) > _MAX_DATACENTERS:
-        raise Refused("invalid", f"a policy names at most {_MAX_DATACENTERS} datacenters")
+        raise Refused(Invalid.TOO_MANY_POLICY_DATACENTERS, _MAX_DATACENTERS)
     for datacenter in command.datacenters:
         check_name("datacenter", datacenter)
     _check_rules(rows, command.rules)
     if builtin(command.name) is not None or builtin(command.id) is not None:
-        raise Refused("invalid", f"policy {command.name!a} is built in")
+        raise Refused(Invalid.BUILTIN_POLICY, command.name)
     before = next(iter(policies_with_id(rows, command.id)), None)
     if command.cas not in (None, before.modify_index if before is not None else 0):
         return Done(rows.index, ok=False)
     same_name = rows.policies.get(command.name)
     if same_name is not None and (before is None or before.name != command.name):
-        raise Refused("conflict", f"a policy with the name {command.name!a} exists already")
+        raise Refused(Conflict.POLICY_EXISTS, command.name)
     if before is not None and before.name != command.name:
         rows.policies.delete(before.name)
         rows.policy_details.delete(before.name)
@@ -175,10 +176,10 @@ def delete_policy(rows: Rows, command: AclDeletePolicy) -> Done:
     if rows.policies.get(command.name) is None:
         return Done(rows.index)
     if tokens := lookups.owners(rows, lookups.TOKENS_BY_POLICY, command.name, 1):
-        raise Refused("conflict", f"token {tokens[0]} uses policy {command.name!a}; change that token first")
+        raise Refused(Conflict.POLICY_USED_BY_TOKEN, tokens[0], command.name)
     if roles := lookups.owners(rows, lookups.ROLES_BY_POLICY, command.name, 1):
         role = rows.roles.need(roles[0])
-        raise Refused("conflict", f"role {role.name} uses policy {command.name!a}; change that role first")
+        raise Refused(Conflict.POLICY_USED_BY_ROLE, role.name, command.name)
     _drop_policy(rows, command.name)
     return Done(rows.index)
 
@@ -204,7 +205,7 @@ def _check_rules(rows: Rows, rules: str) -> None:
         parse_rules(rules, form)
     except InvalidError as error:
         ours = error.__cause__ is None  # otherwise the text is a library's, and may change with its version
-        raise Refused("invalid", error.text if ours else "the rules are no JSON of the expected form") from error
+        raise (Refused(Invalid.RELAYED, error.text) if ours else Refused(Invalid.RULES_NOT_JSON)) from error
 
 
 def _write_policy(rows: Rows, old: PolicyRow | None, name: str, description: str, rules: str) -> None:
@@ -264,15 +265,15 @@ def set_token(rows: Rows, command: acl.AclSetToken) -> Done:
     if command.cas not in (None, before.modify_index if before is not None else 0):
         return Done(rows.index, ok=False)
     if command.secret_hash and before is not None and command.cas is None:
-        raise Refused("conflict", "Provided AccessorID is already in use")
+        raise Refused(Conflict.ACCESSOR_ID_IN_USE)
     check_grants(rows, command.grants)
     if len(command.roles) > rows.limits.policies_for_one_token:
-        raise Refused("invalid", f"a token has at most {rows.limits.policies_for_one_token} roles")
+        raise Refused(Invalid.TOO_MANY_ROLES, rows.limits.policies_for_one_token)
     for role in command.roles:
         if rows.roles.get(role) is None:
-            raise Refused("invalid", f"there is no role {role[:64]!a}; create it first")
+            raise Refused(Invalid.UNKNOWN_ROLE, role[:64])
     if not 0 <= command.expires < 1 << 63:
-        raise Refused("invalid", "the expiration time is out of range")
+        raise Refused(Invalid.TOKEN_EXPIRY_RANGE)
     policies = tuple(name for name in command.grants.policies if name != GLOBAL_MANAGEMENT)
     management = command.management or len(policies) < len(command.grants.policies)
     _write_token(rows, AclPutToken(command.accessor, command.secret_hash, policies, command.description, management))
@@ -308,7 +309,7 @@ def expire_tokens(rows: Rows, command: acl.AclExpireTokens) -> Done:
     """Delete expired tokens, even the last management token. An operator can make a new one on a
     server's host."""
     if len(command.tokens) > rows.limits.rows_for_one_command:
-        raise Refused("invalid", "too many tokens in one command")
+        raise Refused(Invalid.TOO_MANY_IN_COMMAND, "tokens")
     for accessor, create_index in command.tokens:
         token = rows.tokens.get(accessor)
         if token is not None and token.create_index == create_index:
@@ -325,14 +326,14 @@ def next_expiry(rows: Rows, maximum: int = 0) -> list[tuple[int, str, int]]:
 def check_grants(rows: Rows, grants: acl.Grants) -> None:
     _check_policies(rows, tuple(name for name in grants.policies if builtin(name) is None))
     if len(grants.services) + len(grants.nodes) + len(grants.templates) > rows.limits.policies_for_one_token:
-        raise Refused("invalid", f"at most {rows.limits.policies_for_one_token} identities")
+        raise Refused(Invalid.TOO_MANY_IDENTITIES, rows.limits.policies_for_one_token)
     for service in grants.services:
         check_name("service name of an identity", service.service)
     for node in grants.nodes:
         check_name("node name of an identity", node.node)
     for templated in grants.templates:
         if (template := TEMPLATES.get(templated.template)) is None:
-            raise Refused("invalid", f"there is no templated policy {templated.template[:64]!a}")
+            raise Refused(Invalid.UNKNOWN_TEMPLATED_POLICY, templated.template[:64])
         if template.named:
             check_name("name of a templated policy", templated.name)
 
@@ -345,7 +346,7 @@ def check_offer(rows: Rows, accessor: str, rules: str) -> None:
     """
     check_name("accessor", accessor, strict=True)
     if not accessor_is_free(rows, accessor) or policies_with_id(rows, accessor):
-        raise Refused("conflict", f"accessor {accessor[:64]!a} is in use: draw another one")
+        raise Refused(Conflict.ACCESSOR_IN_USE, accessor[:64])
     _check_rules(rows, rules or "{}")
 
 
@@ -361,21 +362,19 @@ def accessor_is_free(rows: Rows, accessor: str) -> bool:
 
 def _check_policies(rows: Rows, policies: tuple[str, ...]) -> None:
     if len(policies) > rows.limits.policies_for_one_token:
-        raise Refused("invalid", f"a token has at most {rows.limits.policies_for_one_token} policies")
+        raise Refused(Invalid.TOO_MANY_POLICIES, rows.limits.policies_for_one_token)
     for policy in policies:
         if rows.policies.get(policy) is None:
-            raise Refused("invalid", f"there is no policy {policy[:64]!a}; create it first")
+            raise Refused(Invalid.UNKNOWN_POLICY, policy[:64])
 
 
 def _write_token(rows: Rows, command: AclPutToken) -> None:
     if command.management and not started(rows):
-        raise Refused(
-            "denied", "the first management token is made by `acl bootstrap`, so that none is there unnoticed"
-        )
+        raise Refused(Denied.NOT_BOOTSTRAPPED)
     old = rows.tokens.get(command.accessor)
     if command.accessor == ANONYMOUS:
         if command.secret_hash or command.management:
-            raise Refused("invalid", "the anonymous token has no secret and can't be a management token")
+            raise Refused(Invalid.ANONYMOUS_TOKEN_CHANGE)
     elif old is None or command.secret_hash:
         _check_secret(rows, command.accessor, command.secret_hash)
     if not command.management:
@@ -409,14 +408,14 @@ def _token(rows: Rows, command: AclPutToken) -> TokenRow:
 
 def _check_secret(rows: Rows, accessor: str, secret_hash: bytes) -> None:
     if len(secret_hash) != HASH_BYTES:
-        raise Refused("invalid", f"a token's secret is given by its SHA-256, {HASH_BYTES} bytes")
+        raise Refused(Invalid.TOKEN_HASH_LENGTH, HASH_BYTES)
     same = rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (secret_hash.hex(),))
     if same and same[0].accessor != accessor:
-        raise Refused("conflict", "another token has this secret; draw a new one")
+        raise Refused(Conflict.SECRET_IN_USE)
 
 
 def require_other_management_token(rows: Rows, tokens: Set[str]) -> None:
     """Raises: Refused if `tokens` includes all remaining management tokens."""
     managing = set(map(str, rows.tokens.column("accessor", "WHERE management = 1 LIMIT ?", (len(tokens) + 1,))))
     if rows.acl_enabled and managing and managing <= tokens:
-        raise Refused("conflict", "this is the last management token; create another one first")
+        raise Refused(Conflict.LAST_MANAGEMENT_TOKEN)

@@ -10,9 +10,10 @@ from coordd.access.host_proofs import FIELD, mark_of
 from coordd.messages import levels
 from coordd.messages.acl import AclEnrol, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import AclDeleteToken, Done
+from coordd.messages.refusals import Conflict, Denied, Invalid, Refused
 from coordd.state.access import acl, lookups
 from coordd.state.access.schema import TokenDetailsRow
-from coordd.state.limits import Refused, check_name
+from coordd.state.limits import check_name
 from coordd.state.rows import Rows
 from coordd.state.services import extension_fields
 from coordd.state.services.health import node_is_dead
@@ -26,12 +27,12 @@ def enrol(rows: Rows, command: AclEnrol) -> Done:
     check_name("node name", command.node, strict=True)
     joining = require_join_token(rows, command)
     if len(command.secret_hash) != acl.HASH_BYTES:
-        raise Refused("invalid", "a secret's hash has 32 bytes")
+        raise Refused(Invalid.HASH_LENGTH)
     known = rows.tokens.get(command.accessor)
     if known is not None and known.secret_sha256 == command.secret_hash.hex():
         return Done(rows.index)
     if rows.feature_level >= levels.STRICT_ENROLMENT and not acl.accessor_is_free(rows, command.accessor):
-        raise Refused("conflict", "Provided AccessorID is already in use")
+        raise Refused(Conflict.ACCESSOR_ID_IN_USE)
     if rows.feature_level < levels.ENROLMENT_PROOFS:
         _require_free(rows, command.node)
         return _create(rows, command, joining)
@@ -58,7 +59,7 @@ def _create(rows: Rows, command: AclEnrol, joining: TokenDetailsRow) -> Done:
 def require_join_token(rows: Rows, command: AclEnrol) -> TokenDetailsRow:
     joining = rows.token_details.get(command.by)
     if joining is None or joining.method not in (JOIN, JOIN_ONCE):
-        raise Refused("denied", "this is no join token; `coordctl acl join-token` makes one")
+        raise Refused(Denied.NOT_A_JOIN_TOKEN)
     return joining
 
 
@@ -68,7 +69,7 @@ def _is_proved(rows: Rows, command: AclEnrol) -> bool:
     Raises: Refused if the sender is on the same host but the node's agent is not dead.
     """
     if len(command.proofs) > _MAX_PROOFS:
-        raise Refused("invalid", f"an agent has at most {_MAX_PROOFS} proofs")
+        raise Refused(Invalid.TOO_MANY_PROOFS, _MAX_PROOFS)
     nodes = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
     if not nodes:
         return False
@@ -80,10 +81,7 @@ def _is_proved(rows: Rows, command: AclEnrol) -> bool:
     if not any(mark_of(proof) in marks for proof in command.proofs):
         return False
     if not node_is_dead(rows, node):
-        raise Refused(
-            "conflict",
-            f"the agent of node {node!a} on this host lives, or has just ended: another one gets the name once it counts as failed",
-        )
+        raise Refused(Conflict.AGENT_STILL_ALIVE, node)
     return True
 
 
@@ -108,24 +106,16 @@ def _require_free(rows: Rows, node: str) -> None:
     known = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (node,))
     if rows.feature_level >= levels.ENROLMENT_PROOFS and (holders or known):
         is_dead = bool(known) and node_is_dead(rows, known[0].node)
-        raise Refused("conflict", _explain(node, holders, bool(known), is_dead))
+        raise _name_taken(node, holders, bool(known), is_dead)
     if holders:
-        raise Refused(
-            "conflict",
-            f"node {node!a} has the token {holders[0].accessor} already; delete it if that agent is no more",
-        )
+        raise Refused(Conflict.NODE_HAS_TOKEN, node, holders[0].accessor)
     if known and (is_strict or not node_is_dead(rows, known[0].node)):
-        lives = "" if is_strict else ", and lives"
-        raise Refused("conflict", f"node {node!a} is in the catalog{lives}; deregister it first")
+        raise Refused(Conflict.NODE_IN_CATALOG if is_strict else Conflict.LIVE_NODE_IN_CATALOG, node)
 
 
-def _explain(node: str, holders: list[TokenDetailsRow], is_known: bool, is_dead: bool) -> str:
-    """Return the refusal text for an agent without proof, with the commands that free the name."""
+def _name_taken(node: str, holders: list[TokenDetailsRow], is_known: bool, is_dead: bool) -> Refused:
+    """Return the refusal for an agent without proof, with the commands that free the name."""
     remedies = [f"`coordctl acl token delete {holder.accessor}`" for holder in holders[:_MAX_NAMED]]
     remedies += [f"`coordctl nodes deregister {node}`"] if is_known else []
-    state = "is taken, and its agent lives" if is_known and not is_dead else "is taken"
-    first = "deregister it first" if is_known else "delete its token first"
-    return (
-        f"the name of node {node!a} {state}, and this agent does not prove to be on the same host; "
-        f"{first}, if that host is no more: {' and '.join(remedies)}"
-    )
+    of_node = Conflict.NAME_OF_DEAD_NODE if is_dead else Conflict.NAME_OF_LIVE_NODE
+    return Refused(of_node if is_known else Conflict.NAME_HAS_TOKEN, node, " and ".join(remedies))

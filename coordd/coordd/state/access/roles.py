@@ -7,6 +7,7 @@ import msgspec
 from coordd.messages import acl, levels
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state.access import invalidation, lookups, permission_changes
 from coordd.state.access.acl import (
     check_grants,
@@ -17,7 +18,7 @@ from coordd.state.access.acl import (
 )
 from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
 from coordd.state.file.tables import Table
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, columns, from_json, to_json
 
 _MAX_CONFIG_LENGTH = 64 * 1024
@@ -30,7 +31,7 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
     check_grants(rows, command.grants)
     same = rows.roles.select("WHERE name = ? COLLATE NOCASE AND name = ? ORDER BY id", (command.name, command.name))
     if same and same[0].id != command.id:
-        raise Refused("conflict", f"a role with the name {command.name!a} exists already")
+        raise Refused(Conflict.ROLE_EXISTS, command.name)
     old = rows.roles.get(command.id)
     created = old.create_index if old is not None else rows.index
     named = command.id, command.name, command.description, links_column(rows, command.grants.policies)
@@ -63,9 +64,9 @@ def set_method(rows: Rows, command: acl.AclSetMethod) -> Done:
     try:
         msgspec.json.decode(command.config, type=dict[str, msgspec.Raw])
     except UNREADABLE as error:
-        raise Refused("invalid", "the configuration of an auth method is a JSON object") from error
+        raise Refused(Invalid.AUTH_METHOD_CONFIG) from error
     if not 0 <= command.max_ttl_ms < 1 << 53:
-        raise Refused("invalid", "the longest life of a token is out of range")
+        raise Refused(Invalid.MAX_TOKEN_TTL_RANGE)
     return _put(rows, rows.auth_methods, AuthMethodRow, command.name, command)
 
 
@@ -92,7 +93,7 @@ def set_binding_rule(rows: Rows, command: acl.AclSetBindingRule) -> Done:
     check_text("selector", command.selector, 4096)
     check_text("description", command.description, 1024)
     if rows.auth_methods.get(command.method) is None:
-        raise Refused("invalid", f"there is no auth method {command.method[:64]!a}; create it first")
+        raise Refused(Invalid.UNKNOWN_AUTH_METHOD, command.method[:64])
     return _put(rows, rows.binding_rules, BindingRuleRow, command.id, command)
 
 

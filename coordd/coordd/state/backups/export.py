@@ -14,6 +14,7 @@ import msgspec
 
 from coordd.errors import StorageError
 from coordd.messages.archive import ArchiveInfo, Portion
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state.file.connections import FAILURES, storage_error
 from coordd.state.limits import Limits
 from coordd.state.rows import Rows
@@ -29,14 +30,14 @@ decode = msgspec.msgpack.Decoder(Portion).decode
 """Raises: one of `messages.entry.UNREADABLE`."""
 
 
-def row_error(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> str:
-    """Return why `row` is not a valid row of the table `name`, or ""."""
+def row_error(name: str, columns: Mapping[str, type], row: tuple[Any, ...]) -> Refused | None:
+    """Return why `row` is not a valid row of the table `name`, or None."""
     kinds = columns.values()
     if len(row) != len(kinds) or any(type(value) is not kind for value, kind in zip(row, kinds, strict=True)):
-        return f"a row does not fit table {name}"
+        return Refused(Invalid.ROW_MISMATCH, name)
     if any(isinstance(value, int) and not -_LARGEST <= value < _LARGEST for value in row):
-        return f"a number in table {name} is out of range"
-    return ""
+        return Refused(Invalid.ROW_NUMBER_RANGE, name)
+    return None
 
 
 class Export:

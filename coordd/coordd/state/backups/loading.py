@@ -8,6 +8,7 @@ from typing import Any
 
 from coordd.errors import InvalidError
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state.backups import export as archived
 from coordd.state.file.connections import FAILURES, connect, storage_error
 from coordd.state.limits import Limits
@@ -29,13 +30,13 @@ def load(path: Path, chunks: Iterable[bytes]) -> Machine:
                     raise InvalidError(f"this version knows no table {name[:64]!a}")
                 for row in table_rows:
                     if reason := archived.row_error(name, table.columns, row):
-                        raise InvalidError(reason)
+                        raise reason.as_error()
                     table.put(table.row(*row))
                 table.flush()
         rows.store_digests()
         connection.execute("COMMIT")
     except sqlite3.IntegrityError as error:
-        raise InvalidError("two rows of the archive exclude each other") from error
+        raise Refused(Invalid.DUPLICATE_ROWS).as_error() from error
     except FAILURES as error:
         raise storage_error(error) from error
     finally:

@@ -35,13 +35,14 @@ from coordd.messages import levels
 from coordd.messages.archive import BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.command import Done, ExpireSessions
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Refused
 from coordd.state.access import invalidation
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.backups import export
 from coordd.state.datacenters import datacenters, mirror
 from coordd.state.file.tables import Table
 from coordd.state.keys import mvcc
-from coordd.state.limits import Refused, check_name
+from coordd.state.limits import check_name, refuse_for
 from coordd.state.locks import keys as lock_keys
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows
@@ -80,13 +81,9 @@ class Leftovers(NamedTuple):
 def begin(rows: Rows, command: BeginRestore) -> Done:
     check_name("id of a restore", command.id, strict=True)
     if command.info.feature_level > rows.feature_level:
-        raise Refused(
-            "conflict",
-            f"the archive is of feature level {command.info.feature_level}, the cluster is at {rows.feature_level}:"
-            " upgrade it first",
-        )
+        raise Refused(Conflict.BACKUP_TOO_NEW, command.info.feature_level, rows.feature_level)
     if any(table.count for table in rows.staged.values()):
-        raise Refused("busy", "there are still rows of an earlier restore: clear them first")
+        raise Refused(Busy.RESTORE_LEFTOVERS)
     if command.info.cluster_id:
         keep_password_salt(rows.staged["password_salts"], command.info.cluster_id)
     rows.restores.put(RestoreRow(_UNDER_WAY, command.id, rows.index, 0, int(command.info.access_control)))
@@ -98,9 +95,9 @@ def add(rows: Rows, command: RestoreRows) -> Done:
     try:
         chunk = export.decode(command.data)
     except UNREADABLE as error:
-        raise Refused("invalid", "the portion can't be read") from error
+        raise Refused(Invalid.UNREADABLE_CHUNK) from error
     if sum(len(table_rows) for _, table_rows in chunk) > rows.limits.rows_for_one_command:
-        raise Refused("invalid", "too many rows in one portion")
+        raise Refused(Invalid.CHUNK_TOO_LARGE)
     fitted = [(name, [_fit(rows, name, row, under_way.begun) for row in table_rows]) for name, table_rows in chunk]
     for name, table_rows in fitted:
         for row in table_rows:
@@ -209,15 +206,15 @@ def _exchange(rows: Rows, access_control: bool) -> None:
         try:
             table.take(twin)
         except sqlite3.IntegrityError as error:
-            raise Refused("invalid", "two rows of the archive exclude each other") from error
+            raise Refused(Invalid.DUPLICATE_ROWS) from error
 
 
 def _under_way(rows: Rows, restore: str, chunks: int) -> RestoreRow:
     row = rows.restores.get(_UNDER_WAY)
     if row is None or row.id != restore:
-        raise Refused("not-found", "no such restore is under way: another one may have taken its place")
+        raise Refused(NotFound.UNKNOWN_RESTORE)
     if row.portions != chunks:
-        raise Refused("conflict", f"{row.portions} portions of this restore are here, not {chunks}")
+        raise Refused(Conflict.MISSING_CHUNKS, row.portions, chunks)
     return row
 
 
@@ -225,9 +222,8 @@ def _fit(rows: Rows, name: str, row: tuple[Any, ...], index: int) -> Any:
     """Convert a row of the archive to one of the table. Raises: Refused."""
     table = rows.staged.get(name)
     if table is None or TABLES[name].facts.since > max(_ARCHIVES_SINCE, rows.feature_level):
-        raise Refused("invalid", f"an archive holds no table {name[:64]!a}")
-    if reason := export.row_error(name, table.columns, row):
-        raise Refused("invalid", reason)
+        raise Refused(Invalid.UNKNOWN_TABLE, name[:64])
+    refuse_for(export.row_error(name, table.columns, row))
     return table.row(
         *(index if column in _INDEXES else value for column, value in zip(table.columns, row, strict=True))
     )
@@ -237,7 +233,7 @@ def _check_references(rows: Rows) -> None:
     for name, key, other in _REFERENCES:
         lost = f"SELECT 1 FROM {name} WHERE ({key}) NOT IN (SELECT {key} FROM {other}) LIMIT 1"  # noqa: S608
         if rows.connection.execute(lost).fetchone():
-            raise Refused("invalid", f"a row of {name} in the archive belongs to nothing in {other}")
+            raise Refused(Invalid.DANGLING_ROW, name, other)
 
 
 def _wake_all(rows: Rows) -> None:

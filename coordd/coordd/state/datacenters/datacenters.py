@@ -27,13 +27,14 @@ from coordd.messages.datacenter import (
     ServerElsewhere,
 )
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.refusals import Busy, Conflict, Denied, Invalid, Refused
 from coordd.state import groups
 from coordd.state.access import acl
 from coordd.state.access.authorizers import Authorizers
 from coordd.state.access.permissions import ACL_WRITE, INTERNAL, OPERATOR_WRITE, Permission, Permissions
 from coordd.state.events.wall_clock import date
 from coordd.state.file.tables import Table
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import DatacenterRow, DatacenterTokenRow, InvitationRow, OfferRow
 from coordd.state.topics import fold
@@ -45,16 +46,16 @@ _POLICY = "datacenter-"
 
 def invite(rows: Rows, command: InviteDatacenter) -> Done:
     if len(command.secret_hash) != _HASH_BYTES:
-        raise Refused("invalid", "a secret's hash has 32 bytes")
+        raise Refused(Invalid.HASH_LENGTH)
     today = date(rows)
     if command.expires <= today:
-        raise Refused("invalid", "the invitation would be over already")
+        raise Refused(Invalid.INVITATION_EXPIRED)
     for old in rows.invitations.select("WHERE expires <= ?", (today,)):
         rows.invitations.delete(old.secret_sha256)
         rows.offers.delete(old.secret_sha256)
     hashed = command.secret_hash.hex()
     if rows.invitations.count >= MAX_INVITATIONS and rows.invitations.get(hashed) is None:
-        raise Refused("busy", f"{MAX_INVITATIONS} invitations are open: wait until one is over")
+        raise Refused(Busy.TOO_MANY_INVITATIONS, MAX_INVITATIONS)
     if rows.invitations.get(hashed) is None:
         if command.offer is not None:
             acl.check_offer(rows, command.offer.accessor, command.offer.rules)
@@ -100,42 +101,32 @@ def require_joinable(rows: Rows, command: JoinDatacenter, clocks: int = 0) -> Da
         or invitation.expires <= max(date(rows), clocks)
         or invitation.used_by not in ("", command.cluster_id)
     ):
-        raise _unknown()
+        raise Refused(Denied.UNKNOWN_INVITATION)
     check_name("datacenter name", command.name, strict=True, length=63)
     check_name("name of this cluster", command.known_as, strict=True, length=63)
     check_name("cluster id", command.cluster_id, strict=True)
     check_text("token", command.token, _TEXT_LENGTH)
     _check_servers(command.servers)
     if command.cluster_id == rows.cluster_id():
-        raise Refused("conflict", "a cluster can't join itself")
+        raise Refused(Conflict.JOINS_ITSELF)
     if fold(command.name) == fold(command.known_as):
-        raise _namesake(command.name)
+        raise Refused(Conflict.SAME_CLUSTER_NAME, command.name)
     old = None
     for row in rows.datacenters.select("ORDER BY name"):
         if row.cluster_id == command.cluster_id and row.name != command.name:
-            raise Refused("conflict", f"this cluster is joined as {row.name} already: leave that first")
+            raise Refused(Conflict.JOINED_UNDER_OTHER_NAME, row.name)
         if row.cluster_id != command.cluster_id and fold(row.name) == fold(command.name):
-            raise Refused("conflict", f"another cluster is joined as {row.name}: leave that first")
+            raise Refused(Conflict.DATACENTER_NAME_TAKEN, row.name)
         old = row if row.name == command.name else old
     if old is None and rows.datacenters.count >= MAX_DATACENTERS:
-        raise Refused("busy", f"at most {MAX_DATACENTERS} datacenters can be joined")
+        raise Refused(Busy.TOO_MANY_DATACENTERS, MAX_DATACENTERS)
     if rows.feature_level >= levels.DATACENTER_TOKENS:
         _require_new_name(rows, command, old, invitation)
     elif old is not None and invitation is not None and not invitation.used_by:
         keys = {key for _, key in from_json(old.servers)}
         if not keys.issuperset(server.public_key for server in command.servers):
-            text = f"{old.name} is joined already, with other keys: leave it first, if that is right"
-            raise Refused("conflict", text)
+            raise Refused(Conflict.JOINED_WITH_OTHER_KEYS, old.name)
     return old
-
-
-def _unknown() -> Refused:
-    text = "this invitation is unknown, over or used: `coordctl datacenter invite` makes another"
-    return Refused("denied", text)
-
-
-def _namesake(name: str) -> Refused:
-    return Refused("conflict", f"both clusters are named {name}: change `cluster_name` of one of them")
 
 
 def _require_new_name(
@@ -147,19 +138,18 @@ def _require_new_name(
         groups.check_cluster_name(what, text)
     known = rows.configuration
     if known is not None and fold(command.name) == fold(known.cluster_name):
-        raise _namesake(command.name)
+        raise Refused(Conflict.SAME_CLUSTER_NAME, command.name)
     if groups.is_colocated(rows, command.name):
-        raise Refused("conflict", f"{command.name} runs on the servers of this cluster, and is known already")
+        raise Refused(Conflict.JOINS_OWN_GROUP, command.name)
     if invitation is None:
         return
     if old is None and invitation.used_by:
-        raise _unknown()
+        raise Refused(Denied.UNKNOWN_INVITATION)
     requested = _row_of(command, 0, 0)
     if old is not None and (
         not invitation.used_by or requested != old._replace(servers=requested.servers, create_index=0, modify_index=0)
     ):
-        text = f"{old.name} is joined there already, and an invitation changes nothing about it: leave it there first"
-        raise Refused("conflict", text)
+        raise Refused(Conflict.JOINED_REMOTELY, old.name)
 
 
 def _bind(rows: Rows, command: JoinDatacenter) -> None:
@@ -238,9 +228,7 @@ def leave(rows: Rows, command: LeaveDatacenter) -> Done:
     if rows.datacenters.get(command.name) is None:
         return Done(rows.index, ok=False)
     if groups.is_colocated(rows, command.name):
-        raise Refused(
-            "conflict", f"{command.name} runs on the servers of this cluster, and can only be removed as a group"
-        )
+        raise Refused(Conflict.LEAVES_OWN_GROUP, command.name)
     _unbind(rows, command.name)
     rows.datacenters.delete(command.name)
     rows.touch("datacenters")
@@ -278,8 +266,8 @@ class _AsDatacenter(Permission):
         if not self.granted(authorizer):
             name = self.datacenter[:64]
             raise DeniedError(
-                f"permission denied: only the servers of datacenter {name!a} may say this, with the token that was"
-                " made for them when it joined, or who has the permission 'operator:write'"
+                f"permission denied: only the servers of datacenter {name!a} may send this, with the token that"
+                " was created when it joined; other tokens need the permission 'operator:write'"
             )
 
 
@@ -351,8 +339,8 @@ def _hashed(secret: bytes) -> str:
 
 def _check_servers(servers: tuple[ServerElsewhere, ...]) -> None:
     if not 1 <= len(servers) <= MAX_SERVERS:
-        raise Refused("invalid", f"a datacenter has 1 to {MAX_SERVERS} servers")
+        raise Refused(Invalid.DATACENTER_SERVER_COUNT, MAX_SERVERS)
     for server in servers:
         check_name("address of a server", server.address, length=_TEXT_LENGTH)
         if len(server.public_key) != _KEY_LENGTH or not server.public_key.isascii():
-            raise Refused("invalid", f"a server's public key has {_KEY_LENGTH} characters")
+            raise Refused(Invalid.PUBLIC_KEY_LENGTH, _KEY_LENGTH)

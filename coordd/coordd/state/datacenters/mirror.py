@@ -24,7 +24,8 @@ from coordd.messages.command import Done, KvPut
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
 from coordd.messages.query import KvList
-from coordd.state import groups
+from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Refused
+from coordd.state import groups, refusals
 from coordd.state.access.permissions import Moving, Permission, Permissions
 from coordd.state.datacenters import datacenters, mirror_rules
 from coordd.state.datacenters.mirror_rules import Held
@@ -36,7 +37,7 @@ from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES
 from coordd.state.keys.ranges import keys_within
 from coordd.state.keys.schema import KvRow
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
@@ -143,23 +144,23 @@ def _keep(rows: Rows, copy: CopyRow) -> None:
 def _need(rows: Rows, prefix: str) -> CopyRow:
     copy = rows.copies.get(prefix)
     if copy is None:
-        raise Refused("not-found", f"no datacenter is followed for the prefix {prefix[:64]!a}")
+        raise Refused(NotFound.UNKNOWN_MIRROR, prefix[:64])
     return copy
 
 
 def _require_room(rows: Rows, prefix: str) -> None:
     check_text("prefix", prefix, rows.limits.key_bytes)
     if "\0" in prefix:
-        raise Refused("invalid", "a prefix has no NUL")
+        raise Refused(Invalid.NUL_IN_PREFIX)
     if rows.copies.get(prefix) is None and rows.copies.count >= MAX_MIRRORS:
-        raise Refused("busy", f"at most {MAX_MIRRORS} prefixes can be followed")
+        raise Refused(Busy.TOO_MANY_MIRRORS, MAX_MIRRORS)
     if other := mirror_rules.overlapping(prefix, map(str, rows.copies.column("prefix", "ORDER BY prefix"))):
-        raise Refused("conflict", f"{other[:64]!a} has to do with another datacenter already, and overlaps")
+        raise Refused(Conflict.MIRROR_OVERLAPS, other[:64])
 
 
 def follow(rows: Rows, command: m.FollowKeys) -> Done:
     if rows.datacenters.get(command.source) is None:
-        raise Refused("not-found", f"no datacenter {command.source[:64]!a} is joined")
+        raise Refused(NotFound.UNKNOWN_DATACENTER, command.source[:64])
     _require_room(rows, command.prefix)
     epoch = groups.known_epoch(rows, command.prefix, command.source)
     here, copy = _LocalKeys(rows, command.prefix), rows.copies.get(command.prefix)
@@ -168,9 +169,9 @@ def follow(rows: Rows, command: m.FollowKeys) -> Done:
         _keep(rows, new._replace(agreed=int(command.deletions), epoch=epoch))
         return Done(rows.index)
     if copy.in_charge:
-        raise Refused("conflict", f"{command.prefix[:64]!a} is written here: promote it in {copy.peer[:64]!a}")
+        raise Refused(Conflict.FOLLOWS_OWN_PREFIX, command.prefix[:64], copy.peer[:64])
     if copy.peer != command.source:
-        raise Refused("conflict", f"{command.prefix[:64]!a} follows {copy.peer[:64]!a}: unfollow it first")
+        raise Refused(Conflict.FOLLOWS_OTHER_SOURCE, command.prefix[:64], copy.peer[:64])
     _keep(rows, mirror_rules.resumed(copy, here, deletions=command.deletions))
     return Done(rows.index)
 
@@ -185,7 +186,7 @@ def begins(rows: Rows, command: m.FollowKeys) -> bool:
 def promote(rows: Rows, command: m.PromoteKeys) -> Done:
     copy = _need(rows, command.prefix)
     if groups.is_colocated(rows, copy.peer):  # its mirror would be assumed complete
-        raise Refused("conflict", f"{copy.peer[:64]} must hand the keys over: move them there")
+        raise Refused(Conflict.PROMOTES_GROUP_PREFIX, copy.peer[:64])
     new = mirror_rules.promoted(copy, rows.cluster_id(), incomplete=command.incomplete)
     if rows.feature_level >= levels.HISTORY_OF_MOVES:  # the peer will follow the MVCC history
         mvcc.configure(rows, SetHistory(first_use=True))
@@ -196,7 +197,7 @@ def promote(rows: Rows, command: m.PromoteKeys) -> Done:
 def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
     copy = _need(rows, command.prefix)
     if copy.in_charge and groups.is_colocated(rows, copy.peer):
-        raise Refused("conflict", f"{copy.peer[:64]} has not let go of the keys yet: that ends by itself")
+        raise Refused(Conflict.UNFOLLOWS_DURING_MOVE, copy.peer[:64])
     doubts = _LocalKeys(rows, command.prefix).doubts(rows.chunk + 1)
     for key in doubts[: rows.chunk]:
         rows.copy_doubts.delete(command.prefix, key)
@@ -211,7 +212,7 @@ def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
 
 def yield_keys(rows: Rows, command: m.YieldKeys) -> Done:
     if rows.datacenters.get(command.to) is None:
-        raise Refused("not-found", f"no datacenter {command.to[:64]!a} is joined")
+        raise Refused(NotFound.UNKNOWN_DATACENTER, command.to[:64])
     check_name("cluster", command.holder)
     check_text("lineage", command.lineage)
     if groups.is_colocated(rows, command.to):
@@ -253,8 +254,10 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
         heard_at = copy.heard_at if command.trouble else command.at
         _keep(rows, copy._replace(trouble=command.trouble[: m.MAX_TROUBLE], heard_at=heard_at))
         return Done(rows.index)
-    if problem := _chunk_error(rows, command.prefix, command.part):
-        _keep(rows, copy._replace(trouble=problem))
+    try:
+        _check_chunk(rows, command.prefix, command.part)
+    except Refused as refusal:
+        _keep(rows, copy._replace(trouble=refusals.stored(refusal, rows.feature_level, max_text=None)))
         return Done(rows.index, ok=False)
     cluster = rows.cluster_id() if groups.is_colocated(rows, command.source) else ""
     new = mirror_rules.take(copy, command.part, _LocalKeys(rows, command.prefix, command.at), cluster)
@@ -265,19 +268,15 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
     return Done(rows.index, ok=new is not None)
 
 
-def _chunk_error(rows: Rows, prefix: str, part: m.CopyPart) -> str:
+def _check_chunk(rows: Rows, prefix: str, part: m.CopyPart) -> None:
     if max(len(part.holder), len(part.to.lineage)) > _LONGEST_NAME:
-        return "the answer from there makes no sense"
+        raise Refused(Invalid.CHUNK_MALFORMED)
     for change in part.changes:
         if not change.key.startswith(prefix):
-            return f"{change.key[:64]!a} came, which is not below the prefix"
+            raise Refused(Invalid.CHUNK_KEY_OUTSIDE, change.key[:64])
         if not 0 <= change.flags < 1 << 64:
-            return "flags came that are no unsigned 64-bit integer"
-        try:
-            kv.check_pair(rows, change.key, change.value or b"", kv.max_large_value(rows))
-        except Refused as refused:
-            return refused.text
-    return ""
+            raise Refused(Invalid.CHUNK_FLAGS_RANGE)
+        kv.check_pair(rows, change.key, change.value or b"", kv.max_large_value(rows))
 
 
 def after_restore(rows: Rows) -> None:
@@ -395,9 +394,7 @@ def read(rows: Rows, query: m.ReadCopy, authorizer: Authorizer, accessor: str) -
     prefix = query.prefix
     for copy in rows.copies.select("WHERE in_charge = 0 ORDER BY prefix"):
         if copy.prefix.startswith(prefix) or prefix.startswith(copy.prefix):
-            raise Refused(
-                "conflict", f"{copy.prefix[:64]!a} is a copy here: datacenter {copy.peer[:64]!a} is in charge"
-            )
+            raise Refused(Conflict.READS_FROM_MIRROR, copy.prefix[:64], copy.peer[:64])
     known, moved = rows.copies.get(prefix), groups.epoch_of(rows, prefix)
     epoch, holder = moved or ((known.epoch, known.holder) if known is not None else (0, ""))
     return mirror_rules.next_part(prefix, query.after, epoch, holder, _PrimaryKeys(rows, prefix))
@@ -444,7 +441,7 @@ def _shown(rows: Rows, row: CopyRow) -> m.MirrorInfo:
         mirror_rules.position(row),
         bool(row.whole),
         row.stopped,
-        row.trouble,
+        refusals.wording(row.trouble),
         row.heard_at,
         row.current_at,
         len(rows.kept_aside.column("1", f"WHERE {where} LIMIT {_MAX_COUNTED_CONFLICTS}", bounds)),

@@ -30,8 +30,8 @@ import msgspec
 
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.mirror import MAX_EPOCHS, CopiedKey, CopiedTo, CopyPart, YieldKeys
+from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.state.datacenters.schema import CopyRow
-from coordd.state.limits import Refused
 from coordd.types import Index
 
 MAX_PARTS = 10
@@ -250,13 +250,11 @@ def _replace(copy: CopyRow, change: CopiedKey, here: FollowingSide) -> None:
 def promoted(copy: CopyRow, cluster: str, *, incomplete: bool = False) -> CopyRow:
     """Make this side the primary. Raises: Refused."""
     if copy.in_charge:
-        raise Refused("conflict", f"{copy.prefix[:64]!a} is written here already")
+        raise Refused(Conflict.ALREADY_PROMOTED, copy.prefix[:64])
     if not (copy.whole or incomplete):
-        raise Refused(
-            "conflict", f"the copy of {copy.prefix[:64]!a} is not complete: some of its keys are missing or old"
-        )
+        raise Refused(Conflict.MIRROR_INCOMPLETE, copy.prefix[:64])
     if copy.epoch >= MAX_EPOCHS:
-        raise Refused("invalid", f"nobody can be promoted after epoch {copy.epoch}: unfollow the prefix")
+        raise Refused(Invalid.TOO_MANY_EPOCHS, copy.epoch)
     return copy._replace(in_charge=1, epoch=copy.epoch + 1, holder=cluster, stopped="", trouble="")
 
 

@@ -6,9 +6,9 @@ lock ends, leave such keys untouched.
 
 from coordd.messages.key_bytes import byte_range
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.refusals import Conflict, Refused
 from coordd.state.datacenters.schema import ConflictRow
 from coordd.state.keys.schema import KvRow
-from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 
 
@@ -47,6 +47,4 @@ def require_own_range(rows: Rows, key: str, end: str | None) -> None:
 
 def _refuse(rows: Rows, prefix: str) -> None:
     peer = rows.copies.need(prefix).peer
-    raise Refused(
-        "conflict", f"keys below {prefix[:64]!a} are a copy of those in datacenter {peer[:64]!a}: write there"
-    )
+    raise Refused(Conflict.MIRROR_READ_ONLY, prefix[:64], peer[:64])

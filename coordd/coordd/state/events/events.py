@@ -5,8 +5,9 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents
+from coordd.messages.refusals import Invalid, Refused
 from coordd.state.access import visible
-from coordd.state.limits import Refused, check_name, check_text
+from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.schema import EventRow
 
@@ -18,7 +19,7 @@ def fire(rows: Rows, command: FireEvent) -> Done:
     check_name("event id", command.id, strict=True)
     check_name("event name", command.name, length=MAX_BYTES)
     if len(command.name.encode()) + len(command.payload) > MAX_BYTES:
-        raise Refused("invalid", f"name and payload of an event have at most {MAX_BYTES} bytes")
+        raise Refused(Invalid.EVENT_TOO_LARGE, MAX_BYTES)
     for text in (command.node_filter, command.service_filter, command.tag_filter):
         check_text("event filter", text, 1024)
     excess = rows.events.count + 1 - rows.limits.events

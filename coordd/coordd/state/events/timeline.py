@@ -25,6 +25,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import prefix_end
+from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.timeline import (
     MAX_ROWS,
     BringPast,
@@ -38,7 +39,7 @@ from coordd.state.events import wall_clock
 from coordd.state.file.tables import SqlValue
 from coordd.state.keys import mvcc
 from coordd.state.keys.ranges import keys_within
-from coordd.state.limits import MAX_TIME, Refused, check_name
+from coordd.state.limits import MAX_TIME, check_name
 from coordd.state.locks.holders import user_of
 from coordd.state.rows import Rows
 from coordd.state.schema import TimelineRow
@@ -92,7 +93,7 @@ def _drop_old(rows: Rows) -> None:
 def note_leader(rows: Rows, command: NoteLeader) -> Done:
     check_name("server", command.server)
     if abs(command.ahead) > MAX_TIME:
-        raise Refused("invalid", "the clock is out of range")
+        raise Refused(Invalid.CLOCK_RANGE)
     if not rows.clock.column("1", "WHERE term = ? LIMIT 1", (command.term,)):
         note(rows, "server", command.server, "leads", text=f"term {command.term}")
     wall_clock.note(rows, command.term, command.ahead)
@@ -112,7 +113,7 @@ def import_timeline(rows: Rows, command: BringPast) -> Done:
     for place, event in enumerate(command.rows, command.first):
         strings = (event.kind, event.node, event.service, event.name, event.what, event.text)
         if event.kind not in _KINDS or max(map(len, strings)) > _LONGEST_BEFORE:
-            raise Refused("invalid", "a row of the timeline can't be read")
+            raise Refused(Invalid.UNREADABLE_TIMELINE_ROW)
         rows.timeline.put(TimelineRow(0, place, event.time, *strings))
     _drop_old(rows)
     if command.history is not None:
@@ -135,7 +136,7 @@ def note_servers(rows: Rows, before: Configuration, after: Configuration) -> Non
 def listed(rows: Rows, query: ListTimeline, authorizer: Authorizer, accessor: str) -> Timeline:
     """Return a page. Raises: Refused."""
     if sum((bool(query.service), bool(query.node), query.lock is not None, query.key is not None)) > 1:
-        raise Refused("invalid", "specify at most one of service, node, lock and key")
+        raise Refused(Invalid.TOO_MANY_TIMELINE_FILTERS)
     maximum = max(1, min(query.limit, MAX_ROWS))
     if query.key is not None:
         page = _keys(rows, query, maximum)
@@ -154,7 +155,7 @@ def _parse_cursor(text: str, numbers: int) -> tuple[int, ...]:
         return (_LAST,) * numbers
     parts = text.split(" ", numbers)
     if len(parts) < numbers or not all(part.isdecimal() and len(part) < 20 for part in parts[:numbers]):
-        raise Refused("invalid", "invalid page cursor: use the one from the previous page")
+        raise Refused(Invalid.INVALID_CURSOR)
     return tuple(min(int(part), _LAST) for part in parts[:numbers])
 
 

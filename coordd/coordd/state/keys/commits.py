@@ -9,10 +9,11 @@ from collections.abc import Callable
 
 from coordd.messages import command as c
 from coordd.messages.query import StepError, Transacted
+from coordd.messages.refusals import Busy, Invalid, Moved, Refused
 from coordd.messages.two_phase import MAX_PAUSE_MS, ForgetCommits, PauseCommits, ResumeCommits
 from coordd.state.keys import transactions
 from coordd.state.keys.schema import CommitPauseRow, CommitRow
-from coordd.state.limits import Refused, check_name, later
+from coordd.state.limits import check_name, later
 from coordd.state.rows import Rows
 
 MAX_COMMITS = 8_192
@@ -35,13 +36,13 @@ def decide(
     """Commit the transaction, unless a step fails here or has failed in a group. `run` applies one
     command, whichever cluster owns its keys. Raises: Refused."""
     if (command.began_in, command.shard_map) != (rows.term, shard_map_index(rows)):
-        raise Refused("moved", "the leader or the shard map changed during the transaction: try again")
+        raise Refused(Moved.TRANSACTION_OUTDATED)
     if paused_until(rows) > rows.now:
-        raise Refused("moved", "a backup or restore has paused transactions across groups: try again")
+        raise Refused(Moved.COMMITS_PAUSED)
     if rows.commits.count + len(command.prepared) > MAX_COMMITS:
-        raise Refused("moved", "too many transactions across groups are unresolved: try again")
+        raise Refused(Moved.TOO_MANY_COMMITS)
     part = c.Transaction(command.steps, command.readable)
-    result = transactions.apply(rows, part, run, dry_run=bool(command.errors))
+    result = transactions.apply(rows, part, run, dry_run=bool(command.errors), raising=command.single_write)
     if result.errors or command.errors:
         return _failed(rows, command, result.errors)
     rows.last_commit_index = rows.index
@@ -54,11 +55,11 @@ def decide(
 
 def _failed(rows: Rows, command: c.DecideTransaction, own: tuple[StepError, ...]) -> Transacted | c.Done:
     """Return the result of an aborted transaction, with the first error of each step. Raises:
-    Refused if the client sent a single write, which would have raised it."""
+    Refused if the client sent a single write that a group has refused."""
     if command.single_write:
-        code, text = (own[0].code, own[0].text) if own else command.errors[0][1:]
-        if own or code != "conflict":
-            raise Refused(code, text)
+        _, code, text = command.errors[0]
+        if code != "conflict":
+            raise Refused(Invalid.RELAYED, text, code=code)
         return c.Done(rows.index, ok=False)
     errors = [StepError(command.numbers[error.step], error.code, error.text) for error in own]
     errors += [StepError(*error) for error in command.errors]
@@ -74,14 +75,14 @@ def forget(rows: Rows, command: ForgetCommits) -> c.Done:
 def pause(rows: Rows, command: PauseCommits) -> c.Done:
     check_name("id of a pause", command.id, strict=True)
     if not 0 < command.ttl_ms <= MAX_PAUSE_MS:
-        raise Refused("invalid", f"invalid pause of {command.ttl_ms} ms: expected 1 to {MAX_PAUSE_MS}")
+        raise Refused(Invalid.PAUSE_RANGE, command.ttl_ms, MAX_PAUSE_MS)
     if rows.commit_pauses.get(command.id) is None:
         if command.renew:
             return c.Done(rows.index, ok=False)
         if rows.commit_pauses.count >= MAX_PAUSES:
             oldest = rows.commit_pauses.select("ORDER BY until, id LIMIT 1")[0]
             if oldest.until > rows.now:
-                raise Refused("busy", "too many backups and restores are in progress: try again")
+                raise Refused(Busy.TOO_MANY_PAUSES)
             rows.commit_pauses.delete(oldest.id)
     rows.commit_pauses.put(CommitPauseRow(command.id, later(rows.now, command.ttl_ms)))
     return c.Done(rows.index)

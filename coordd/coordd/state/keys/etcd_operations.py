@@ -18,7 +18,6 @@ from coordd.messages import levels
 from coordd.messages.command import KvPut
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
-    READ_FROM_HISTORY,
     Choice,
     Compare,
     Deleted,
@@ -34,6 +33,7 @@ from coordd.messages.keyspace import (
     TxnResult,
     parts,
 )
+from coordd.messages.refusals import Conflict, Invalid, NotFound, Refused
 from coordd.state import views
 from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
@@ -41,7 +41,6 @@ from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revision, read_range
 from coordd.state.keys.ranges import is_within, keys_within
 from coordd.state.keys.schema import KvRow
-from coordd.state.limits import Refused
 from coordd.state.locks import locks
 from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.rows import Rows
@@ -96,7 +95,7 @@ def change(rows: Rows, command: KvChange) -> KvOutcome:
 
 def read(rows: Rows, query: KvRead, authorizer: Authorizer, accessor: str) -> KvOutcome:
     if not only_reads(query.operation):
-        raise Refused("invalid", "an operation that changes something must be sent as a command")
+        raise Refused(Invalid.WRITE_IN_QUERY)
     return _run_whole(rows, query.operation, 0)
 
 
@@ -142,7 +141,7 @@ def _check_transaction(rows: Rows, choice: Choice) -> None:
     _check_depth(choice, 1, _MAX_DEPTH if rows.feature_level >= levels.ETCD_LIMITS else _MAX_DEPTH_BELOW_11)
     all_parts = parts(choice)
     if len(all_parts) > _MAX_IN_ALL:
-        raise Refused("invalid", f"a transaction has at most {_MAX_IN_ALL} operations and comparisons in all")
+        raise Refused(Invalid.TXN_TOO_LARGE, _MAX_IN_ALL)
     if len([part for part in all_parts if type(part) not in _READING]) > 1:
         _changed(rows, choice)
     _check_work(rows, choice, all_parts)
@@ -170,20 +169,12 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
                 else 0
             )
             if keys < 0 and type(operation) is Choice:
-                raise Refused(
-                    "invalid",
-                    f"the ranges of a transaction have more than {_MAX_SCANNED} keys in all: read them one by one",
-                )
+                raise Refused(Invalid.TXN_SCANS_TOO_MANY_KEYS, _MAX_SCANNED)
             if size < 0:
-                raise Refused(
-                    "invalid", f"more than {_MAX_COMPARED_BYTES >> 20} MiB would be compared: ask for less at once"
-                )
+                raise Refused(Invalid.TXN_COMPARES_TOO_MUCH, _MAX_COMPARED_BYTES >> 20)
             passed -= value_bytes if rows.feature_level >= levels.ETCD_WORK_LIMITS else 0
             if passed < 0 and type(operation) is Choice:
-                raise Refused(
-                    "invalid",
-                    f"the ranges of a transaction have more than {_MAX_PASSED_BYTES >> 20} MiB in all: read them one by one",
-                )
+                raise Refused(Invalid.TXN_SCANS_TOO_MUCH, _MAX_PASSED_BYTES >> 20)
 
 
 def _compares_values(one: Operation | Compare) -> bool:
@@ -192,9 +183,9 @@ def _compares_values(one: Operation | Compare) -> bool:
 
 def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
     if max(len(choice.compare), len(choice.success), len(choice.failure)) > MAX_OPERATIONS:
-        raise Refused("invalid", f"more than {MAX_OPERATIONS} operations or comparisons in one list of a transaction")
+        raise Refused(Invalid.TXN_LIST_TOO_LONG, MAX_OPERATIONS)
     if depth > max_depth:
-        raise Refused("invalid", f"more than {max_depth} transactions inside each other")
+        raise Refused(Invalid.TXN_TOO_DEEP, max_depth)
     for nested in choice.success + choice.failure:
         if type(nested) is Choice:
             _check_depth(nested, depth + 1, max_depth)
@@ -218,7 +209,7 @@ def _changed_by_all(rows: Rows, operations: Iterable[Operation]) -> tuple[set[st
     for operation in operations:
         new, deleted = _changed(rows, operation)
         if (puts or ranges) and (twice := puts & new or _within(rows, new, ranges) or _within(rows, puts, deleted)):
-            raise Refused("invalid", f"duplicate key in a transaction: {min(twice)[:64]!a}")
+            raise Refused(Invalid.TXN_DUPLICATE_KEY, min(twice)[:64])
         puts |= new
         ranges += deleted
     return puts, ranges
@@ -293,18 +284,16 @@ def _require_possible(rows: Rows, operations: list[ReadRange | Put | DeleteRange
         else rows.limits.rows_for_one_command
     )
     if deleted > limit:
-        raise Refused("invalid", f"more than {limit} keys: delete them in smaller parts")
+        raise Refused(Invalid.RANGE_TOO_LARGE, limit)
     if shown > _MAX_PREVIOUS_BYTES:
         stays_readable = rows.feature_level >= levels.ETCD_LIMITS and shown <= position(rows).keep_bytes // 2
-        hint = f"; {READ_FROM_HISTORY}" if stays_readable else ""
-        raise Refused("invalid", f"the previous values have more than {_MAX_PREVIOUS_BYTES >> 20} MiB{hint}")
+        reason = Invalid.PREVIOUS_IN_HISTORY if stays_readable else Invalid.PREVIOUS_TOO_LARGE
+        raise Refused(reason, _MAX_PREVIOUS_BYTES >> 20)
 
 
 def _check_replaced(rows: Rows, size: int) -> None:
     if size > _MAX_REPLACED_BYTES and rows.feature_level >= levels.ETCD_WORK_LIMITS:
-        raise Refused(
-            "invalid", f"the values there have more than {_MAX_REPLACED_BYTES >> 20} MiB: change them in smaller parts"
-        )
+        raise Refused(Invalid.REPLACES_TOO_MUCH, _MAX_REPLACED_BYTES >> 20)
 
 
 def _check_put(rows: Rows, put: Put) -> KvRow | None:
@@ -313,13 +302,13 @@ def _check_put(rows: Rows, put: Put) -> KvRow | None:
     require_own(rows, put.key)
     old = rows.kv.get(put.key)
     if old is None and (put.value is None or put.lease is None):
-        raise Refused("not-found", f"key {put.key[:64]!a} does not exist: it has neither value nor lease to keep")
+        raise Refused(NotFound.NO_KEY_TO_KEEP, put.key[:64])
     if put.lease:
         session = rows.sessions.get(put.lease)
         if session is None or session.behavior != "delete":
-            raise Refused("not-found", f"lease {put.lease[:64]!a} does not exist")
+            raise Refused(NotFound.UNKNOWN_LEASE, put.lease[:64])
         if _is_locked(rows, old) or not lock_waits.may_take_key(rows, put.key, put.lease):
-            raise Refused("conflict", f"key {put.key[:64]!a} is locked by another session")
+            raise Refused(Conflict.KEY_LOCKED, put.key[:64])
     return old
 
 

@@ -19,10 +19,11 @@ from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.footprint import Footprint, footprint
 from coordd.messages.query import Keys, ReadPart, Transacted
+from coordd.messages.refusals import Busy, Conflict, Moved, NoPath, Refused
 from coordd.messages.two_phase import ListIntents, ResolveIntent
 from coordd.state.keys import kv, transactions
 from coordd.state.keys.schema import IntentRow
-from coordd.state.limits import Refused, check_name
+from coordd.state.limits import check_name
 from coordd.state.rows import Rows
 
 MAX_INTENTS = 128
@@ -39,7 +40,7 @@ def is_locked(rows: Rows, keys: Footprint) -> bool:
 def require_unlocked(rows: Rows, command: c.Command) -> None:
     """Raises: Refused if the command conflicts with an intent."""
     if is_locked(rows, footprint(command)):
-        raise Refused("moved", "a transaction across groups has locked these keys: try again")
+        raise Refused(Moved.KEYS_HAVE_INTENT)
 
 
 def prepare(rows: Rows, command: c.PrepareTransaction, run: Callable[[c.Command], c.CommandResult]) -> Transacted:
@@ -52,7 +53,7 @@ def prepare(rows: Rows, command: c.PrepareTransaction, run: Callable[[c.Command]
     row = IntentRow(command.id, rows.index, _encode(footprint(command)), changes)
     size = rows.intents.scalar("sum(length(footprint) + length(changes))") + len(row.footprint) + len(changes)
     if rows.intents.count >= MAX_INTENTS or size > MAX_BYTES or rows.intents.get(command.id) is not None:
-        raise Refused("busy", "too many transactions across groups are in progress: try again")
+        raise Refused(Busy.TOO_MANY_INTENTS)
     result = transactions.apply(rows, transaction, run, dry_run=True)
     if not result.errors:
         rows.intents.put(row)
@@ -67,7 +68,7 @@ def _require_own_keys(rows: Rows, transaction: c.Transaction) -> None:
     except (ConflictError, InvalidError):
         is_own = False
     if not is_own:
-        raise Refused("no-path", "these keys are being moved to another cluster: try again")
+        raise Refused(NoPath.KEYS_ARE_MOVING)
 
 
 def _unconditional(change: c.Command) -> c.Command:
@@ -104,7 +105,7 @@ def listed(rows: Rows, query: ListIntents, authorizer: Authorizer, accessor: str
 def read_part(rows: Rows, query: ReadPart, authorizer: Authorizer, accessor: str) -> Transacted:
     """Run a group's steps of a read-only transaction, which the root cluster has authorized."""
     if rows.feature_level < levels.TWO_PHASE_COMMIT:
-        raise Refused("conflict", "transactions across groups need feature level 12")
+        raise Refused(Conflict.NO_TWO_PHASE_COMMIT)
     transactions.check_read_only(query.steps)
     transaction = c.Transaction(query.steps, query.readable)
     _require_own_keys(rows, transaction)

@@ -12,12 +12,12 @@ from coordd.messages import levels
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.key_bytes import is_own_text
 from coordd.messages.keyspace import LEASE, prefix_end
+from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
 from coordd.state.file.tables import SqlValue
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
-from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import wait_queue as lock_waits
@@ -47,7 +47,7 @@ def signed(flags: int) -> int:
 def put(rows: Rows, command: KvPut) -> Done:
     check_pair(rows, command.key, command.value)
     if not 0 <= command.flags <= _MAX_FLAGS:
-        raise Refused("invalid", "flags must be an unsigned 64-bit integer")
+        raise Refused(Invalid.FLAGS_RANGE)
     if rows.copies.count:
         require_own(rows, command.key)
     if command.fence is not None:
@@ -69,11 +69,11 @@ def check_pair(rows: Rows, key: str, value: bytes, maximum: int = 0) -> None:
     maximum = maximum or rows.limits.value_bytes
     size = len(key.encode())
     if not size or "\0" in key or (size > rows.limits.key_bytes_below_3 and size > longest_key(rows)):
-        raise Refused("invalid", f"a key has 1 to {longest_key(rows)} bytes and no NUL")
+        raise Refused(Invalid.KEY_LENGTH, longest_key(rows))
     if rows.feature_level >= levels.BYTE_ORDER_RANGES and not is_own_text(key):
-        raise Refused("invalid", "the key has characters that stand for the bytes of others: write those")
+        raise Refused(Invalid.NONCANONICAL_KEY)
     if len(value) > maximum:
-        raise Refused("invalid", f"a value has at most {maximum} bytes")
+        raise Refused(Invalid.VALUE_TOO_LARGE, maximum)
 
 
 def max_large_value(rows: Rows) -> int:
@@ -131,7 +131,7 @@ def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int
     does not hold."""
     conditions = [condition for condition in (command.cas, command.acquire, command.release) if condition is not None]
     if len(conditions) > 1:
-        raise Refused("invalid", "conflicting conditions: give at most one of cas, acquire and release")
+        raise Refused(Invalid.CONFLICTING_CONDITIONS)
     holder, lock_index = (old.session, old.lock_index) if old else ("", 0)
     if command.cas is not None:
         if (
@@ -142,7 +142,7 @@ def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int
             return None
         return (holder, 0) if command.cas == (old.modify_index if old else 0) else None
     if not conditions[0]:
-        raise Refused("invalid", "missing session")
+        raise Refused(Invalid.MISSING_SESSION)
     if command.release is not None:
         return ("", lock_index) if holder == command.release else None
     return _acquire(rows, command, holder, lock_index)
@@ -151,7 +151,7 @@ def _lock_terms(rows: Rows, command: KvPut, old: KvRow | None) -> tuple[str, int
 def _acquire(rows: Rows, command: KvPut, holder: str, lock_index: int) -> tuple[str, int] | None:
     session = command.acquire or ""
     if rows.sessions.get(session) is None:
-        raise Refused("invalid", f"invalid session {session[:64]!a}")
+        raise Refused(Invalid.UNKNOWN_SESSION, session[:64])
     if holder:
         return (session, lock_index) if holder == session else None
     if _is_delayed(rows, command.key):
@@ -169,7 +169,7 @@ def check_held(rows: Rows, session: str, more: int = 1) -> None:
         return
     held = held_keys.count(rows, session)
     if held + more > limit:
-        raise Refused("busy", f"session {session[:64]} holds {held} keys already; release some first")
+        raise Refused(Busy.TOO_MANY_HELD_KEYS, session[:64], held)
 
 
 def delete(rows: Rows, command: KvDelete) -> Done:
@@ -192,7 +192,7 @@ def delete_tree(rows: Rows, command: KvDeleteTree) -> Done:
     tail = f"WHERE {where} AND modify_index <= ? ORDER BY key LIMIT {limit + 1}"
     keys = rows.kv.column("key", tail, (*bounds, command.until or _LAST_INDEX))
     if len(keys) > limit and not command.in_parts:
-        raise Refused("invalid", f"more than {limit} keys begin so; delete them in smaller parts")
+        raise Refused(Invalid.TREE_TOO_LARGE, limit)
     remove_all(rows, keys[:limit])
     return Done(rows.index, ok=len(keys) <= limit)
 
@@ -328,6 +328,4 @@ def drop_due_delays(rows: Rows) -> None:
 
 def _check_fence(rows: Rows, fence: Fence) -> None:
     if lock_holders.under(rows, fence.lock, fence.token) is None:
-        raise Refused(
-            "conflict", f"lock {fence.lock[:64]!a} is not held under token {fence.token}: nothing was written"
-        )
+        raise Refused(Conflict.STALE_FENCE, fence.lock[:64], fence.token)

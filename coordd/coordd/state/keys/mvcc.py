@@ -16,10 +16,10 @@ from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
+from coordd.messages.refusals import Compacted, Future, Invalid, NoHistory, Refused
 from coordd.state.keys import retention
 from coordd.state.keys.retention import EVENT_BYTES, KEYS, MIN_BYTES
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
-from coordd.state.limits import Refused
 from coordd.state.locks import claims as lock_claims
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
@@ -75,9 +75,9 @@ def configure(rows: Rows, command: SetHistory) -> Done:
     if command.first_use and at is not None:
         return Done(rows.index, ok=bool(at.enabled))
     if not 0 <= command.keep_ms <= _LONGEST_MS:
-        raise Refused("invalid", f"the history keeps events for 0 to {_LONGEST_MS} ms")
+        raise Refused(Invalid.HISTORY_AGE_RANGE, _LONGEST_MS)
     if not MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
-        raise Refused("invalid", f"the history keeps {MIN_BYTES} to {_MAX_BYTES} bytes")
+        raise Refused(Invalid.HISTORY_SIZE_RANGE, MIN_BYTES, _MAX_BYTES)
     if at is None and rows.feature_level >= levels.FIFO_ETCD_CLAIMS:
         lock_claims.close_free_locks(rows)
     if at is None or not (at.enabled and command.enabled):
@@ -107,9 +107,9 @@ def _empty_history(rows: Rows) -> KeyHistoryRow:
 def compact(rows: Rows, command: CompactHistory) -> Done:
     at = position(rows)
     if command.revision <= at.compacted:
-        raise Refused("compacted", f"the history begins at revision {at.compacted} already")
+        raise Refused(Compacted.ALREADY_COMPACTED, at.compacted)
     if command.revision > at.revision:
-        raise Refused("future", f"the last revision is {at.revision}")
+        raise Refused(Future.COMPACTS_FUTURE, at.revision)
     rows.key_history.put(at._replace(compacted=command.revision))
     if rows.feature_level >= levels.EXACT_REVISIONS:
         rows.touch("settings")
@@ -121,7 +121,7 @@ def position(rows: Rows) -> KeyHistoryRow:
     disabled."""
     at = rows.key_history.get(KEYS) if rows.key_history.count else None
     if at is None or not at.enabled:
-        raise Refused("no-history", "the cluster keeps no history of keys: `coordctl operator history on` begins one")
+        raise Refused(NoHistory.HISTORY_OFF)
     return at
 
 

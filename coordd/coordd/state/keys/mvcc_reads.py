@@ -11,6 +11,7 @@ from coordd.errors import CompactedError
 from coordd.messages import levels
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair, ListKvEvents, Range, ReadRange
+from coordd.messages.refusals import Compacted, Future, Refused
 from coordd.state import views
 from coordd.state.file.indexes import HAS_BYTES
 from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
@@ -18,7 +19,6 @@ from coordd.state.keys import deleted_ranges, retention
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.ranges import Keys, keys_by_index, keys_within
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
-from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
 from coordd.types import Index
@@ -76,9 +76,9 @@ class ResponseBudget:
 
 def check_revision(at: KeyHistoryRow, revision: Index) -> None:
     if revision and revision < at.compacted:
-        raise Refused("compacted", f"revision {revision} is not kept any more, the oldest one is {at.compacted}")
+        raise Refused(Compacted.REVISION_COMPACTED, revision, at.compacted)
     if revision > at.revision:
-        raise Refused("future", f"revision {revision} is not reached yet, the last one is {at.revision}")
+        raise Refused(Future.FUTURE_REVISION, revision, at.revision)
 
 
 def read_range(rows: Rows, read: ReadRange, room: ResponseBudget) -> Range:

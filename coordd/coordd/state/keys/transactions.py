@@ -17,9 +17,9 @@ from coordd.messages import levels
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import CheckInfo, KvPair, NodeInfo, ServiceInfo, StepError, Transacted
+from coordd.messages.refusals import Conflict, Invalid, NotFound, Refused
 from coordd.state import views
 from coordd.state.keys.schema import KvRow
-from coordd.state.limits import Refused
 from coordd.state.locks import locks
 from coordd.state.rows import Rows
 from coordd.state.schema import CheckRow, NodeRow, ServiceRow
@@ -50,16 +50,19 @@ class _Reads:
 
 
 def apply(
-    rows: Rows, transaction: c.Transaction, run: Callable[[c.Command], c.CommandResult], *, dry_run: bool = False
+    rows: Rows,
+    transaction: c.Transaction,
+    run: Callable[[c.Command], c.CommandResult],
+    *,
+    dry_run: bool = False,
+    raising: bool = False,
 ) -> Transacted:
     """Apply a transaction. `run` applies one command. With `dry_run`, return the same result but
-    roll everything back. Raises: Refused if there are too many steps."""
-    try:
-        check_length(transaction.steps)
-    except InvalidError as error:
-        raise Refused("invalid", error.text) from error
+    roll everything back. Raises: Refused if there are too many steps, or with `raising` if a step fails."""
+    if len(transaction.steps) > MAX_STEPS:
+        raise Refused(Invalid.TXN_TOO_MANY_STEPS, MAX_STEPS)
     shown = _Reads(transaction.readable)
-    errors: list[StepError] = []
+    errors: dict[int, Refused] = {}
     limits = rows.limits
     large = sum(isinstance(step.change, c.KvDeleteTree | c.Deregister | c.DestroySession) for step in transaction.steps)
     rows.limits = msgspec.structs.replace(limits, rows_for_one_command=limits.rows_for_one_command // max(1, large))
@@ -70,10 +73,12 @@ def apply(
                 if shown.over_budget and rows.feature_level >= levels.ETCD_LIMITS:
                     break
             if errors or dry_run:
-                raise Refused("conflict", "rolled back")
+                raise Refused(Conflict.ROLLED_BACK)
     except Refused:
+        if errors and raising:
+            raise errors[min(errors)] from None
         if errors:
-            return Transacted(rows.index, tuple(errors))
+            return _failed(rows.index, errors)
     finally:
         rows.limits = limits
     return shown.result(rows.index)
@@ -82,12 +87,16 @@ def apply(
 def read(rows: Rows, transaction: c.Transaction, authorizer: Authorizer) -> Transacted:
     """Run a transaction that has passed `check_read_only`."""
     shown = _Reads(transaction.readable)
-    errors: list[StepError] = []
+    errors: dict[int, Refused] = {}
     for number, step in enumerate(transaction.steps):
         _run_step(rows, number, step, None, shown, errors, authorizer)
         if shown.over_budget:
             break
-    return Transacted(0, tuple(errors)) if errors else visible(shown.result(0), authorizer)
+    return _failed(0, errors) if errors else visible(shown.result(0), authorizer)
+
+
+def _failed(index: int, errors: dict[int, Refused]) -> Transacted:
+    return Transacted(index, tuple(StepError(step, error.code, str(error)) for step, error in errors.items()))
 
 
 def visible(result: Transacted, authorizer: Authorizer) -> Transacted:
@@ -126,13 +135,13 @@ def topics(steps: tuple[c.Step, ...]) -> tuple[Topic, ...]:
 
 def check_length(steps: tuple[c.Step, ...]) -> None:
     if len(steps) > MAX_STEPS:
-        raise InvalidError(f"a transaction has at most {MAX_STEPS} steps")
+        raise Refused(Invalid.TXN_TOO_MANY_STEPS, MAX_STEPS).as_error()
 
 
 def check_read_only(steps: tuple[c.Step, ...]) -> None:
     check_length(steps)
     if any(step.change is not None for step in steps):
-        raise InvalidError("a transaction that changes something must be sent as a command")
+        raise InvalidError("a transaction that writes must be sent as a command")
 
 
 def _run_step(
@@ -141,7 +150,7 @@ def _run_step(
     step: c.Step,
     run: Callable[[c.Command], c.CommandResult] | None,
     shown: _Reads,
-    errors: list[StepError],
+    errors: dict[int, Refused],
     authorizer: Authorizer,
 ) -> None:
     """Run one step. Its condition treats objects hidden by the authorizer as missing."""
@@ -151,13 +160,13 @@ def _run_step(
         if step.change is not None and run is not None:
             result = run(step.change)
             if isinstance(result, c.Done) and not result.ok:
-                raise Refused("conflict", _why_not(rows, step.change))
+                raise _why_not(rows, step.change)
         if step.look is not None:
             if not _returns_own_put(step.change, step.look):
                 locks.settle_before_read(rows)
             _look(rows, number, step.look, shown)
     except Refused as refusal:
-        errors.append(StepError(number, refusal.code, refusal.text))
+        errors[number] = refusal.with_traceback(None)
 
 
 def _returns_own_put(change: c.Command | None, look: c.Look) -> bool:
@@ -174,39 +183,34 @@ def _require(rows: Rows, expect: c.Expect, authorizer: Authorizer) -> None:
         pair = rows.kv.get(expect.name)
         if expect.session is not None:
             if pair is None:
-                raise Refused("conflict", f"failed to check session, {what} doesn't exist")
+                raise Refused(Conflict.SESSION_CHECK_WITHOUT_KEY, what)
             if pair.session != expect.session:
-                raise Refused(
-                    "conflict",
-                    f'failed session check for {what}, current session "{pair.session}" != "{expect.session}"',
-                )
+                raise Refused(Conflict.SESSION_CHECK_FAILED, what, pair.session, expect.session)
         modified = None if pair is None else pair.modify_index
     else:
         row = _row(rows, expect)
         hidden = row is None or not authorizer.sees(row.node, _service_of(rows, row))
         modified = None if row is None or hidden else row.modify_index
     if expect.exists is not None and expect.exists is not (modified is not None):
-        raise Refused("conflict", f"{what} exists" if modified is not None else f"{what} doesn't exist")
+        raise Refused(Conflict.OBJECT_MISSING if modified is None else Conflict.OBJECT_EXISTS, what)
     if expect.index is None:
         return
     if modified is None:
-        raise Refused("conflict", f"failed to check index, {what} doesn't exist")
+        raise Refused(Conflict.INDEX_CHECK_WITHOUT_OBJECT, what)
     if modified != expect.index:
-        raise Refused("conflict", f"failed index check for {what}, current modify index {modified} != {expect.index}")
+        raise Refused(Conflict.INDEX_CHECK_FAILED, what, modified, expect.index)
 
 
-def _why_not(rows: Rows, change: c.Command) -> str:
+def _why_not(rows: Rows, change: c.Command) -> Refused:
     key = _quoted(change.key)  # type: ignore[union-attr]  # of a transaction's changes, only those of one key have conditions
     if not isinstance(change, c.KvPut):
-        return f"failed to delete key {key}, index is stale"
+        return Refused(Conflict.DELETE_INDEX_STALE, key)
     if change.cas is not None:
-        return f"failed to set key {key}, index is stale"
+        return Refused(Conflict.SET_INDEX_STALE, key)
     if change.release is not None:
-        return f"failed to unlock key {key}, lock isn't held, or is held by another session"
+        return Refused(Conflict.UNLOCK_FAILED, key)
     pair = rows.kv.get(change.key)
-    if pair is not None and pair.session:
-        return f"failed to lock key {key}, lock is already held"
-    return f"failed to lock key {key} due to lock delay"
+    return Refused(Conflict.LOCK_HELD if pair is not None and pair.session else Conflict.LOCK_DELAYED, key)
 
 
 # --- what is shown ------------------------------------------------------------------------------------------------------
@@ -219,7 +223,7 @@ def _look(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
     row = _row(rows, look)
     if row is None:
         if not look.optional:
-            raise Refused("not-found", f"{_called(look)} doesn't exist")
+            raise Refused(NotFound.NO_SUCH_OBJECT, _called(look))
     elif look.thing == "node":
         shown.nodes.append((number, views.node(rows, rows.nodes.need(row.node))))
     elif look.thing == "service":
@@ -235,22 +239,20 @@ def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
         shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty
         try:
             matches = views.rows_in(rows, ranges, values=look.value)
-        except InvalidError as error:
+        except Refused:
             shown.over_budget = True
-            raise Refused("invalid", error.text) from error
+            raise
     else:
         row = rows.kv.get(look.name)
         if row is None and not look.optional:
-            raise Refused("not-found", f"{_called(look)} doesn't exist")
+            raise Refused(NotFound.NO_SUCH_OBJECT, _called(look))
         matches = [] if row is None else [row]
     if not look.value:
         matches = [row._replace(value=b"") for row in matches]
     shown.size += sum(map(size_of, matches))
     if shown.size > _MAX_BYTES:
         shown.over_budget = True
-        raise Refused(
-            "invalid", f"the transaction shows more than {_MAX_BYTES >> 20} MiB of keys: ask for fewer at once"
-        )
+        raise Refused(Invalid.TXN_RESULT_TOO_LARGE, _MAX_BYTES >> 20)
     shown.keys += [(number, pair) for pair in views.pairs(matches).pairs]
 
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 
 from coordd.access.authorizer import Authorizer
 from coordd.messages.lock import GetLockGraph, LockGraph, LockWait, WantedLock
+from coordd.messages.refusals import Busy, Conflict, Refused
 from coordd.state import pages
-from coordd.state.limits import Refused
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import wait_queue as lock_waits
 from coordd.state.locks.wait_queue import wanted_by
@@ -30,12 +30,12 @@ def check_deadlock(rows: Rows, new_request: LockRequestRow) -> None:
     while waits_for:
         session = waits_for.pop()
         if session == new_request.session:
-            raise Refused("conflict", "to wait would close a circle: a session that is waited for waits for this one")
+            raise Refused(Conflict.DEADLOCK)
         if session in seen:
             continue
         seen.add(session)
         if len(seen) > _MAX_SESSIONS:
-            raise Refused("busy", f"more than {_MAX_SESSIONS} sessions wait here: whether there is a circle is unknown")
+            raise Refused(Busy.DEADLOCK_CHECK_TOO_LARGE, _MAX_SESSIONS)
         for request in lock_waits.requests_of(rows, session):
             waits_for += look.blocked_by(request)
 

@@ -23,9 +23,10 @@ before it runs. From level 13 on, commands that use keys leave that to the next 
 from coordd.messages import levels
 from coordd.messages.command import Done, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import MAX_LOCKS, AcquiredLocks, AcquireLocks, LockEnd, ReleaseLocks, WantedLock
+from coordd.messages.refusals import Busy, Conflict, Invalid, LockLost, Refused
 from coordd.state.events import timeline
 from coordd.state.keys import kv
-from coordd.state.limits import Refused, check_name, check_text, later
+from coordd.state.limits import check_name, check_text, later
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import holders as lock_holders
@@ -53,12 +54,12 @@ def acquire(rows: Rows, command: LockAcquire) -> LockGrant:
 
 def acquire_several(rows: Rows, command: AcquireLocks) -> AcquiredLocks:
     if not 1 <= len({wanted.name for wanted in command.locks}) == len(command.locks) <= MAX_LOCKS:
-        raise Refused("invalid", f"a request names 1 to {MAX_LOCKS} locks, each once")
+        raise Refused(Invalid.LOCK_COUNT, MAX_LOCKS)
     maximum = rows.limits.holders_of_one_lock
     for one in command.locks:
         check_name("lock name", one.name)
         if not 0 <= one.places <= maximum or (one.shared and one.places):
-            raise Refused("invalid", f"a lock has 1 to {maximum} places, or it is shared, or held by one alone")
+            raise Refused(Invalid.LOCK_LIMIT_RANGE, maximum)
     user = command.user
     for what, text, longest in (("host", user.host, 128), ("user", user.user, 128), ("purpose", user.purpose, 512)):
         check_text(f"{what} of a lock's holder", text, longest)
@@ -79,7 +80,7 @@ def cancel(rows: Rows, command: LockCancel) -> Done:
 
 def release_several(rows: Rows, command: ReleaseLocks) -> Done:
     if len(command.names) > MAX_LOCKS:
-        raise Refused("invalid", f"a request names at most {MAX_LOCKS} locks")
+        raise Refused(Invalid.TOO_MANY_LOCKS, MAX_LOCKS)
     had = [_give_back(rows, name, command.session) for name in command.names]
     return Done(rows.index, ok=any(had))
 
@@ -101,10 +102,10 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
             _stop_waiting(rows, wanted[0].name, session)  # cancel a pending upgrade to exclusive
         return _granted(rows, session, tokens)
     if any(held):
-        raise Refused("conflict", "this session holds some of these locks already: release them first")
+        raise Refused(Conflict.LOCKS_ALREADY_HELD)
     request = lock_waits.request_of(rows, session, wanted)
     if request is not None and set(wanted_by(request)) != set(wanted):
-        raise Refused("conflict", "this session waits to hold these locks in another way: release them first")
+        raise Refused(Conflict.WAITS_IN_OTHER_MODE)
     if request is None and all(lock_waits.is_open(rows, entry) for entry in wanted):
         if rows.locks.count + rows.lock_waiters.count + len(wanted) > rows.limits.held_by_one_session:
             _check_held(rows, session, len(wanted))  # otherwise even the total is within the limit
@@ -118,23 +119,23 @@ def _granted(rows: Rows, session: str, tokens: tuple[Index, ...]) -> AcquiredLoc
 
 def _check_possible(rows: Rows, command: AcquireLocks) -> None:
     if command.wait_ms < 0:
-        raise Refused("invalid", "wait must not be negative")
+        raise Refused(Invalid.NEGATIVE_WAIT)
     if rows.sessions.get(command.session) is None:
-        raise Refused("invalid", f"invalid session {command.session[:64]!a}")
+        raise Refused(Invalid.UNKNOWN_SESSION, command.session[:64])
     for wanted in command.locks:
         if rows.feature_level >= levels.LOCK_KEYS and lock_keys.is_semaphore(rows, wanted.name):
-            raise Refused("conflict", f"{wanted.name[:64]!a} is a semaphore of Consul's clients, and no lock")
+            raise Refused(Conflict.LOCK_IS_SEMAPHORE, wanted.name[:64])
         if rows.feature_level < levels.LOCK_GRANTS:
             continue
         if (lost := rows.lost_locks.get(command.session, wanted.name)) is not None:
-            raise Refused("lock-lost", f"an operator has released lock {wanted.name[:64]!a}: {lost.reason}")
+            raise Refused(LockLost.FORCE_RELEASED, wanted.name[:64], lost.reason)
         maximum = rows.limits.holders_of_one_lock
         if wanted.shared and lock_holders.are_taken(rows, wanted.name, maximum, but=command.session):
-            raise Refused("busy", f"{maximum} sessions share this lock already; try again later")
+            raise Refused(Busy.TOO_MANY_HOLDERS, maximum)
         agreed_limit = lock_waits.slot_limit(rows, wanted.name)
         if agreed_limit not in (None, wanted.places):
-            has = f"has {agreed_limit} places" if agreed_limit else "has no places"
-            raise Refused("conflict", f"lock {wanted.name[:64]!a} {has}, as those say who hold it or wait for it")
+            reason = Conflict.LOCK_LIMIT_DIFFERS if agreed_limit else Conflict.LOCK_HAS_NO_LIMIT
+            raise Refused(reason, wanted.name[:64], agreed_limit)
 
 
 def _change(rows: Rows, command: AcquireLocks, held: LockGrantRow, user: str) -> AcquiredLocks:
@@ -155,7 +156,7 @@ def _change(rows: Rows, command: AcquireLocks, held: LockGrantRow, user: str) ->
         return _granted(rows, session, (_grant(rows, wanted, session, user),))
     first = lock_waits.first(rows, name)
     if request is None and first is not None and first.sequence < 0:
-        raise Refused("conflict", f"another session that shares lock {name[:64]!a} waits to have it alone: release it")
+        raise Refused(Conflict.UPGRADE_CONFLICT, name[:64])
     return _wait(rows, command, request, LockRequestRow(-rows.index, session, to_json(command.locks), user, rows.now))
 
 
@@ -199,7 +200,7 @@ def _check_held(rows: Rows, session: str, more: int) -> int:
     held = lock_holders.count_of_session(rows, session)
     held += rows.lock_waiters.scalar("count(*)", "WHERE session = ?", (session,))
     if held + more > limit:
-        raise Refused("busy", f"this session holds or waits for {limit} locks already; release some first")
+        raise Refused(Busy.TOO_MANY_HELD_LOCKS, limit)
     return held
 
 

@@ -20,8 +20,9 @@ from typing import NamedTuple
 from coordd.messages import levels
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
 from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
+from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.keys import held_keys, kv
-from coordd.state.limits import Refused, check_name, check_text, later, lock_delay_end
+from coordd.state.limits import check_name, check_text, later, lock_delay_end
 from coordd.state.locks import holders as lock_holders
 from coordd.state.locks import locks
 from coordd.state.rows import Rows, from_json, to_json
@@ -54,16 +55,16 @@ def create(rows: Rows, command: CreateSession) -> Done:
     is_lease = rows.feature_level >= levels.ETCD_LIMITS and command.id.startswith(LEASE) and not command.node
     max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _LONGEST_TTL_MS
     if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:
-        raise Refused("invalid", f"a session's TTL is 0 or {_SHORTEST_TTL_MS} ms to 24 h, not {command.ttl_ms} ms")
+        raise Refused(Invalid.SESSION_TTL_RANGE, _SHORTEST_TTL_MS, command.ttl_ms)
     if abs(command.lock_delay_ms) > _LONGEST_DELAY_MS:
-        raise Refused("invalid", "the lock delay is out of range")
+        raise Refused(Invalid.LOCK_DELAY_RANGE)
     if len(command.node_checks) + len(command.service_checks) > _MAX_CHECKS:
-        raise Refused("invalid", f"a session names at most {_MAX_CHECKS} checks")
+        raise Refused(Invalid.TOO_MANY_SESSION_CHECKS, _MAX_CHECKS)
     if rows.sessions.get(command.id) is not None:
-        raise Refused("conflict", f"session {command.id!a} exists already; draw another id")
+        raise Refused(Conflict.SESSION_EXISTS, command.id)
     reserve = rows.limits.reserved_sessions if rows.feature_level >= levels.RESERVED_SESSIONS and not is_lease else 0
     if rows.sessions.count >= rows.limits.sessions + reserve:
-        raise Refused("busy", "too many sessions; end some first")
+        raise Refused(Busy.TOO_MANY_SESSIONS)
     check_text("owner", command.owner, 128)
     check_text("TTL", command.ttl, _LONGEST_TTL_TEXT)
     _check_alive(rows, command)
@@ -95,16 +96,16 @@ def _check_alive(rows: Rows, command: CreateSession) -> None:
     checks = (*command.node_checks, *command.service_checks)
     if not command.node:
         if not command.ttl_ms or checks:
-            raise Refused("invalid", "a session without a node needs a TTL and can't have checks")
+            raise Refused(Invalid.SESSION_WITHOUT_NODE)
         return
     if rows.nodes.get(command.node) is None:
-        raise Refused("invalid", f"missing node registration: {command.node[:64]!a} is not in the catalog")
+        raise Refused(Invalid.MISSING_NODE, command.node[:64])
     for check in checks:
         row = rows.checks.get(command.node, check)
         if row is None:
-            raise Refused("invalid", f"missing check {check[:64]!a} registration")
+            raise Refused(Invalid.MISSING_CHECK, check[:64])
         if row.status == "critical" and not session_checks.follows_a_session(rows, row):
-            raise Refused("invalid", f"check {check[:64]!a} is in critical state")
+            raise Refused(Invalid.CRITICAL_CHECK, check[:64])
 
 
 def destroy(rows: Rows, command: DestroySession) -> Done:
@@ -115,7 +116,7 @@ def destroy(rows: Rows, command: DestroySession) -> Done:
 
 def expire(rows: Rows, command: ExpireSessions) -> Done:
     if len(command.sessions) > rows.limits.rows_for_one_command:
-        raise Refused("invalid", "too many sessions in one command")
+        raise Refused(Invalid.TOO_MANY_IN_COMMAND, "sessions")
     for session_id, create_index in command.sessions:
         session = rows.sessions.get(session_id)
         if session is not None and session.create_index == create_index:

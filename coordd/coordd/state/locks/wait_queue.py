@@ -5,7 +5,7 @@ import msgspec
 
 from coordd.messages import levels
 from coordd.messages.lock import WantedLock
-from coordd.state.limits import Refused
+from coordd.messages.refusals import Busy, Conflict, Refused
 from coordd.state.locks import claims as lock_claims
 from coordd.state.locks import holders as lock_holders
 from coordd.state.rows import Rows, to_json
@@ -54,7 +54,7 @@ def request_of(rows: Rows, session: str, wanted: tuple[WantedLock, ...]) -> Lock
         return None
     known = request(rows, waiters[0])
     if {lock.name for lock in wanted_by(known)} != {lock.name for lock in wanted}:
-        raise Refused("conflict", "this session waits for some of these locks by another request: release them first")
+        raise Refused(Conflict.WAITS_IN_OTHER_REQUEST)
     return known
 
 
@@ -85,7 +85,7 @@ def check_capacity(rows: Rows, wanted: tuple[WantedLock, ...]) -> None:
     limit = rows.limits.waiters_for_one_lock
     for lock in wanted:
         if count(rows, lock.name) >= limit:
-            raise Refused("busy", f"{limit} sessions wait for this lock already; try again later")
+            raise Refused(Busy.TOO_MANY_WAITERS, limit)
 
 
 def slot_limit(rows: Rows, name: str) -> int | None:

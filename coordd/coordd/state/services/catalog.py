@@ -22,18 +22,19 @@ from coordd.messages.command import (
     UpdateCoordinates,
 )
 from coordd.messages.coordinate import coordinate_problem
+from coordd.messages.refusals import Conflict, Invalid, Refused
 from coordd.messages.validation import (
     CHECK_ID_LENGTH,
-    address_fault,
-    details_fault,
-    host_fault,
+    address_refusal,
+    details_refusal,
+    host_refusal,
     hosts_of,
-    map_fault,
-    service_fault,
+    map_refusal,
+    service_refusal,
 )
 from coordd.state.events import timeline
 from coordd.state.file.indexes import OWNER
-from coordd.state.limits import Refused, check_name, check_text, refuse_for
+from coordd.state.limits import check_name, check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns, to_json
 from coordd.state.schema import CoordinateRow, NodeRow, ServiceDetailsRow, ServiceRow
@@ -135,28 +136,28 @@ def _check(rows: Rows, command: Register) -> None:
         "node name", command.node, strict=not command.external or rows.feature_level < levels.ANY_EXTERNAL_NODE_NAME
     )
     check_text("node id", command.node_id, 128)
-    refuse_for(address_fault("node address", command.address))
-    refuse_for(map_fault(command.meta))
-    refuse_for(map_fault(command.tagged_addresses))
+    refuse_for(address_refusal("node address", command.address))
+    refuse_for(map_refusal(command.meta))
+    refuse_for(map_refusal(command.tagged_addresses))
     if not command.address and not command.skip_node_update:
-        raise Refused("invalid", "missing address: a node needs one unless skip_node_update is set")
+        raise Refused(Invalid.MISSING_ADDRESS)
     if parts_of(command) > MAX_PARTS:
-        raise Refused("invalid", f"more than {MAX_PARTS} services and checks in one command")
+        raise Refused(Invalid.REGISTRATION_TOO_LARGE, MAX_PARTS)
     for service in command.services:
-        refuse_for(service_fault(service, rows.feature_level))
+        refuse_for(service_refusal(service, rows.feature_level))
     if (
         rows.feature_level >= levels.VALID_ADDRESSES and command.run is None
     ):  # an agent checks new registrations itself, and keeps older ones
-        refuse_for(host_fault(command.address, *command.tagged_addresses.values()))
-        refuse_for(host_fault(*chain.from_iterable(map(hosts_of, command.services))))
+        refuse_for(host_refusal(command.address, *command.tagged_addresses.values()))
+        refuse_for(host_refusal(*chain.from_iterable(map(hosts_of, command.services))))
     for check_id in command.removed_checks:
         check_name("check id", check_id, length=CHECK_ID_LENGTH)
     for service_details in command.service_details:
-        refuse_for(details_fault(service_details))
+        refuse_for(details_refusal(service_details))
     for fields in command.later_fields:
-        refuse_for(details_fault(fields))
+        refuse_for(details_refusal(fields))
     for check_details in command.check_details:
-        refuse_for(details_fault(check_details))
+        refuse_for(details_refusal(check_details))
     _check_identity(rows, command)
 
 
@@ -164,25 +165,20 @@ def _check_identity(rows: Rows, command: Register) -> None:
     old = rows.nodes.get(command.node)
     if old is None:
         if command.skip_node_update and not command.address and not command.external:
-            raise Refused("invalid", f"node {command.node!a} is not registered; give its address")
+            raise Refused(Invalid.UNREGISTERED_NODE, command.node)
         alike = rows.nodes.select("WHERE node = ? COLLATE NOCASE", (command.node,))
         if others := [row.node for row in alike if not ownership.may_respell(rows, command, row.node)]:
-            remedy = (
-                "; use that spelling, or deregister it first" if rows.feature_level >= levels.NODE_RESPELLING else ""
-            )
-            raise Refused("conflict", f"node {others[0]!a} is registered under another spelling of this name{remedy}")
+            may_respell = rows.feature_level >= levels.NODE_RESPELLING
+            raise Refused(Conflict.NODE_SPELLING if may_respell else Conflict.NODE_SPELLING_BELOW_13, others[0])
     if not command.node_id or (old is not None and command.skip_node_update) or command.run is not None:
         return
     if old is not None and old.node_id not in ("", command.node_id) and not health.node_is_dead(rows, old.node):
         if command.external:  # the words that Consul's clients know
-            text = f"Node name {old.node} is reserved by node {old.node_id} with name {old.node} ({old.address})"
-            raise Refused("conflict", f'Error while renaming Node ID: "{command.node_id}": {text}')
-        raise Refused("conflict", f"node name {old.node!a} is reserved by node id {old.node_id!a}")
+            raise Refused(Conflict.EXTERNAL_NAME_RESERVED, command.node_id, old.node, old.node_id, old.address)
+        raise Refused(Conflict.NODE_NAME_RESERVED, old.node, old.node_id)
     same = rows.nodes.select("WHERE node_id = ? AND node <> ? ORDER BY node", (command.node_id, command.node))
     if same and not command.external:
-        raise Refused(
-            "conflict", f"node id {command.node_id!a} belongs to node {same[0].node!a}; deregister that first"
-        )
+        raise Refused(Conflict.NODE_ID_IN_USE, command.node_id, same[0].node)
 
 
 def _put_node(rows: Rows, command: Register, fields: extension_fields.Values) -> bool:
@@ -320,9 +316,7 @@ def _parts_on(rows: Rows, node: str) -> int:
 def _remove_node(rows: Rows, node: str) -> None:
     limit = rows.limits.rows_for_one_command
     if _parts_on(rows, node) > limit:
-        raise Refused(
-            "invalid", f"node {node!a} has more than {limit} services, checks and sessions; remove some first"
-        )
+        raise Refused(Invalid.NODE_TOO_LARGE, node, limit)
     sessions.end_with_node(rows, node)
     health.remove_checks(rows, node, [check.id for check in health.checks_of(rows, node)])
     for service in _services(rows, node):
@@ -340,9 +334,10 @@ def _remove_node(rows: Rows, node: str) -> None:
 def update_coordinates(rows: Rows, command: UpdateCoordinates) -> Done:
     """Store the coordinates of registered nodes, and ignore those of others."""
     if len(command.coordinates) > rows.limits.rows_for_one_command:
-        raise Refused("invalid", "too many nodes in one command")
+        raise Refused(Invalid.TOO_MANY_IN_COMMAND, "nodes")
     for _, coordinate in command.coordinates:
-        refuse_for(coordinate_problem(coordinate))
+        if problem := coordinate_problem(coordinate):  # Serf prescribes these texts
+            raise Refused(Invalid.RELAYED, problem)
     for node, coordinate in command.coordinates:
         row = CoordinateRow(node, to_json(msgspec.structs.astuple(coordinate)))
         if rows.nodes.get(node) is not None and rows.coordinates.get(node) != row:

@@ -11,12 +11,13 @@ from coordd.messages.definition import in_maintenance, worst_of
 from coordd.messages.durations import parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.node_check import ALIVE
+from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_of
-from coordd.messages.validation import MAX_OUTPUT, check_fault
+from coordd.messages.validation import MAX_OUTPUT, check_refusal
 from coordd.state.access import visible
 from coordd.state.events.wall_clock import WallClock
 from coordd.state.file.indexes import NOT_PASSING
-from coordd.state.limits import Refused, check_text, refuse_for
+from coordd.state.limits import check_text, refuse_for
 from coordd.state.locks import sessions
 from coordd.state.rows import Rows, columns
 from coordd.state.schema import CheckDetailsRow, CheckRow
@@ -41,13 +42,13 @@ _CRITICAL_WITHOUT_AGENT = f"""
 def check_definition(rows: Rows, command: Register, check: CheckDefinition) -> None:
     """Raises: Refused if the check is invalid, or if its service is neither registered nor in the
     same command."""
-    refuse_for(check_fault(check, rows.feature_level))
+    refuse_for(check_refusal(check, rows.feature_level))
     if check.id == SERF_HEALTH and check.service_id:
-        raise Refused("invalid", f"{SERF_HEALTH} speaks of the node: it can be no check of a service")
+        raise Refused(Invalid.NODE_CHECK_ON_SERVICE, SERF_HEALTH)
     if not check.service_id or any(service.id == check.service_id for service in command.services):
         return
     if rows.services.get(command.node, check.service_id) is None:
-        raise Refused("invalid", f"check {check.id!a} names service {check.service_id[:64]!a}, which is not registered")
+        raise Refused(Invalid.CHECK_WITHOUT_SERVICE, check.id, check.service_id[:64])
 
 
 def put_checks(
@@ -110,7 +111,7 @@ def remove_checks(rows: Rows, node: str, ids: Iterable[str]) -> None:
 
 def set_node_status(rows: Rows, command: SetNodeStatus) -> Done:
     if len(command.nodes) > rows.limits.rows_for_one_command:
-        raise Refused("invalid", "too many nodes in one command")
+        raise Refused(Invalid.TOO_MANY_IN_COMMAND, "nodes")
     for status in command.nodes:
         check_text("check output", status.output, MAX_OUTPUT)
     for status in command.nodes:

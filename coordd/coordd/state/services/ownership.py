@@ -10,7 +10,8 @@ original insists, it gets the node back and the clone is rejected permanently.
 
 from coordd.messages import levels
 from coordd.messages.command import AgentRun, Register
-from coordd.state.limits import Refused, check_name
+from coordd.messages.refusals import Conflict, Invalid, Refused
+from coordd.state.limits import check_name
 from coordd.state.rows import Rows
 from coordd.state.schema import NodeRunRow
 from coordd.state.services import health
@@ -25,11 +26,11 @@ def next_owner(rows: Rows, command: Register, run: AgentRun) -> NodeRunRow:
     """
     check_name("id of the agent's run", run.id)
     if len(run.before) > _MAX_RUNS:
-        raise Refused("invalid", f"an agent tells of {_MAX_RUNS} earlier runs at most")
+        raise Refused(Invalid.TOO_MANY_RUNS, _MAX_RUNS)
     others = _other_names(rows, command)
     for name in (command.node, *others):
         if not _may_take(rows, name, command.node_id, run):
-            raise Refused("conflict", _explain(rows, name, command))
+            raise _owned_by_other(rows, name, command)
     former = next((row for name in (command.node, *others) if (row := rows.node_runs.get(name)) is not None), None)
     if former is None:
         return NodeRunRow(command.node, run.id, "", "")
@@ -77,7 +78,7 @@ def owns(rows: Rows, node: str, run: str) -> bool:
 def require_owner(rows: Rows, node: str, run: str) -> None:
     owner = rows.node_runs.get(node)
     if owner is not None and owner.run != run:
-        raise Refused("conflict", f"node {node!a} belongs to another agent now")
+        raise Refused(Conflict.NODE_HAS_NEW_OWNER, node)
 
 
 def _other_names(rows: Rows, command: Register) -> list[str]:
@@ -106,10 +107,7 @@ def _may_take(rows: Rows, name: str, node_id: str, run: AgentRun) -> bool:
     return owner.run in run.before and owner.refused != run.id
 
 
-def _explain(rows: Rows, name: str, command: Register) -> str:
+def _owned_by_other(rows: Rows, name: str, command: Register) -> Refused:
     node = rows.nodes.get(name)
-    there = f"node {name!a} belongs to the agent at {node.address[:64] if node else ''}, which lives"
-    here = f"the one at {command.address[:64]} is left out"
-    if node is not None and node.node_id == command.node_id:
-        return f"{there}; {here}: its data folder is a copy. Stop it, remove the file node-id there, and give it a name of its own"
-    return f"{there}; {here}. Give one of them another name (the setting node)"
+    reason = Conflict.NODE_CLONED if node is not None and node.node_id == command.node_id else Conflict.NODE_OWNED
+    return Refused(reason, name, node.address[:64] if node else "", command.address[:64])

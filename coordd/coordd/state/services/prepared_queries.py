@@ -26,10 +26,11 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.query import ServiceHealth
-from coordd.messages.validation import map_fault
+from coordd.messages.refusals import Busy, Conflict, Denied, Invalid, NotFound, Refused
+from coordd.messages.validation import map_refusal
 from coordd.services.query_templates import render
 from coordd.state.access import visible
-from coordd.state.limits import Refused, check_name, check_text, refuse_for
+from coordd.state.limits import check_name, check_text, refuse_for
 from coordd.state.rows import Rows, to_json
 from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
 from coordd.state.topics import fold
@@ -60,11 +61,11 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
     query = command.query
     old = rows.prepared_queries.get(command.id)
     if old is None and not command.create:
-        raise Refused("not-found", f"Cannot modify non-existent prepared query: '{command.id}'")
+        raise Refused(NotFound.UNKNOWN_QUERY, command.id)
     if old is not None and command.create:
-        raise Refused("conflict", f"prepared query {command.id!a} exists already; draw another id")
+        raise Refused(Conflict.QUERY_EXISTS, command.id)
     if old is None and rows.prepared_queries.count >= rows.limits.prepared_queries:
-        raise Refused("busy", "too many prepared queries; delete some first")
+        raise Refused(Busy.TOO_MANY_QUERIES)
     if old is None and command.owner:
         _check_quota(rows, command)
     query = _with_token(rows, command, old)
@@ -75,7 +76,7 @@ def put(rows: Rows, command: PutPreparedQuery) -> Done:
         and rows.feature_level >= levels.PREPARED_QUERY_OWNERS
         and rows.prepared_queries.select(_ANY_NAMED, (command.id,))
     ):
-        raise Refused("conflict", f"id {command.id!a} is the name of a prepared query; draw another id")
+        raise Refused(Conflict.QUERY_ID_IS_NAME, command.id)
     created = old.create_index if old is not None else rows.index
     definition = to_json(query)
     rows.prepared_queries.put(
@@ -91,15 +92,13 @@ def _check_quota(rows: Rows, command: PutPreparedQuery) -> None:
     """Raises: Refused if a non-management token may not create another query."""
     check_text("owner", command.owner, 128)
     if not _is_uuid(command.id):
-        raise Refused("invalid", f"a prepared query's id is a UUID in lower case, not {command.id[:64]!a}")
+        raise Refused(Invalid.QUERY_ID_FORMAT, command.id[:64])
     maximum = rows.limits.prepared_queries
     if rows.prepared_queries.count >= maximum * _FOR_ALL_BUT_MANAGEMENT:
-        raise Refused("busy", "too many prepared queries: the places that are left are for management")
+        raise Refused(Busy.QUERIES_RESERVED)
     own = rows.prepared_query_owners.scalar("count(*)", "WHERE accessor = ?", (command.owner,))
     if own >= maximum * _FOR_ONE_TOKEN:
-        raise Refused(
-            "busy", f"{own} prepared queries were made with this token, which is its share; delete some first"
-        )
+        raise Refused(Busy.QUERY_QUOTA, own)
 
 
 def _is_uuid(text: str) -> bool:
@@ -114,12 +113,12 @@ def _with_token(rows: Rows, command: PutPreparedQuery, old: PreparedQueryRow | N
     if command.secret_hash:
         tokens = rows.tokens.select("WHERE secret_sha256 <> '' AND secret_sha256 = ?", (command.secret_hash.hex(),))
         if not tokens:
-            raise Refused("invalid", "the query's token does not exist")
+            raise Refused(Invalid.UNKNOWN_QUERY_TOKEN)
         query = msgspec.structs.replace(query, token=tokens[0].accessor)
     elif query.token and not _keeps_token(rows, command, old):
-        raise Refused("denied", "a query has a token of its own by that token's secret alone")
+        raise Refused(Denied.QUERY_TOKEN_NEEDS_SECRET)
     if query.token and query.template:
-        raise Refused("invalid", "a template can't have a token of its own: its names choose the service")
+        raise Refused(Invalid.TEMPLATE_WITH_TOKEN)
     return query
 
 
@@ -157,15 +156,15 @@ def _check(rows: Rows, query: PreparedQuery) -> None:
     if query.name:
         check_name("prepared query name", query.name)
     elif not query.session and not query.template:
-        raise Refused("invalid", "Must be bound to a session")
+        raise Refused(Invalid.QUERY_WITHOUT_SESSION)
     check_name("service name", query.service, length=_LONGEST_TEXT)
     for text in (query.near, query.ttl, query.regexp, *query.tags, *query.ignore_checks, *query.datacenters):
         check_text("a text of the prepared query", text, _LONGEST_TEXT)
     if max(map(len, (query.tags, query.ignore_checks, query.datacenters))) > _MAX_VALUES:
-        raise Refused("invalid", f"a list of a prepared query has at most {_MAX_VALUES} values")
-    refuse_for(map_fault(query.node_meta) or map_fault(query.service_meta))
+        raise Refused(Invalid.QUERY_LIST_TOO_LONG, _MAX_VALUES)
+    refuse_for(map_refusal(query.node_meta) or map_refusal(query.service_meta))
     if query.session and rows.sessions.get(query.session) is None:
-        raise Refused("invalid", f'invalid session "{query.session[:64]}"')
+        raise Refused(Invalid.UNKNOWN_QUERY_SESSION, query.session[:64])
 
 
 def _check_name_is_free(rows: Rows, command: PutPreparedQuery) -> None:
@@ -173,10 +172,10 @@ def _check_name_is_free(rows: Rows, command: PutPreparedQuery) -> None:
     where = _TEMPLATE if command.query.template else _NAMED
     if any(row.id != command.id for row in rows.prepared_queries.select(where, (name,))):
         if command.query.template:
-            raise Refused("conflict", f"query template with name '{name}' already exists")
-        raise Refused("conflict", f"name '{name}' aliases an existing query name")
+            raise Refused(Conflict.TEMPLATE_EXISTS, name)
+        raise Refused(Conflict.QUERY_NAME_TAKEN, name)
     if rows.prepared_queries.get(fold(name)) is not None:
-        raise Refused("conflict", f"name '{name}' aliases an existing query ID")
+        raise Refused(Conflict.QUERY_NAME_IS_ID, name)
 
 
 def delete(rows: Rows, command: DeletePreparedQuery) -> Done:

@@ -3,11 +3,10 @@
 from zlib import crc32
 
 from coordd.access.authorizer import Authorizer
-from coordd.errors import request_error
 from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.query import ListNodes, Query, ServiceHealth
+from coordd.messages.refusals import Refused
 from coordd.state import groups, queries
-from coordd.state.limits import Refused
 from coordd.state.rows import Rows
 from coordd.state.stream.catalog import InstanceFeed, NodeFeed
 from coordd.state.stream.changelog import Changelog, Position
@@ -35,7 +34,7 @@ class Feeds:
             groups.require_here(self._rows, query)
             return _FEEDS[type(query)].version(self._rows, query)
         except Refused as refusal:
-            raise request_error(refusal.code, refusal.text) from refusal
+            raise refusal.as_error() from refusal
 
     def page(self, query: Query, authorizer: Authorizer, cursor: str) -> Page:
         return _FEEDS[type(query)].page(self._rows, query, authorizer, cursor)
