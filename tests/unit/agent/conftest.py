@@ -1,4 +1,4 @@
-"""What several tests of the agent need."""
+"""Fixtures for all tests of the agent."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +18,7 @@ from tests.unit.agent.support.processes import Server
 
 @pytest.fixture(scope="session")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Key and certificate of web.example, which is its own authority."""
+    """Return the path of a self-signed certificate for web.example. Its key is `key.pem` beside it."""
     directory = tmp_path_factory.mktemp("tls")
     sign_itself(directory / "cert.pem", directory / "key.pem", "web.example", "web.example")
     return directory / "cert.pem"
@@ -26,7 +26,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def health_server() -> Iterator[str]:
-    """The real one of the library grpcio; returns its address."""
+    """Start grpcio's health service, and return its address."""
     server = grpc.server(ThreadPoolExecutor(1))
     servicer = health.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)

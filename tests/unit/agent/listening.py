@@ -1,4 +1,4 @@
-"""Servers on free loopback ports, for checks to ask."""
+"""Servers on free loopback ports, as targets of health checks."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]
 
 @contextlib.asynccontextmanager
 async def listening(handle: Handler, host: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
-    """A server on a free port; connections are closed before the block ends."""
+    """Serve on a free port and yield it. All connections are closed before the block ends."""
     served: list[asyncio.Task[None]] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -32,22 +32,22 @@ async def listening(handle: Handler, host: str = "127.0.0.1", tls: ssl.SSLContex
 
 @contextlib.contextmanager
 def refusing(host: str = "127.0.0.1", kind: socket.SocketKind = socket.SOCK_STREAM) -> Iterator[int]:
-    """A port where nothing listens. It is held meanwhile, or another program might get it."""
+    """Yield a port that refuses connections. It stays bound, so that no other program can take it."""
     with socket.socket(type=kind) as held:
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind((host, 0))
         if kind == socket.SOCK_DGRAM:
-            held.connect(held.getsockname())  # now it takes datagrams from itself alone
+            held.connect(held.getsockname())  # now it refuses datagrams from other sockets
         yield held.getsockname()[1]
 
 
 def answering(status: str, body: bytes = b"", head: str = "", seen: list[str] | None = None) -> Handler:
-    """An HTTP server with always the same answer."""
+    """Return a handler that always sends this HTTP response."""
     return saying(f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n{head}\r\n".encode() + body, seen)
 
 
 def saying(answer: bytes, seen: list[str] | None = None) -> Handler:
-    """The same with an answer that is no proper one."""
+    """Return a handler that responds with these raw bytes."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(b"\r\n\r\n")

@@ -1,4 +1,4 @@
-"""What a blocking query does when its view and its read disagree."""
+"""The decision that a blocking query takes when its subscription and its read disagree."""
 
 import pytest
 from msgspec.structs import replace

@@ -136,7 +136,7 @@ async def test_denied_subscription_keeps_the_view_for_a_day(
     cache, changed = await caching(cluster, WEB)
     await cluster.apply(AclDeleteToken(accessor_of("dns")))
     await eventually(lambda: cache.peek(WEB) is None)
-    assert changed[-1] == WEB, "or DNS would go on with the answer that it has packed"
+    assert changed[-1] == WEB, "otherwise DNS would keep serving its cached response"
     assert len(cache) == cache.bytes == 0
 
 
@@ -182,7 +182,7 @@ async def test_coordinates_are_refreshed_periodically(cluster: UnitCluster) -> N
     await eventually(lambda: not subscribed(cluster))
 
 
-# --- who may have how many subscriptions ---
+# --- subscription quotas ---
 
 
 async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(

@@ -1,4 +1,4 @@
-"""Two agents and a real server: what one registers the other resolves, through every kind of loss."""
+"""Agents and a server as real processes: discovery through crashes, relayed requests and token errors."""
 
 import json
 import signal
@@ -22,14 +22,14 @@ WEB = ServiceDefinition("web", "web", port=80, tags=("blue",))
 
 
 def resolve(agent: Agent, name: str = "web.service.coord", qtype: str = "A") -> list[str]:
-    """Data of the records, or the response code as the only one."""
+    """Return the data of the answer's records, or a list with only the error's response code."""
     reply = dns.query.udp(dns.message.make_query(name, qtype), HOST, port=agent.port, timeout=60)
     if reply.rcode() != dns.rcode.NOERROR:
         return [dns.rcode.to_text(reply.rcode())]
     return sorted(record.to_text() for rrset in reply.answer for record in rrset)
 
 
-def test_one_registers_the_other_resolves(tmp_path: Path, server: Server) -> None:
+def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path, server: Server) -> None:
     h1, h2 = an_agent(tmp_path, "h1", server), an_agent(tmp_path, "h2", server)
     with server.running() as process, h1.running() as first, h2.running():
         wait_for(lambda: resolve(h2) == ["NXDOMAIN"])
@@ -42,29 +42,29 @@ def test_one_registers_the_other_resolves(tmp_path: Path, server: Server) -> Non
         wait_for(lambda: resolve(h2, "s1.node.coord") == [HOST])
         wait_for(lambda: h1.metrics()["unsynced"] == 0 and h1.metrics()["problem"] == "")
 
-        # No server: the agents still answer for what they know, and say how old it is.
+        # Without a server, the agents answer from their caches and report the age.
         process.send_signal(signal.SIGKILL)
         process.wait()
-        wait_for(lambda: not any(one.metrics()["servers_connected"] for one in (h1, h2)))
+        wait_for(lambda: not any(agent.metrics()["servers_connected"] for agent in (h1, h2)))
         for _ in range(100):
             assert resolve(h2) == [HOST]
         assert resolve(h2, "never.service.coord") == ["SERVFAIL"]
         h1.ask(RegisterService(ServiceDefinition("late", "late", port=1), ()))
         assert h2.metrics()["cache.service.web"] > 0
 
-        # It comes back: they converge again.
+        # The agents converge after the server restarts.
         with server.running():
             wait_for(lambda: resolve(h2, "late.service.coord") == [HOST])
             h1.ask(DeregisterService("late"))
             wait_for(lambda: resolve(h2, "late.service.coord") == ["NXDOMAIN"])
 
-            # The first host dies: its services go.
+            # The services of a dead agent leave DNS.
             first.kill()
             first.wait()
             wait_for(lambda: resolve(h2) == ["NXDOMAIN"])
 
 
-def test_a_check_that_fails_takes_its_service_out(tmp_path: Path, server: Server) -> None:
+def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server: Server) -> None:
     h1 = an_agent(tmp_path, "h1", server)
     http = subprocess.Popen(
         [sys.executable, "-m", "http.server", "--bind", HOST, str(port := own_ports(1)[0])],
@@ -99,7 +99,7 @@ def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, se
         assert client.ask(request_types.request(InfoRequest())).figures["kind"] == "agent"
 
 
-def test_without_a_valid_token_it_says_so_and_answers_from_its_cache(tmp_path: Path, server: Server) -> None:
+def test_agent_without_a_valid_token_warns_and_answers_from_its_cache(tmp_path: Path, server: Server) -> None:
     token_file = tmp_path / "token"
     token_file.touch()
     h1 = an_agent(tmp_path, "h1", server, f'token_file = "{token_file}"')

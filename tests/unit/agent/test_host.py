@@ -1,4 +1,4 @@
-"""What the catalog hears about a host, and at which address others reach it."""
+"""The node that an agent registers: its metadata, address and network coordinate."""
 
 import math
 import random
@@ -25,7 +25,7 @@ from tests.unit.agent.support.tasks import running
 LISTED = ("10.9.0.1:1", "10.9.0.2:1")
 
 
-def test_without_http_it_is_what_the_settings_say() -> None:
+def test_node_without_http_has_only_configured_fields() -> None:
     node = describe_node(AgentSettings(node="h1", servers=SERVERS, meta={"a": "b"}), "10.0.0.1", "id")
     assert (node.name, node.meta, node.tagged_addresses) == ("h1", {"a": "b"}, {})
     assert node.later == {"agent_version": version()}
@@ -47,7 +47,7 @@ def test_wildcard_address_is_not_a_host_address(address: str, warned: bool, capl
         ("h1.example.com", ["lan", "wan"]),
     ],
 )
-def test_consuls_clients_find_what_they_expect(address: str, tags: list[str]) -> None:
+def test_node_with_http_has_consuls_tagged_addresses(address: str, tags: list[str]) -> None:
     settings = AgentSettings(node="h1", servers=SERVERS, http=HttpSettings(), tagged_addresses={"wan": "192.0.2.1"})
     node = describe_node(settings, address, "id")
     assert node.meta == {"consul-network-segment": ""}
@@ -55,61 +55,61 @@ def test_consuls_clients_find_what_they_expect(address: str, tags: list[str]) ->
     assert node.tagged_addresses["wan"] == "192.0.2.1"
 
 
-class Network:
-    """The local address towards each server, and that of the interface with the default route."""
+class FakeRoutes:
+    """Sets the source address towards each server, and the address of the default interface."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.ways: Mapping[str, str] = {}
+        self.sources: Mapping[str, str] = {}
         self.default = "127.0.0.1"
-        monkeypatch.setattr(module, "source_towards", lambda server: self.ways.get(server, ""))
+        monkeypatch.setattr(module, "source_towards", lambda server: self.sources.get(server, ""))
         monkeypatch.setattr(module, "current_host_address", lambda: self.default)
 
 
 @pytest.fixture
-def network(monkeypatch: pytest.MonkeyPatch) -> Network:
-    return Network(monkeypatch)
+def network(monkeypatch: pytest.MonkeyPatch) -> FakeRoutes:
+    return FakeRoutes(monkeypatch)
 
 
-def test_the_address_is_that_of_the_connection_and_follows_it(network: Network) -> None:
+def test_address_follows_the_route_to_the_servers(network: FakeRoutes) -> None:
     host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
     assert host.node.address == "127.0.0.1"  # the network is not up yet, and no server is reached
     network.default = "10.0.2.15"  # behind NAT
-    network.ways = {"10.9.0.1:1": "10.9.0.5", "10.9.0.2:1": "10.9.0.5"}
+    network.sources = {"10.9.0.1:1": "10.9.0.5", "10.9.0.2:1": "10.9.0.5"}
     assert host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.5"
     assert not host.update_address({"10.9.0.1:1"}, LISTED)
-    network.ways = {"10.9.0.1:1": "10.9.0.77"}
+    network.sources = {"10.9.0.1:1": "10.9.0.77"}
     assert host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.77"
-    network.ways = {}
+    network.sources = {}
     assert not host.update_address(set(), LISTED), "a host that is cut off keeps its address"
 
 
-def test_a_server_on_the_same_host_does_not_make_it_a_loopback_address(network: Network) -> None:
+def test_local_server_does_not_make_the_address_loopback(network: FakeRoutes) -> None:
     host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
-    network.ways = {"127.0.0.1:1": "127.0.0.1", "10.9.0.1:1": "10.9.0.1", "10.9.0.2:1": "10.9.0.1"}
+    network.sources = {"127.0.0.1:1": "127.0.0.1", "10.9.0.1:1": "10.9.0.1", "10.9.0.2:1": "10.9.0.1"}
     assert host.update_address({"127.0.0.1:1"}, LISTED)
     assert host.node.address == "10.9.0.1"
 
 
-def test_if_all_servers_are_on_this_host_its_default_interface_counts(network: Network) -> None:
+def test_default_interface_is_used_if_all_servers_are_local(network: FakeRoutes) -> None:
     host = Host(AgentSettings(node="h1", servers=SERVERS), "id", ())
-    network.ways = {"127.0.0.1:1": "127.0.0.1"}
+    network.sources = {"127.0.0.1:1": "127.0.0.1"}
     assert not host.update_address({"127.0.0.1:1"}, ["127.0.0.1:1"])
     network.default = "192.0.2.7"
     assert host.update_address({"127.0.0.1:1"}, ["127.0.0.1:1"])
     assert host.node.address == "192.0.2.7"
 
 
-def test_an_address_in_the_settings_stays(network: Network) -> None:
+def test_configured_address_never_changes(network: FakeRoutes) -> None:
     host = Host(AgentSettings(node="h1", address="192.0.2.1", servers=SERVERS), "id", ())
-    network.ways = {"10.9.0.1:1": "10.9.0.5"}
+    network.sources = {"10.9.0.1:1": "10.9.0.5"}
     assert not host.update_address({"10.9.0.1:1"}, LISTED)
     assert host.node.address == "192.0.2.1"
 
 
-def test_before_a_server_is_reached_it_is_the_address_towards_those_that_are_known(network: Network) -> None:
-    network.default, network.ways = "10.0.2.15", {"10.9.0.2:1": "10.9.0.5"}
+def test_initial_address_follows_the_route_to_known_servers(network: FakeRoutes) -> None:
+    network.default, network.sources = "10.0.2.15", {"10.9.0.2:1": "10.9.0.5"}
     assert Host(AgentSettings(node="h1", servers=SERVERS), "id", LISTED).node.address == "10.9.0.5"
 
 
@@ -128,30 +128,30 @@ async def test_duplicate_host_address_is_reported(cluster: UnitCluster, caplog: 
     assert "by-hand" not in caplog.text
 
 
-# --- network coordinates, learned from round trips ---
+# --- network coordinates ---
 
 
-def test_distances_come_to_be_round_trips() -> None:
-    """Three servers and agents in two towns, 20 ms apart; each agent measures the way to the servers alone."""
+def test_coordinates_converge_to_round_trip_times() -> None:
+    """Servers and agents are at two sites, 20 ms apart. Each agent measures only its round trips to the servers."""
     rng = random.Random(13)
-    servers = {ServerId(name): town for name, town in (("s1", 0), ("s2", 0), ("s3", 1))}
-    places = {server: ServerPosition(server) for server in servers}
+    servers = {ServerId(name): own_site for name, own_site in (("s1", 0), ("s2", 0), ("s3", 1))}
+    positions = {server: ServerPosition(server) for server in servers}
     agents = [ORIGIN] * 6
-    towns = [0, 0, 0, 1, 1, 1]
+    sites = [0, 0, 0, 1, 1, 1]
 
-    def real(one: int, other: int) -> float:
-        return 0.001 if one == other else 0.020
+    def real(site: int, other: int) -> float:
+        return 0.001 if site == other else 0.020
 
     for _ in range(800):
-        for number, town in enumerate(towns):
+        for number, own_site in enumerate(sites):
             server = rng.choice(list(servers))
-            seconds = real(town, servers[server]) * rng.uniform(0.9, 1.1)
-            agents[number] = moved(agents[number], places[server].coordinate, seconds, rng.uniform)
-            places[server].heard(AgentBeat("n", "", "", agents[number], server, int(seconds * 1e6)))
+            seconds = real(own_site, servers[server]) * rng.uniform(0.9, 1.1)
+            agents[number] = moved(agents[number], positions[server].coordinate, seconds, rng.uniform)
+            positions[server].heard(AgentBeat("n", "", "", agents[number], server, int(seconds * 1e6)))
     near = [round_trip(agents[0], agents[n]) for n in (1, 2)]
     far = [round_trip(agents[0], agents[n]) for n in (3, 4, 5)]
     assert max(near) < 0.006
-    assert all(0.012 < way < 0.030 for way in far)
+    assert all(0.012 < distance < 0.030 for distance in far)
 
 
 def test_invalid_input_does_not_move_the_coordinate() -> None:
@@ -198,7 +198,7 @@ async def test_coordinate_is_written_rarely_and_only_after_a_move(cluster: UnitC
     assert len(cluster.proxy.commands) == 1
 
 
-async def test_released_server_reports_no_coordinate(cluster: UnitCluster) -> None:
+async def test_server_without_coordinates_leaves_the_agent_at_the_origin(cluster: UnitCluster) -> None:
     position = Position("n1", cluster.agent_client)
     position.answered(HeartbeatAck(1000), 0.010)
     assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)

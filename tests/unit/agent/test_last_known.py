@@ -1,4 +1,4 @@
-"""What an agent knows after a restart while no server can be reached."""
+"""The disk cache, from which a restarted agent answers while no server is reachable."""
 
 import asyncio
 import stat
@@ -23,9 +23,7 @@ from tests.unit.agent.support.tasks import running
 WEB, LENT = ServiceHealth("web"), ServiceHealth("web", prepared="q1")
 
 
-class Agent:
-    """The components that use the disk cache."""
-
+class DiskCacheComponents:
     def __init__(
         self, cluster: UnitCluster, directory: Path, group: asyncio.TaskGroup, token: str = "dns-secret"
     ) -> None:
@@ -49,7 +47,7 @@ async def run_once(cluster: UnitCluster, directory: Path, *queries: ServiceHealt
     )
     cluster.world.done(PutPreparedQuery("q1", PreparedQuery("web", "query")))
     async with running() as group:
-        agent = Agent(cluster, directory, group)
+        agent = DiskCacheComponents(cluster, directory, group)
         await agent.cache.wait_for([WEB, LENT, *queries])
         assert agent.cache.peek(LENT).entries
         await agent.authorizers.of("own")
@@ -66,7 +64,7 @@ async def test_views_and_permissions_survive_a_restart_without_servers(cluster: 
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert not [word for word in ("password", "dns-secret", '"own"', "salt") if word in file.read_text()]
     async with running() as group:
-        agent = Agent(cluster, tmp_path, group)
+        agent = DiskCacheComponents(cluster, tmp_path, group)
         agent.known.restore()
         assert (agent.client.cluster_id, agent.was_claimed_before) == (cluster.server.cluster_id, True)
         assert agent.cache.peek(WEB).entries[0].node.address == "10.0.0.2"
@@ -78,10 +76,10 @@ async def test_views_and_permissions_survive_a_restart_without_servers(cluster: 
             await agent.authorizers.of("unknown")
 
 
-async def test_another_token_does_not_see_what_was_kept(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_cached_views_are_not_restored_for_another_token(cluster: UnitCluster, tmp_path: Path) -> None:
     await run_once(cluster, tmp_path)
     async with running() as group:
-        agent = Agent(cluster, tmp_path, group, token="narrower")
+        agent = DiskCacheComponents(cluster, tmp_path, group, token="narrower")
         agent.known.restore()
         assert agent.cache.peek(WEB) is None
 
@@ -96,7 +94,7 @@ async def test_file_is_bounded_and_ignored_if_damaged(
     assert (tmp_path / FILE).stat().st_size < disk_cache.MAX_BYTES
     (tmp_path / FILE).write_text("{")
     async with running() as group:
-        agent = Agent(cluster, tmp_path, group)
+        agent = DiskCacheComponents(cluster, tmp_path, group)
         agent.known.restore()
         assert agent.cache.peek(WEB) is None
     assert "is not used" in caplog.text

@@ -1,4 +1,4 @@
-"""The socket for local programs, spoken to with the client library: answered here, relayed, bounded."""
+"""The agent's local socket: requests that it answers or forwards, and relayed subscriptions."""
 
 import asyncio
 import contextlib
@@ -47,9 +47,7 @@ from tests.unit.agent.support.tasks import running
 WEB, OTHER = ServiceHealth("web"), ServiceHealth("other")
 
 
-class Own:
-    """Stands for the agent."""
-
+class FakeLocalRequests:
     def __init__(self) -> None:
         self.bodies: list[tuple[LocalBody, float]] = []
         self.waiting: Callable[[], int] = lambda: 0
@@ -86,9 +84,11 @@ def connect(cluster: UnitCluster, path: Path, token: str = "") -> AsyncClient:
 
 
 @contextlib.asynccontextmanager
-async def local_socket(directory: Path, cluster: UnitCluster) -> AsyncIterator[tuple[Own, Relay, AsyncClient]]:
+async def local_socket(
+    directory: Path, cluster: UnitCluster
+) -> AsyncIterator[tuple[FakeLocalRequests, Relay, AsyncClient]]:
     """Open the socket. It is a real one only with the fixture `real_io`."""
-    own, is_real = Own(), isinstance(cluster.loop, SocketLoop)
+    own, is_real = FakeLocalRequests(), isinstance(cluster.loop, SocketLoop)
     bind = ClientSocket.on_path if is_real else partial(VirtualClientSocket.on_path, cluster.switch, "h1")
     with contextlib.ExitStack() as after:
         async with running() as group:
@@ -109,7 +109,7 @@ async def local_socket(directory: Path, cluster: UnitCluster) -> AsyncIterator[t
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_own_requests_are_answered_here(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_local_requests_are_answered_by_the_agent(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (own, _, client):
         assert await client.request(ListLocalServices()) == Ok(7)
         assert await client.request(InfoRequest()) == Info({"kind": "agent"})
@@ -120,13 +120,13 @@ async def test_own_requests_are_answered_here(cluster: UnitCluster, tmp_path: Pa
     assert not (tmp_path / "agent.sock").exists()
 
 
-async def test_others_are_passed_on_with_token_and_time(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_other_requests_are_forwarded_with_token_and_deadline(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         assert await client.request(Read(KvGet("k")), timeout=60) == await missing_key(cluster)
         assert cluster.proxy.requests[-1].token == "secret"
         assert (
             1_000 < cluster.proxy.requests[-1].budget_ms <= 59_750
-        )  # less than the program's own, so that it hears why there was no answer
+        )  # below the program's timeout, so that the program gets the reason
 
 
 @pytest.mark.usefixtures("real_io")
@@ -141,21 +141,21 @@ async def test_replies_to_a_batch_share_a_frame(cluster: UnitCluster, tmp_path: 
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_a_wait_ends_with_its_program_or_when_that_gives_up(
+async def test_blocking_query_ends_when_its_program_cancels_or_disconnects(
     cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SWEEP_S", 0.05)
     async with local_socket(tmp_path, cluster) as (own, _, client):
         for gives_up in (True, False):
             program = client if gives_up else connect(cluster, tmp_path / "agent.sock")
-            asked = asyncio.ensure_future(program.read(KvGet("k"), index=cluster.world.index, wait=60))
+            read = asyncio.ensure_future(program.read(KvGet("k"), index=cluster.world.index, wait=60))
             await eventually(lambda: own.waiting() == 1)
-            asked.cancel() if gives_up else program.close()
+            read.cancel() if gives_up else program.close()
             await eventually(lambda: own.waiting() == 0)
-            await asyncio.wait((asked,))
+            await asyncio.wait((read,))
 
 
-async def test_errors_come_back_as_they_are(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_server_errors_are_relayed_unchanged(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         cluster.proxy.error = DeniedError("key:read is needed")
         with pytest.raises(DeniedError, match="key:read is needed"):
@@ -165,7 +165,7 @@ async def test_errors_come_back_as_they_are(cluster: UnitCluster, tmp_path: Path
             await client.request(Read(KvGet("k")), timeout=3)
 
 
-async def test_a_client_that_hears_of_servers_stays_with_its_agent(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_client_stays_with_its_agent_after_listing_the_servers(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         assert await client.request(ServersRequest()) == await cluster.client().request(ServersRequest())
         for _ in range(20):
@@ -176,7 +176,7 @@ async def test_subscriptions_are_relayed_in_order_with_their_own_credits(cluster
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views = client.subscribe(WEB)
         assert (await anext(views)).value == cluster.world.value(WEB)
-        # Nobody reads: what comes beyond the credit is folded into the newest view.
+        # Without a reader, changes beyond the credit are coalesced into the newest view.
         for number in range(2, 100):
             last = cluster.register("web", f"10.0.0.{number}")
             await asyncio.sleep(SETTLE_S)
@@ -191,7 +191,7 @@ async def test_subscriptions_are_relayed_in_order_with_their_own_credits(cluster
         assert not relay._subscriptions
 
 
-async def test_programs_that_watch_the_same_share_a_subscription(cluster: UnitCluster) -> None:
+async def test_identical_subscriptions_of_programs_are_shared(cluster: UnitCluster) -> None:
     seen: list[ReplyBody] = []
 
     def take(reply: ReplyBody) -> bool:
@@ -208,7 +208,7 @@ async def test_programs_that_watch_the_same_share_a_subscription(cluster: UnitCl
         await eventually(lambda: len(seen) == 6)
 
 
-async def test_no_program_takes_all_subscriptions(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriptions_per_program_are_limited(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.cluster.relay.MAX_SUBSCRIPTIONS", 4)
     refused: list[ReplyBody] = []
 
@@ -258,7 +258,7 @@ async def test_stalled_program_subscribes_again(cluster: UnitCluster, tmp_path: 
 async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
     cluster: UnitCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str, last: str
 ) -> None:
-    """Another subscription lives on, so that the program has no other reason to subscribe anew."""
+    """A second subscription stays healthy, so the program has no other reason to resubscribe."""
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views, others = client.subscribe(WEB), client.subscribe(OTHER)
         await anext(views)
@@ -321,14 +321,14 @@ async def test_agent_shows_no_older_state_after_a_newer_one(cluster: UnitCluster
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_many_requests_at_once(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_concurrent_requests_are_all_answered(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, _, client):
         replies = await asyncio.gather(*(client.request(Read(KvGet(f"k{n}"))) for n in range(500)))
         assert replies == [await missing_key(cluster)] * 500
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_the_socket_of_a_running_agent_is_in_use(cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_socket_of_a_running_agent_is_reported_as_in_use(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster), running() as group:
         relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
         with pytest.raises(InUseError, match="in use"):

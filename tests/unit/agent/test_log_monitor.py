@@ -1,4 +1,4 @@
-"""The agent's last log lines, for whoever watches them."""
+"""The buffer of recent log lines for /v1/agent/monitor, and the logging of internal errors."""
 
 import asyncio
 import logging
@@ -25,7 +25,7 @@ def no_lines_below_info() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("no_lines_below_info")
-async def test_lines_are_read_once_by_level_and_waited_for() -> None:
+async def test_reader_gets_each_line_of_its_level_once_and_blocks_for_more() -> None:
     recent = RecentLog()
     try:
         log.info("one")
@@ -42,7 +42,7 @@ async def test_lines_are_read_once_by_level_and_waited_for() -> None:
         log.warning("four", extra={"facts": {"port": 80}})
         last, lines = await waiting
         assert (last, [line.partition("test: ")[2] for line in lines]) == (4, ["four: port=80"])
-        # A number that was not reached is one of an agent that ran before.
+        # A position in the future comes from an earlier run of the agent.
         assert len((await recent.read(99, logging.INFO, False))[1]) == 4
     finally:
         recent.close()
@@ -64,7 +64,7 @@ async def test_slow_reader_is_notified_of_dropped_lines(monkeypatch: pytest.Monk
         recent.close()
 
 
-# --- what one request raises ends no agent, and fills no log ---
+# --- internal errors ---
 
 
 def broken(text: str) -> None:

@@ -1,4 +1,4 @@
-"""The program itself, in a process of its own: exit codes, restarts, signals, and life without any server."""
+"""`coordd-agent` as a real process without servers: exit codes, restarts and signals."""
 
 import hashlib
 import http.client
@@ -32,8 +32,8 @@ WEB = ServiceDefinition("web", "web", port=80)
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Agent:
-    port, nobodys_port = own_ports(2)
-    return Agent(tmp_path, port, nobodys_port)
+    port, unused_port = own_ports(2)
+    return Agent(tmp_path, port, unused_port)
 
 
 def digest(directory: Path) -> dict[str, str]:
@@ -41,7 +41,7 @@ def digest(directory: Path) -> dict[str, str]:
     return {str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
+def test_dns_and_http_listen_on_all_configured_addresses(agent: Agent) -> None:
     (port,) = own_ports(1)
     text = agent.config.read_text().replace('[http]\naddress = ""', f'[http]\naddress = "{HOST}:{port}"')
     text = text.replace(
@@ -54,7 +54,7 @@ def test_dns_and_http_are_answered_at_all_their_addresses(agent: Agent) -> None:
             assert dns.query.udp(query, host, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
             connection = http.client.HTTPConnection(host, port, timeout=60)
             connection.request("GET", "/v1/status/leader")
-            assert connection.getresponse().status == 500  # there is none
+            assert connection.getresponse().status == 500  # no leader
             connection.close()
         assert agent.metrics()["dns_address"] == f"{HOST}:{agent.port}"
 
@@ -120,7 +120,7 @@ def test_registrations_survive_a_kill(agent: Agent) -> None:
         assert (agent.directory / "data" / "node-id").read_text() == node_id
 
 
-def test_sighup_reads_service_files_and_keeps_what_is_good(agent: Agent) -> None:
+def test_sighup_reloads_service_files_and_ignores_invalid_ones(agent: Agent) -> None:
     file = agent.directory / "services.d" / "web.toml"
     with agent.running() as process:
         file.write_text('[[services]]\nname = "web"\n')
@@ -135,7 +135,7 @@ def test_sighup_reads_service_files_and_keeps_what_is_good(agent: Agent) -> None
         wait_for(lambda: agent.services() == set())
 
 
-def test_sighup_lets_dns_use_its_settings(agent: Agent) -> None:
+def test_sighup_reloads_dns_settings(agent: Agent) -> None:
     def ttl() -> int:
         query = dns.message.make_query("0a000001.addr.coord", "A")
         return dns.query.udp(query, HOST, port=agent.port, timeout=60).answer[0].ttl
@@ -152,7 +152,9 @@ def test_sighup_lets_dns_use_its_settings(agent: Agent) -> None:
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: any("not reloaded" in line["event"] for line in agent.lines()))
         assert ttl() == 7
-        agent.config.write_text(f"{started}node_ttl_s = 8\n[audit]\nfile = 'none/audit.log'\n")  # it would not start
+        agent.config.write_text(
+            f"{started}node_ttl_s = 8\n[audit]\nfile = 'none/audit.log'\n"
+        )  # an agent would not start with this
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: any("audit.file" in line["event"] for line in agent.lines()))
         assert ttl() == 7
@@ -160,17 +162,17 @@ def test_sighup_lets_dns_use_its_settings(agent: Agent) -> None:
 
 def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> None:
     with agent.running():
-        code, sentence = agent.fail()
-        assert (code, sentence) == (4, f"dns.address {HOST}:{agent.port} can't be used: address already in use")
+        code, message = agent.fail()
+        assert (code, message) == (4, f"dns.address {HOST}:{agent.port} can't be used: address already in use")
         text = agent.config.read_text()
         agent.config.write_text(text.replace(f"{HOST}:{agent.port}", f"{HOST}:{own_ports(1)[0]}"))
         before = digest(tmp_path / "data")
         assert agent.fail() == (4, f"data directory {tmp_path / 'data'} belongs to another running agent")
         assert digest(tmp_path / "data") == before
         agent.config.write_text(agent.config.read_text().replace('"data"', '"data2"'))
-        code, sentence = agent.fail()
+        code, message = agent.fail()
         assert code == 4
-        assert str(agent.socket) in sentence
+        assert str(agent.socket) in message
 
 
 @pytest.mark.parametrize(
@@ -182,38 +184,40 @@ def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> No
         (("public_key = '''", "public_key = '''x"), 2, "servers[0].public_key"),
     ],
 )
-def test_wrong_configuration(agent: Agent, change: tuple[str, str], code: int, complaint: str) -> None:
+def test_invalid_configuration_exits_without_creating_data(
+    agent: Agent, change: tuple[str, str], code: int, complaint: str
+) -> None:
     agent.config.write_text(agent.config.read_text().replace(*change))
-    ended, sentence = agent.fail()
-    assert ended == code
-    assert complaint in sentence
+    exit_code, message = agent.fail()
+    assert exit_code == code
+    assert complaint in message
     assert not (agent.directory / "data").exists()
 
 
-def test_damaged_registrations_are_left_as_they_are(agent: Agent) -> None:
+def test_corrupt_registrations_stop_the_agent_and_stay_unchanged(agent: Agent) -> None:
     data = agent.directory / "data"
     data.mkdir()
     (data / "services.json").write_text("{")
     (data / "node-id").write_text("id")
     (data / "lock").touch()
     before = digest(data)
-    code, sentence = agent.fail()
+    code, message = agent.fail()
     assert code == 3
-    assert "can't be read" in sentence
+    assert "can't be read" in message
     assert digest(data) == before
 
 
 @pytest.mark.needs("root")
-def test_no_permission(agent: Agent) -> None:
+def test_inaccessible_data_directory_exits_with_3(agent: Agent) -> None:
     with tempfile.TemporaryDirectory() as name:
-        # pytest's own folders may be entered by nobody else.
+        # Other users can't enter pytest's directories.
         Path(name).chmod(0o755)
         data = Path(name) / "data"
         data.mkdir(mode=0o700)
         config = Path(name) / "agent.toml"
         text = agent.config.read_text().replace('"data"', f'"{data}"')
         config.write_text(text.replace('services_dir = "services.d"\n', ""))
-        # The interpreter may lie where nobody else may look, so what it needs is loaded first.
+        # The interpreter's files may be unreadable for that user, so import the modules first.
         loaded = "import os, shutil, sys, coordd_agent.agent, uvloop; from coordd_agent.main import main; "
         code = loaded + "os.setuid(65534); sys.exit(main())"
         command = [sys.executable, "-c", code, "--config", str(config)]
@@ -222,7 +226,7 @@ def test_no_permission(agent: Agent) -> None:
     assert f"data directory {data} can't be used: permission denied" in done.stderr
 
 
-def test_the_version_is_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_flag_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["--version"])
     assert ended.value.code == 0

@@ -75,20 +75,32 @@ async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[t
 
 async def test_waiting_renewals_of_all_tokens_share_one_request(cluster: UnitCluster) -> None:
     served = await Guarded(cluster).begin()
-    (one, first), (two, second) = await new_token(served), await new_token(served)
+    (own_token, first), (other_token, second) = await new_token(served), await new_token(served)
     cluster.proxy.requests.clear()
-    calls = [(RenewSession(first), one), (RenewSession(second), two), (RenewSession("gone", (first,)), one)] * 2
+    calls = [
+        (RenewSession(first), own_token),
+        (RenewSession(second), other_token),
+        (RenewSession("gone", (first,)), own_token),
+    ] * 2
     replies = await asyncio.gather(*(served.requests.ask(body, token, 60) for body, token in calls))
     assert replies == [Renewed(10_000), Renewed(10_000), Renewed(0, ("gone",))] * 2
-    assert cluster.proxy.bodies == [RenewSession("", batch=(Renewal(one, (first, "gone")), Renewal(two, (second,))))]
+    assert cluster.proxy.bodies == [
+        RenewSession("", batch=(Renewal(own_token, (first, "gone")), Renewal(other_token, (second,))))
+    ]
 
 
 async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCluster) -> None:
     served = await Guarded(cluster).begin()
-    (one, first), (two, _) = await new_token(served), await new_token(served)
-    calls = [(first, two), (first, "unknown"), (first, "x" * 5_000), ("ü" * 5_000, one), (first, one)]
-    asked = (served.requests.ask(RenewSession(session), token, 60) for session, token in calls)
-    replies = await asyncio.gather(*asked, return_exceptions=True)
+    (own_token, first), (other_token, _) = await new_token(served), await new_token(served)
+    calls = [
+        (first, other_token),
+        (first, "unknown"),
+        (first, "x" * 5_000),
+        ("ü" * 5_000, own_token),
+        (first, own_token),
+    ]
+    pending = (served.requests.ask(RenewSession(session), token, 60) for session, token in calls)
+    replies = await asyncio.gather(*pending, return_exceptions=True)
     assert list(map(type, replies)) == [DeniedError, DeniedError, InvalidError, InvalidError, Renewed]
 
 

@@ -60,7 +60,7 @@ async def test_posted_write_releases_its_quota(cluster: UnitCluster, monkeypatch
             await requests.write(body, "", 5)
 
 
-async def test_a_read_is_not_answered_by_one_that_began_before_it(cluster: UnitCluster) -> None:
+async def test_read_does_not_join_an_earlier_one_in_flight(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
     first = asyncio.ensure_future(requests.ask(Read(KvGet("k")), "", 5))
     await eventually(lambda: reads(cluster) == 1)
@@ -69,7 +69,7 @@ async def test_a_read_is_not_answered_by_one_that_began_before_it(cluster: UnitC
     await first
 
 
-async def test_tokens_share_nothing(cluster: UnitCluster) -> None:
+async def test_tokens_share_no_reads_or_subscriptions(cluster: UnitCluster) -> None:
     requests, subscriptions = new_requests(cluster)
     await asyncio.gather(*(requests.ask(Read(KvGet("k")), token, 5) for token in ("a", "b")))
     assert reads(cluster) == 2
@@ -127,10 +127,10 @@ async def test_blocking_query_times_out_with_the_current_state(cluster: UnitClus
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
 @pytest.mark.parametrize("known", [False, True])
-async def test_an_index_of_a_lost_cluster_is_answered_at_once(
+async def test_index_of_a_lost_cluster_is_answered_at_once(
     cluster: UnitCluster, consistency: Consistency, known: bool
 ) -> None:
-    """`known`: somebody waits for the same with an index of this cluster."""
+    """With `known`, another caller already blocks on the same query with a valid index."""
     requests, _ = new_requests(cluster)
     cluster.world.done(KvPut("k", b"1"))
     index = cluster.world.index
@@ -153,7 +153,7 @@ async def test_blocking_queries_with_an_index_of_a_lost_cluster_share_subscripti
     monkeypatch.setattr(cluster.agent_client, "subscribe", begun)
     body = Read(KvGet("k"), index=999_999, wait_ms=60_000)
     await asyncio.wait_for(asyncio.gather(*(requests.ask(body, "", 99) for _ in range(200))), 30)
-    assert begun.call_count < 200, "each would look four times"
+    assert begun.call_count < 200, "the queries did not share subscriptions"
 
 
 async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_view(cluster: UnitCluster) -> None:
@@ -172,7 +172,7 @@ async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_vie
         assert (await asyncio.wait_for(wait, 30)).index == cluster.world.index
 
 
-async def test_a_wait_with_an_unknown_token_is_refused(cluster: UnitCluster) -> None:
+async def test_blocking_query_with_an_unknown_token_is_denied(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
     cluster.world.done(AclBootstrap("management", bytes(32)))
     with pytest.raises(DeniedError):
@@ -199,7 +199,7 @@ async def test_reads_that_block_at_a_server_hold_quota_meanwhile(cluster: UnitCl
     await eventually(lambda: len(subscriptions.quota) == 0)
 
 
-async def test_callers_that_one_change_wakes_read_in_turn(
+async def test_reads_of_woken_waiters_have_limited_concurrency(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reads_module, "MAX_WOKEN", 2)
@@ -236,11 +236,11 @@ async def test_local_actions_check_the_callers_permissions(cluster: UnitCluster)
         with pytest.raises(DeniedError, match="node:write"):
             await requests.ask(maintenance, "", 5)
     assert registry.registered == NO_REGISTRATIONS
-    # Over the socket that only the agent's user may open, no token means the agent's.
+    # On the local socket, which only the agent's user may open, a request without a token uses the agent's.
     assert await requests.ask_as_user(web, "", 5) == Ok(1)
     shown = await requests.ask(ListLocalServices(), "", 5)
     assert shown.filtered
-    assert [one.services for one in shown.value.entries] == [()]
+    assert [entry.services for entry in shown.value.entries] == [()]
     with pytest.raises(DeniedError):
         await requests.ask_as_user(web, "unknown", 5)
     assert await requests.ask_as_user(DeregisterService("web"), "", 5) == Ok(1)
@@ -283,13 +283,15 @@ async def test_management_checks_are_bounded(cluster: UnitCluster) -> None:
     authorizers = Authorizers(cluster.agent_client)
     assert await authorizers.proves_management("root")
     assert not await authorizers.proves_management("")
-    asked = reads(cluster)
+    before = reads(cluster)
     wrong = [authorizers.proves_management(f"wrong {number}") for number in range(100)]
     assert not any(await asyncio.gather(*wrong))
-    assert reads(cluster) - asked <= 2 * authorizers_module.MAX_MANAGEMENT_CHECKS  # of any server, then of the leader
+    assert (
+        reads(cluster) - before <= 2 * authorizers_module.MAX_MANAGEMENT_CHECKS
+    )  # a stale read, and then one at the leader
 
 
-async def test_a_token_that_only_the_leader_knows_yet_may_be_used(cluster: UnitCluster) -> None:
+async def test_token_unknown_to_a_follower_is_checked_at_the_leader(cluster: UnitCluster) -> None:
     def lag_behind(request: Request) -> RequestError | None:
         is_stale = isinstance(request.body, Read) and request.body.consistency == "stale"
         return DeniedError("ACL token not found") if is_stale else leader_error
@@ -304,18 +306,16 @@ async def test_a_token_that_only_the_leader_knows_yet_may_be_used(cluster: UnitC
         await authorizers.of("unknown")
 
 
-async def test_two_reads_of_a_kind_overlap_and_a_third_waits_for_them(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_at_most_two_identical_reads_are_in_flight(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "LONGER_S", 60.0)
     requests, _ = new_requests(cluster)
     cluster.proxy.pause()
-    asking = []
-    for under_way in (1, 2, 2):
-        asking.append(asyncio.ensure_future(requests.ask(Read(KvGet("k")), "", 99)))
-        await eventually(lambda expected=under_way: reads(cluster) == expected)
+    tasks = []
+    for in_flight in (1, 2, 2):
+        tasks.append(asyncio.ensure_future(requests.ask(Read(KvGet("k")), "", 99)))
+        await eventually(lambda expected=in_flight: reads(cluster) == expected)
     await asyncio.sleep(0.02)
     assert reads(cluster) == 2
     cluster.proxy.resume()
-    await asyncio.gather(*asking)
+    await asyncio.gather(*tasks)
     assert reads(cluster) == 3

@@ -1,4 +1,4 @@
-"""The example files show every setting, tell the truth about it, and load; whatever is wrong is named."""
+"""The agent's example files are current and valid, and invalid settings are named in errors."""
 
 import tomllib
 from pathlib import Path
@@ -36,9 +36,9 @@ def test_unknown_keys_are_refused_in_every_table(path: Path, cls: type, table: s
     check_strict(tomllib.loads(path.read_text()), cls, table)
 
 
-def test_the_example_services_can_be_registered() -> None:
-    known, faults = apply_files(NO_REGISTRATIONS, read_files(WEB.parent).contents)
-    assert not faults
+def test_example_services_can_be_registered() -> None:
+    known, errors = apply_files(NO_REGISTRATIONS, read_files(WEB.parent).contents)
+    assert not errors
     assert known.services["web"].definition.tags == ("blue",)
     assert known.checks["service:web"].spec.http == "http://127.0.0.1:8080/"
     assert known.checks["ssh"].service_id == ""
@@ -58,13 +58,13 @@ def test_the_example_services_can_be_registered() -> None:
         ('[[services]]\nname = "w"\naddress = "no address"', "must be an IP address or a host name"),
     ],
 )
-def test_what_is_wrong_is_named(tmp_path: Path, text: str, complaint: str) -> None:
+def test_invalid_services_file_is_reported(tmp_path: Path, text: str, complaint: str) -> None:
     (tmp_path / "x.toml").write_text(text)
     files = read_files(tmp_path)
     _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
-    faults = {**files.errors, **refused}
-    assert list(faults) == [str(tmp_path / "x.toml")]
-    assert complaint in faults[str(tmp_path / "x.toml")]
+    errors = {**files.errors, **refused}
+    assert list(errors) == [str(tmp_path / "x.toml")]
+    assert complaint in errors[str(tmp_path / "x.toml")]
 
 
 def test_unreadable_directory_is_an_error(tmp_path: Path) -> None:

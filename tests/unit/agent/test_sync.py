@@ -51,15 +51,15 @@ from tests.unit.agent.support.registry import NODE, WEB, new_anti_entropy, put_s
 from tests.unit.agent.support.tasks import running
 
 
-def test_a_new_node_comes_in_one_command_with_its_services_and_checks() -> None:
+def test_new_node_is_registered_with_its_services_in_one_command() -> None:
     registry = registered(WEB)
     [command] = difference(NODE, registry, CatalogCopy(None, {}, {}))
     assert (command.node, command.address, command.node_id) == ("h1", "10.0.0.1", "id-1")
-    assert [one.id for one in command.services] == ["web"]
-    assert [one.id for one in command.checks] == ["service:web"]
+    assert [item.id for item in command.services] == ["web"]
+    assert [item.id for item in command.checks] == ["service:web"]
 
 
-def test_nothing_to_do_costs_nothing() -> None:
+def test_synced_catalog_needs_no_command() -> None:
     registry = registered(WEB)
     copy = CatalogCopy(None, {}, {})
     for command in difference(NODE, registry, copy):
@@ -67,8 +67,8 @@ def test_nothing_to_do_costs_nothing() -> None:
     assert difference(NODE, registry, copy) == []
 
 
-def test_critical_service_in_the_catalog_is_not_shown_as_healthy() -> None:
-    """It is not withdrawn because the output of its check can't be written."""
+def test_already_critical_service_is_not_misleading() -> None:
+    """The service is not withdrawn merely because its check's output can't be written."""
 
     def catalog(status: CheckStatus) -> CatalogCopy:
         return CatalogCopy(NODE, {"web": WEB}, {"c": CheckDefinition("c", "", status, service_id="web")})
@@ -82,7 +82,7 @@ def test_critical_service_in_the_catalog_is_not_shown_as_healthy() -> None:
     assert misleading_service(fails, CatalogCopy(NODE, {"web": WEB}, {})) == "web"
 
 
-def test_later_fields_go_with_their_service_and_are_compared() -> None:
+def test_extension_fields_of_a_service_are_synced() -> None:
     registry = Registry()
     registry.adopt(register(registry.registered, WEB, later={"new": "a"}))
     copy = CatalogCopy(None, {}, {})
@@ -101,11 +101,11 @@ def test_services_inherit_the_locality_of_their_host_by_default() -> None:
     registry = Registry(inherited={"region": "eu", "zone": "a"})
     registry.adopt(register(register(registry.registered, WEB), ServiceDefinition("db", "db"), later={"zone": "b"}))
     [command] = difference(NODE, registry, CatalogCopy(None, {}, {}))
-    told = {one.id: one.values for one in command.later_fields}
-    assert told == {"web": {"region": "eu", "zone": "a"}, "db": {"zone": "b"}}
+    values = {fields.id: fields.values for fields in command.later_fields}
+    assert values == {"web": {"region": "eu", "zone": "a"}, "db": {"zone": "b"}}
 
 
-def test_a_nodes_later_fields_are_compared_too() -> None:
+def test_extension_fields_of_a_node_are_synced() -> None:
     node, copy = msgspec.structs.replace(NODE, later={"zone": "a"}), CatalogCopy(None, {}, {})
     for command in difference(node, registered(WEB), copy):
         apply_command(copy, command)
@@ -114,13 +114,13 @@ def test_a_nodes_later_fields_are_compared_too() -> None:
     assert (command.skip_node_update, command.later_fields) == (False, ())
 
 
-def test_new_output_alone_can_wait_but_a_status_takes_it_along() -> None:
+def test_output_change_is_throttled_unless_the_status_changes() -> None:
     registry = registered(WEB)
     copy = CatalogCopy(
         NODE, {"web": WEB}, {"service:web": catalog_check("service:web", registry.checks["service:web"])}
     )
     registry.report("service:web", "critical", "refused")
-    [first] = difference(NODE, registry, copy, throttled={"service:web"})  # until now nobody could see why
+    [first] = difference(NODE, registry, copy, throttled={"service:web"})  # the first output is never throttled
     apply_command(copy, first)
     registry.report("service:web", "critical", "another text")
     assert difference(NODE, registry, copy, throttled={"service:web"}) == []
@@ -130,7 +130,7 @@ def test_new_output_alone_can_wait_but_a_status_takes_it_along() -> None:
     assert (command.checks[0].status, command.checks[0].output, command.skip_node_update) == ("passing", "fine", True)
 
 
-def test_the_catalogs_own_tags_stay_if_allowed() -> None:
+def test_catalog_tags_win_with_enable_tag_override() -> None:
     ours = ServiceDefinition("web", "web", tags=("a",), enable_tag_override=True)
     theirs = ServiceDefinition("web", "web", tags=("b",), enable_tag_override=True)
     registry = Registry()
@@ -143,7 +143,7 @@ async def test_node_check_is_left_to_the_leader(cluster: UnitCluster) -> None:
     assert difference(NODE, Registry(), catalog_copy(cluster.entry("h1"))) == []
 
 
-def test_random_catalogs_become_equal() -> None:
+def test_random_catalogs_converge() -> None:
     seed = int.from_bytes(os.urandom(4), "big")
     rng = random.Random(seed)
     statuses: list[CheckStatus] = ["passing", "warning", "critical"]
@@ -157,7 +157,7 @@ def test_random_catalogs_become_equal() -> None:
         for _ in range(rng.randrange(90) if rng.random() < 0.1 else rng.randrange(6)):
             service = some_service()
             put_service(registry, service, [CheckSpec(tcp="h:1")] * rng.randrange(3))
-        services = {one.id: one for one in (some_service() for _ in range(rng.randrange(6)))}
+        services = {item.id: item for item in (some_service() for _ in range(rng.randrange(6)))}
         checks = {
             key: CheckDefinition(key, "", rng.choice(statuses), service_id=owner)
             for key, owner in (
@@ -168,7 +168,7 @@ def test_random_catalogs_become_equal() -> None:
         commands = difference(NODE, registry, copy)
         for command in commands:
             apply_command(copy, command)
-        assert copy.services == {key: one.definition for key, one in registry.services.items()}, f"seed {seed}"
+        assert copy.services == {key: item.definition for key, item in registry.services.items()}, f"seed {seed}"
         assert copy.checks == {k: catalog_check(k, state) for k, state in registry.checks.items()}, f"seed {seed}"
         assert copy.node == NODE, f"seed {seed}"
         assert difference(NODE, registry, copy) == [], f"seed {seed}"
@@ -181,7 +181,7 @@ def test_many_services_come_in_bounded_commands() -> None:
     assert len(commands) == 7
 
 
-def test_apart_keeps_a_service_with_its_checks() -> None:
+def test_split_keeps_a_service_with_its_checks() -> None:
     registry = registered(WEB, ServiceDefinition("db", "db"))
     [command] = difference(NODE, registry, CatalogCopy(NODE, {}, {}))
     pieces = split_command(command)
@@ -263,7 +263,7 @@ async def test_outage_is_reported_and_repaired(cluster: UnitCluster) -> None:
 
 
 async def test_agent_without_saved_results_resumes_from_the_catalog(cluster: UnitCluster) -> None:
-    """Else each new container of an agent would take its host's services out of DNS until their checks have run."""
+    """Otherwise each new container of an agent would remove its host's services from DNS until their checks have run."""
     before, now = registered(WEB), registered(WEB)
     put_service(before, ServiceDefinition("job", "job"), [CheckSpec(ttl_ms=1000)])
     put_service(now, ServiceDefinition("job", "job"), [CheckSpec(ttl_ms=1000)])
@@ -292,7 +292,7 @@ async def test_external_changes_are_repaired(cluster: UnitCluster) -> None:
 
 
 async def test_waiter_gets_more_time_once_there_is_a_connection(cluster: UnitCluster) -> None:
-    """An agent that has just started has none yet."""
+    """An agent that has just started has no connection yet."""
     registry = registered(WEB)
     await cluster.disconnect()
     anti_entropy = new_anti_entropy(cluster, registry)
@@ -383,7 +383,7 @@ async def test_service_that_no_token_may_update_is_withdrawn_if_misleading(
             case _:
                 registry.report("service:web", "warning", "slow")
         assert "denied" in (await anti_entropy.push(60)).problem
-        assert "web" in services_in(cluster), "it may be well in a moment"
+        assert "web" in services_in(cluster), "the denial may be temporary"
         await eventually(lambda: REFUSED_CHECK in checks_in(cluster))
         assert "denied" in anti_entropy.refusal_of("web"), "`services list --local` names it"
         if event == "warns":
@@ -417,7 +417,7 @@ async def test_failed_reads_are_retried(cluster: UnitCluster) -> None:
 
 
 def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None:
-    """Its leader must know that when this agent is gone."""
+    """The leader needs it to deregister the service once the agent is gone."""
     registry = Registry()
     spec = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=90_000)
     put_service(registry, WEB, [spec, CheckSpec(tcp="h:2")])
@@ -448,7 +448,7 @@ async def test_unknown_node_is_claimed_again_even_if_nothing_differs(cluster: Un
 
 
 async def test_cached_catalog_entry_may_be_invalidated_at_any_moment(cluster: UnitCluster) -> None:
-    """Reloads in quick succession do that."""
+    """Reloads in quick succession invalidate it."""
     registry = registered(WEB, ServiceDefinition("db", "db"))
     anti_entropy = new_anti_entropy(cluster, registry)
     invalidations = 0
@@ -514,7 +514,7 @@ async def test_write_with_a_service_token_sets_the_index_and_throttles_outputs(c
         assert len(cluster.proxy.commands) == written
 
 
-# --- what the catalog refuses is left alone for pauses that grow, unless it was changed ---
+# --- backoff for refused items ---
 
 
 ITEM: Item = ("service", "web")
@@ -522,25 +522,25 @@ ERROR = DeniedError("no")
 
 
 def test_backoff_grows_up_to_a_limit() -> None:
-    refusals, now, pauses = Refusals(), 0.0, []
+    refusals, now, delays = Refusals(), 0.0, []
     for _ in range(10):
         refusals.add(ITEM, "definition", ERROR, now)
-        pauses.append(refusals.next_attempt - now)
+        delays.append(refusals.next_attempt - now)
         assert refusals.begin_round(lambda item: "definition", now) == {ITEM}
         now = refusals.next_attempt
         assert refusals.begin_round(lambda item: "definition", now) == frozenset()
-    assert pauses[:3] == [MIN_BACKOFF_S, MIN_BACKOFF_S * 2, MIN_BACKOFF_S * 4]
-    assert pauses[-1] == MAX_BACKOFF_S
+    assert delays[:3] == [MIN_BACKOFF_S, MIN_BACKOFF_S * 2, MIN_BACKOFF_S * 4]
+    assert delays[-1] == MAX_BACKOFF_S
 
 
-def test_a_changed_definition_is_tried_at_once() -> None:
+def test_changed_definition_is_tried_at_once() -> None:
     refusals = Refusals()
     refusals.add(ITEM, "old", ERROR, 0.0)
     assert refusals.begin_round(lambda item: "new", 0.1) == frozenset()
     assert not refusals.errors
 
 
-def test_what_is_tried_again_counts_as_refused_until_there_is_an_answer() -> None:
+def test_retried_item_keeps_its_error_until_the_round_ends() -> None:
     refusals = Refusals()
     refusals.add(ITEM, "definition", ERROR, 0.0)
     assert refusals.begin_round(lambda item: "definition", MIN_BACKOFF_S) == frozenset()

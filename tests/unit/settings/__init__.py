@@ -1,1 +1,1 @@
-"""Settings: the machinery that reads them, and the example files."""
+"""Tests of the settings loader and of the example files."""

@@ -1,6 +1,6 @@
-"""The files in configs/ that show every setting, written from the settings' own rows.
+"""Generates the example files in configs/ from the declarations of the settings.
 
-`python -m tests.unit.settings.registration_settings` writes them anew; a test looks whether they are up to date.
+`python -m tests.unit.settings.registration_settings` rewrites them, and a test checks that they are current.
 """
 
 import re
@@ -17,7 +17,7 @@ from tests.unit.settings.examples import CONFIGS, tables
 
 _SERVER_KEY = "replace-by-the-public-key-of-alpha......"
 _FIRST = ("name", "cluster_name", "data_dir")
-"""What a file begins with, whatever class declares it."""
+"""The settings that come first in a file."""
 _HOW_TO_READ = """Every setting is here. A line that begins with "#" and a key shows the default of a setting that this file
     leaves alone, or an example; the others are values to change. Relative paths are relative to this file's folder."""
 
@@ -26,11 +26,11 @@ class Example(NamedTuple):
     cls: type
     heading: str
     given: Mapping[str, Any]
-    """What the file sets, by key."""
+    """The values that the file sets, by key."""
     shown: Mapping[str, Any]
-    """Values that stand in comments, for settings whose default says nothing."""
+    """Commented-out example values, for settings without a useful default."""
     left_out: frozenset[str] = frozenset()
-    """Tables that stand in comments as a whole."""
+    """The tables that are entirely commented out."""
 
 
 EXAMPLES = {
@@ -131,7 +131,7 @@ EXAMPLES = {
 
 
 def current() -> dict[Path, str]:
-    """The files as they should be."""
+    """Return the expected content of each file."""
     return {path: _file(example) for path, example in EXAMPLES.items()}
 
 
@@ -147,20 +147,20 @@ def _file(example: Example) -> str:
             mark = "#" if table in example.left_out else ""
             parts.append(f"{_comment(_sentence(rows[key].setting.help))}\n{mark}{title}")
         inner = [key for key in rows if key.rpartition(".")[0] == table]
-        for key in sorted(inner, key=lambda one: _FIRST.index(one) if one in _FIRST else len(_FIRST)):
+        for key in sorted(inner, key=lambda name: _FIRST.index(name) if name in _FIRST else len(_FIRST)):
             if key in example.shown or not {key, f"{key}[]"} & set(names):
                 value = example.given.get(key, example.shown.get(key, rows[key].setting.default))
                 mark = "" if key in example.given else "#"
                 parts.append(f"{_comment(_facts(rows[key]))}\n{mark}{key.rpartition('.')[2]} = {_toml(value)}")
-    return re.sub(r"(?m)^(#?\[.*\]\n)\n", r"\1", "\n\n".join(parts) + "\n")  # a table's first setting follows it
+    return re.sub(r"(?m)^(#?\[.*\]\n)\n", r"\1", "\n\n".join(parts) + "\n")  # no blank line after a table header
 
 
 def _facts(row: Row) -> str:
-    """What the file says of a setting: its meaning, default and bounds."""
+    """Return the comment for a setting: its meaning, default and bounds."""
     setting, facts = row.setting, []
     if setting.required:
         facts.append("required")
-    elif setting.default != Path():  # then the help says what counts
+    elif setting.default != Path():  # the help text explains an empty default path
         facts.append(f"default: {_words(setting.default)}")
     if setting.minimum is not None:
         facts.append(re.sub(r"\d{4,}", lambda number: f"{int(number[0]):_}", setting.allowed(row.kind)))
@@ -187,7 +187,7 @@ def _words(default: Any) -> str:
 
 def _toml(value: Any) -> str:
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{name} = {_toml(one)}" for name, one in value.items()) + " }"
+        return "{ " + ", ".join(f"{name} = {_toml(item)}" for name, item in value.items()) + " }"
     if isinstance(value, tuple):
         return "[" + ", ".join(map(_toml, value)) + "]"
     if isinstance(value, bool | float):

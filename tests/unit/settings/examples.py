@@ -1,4 +1,4 @@
-"""The folder of the example files, and what each program must refuse in such a file."""
+"""Paths of the example files, and a check that unknown keys in them are refused."""
 
 from pathlib import Path
 from typing import Any
@@ -12,12 +12,12 @@ CONFIGS = Path(__file__).parents[3] / "configs"
 
 
 def tables(cls: type) -> list[str]:
-    """Dotted names of all tables in `cls`, "" for the file itself."""
+    """Return the dotted names of all tables in `cls`, with "" for the top level."""
     return ["", *dict.fromkeys(row.key.rpartition(".")[0] for row in describe(cls) if "." in row.key)]
 
 
 def check_strict(values: dict[str, Any], cls: type, table: str) -> None:
-    """An unknown key in `table` of otherwise good values is refused by file, key and nearest known key."""
+    """Add an unknown key to `table`, and check that the error names the file, the key and the nearest known key."""
     inner: Any = values
     path = ""
     for part in filter(None, table.split(".")):

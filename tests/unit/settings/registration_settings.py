@@ -1,6 +1,6 @@
-"""What is written from the rows of settings: the files in configs/, and the tables of services and checks in docs/agents.md.
+"""Generates the files in configs/, and the tables of services and checks in docs/agents.md.
 
-`python -m tests.unit.settings.registration_settings` writes them anew; a test looks whether they are up to date.
+`python -m tests.unit.settings.registration_settings` rewrites them, and a test checks that they are current.
 """
 
 import re
@@ -25,28 +25,30 @@ def main() -> None:
 
 
 def current() -> dict[Path, str]:
-    """All these files as they should be."""
+    """Return the expected content of each generated file."""
     page = PAGE.read_text(encoding="utf-8")
     page = _replace(page, r"(?s)\| Field \| Option \|.*?(?=\n\n|\n*\Z)", "\n".join(_service_rows()))
     page = _replace(page, r"(?s)\| Setting \| Option \|.*?(?=\n\n|\n*\Z)", "\n".join(_check_rows()))
     *fields, last = (f"`{name}`" for name in ABOUT_HOST)
-    told = f"Checks with {', '.join(fields)} or {last} reveal host information."
-    page = _replace(page, r"(?m)^Checks with .* reveal host information\.$", told)
+    sentence = f"Checks with {', '.join(fields)} or {last} reveal host information."
+    page = _replace(page, r"(?m)^Checks with .* reveal host information\.$", sentence)
     return {PAGE: page, **example_files.current()}
 
 
 def _replace(whole: str, pattern: str, text: str) -> str:
     replaced, count = re.subn(pattern, lambda _: text, whole)
-    assert count == 1, f"there is no place for {pattern}"
+    assert count == 1, f"expected exactly one match of {pattern}"
     return replaced
 
 
 def _service_rows() -> Iterator[str]:
     yield "| Field | Option | Consul's name | Meaning |"
     yield "|---|---|---|---|"
-    for one in SERVICE:
-        option = f"`--{(one.option or one.name).replace('_', '-')}`" if not one.setting.required else "the argument"
-        yield f"| `{one.name}` | {option if one.is_native else 'only over HTTP'} | `{one.consul}` | {one.setting.help} |"
+    for field in SERVICE:
+        option = (
+            f"`--{(field.option or field.name).replace('_', '-')}`" if not field.setting.required else "the argument"
+        )
+        yield f"| `{field.name}` | {option if field.is_native else 'only over HTTP'} | `{field.consul}` | {field.setting.help} |"
 
 
 def _check_rows() -> Iterator[str]:

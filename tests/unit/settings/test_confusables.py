@@ -1,4 +1,4 @@
-"""Errors about files name the character that nobody sees."""
+"""Syntax errors name invisible and look-alike characters."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from coordd.settings.hcl import read_json
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "hint"),
     [
         ("a = \u201cx\u201d\n", "\u201c is a curly quote"),
         ('b = 1\na = "x\u201d\n', "\u201d is a curly quote"),
@@ -22,15 +22,15 @@ from coordd.settings.hcl import read_json
         ("a = 1\n```\n", "``` is a Markdown code fence"),
     ],
 )
-def test_toml(text: str, told: str, tmp_path: Path) -> None:
+def test_toml_error_names_the_confusable_character(text: str, hint: str, tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     file.write_text(text, encoding="utf-8")
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=hint):
         read_toml(file)
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "hint"),
     [
         ('{"a": \u201cx\u201d}', "\u201c is a curly quote"),
         ('{"a": "x\u201d}', "\u201d is a curly quote"),
@@ -38,13 +38,12 @@ def test_toml(text: str, told: str, tmp_path: Path) -> None:
         ("```json\n{}\n```", "Markdown"),
     ],
 )
-def test_json(text: str, told: str) -> None:
-    with pytest.raises(ValueError, match=told):
+def test_json_error_names_the_confusable_character(text: str, hint: str) -> None:
+    with pytest.raises(ValueError, match=hint):
         read_json(text)
 
 
-def test_an_ordinary_error_stays_as_it_is(tmp_path: Path) -> None:
-    """A curly quote inside a text is allowed, and no cause."""
+def test_curly_quote_inside_a_string_is_not_blamed(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     file.write_text('a = "it\u2019s"\nb = ?\n', encoding="utf-8")
     with pytest.raises(ConfigError, match=r"Invalid value \(at line 2, column 5\)$"):

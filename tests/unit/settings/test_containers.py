@@ -1,4 +1,4 @@
-"""What stands in configs/containers and on its page: settings that exist."""
+"""The files in configs/containers and their docs use only valid settings."""
 
 import re
 import textwrap
@@ -25,12 +25,12 @@ def variables(text: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_every_variable_is_a_setting(file: Path) -> None:
-    found = variables(file.read_text(encoding="utf-8"))
-    assert unknown_variables(ServerSettings, SERVER, found) == []
-    assert unknown_variables(AgentSettings, AGENT, found) == []
+    environ = variables(file.read_text(encoding="utf-8"))
+    assert unknown_variables(ServerSettings, SERVER, environ) == []
+    assert unknown_variables(AgentSettings, AGENT, environ) == []
 
 
-def test_a_misspelt_variable_is_noticed() -> None:
+def test_misspelt_variable_is_detected() -> None:
     assert unknown_variables(ServerSettings, SERVER, variables("- COORDD_JOINS: s1"))
 
 
@@ -39,18 +39,18 @@ def settings_in_kubernetes() -> dict[str, object]:
     return tomllib.loads(textwrap.dedent(text.partition("server.toml: |\n")[2].partition("---")[0]))
 
 
-def test_the_servers_in_kubernetes_have_good_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_server_settings_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "coordd-0")
     settings = build(ServerSettings, settings_in_kubernetes(), "server.toml")
     assert settings.name in settings.expected_names
     assert len(settings.expected_names) == 3
 
 
-def test_the_image_overrides_no_setting_of_the_file_in_kubernetes() -> None:
+def test_image_overrides_no_kubernetes_setting() -> None:
     of_image = variables((CONFIGS / "containers" / "Containerfile").read_text(encoding="utf-8"))
     assert not of_image.keys() & {f"{SERVER}{key.upper()}" for key in settings_in_kubernetes()}
 
 
-def test_the_image_is_made_from_all_that_the_package_is() -> None:
+def test_dockerignore_admits_all_packaged_files() -> None:
     taken = (CONFIGS.parent / ".dockerignore").read_text(encoding="utf-8").splitlines()
     assert {f"!{name}" for name in PACKAGED} <= set(taken)

@@ -1,4 +1,4 @@
-"""Settings from environment variables: each has one, and a wrong one is named."""
+"""Settings from environment variables."""
 
 import re
 import subprocess
@@ -42,26 +42,26 @@ def agent(**variables: str) -> AgentSettings:
 
 
 @pytest.mark.parametrize(("cls", "prefix"), [(ServerSettings, SERVER), (AgentSettings, AGENT)])
-def test_each_setting_has_a_variable_of_its_own(cls: type, prefix: str) -> None:
+def test_each_setting_has_a_unique_variable(cls: type, prefix: str) -> None:
     keys = [row.key for row in describe(cls) if "[]" not in row.key]
     assert [name for name, count in Counter(key.replace(".", "_") for key in keys).items() if count > 1] == []
 
 
-def test_a_server_needs_no_file() -> None:
+def test_server_needs_no_file() -> None:
     settings = server(**SERVER_VARIABLES)
     assert (settings.name, settings.data_dir) == ("s1", Path("/var/lib/coordd"))
-    assert [one.raft_address for one in settings.servers] == ["s1:8310", "s2:8310", "s3:8310"]
+    assert [entry.raft_address for entry in settings.servers] == ["s1:8310", "s2:8310", "s3:8310"]
     assert settings.servers[0].public_key == f"1{KEY[1:]}"
 
 
-def test_variables_win_over_the_file() -> None:
+def test_variables_override_the_file() -> None:
     file = CONFIGS / "server.toml"
     settings = server(file, COORDD_RAFT_HEARTBEAT_MS="70", COORDD_ZONE="a", COORDD_LOG_LEVEL="")
     assert (settings.name, settings.zone, settings.log_level) == ("alpha", "a", "info")
     assert (settings.raft.heartbeat_ms, settings.raft.election_ms) == (70, 300)
 
 
-def test_kinds_of_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variables_of_each_type_are_parsed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = agent(
         COORDD_AGENT_SERVERS=f"s1:8311@{KEY}, _coordd._tcp.example.com@{KEY}",
@@ -74,7 +74,7 @@ def test_kinds_of_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         COORDD_AGENT_SYNC_INTERVAL_S="1.5",
         COORDD_AGENT_TOKEN_FILE="agent.token",
     )
-    assert [(one.address, one.public_key) for one in settings.servers] == [
+    assert [(entry.address, entry.public_key) for entry in settings.servers] == [
         ("s1:8311", KEY),
         ("_coordd._tcp.example.com", KEY),
     ]
@@ -88,7 +88,7 @@ def test_kinds_of_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_quotes_in_an_env_file_are_not_part_of_the_value(tmp_path: Path) -> None:
-    """Docker keeps them, and systemd does not."""
+    """Docker passes the quotes on, whereas systemd strips them."""
     (tmp_path / "name").write_text('"h1"')
     settings = agent(
         COORDD_AGENT_SERVERS=f"'s1:8311@{KEY}'",
@@ -103,7 +103,7 @@ def test_quotes_in_an_env_file_are_not_part_of_the_value(tmp_path: Path) -> None
     assert client_settings.from_environment(environ) == ([("s1:8311", KEY)], "", "secret")
 
 
-def test_a_value_from_a_file(tmp_path: Path) -> None:
+def test_file_suffix_reads_the_value_from_a_file(tmp_path: Path) -> None:
     secret = tmp_path / "name"
     secret.write_text("s1\n")
     variables = {**SERVER_VARIABLES, "COORDD_NAME": "", "COORDD_NAME_FILE": str(secret)}
@@ -129,7 +129,7 @@ def test_a_value_from_a_file(tmp_path: Path) -> None:
         ({"COORDD_NAME": "s9"}, "COORDD_SERVERS: servers has no entry for this server, whose name is 's9'"),
     ],
 )
-def test_a_wrong_variable_is_named(changes: dict[str, str], sentence: str) -> None:
+def test_invalid_variable_is_named_in_the_error(changes: dict[str, str], sentence: str) -> None:
     with pytest.raises(ConfigError) as caught:
         server(**SERVER_VARIABLES | changes)
     assert str(caught.value).startswith(sentence)
@@ -168,7 +168,7 @@ def test_unknown_variables_are_reported_with_the_nearest_known_one() -> None:
     assert unknown_variables(AgentSettings, AGENT, environ) == []
 
 
-def test_strings_of_other_types() -> None:
+def test_tables_and_maps_are_parsed_from_strings() -> None:
     @table
     class Row:
         name: str = setting("its name")
@@ -188,17 +188,17 @@ def check_server(*options: str, **variables: str) -> tuple[int, str]:
     return done.returncode, done.stderr
 
 
-def test_the_server_checks_its_variables(tmp_path: Path) -> None:
+def test_check_flag_validates_variables(tmp_path: Path) -> None:
     key = tmp_path / "server.key"
     write_key_file(key, generate())
     variables = {**SERVER_VARIABLES, "COORDD_KEY_FILE": str(key), "COORDD_DATA_DIR": str(tmp_path / "data")}
     assert check_server(**variables) == (0, "")
-    code, told = check_server(**variables, COORDD_RAFT_ELECTION="500", COORDD_PORT_8311_TCP="tcp://10.96.0.9:8311")
-    assert (code, told) == (
+    code, stderr = check_server(**variables, COORDD_RAFT_ELECTION="500", COORDD_PORT_8311_TCP="tcp://10.96.0.9:8311")
+    assert (code, stderr) == (
         0,
         "note: COORDD_RAFT_ELECTION is not a known setting; the nearest is COORDD_RAFT_ELECTION_MS\n",
     )
-    code, told = check_server(**variables, COORDD_RAFT_ELECTION_MS="soon")
-    assert (code, told.partition("=")[0]) == (2, "coordd: COORDD_RAFT_ELECTION_MS: raft.election_ms ")
-    code, told = check_server()
-    assert (code, "--config FILE is needed" in told) == (2, True)
+    code, stderr = check_server(**variables, COORDD_RAFT_ELECTION_MS="soon")
+    assert (code, stderr.partition("=")[0]) == (2, "coordd: COORDD_RAFT_ELECTION_MS: raft.election_ms ")
+    code, stderr = check_server()
+    assert (code, "--config FILE is needed" in stderr) == (2, True)

@@ -1,4 +1,4 @@
-"""HCL as plain data: blocks, repeated blocks, and what is wrong with its place."""
+"""The HCL parser and its error messages."""
 
 import json
 import re
@@ -53,20 +53,21 @@ EOT"""
         ("", {}),
     ],
 )
-def test_all_that_consul_reads_is_read(text: str, document: object) -> None:
+def test_consuls_hcl_syntax_is_supported(text: str, document: object) -> None:
     assert read_hcl(text) == document
 
 
 @pytest.mark.parametrize(
-    ("text", "place"), [("service {\n  name = \n}", "line 2"), ("}", "line 1"), ('a = "x', "line 1"), ("a {", "line 1")]
+    ("text", "position"),
+    [("service {\n  name = \n}", "line 2"), ("}", "line 1"), ('a = "x', "line 1"), ("a {", "line 1")],
 )
-def test_invalid_hcl_is_reported_with_its_position(text: str, place: str) -> None:
-    with pytest.raises(ValueError, match=place):
+def test_invalid_hcl_is_reported_with_its_position(text: str, position: str) -> None:
+    with pytest.raises(ValueError, match=position):
         read_hcl(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "error"),
     [
         ('{"a": 1,\n}', "comma"),
         ('{\n  // note\n  "a": 1}', "line 2, column 3: JSON does not allow comments"),
@@ -78,8 +79,8 @@ def test_invalid_hcl_is_reported_with_its_position(text: str, place: str) -> Non
         ("a {", "line 1, column 4: unexpected end of input"),
     ],
 )
-def test_common_typos_are_explained(text: str, fault: str) -> None:
-    with pytest.raises(ValueError, match=re.escape(fault)):
+def test_common_typos_are_explained(text: str, error: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(error)):
         read_hcl(text)
 
 
@@ -88,8 +89,8 @@ def test_deep_nesting_is_an_error() -> None:
         read_hcl("a = " + "[" * 5000)
 
 
-def test_a_large_policy_is_read_in_no_time() -> None:
-    """An agent reads it beside the questions that it answers. Compared with JSON, because machines differ."""
+def test_large_policy_is_parsed_quickly() -> None:
+    """An agent parses policies on its event loop. Machines differ, so the time is compared with that for JSON."""
     names = [f"a{number}" for number in range(2000)]
     as_json = json.dumps({"key": [{name: {"policy": "read"}} for name in names]})
     as_hcl = "\n".join(f'key "{name}" {{ policy = "read" }}' for name in names)
@@ -98,7 +99,7 @@ def test_a_large_policy_is_read_in_no_time() -> None:
 
 
 def _quickest(read: Callable[[str], object], text: str) -> float:
-    """Of three: seconds of the processor."""
+    """Return the lowest CPU time of three runs, in seconds."""
     took = []
     for _ in range(3):
         begun = time.process_time()
@@ -115,6 +116,6 @@ def _quickest(read: Callable[[str], object], text: str) -> float:
         ("service {\n  check {\n  }\n  check = {}\n}", "check is given as a block and with ="),
     ],
 )
-def test_nothing_is_dropped_in_silence(text: str, complaint: str) -> None:
+def test_duplicate_key_is_an_error(text: str, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         read_hcl(text)

@@ -1,4 +1,4 @@
-"""Where a server listens whose address has a name."""
+"""The choice of a server's bind address and advertised address."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -10,12 +10,12 @@ from coordd.settings import host_address
 from coordd.settings.host_address import advertise_address, await_bind_address
 
 
-class Host:
-    """One with the address 10.0.0.1, whose name servers say something else each second."""
+class FakeResolver:
+    """Resolves a name to the next of `answers` after each retry delay, and records warnings."""
 
     def __init__(self, *answers: tuple[str, ...]) -> None:
         self.answers = list(answers)
-        self.said: list[dict[str, str]] = []
+        self.warnings: list[dict[str, str]] = []
 
     def look_up(self, address: str) -> tuple[str, ...]:
         if not self.answers[0]:
@@ -26,7 +26,7 @@ class Host:
         self.answers.pop(0)
 
     def warning(self, event: str, **facts: str) -> None:
-        self.said.append({"event": event, **facts})
+        self.warnings.append({"event": event, **facts})
 
     def address(self, address: str = "s1:1") -> str:
         return await_bind_address(address, cast(Any, self), look_up=self.look_up, pause=self.pause)
@@ -37,7 +37,7 @@ def _interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1"})
 
 
-def test_others_reach_the_interface_with_the_default_route(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_host_address_is_that_of_the_default_route(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "route").write_text(
         "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
         "wlan0 00000000 0100000A 0003 0 0 600 00000000 0 0 0\n"
@@ -63,62 +63,62 @@ def test_others_reach_the_interface_with_the_default_route(monkeypatch: pytest.M
     assert find() == "127.0.0.1"
 
 
-def test_an_address_of_all_interfaces_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_address_is_advertised_as_the_host_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "find_host_address", lambda: "10.0.0.1")
     given = ("0.0.0.0:8310", "[::]:8310", "10.9.9.9:1", "s1:1")
-    assert [advertise_address(one) for one in given] == ["10.0.0.1:8310", "10.0.0.1:8310", "10.9.9.9:1", "s1:1"]
+    assert [advertise_address(address) for address in given] == ["10.0.0.1:8310", "10.0.0.1:8310", "10.9.9.9:1", "s1:1"]
 
 
 @pytest.mark.parametrize(
-    ("known", "named", "default", "place"),
+    ("known", "named", "default", "expected"),
     [
         ("10.0.0.1:1", [], "10.0.0.1", "10.0.0.1:1"),
         ("s1:1", ["10.9.0.1"], "10.0.0.1", "s1:1"),
-        ("10.0.0.7:1", [], "10.0.0.1", "10.0.0.1:1"),  # the host has lost it
+        ("10.0.0.7:1", [], "10.0.0.1", "10.0.0.1:1"),  # the host no longer has this address
         ("10.0.0.7:1", [], "", "10.0.0.1:1"),
-        ("127.0.0.1:1", [], "", "127.0.0.1:1"),  # founded before the network was up
+        ("127.0.0.1:1", [], "", "127.0.0.1:1"),  # bootstrapped before the network was up
         ("127.0.0.1:1", [], "10.0.0.1", "10.0.0.1:1"),
         ("10.0.0.1:1", ["10.0.0.7", "10.9.0.1"], "10.0.0.1", "10.9.0.1:1"),  # the default interface is behind NAT
         ("10.9.0.1:1", ["10.0.0.1"], "10.0.0.1", "10.9.0.1:1"),  # an operator may have chosen it
     ],
 )
-def test_where_a_server_is_reached_whose_settings_name_no_address(
-    monkeypatch: pytest.MonkeyPatch, known: str, named: list[str], default: str, place: str
+def test_advertised_address_follows_the_hosts_interfaces(
+    monkeypatch: pytest.MonkeyPatch, known: str, named: list[str], default: str, expected: str
 ) -> None:
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1", "10.0.0.1", "10.9.0.1"})
     monkeypatch.setattr(host_address, "default_route_address", lambda: default)
     monkeypatch.setattr(host_address, "current_host_address", lambda: "10.0.0.1")
-    assert host_address.readvertise_address(known, named) == place
+    assert host_address.readvertise_address(known, named) == expected
 
 
-def test_a_host_without_a_network_keeps_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_a_network_keeps_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_address, "_addresses_by_interface", lambda: {"lo": ["127.0.0.1"]})
     monkeypatch.setattr(host_address, "_interface_addresses", lambda: {"127.0.0.1"})
     monkeypatch.setattr(host_address, "_default_interfaces", list)
     assert host_address.readvertise_address("10.0.0.1:1", []) == "10.0.0.1:1"
 
 
-def test_a_numeric_address_is_taken_as_it_is() -> None:
-    assert Host().address("10.0.0.9:1") == "10.0.0.9:1"
+def test_numeric_address_is_not_resolved() -> None:
+    assert FakeResolver().address("10.0.0.9:1") == "10.0.0.9:1"
 
 
-def test_of_several_addresses_it_is_that_of_this_host() -> None:
-    host = Host(("127.0.0.1:1", "10.0.0.3:1", "10.0.0.1:1"))
+def test_name_with_several_addresses_binds_to_the_local_one() -> None:
+    host = FakeResolver(("127.0.0.1:1", "10.0.0.3:1", "10.0.0.1:1"))
     assert host.address() == "10.0.0.1:1"
-    assert host.said == []
+    assert host.warnings == []
 
 
-def test_it_waits_until_the_name_means_this_host_and_says_so_once() -> None:
-    host = Host((), (), ("10.0.0.9:1",), ("10.0.0.9:1",), ("10.0.0.1:1",))
+def test_bind_waits_until_the_name_resolves_to_this_host() -> None:
+    host = FakeResolver((), (), ("10.0.0.9:1",), ("10.0.0.9:1",), ("10.0.0.1:1",))
     assert host.address() == "10.0.0.1:1"
-    assert [one["reason"] for one in host.said] == [
+    assert [warning["reason"] for warning in host.warnings] == [
         "the name s1 can't be resolved",
         "s1:1 resolves to 10.0.0.9:1, which is not this host",
     ]
 
 
 def test_name_usable_only_on_this_host_is_reported() -> None:
-    host = Host(("127.0.1.1:1",))
+    host = FakeResolver(("127.0.1.1:1",))
     assert host.address() == "127.0.1.1:1"
     assert host.address("localhost:1") == "127.0.1.1:1"
-    assert [one["event"] for one in host.said] == ["listens for this host alone"]
+    assert [warning["event"] for warning in host.warnings] == ["listens for this host alone"]

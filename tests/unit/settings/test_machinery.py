@@ -1,4 +1,4 @@
-"""The loader: each thing that can be wrong gives one sentence that names source, key, value and what is allowed."""
+"""The settings loader. Each error names the source, key, value and allowed values in one sentence."""
 
 import os
 from pathlib import Path
@@ -27,24 +27,18 @@ from coordd_agent.settings import DASHBOARD
 
 @table
 class Inner:
-    """[inner]"""
-
     size: int = setting("a size", default=5, unit="bytes", minimum=1, maximum=10)
     ratio: float = setting("a ratio", default=0.5, minimum=0, maximum=1)
 
 
 @table
 class Item:
-    """[[items]]"""
-
     name: str = setting("a name", form=NAME)
     port: int = setting("a port", default=0, minimum=0, maximum=65535)
 
 
 @table
 class Outer:
-    """The whole."""
-
     word: str = setting("a word", choices=("one", "two"))
     place: Path = setting("a place", default=Path("/nowhere"))
     maybe: Path | None = setting("perhaps a place", default=None)
@@ -60,7 +54,7 @@ class Outer:
         return [("flag", "= True: does not go with word two")] if self.flag and self.word == "two" else []
 
 
-def test_values_of_every_kind(tmp_path: Path) -> None:
+def test_values_of_every_type_are_loaded(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     file.write_text(
         'word = "two"\nplace = "below/it"\ntags = ["a", "b"]\nmeta = {k = "v"}\n'
@@ -130,13 +124,13 @@ def test_home_directory_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"word": "one", "zzz": 1}, "zzz is not a known setting; the nearest is "),
     ],
 )
-def test_what_is_wrong_is_named(values: dict[str, object], sentence: str) -> None:
+def test_invalid_value_is_named_in_the_error(values: dict[str, object], sentence: str) -> None:
     with pytest.raises(ConfigError) as caught:
         build(Outer, values, "/etc/a.toml")
     assert str(caught.value).startswith(f"/etc/a.toml: {sentence}")
 
 
-def test_a_secret_stays_out_of_the_error() -> None:
+def test_secret_stays_out_of_the_error() -> None:
     with pytest.raises(ConfigError) as caught:
         build(Outer, {"word": "one", "secret": "hunter 2"}, "s")
     assert "hunter" not in str(caught.value)
@@ -153,13 +147,13 @@ def test_a_secret_stays_out_of_the_error() -> None:
         b"word = 'one'\r[inner]\rsize = 7\r",
     ],
 )
-def test_files_as_editors_save_them(tmp_path: Path, content: bytes) -> None:
+def test_boms_utf_16_and_all_line_endings_are_accepted(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "a.toml").write_bytes(content)
     loaded = load(Outer, tmp_path / "a.toml")
     assert (loaded.word, loaded.inner.size) == ("one", 7)
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     for name, content, sentence in [
         ("missing", None, "can't be read: no such file or directory"),
         ("broken", b"a = ", "is not valid TOML: Invalid value (at end of document)"),
@@ -176,11 +170,11 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         read_toml(tmp_path)
 
 
-def test_a_file_without_permission(tmp_path: Path) -> None:
+def test_file_without_read_permission_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "a.toml"
     path.touch(mode=0)
     if os.geteuid() == 0:
-        # Root reads everything: a path below a file fails likewise in the same call.
+        # Root can read any file, so use a path below a file, which fails in the same call.
         with pytest.raises(ConfigError, match="can't be read: not a directory"):
             read_toml(path / "below")
     else:
@@ -206,12 +200,12 @@ def test_a_file_without_permission(tmp_path: Path) -> None:
         (PUBLIC_KEY, ["rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"], ["", "x" * 39, "x" * 41, "\\" * 40]),
     ],
 )
-def test_forms(form: Format, good: list[str], bad: list[str]) -> None:
+def test_formats_accept_only_valid_strings(form: Format, good: list[str], bad: list[str]) -> None:
     assert [text for text in good if form.find_error(text) is not None] == []
     assert [text for text in bad if form.find_error(text) is None] == []
 
 
-def test_an_address_is_split() -> None:
+def test_address_is_split() -> None:
     assert split_address("127.0.0.1:80") == ("127.0.0.1", 80)
     assert split_address("[fd00::1]:80") == ("fd00::1", 80)
 
@@ -242,7 +236,7 @@ def test_every_setting_is_described() -> None:
 def test_error_in_a_file_names_its_line(tmp_path: Path) -> None:
     file = tmp_path / "a.toml"
     start = '# one\nword = "one"\ntext = """\n[inner]\nsize = 1\n"""\n'
-    for end, told in (
+    for end, expected in (
         ("[inner]\n# two\nSize = 0", "inner.size = 0: must be a whole number from 1 to 10 (bytes) (line 9)"),
         ('[[items]]\nname = "a"\n[[items]]\n', "items[1].name is missing: a name; must be 1 to 63 … (line 9)"),
         ("items = [\n{ name = 1 }]", "items[0].name = 1: must be 1 to 63 … (line 7)"),
@@ -252,6 +246,6 @@ def test_error_in_a_file_names_its_line(tmp_path: Path) -> None:
         file.write_text((start + end).replace('text = """', 'meta.text = """'))
         with pytest.raises(ConfigError) as error:
             load(Outer, file)
-        beginning, _, line = told.partition("…")
+        beginning, _, line = expected.partition("…")
         assert str(error.value).startswith(f"{file}: {beginning.strip()}"), error.value
         assert str(error.value).endswith(line.strip()), error.value

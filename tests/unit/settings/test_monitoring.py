@@ -1,4 +1,4 @@
-"""The example alerts and the example board: Prometheus can read them, and the figures they use exist."""
+"""The example alerts and dashboard are valid for Prometheus, and use only existing metrics."""
 
 import json
 import re
@@ -27,7 +27,7 @@ def test_alerts_and_dashboard_use_declared_names_and_rates_only_of_counters() ->
 
 
 @pytest.mark.needs("promtool")
-def test_prometheus_can_read_them(tmp_path: Path) -> None:
+def test_promtool_accepts_the_rules_and_dashboard_queries(tmp_path: Path) -> None:
     board = tmp_path / "board.yml"
     rules = [{"record": f"panel:{number}", "expr": expr} for number, expr in enumerate(expressions())]
     board.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
@@ -38,6 +38,6 @@ def test_prometheus_can_read_them(tmp_path: Path) -> None:
 
 @pytest.mark.needs("promtool")
 def test_alerts_fire_for_real_incidents_only() -> None:
-    told = Path(__file__).with_name("alerts.yml")
-    done = subprocess.run(["promtool", "test", "rules", str(told)], capture_output=True, text=True, check=False)
+    cases = Path(__file__).with_name("alerts.yml")
+    done = subprocess.run(["promtool", "test", "rules", str(cases)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""Settings of a server: the example file is complete and true, and settings that contradict each other are refused."""
+"""The server's example file loads, and contradictory settings are refused."""
 
 import re
 import tomllib
@@ -18,7 +18,7 @@ def example() -> dict[str, Any]:
     return tomllib.loads(EXAMPLE.read_text(encoding="utf-8"))
 
 
-def test_the_example_loads() -> None:
+def test_example_loads() -> None:
     settings = load(ServerSettings, EXAMPLE)
     assert settings.raft == RaftSettings()
     assert (settings.raft.heartbeat_ms, settings.raft.election_ms) == (60, 300)
@@ -31,7 +31,6 @@ def test_unknown_keys_are_refused_in_every_table(table: str) -> None:
 
 
 def test_every_setting_is_used() -> None:
-    """One that nothing reads would be a promise that nobody keeps."""
     package = Path(server.__file__).parents[2]
     source = "\n".join(path.read_text(encoding="utf-8") for path in package.rglob("*.py"))
     leaves = {row.key.rpartition(".")[2] for row in describe(ServerSettings)}
@@ -86,7 +85,7 @@ SHARED = {
 }
 
 
-def test_one_file_for_all_servers_needs_names_and_a_secret() -> None:
+def test_shared_file_derives_names_and_key_file_from_join() -> None:
     settings = build(ServerSettings, SHARED, "server.toml")
     assert settings.expected_names == ("s1", "s2", "s3")
     assert settings.key_file == Path("data/server.key")
@@ -114,7 +113,7 @@ def test_contradictions_about_the_secret_are_refused(changes: dict[str, Any], se
 
 
 @pytest.mark.parametrize("field", ["name", "raft_address", "client_address", "public_key"])
-def test_servers_differ_from_each_other(field: str) -> None:
+def test_server_entries_must_be_unique(field: str) -> None:
     values = example()
     other = {"name": "b", "raft_address": "10.0.0.2:1", "client_address": "10.0.0.2:2", "public_key": "y" * 40}
     values["servers"].append(other | {field: values["servers"][0][field]})
@@ -122,7 +121,7 @@ def test_servers_differ_from_each_other(field: str) -> None:
         build(ServerSettings, values, "server.toml")
 
 
-def test_a_member_moves_to_one_place() -> None:
+def test_moved_entries_must_have_unique_names() -> None:
     values = example()
     values["moved"] = [
         {"name": "beta", "raft_address": f"10.0.1.{n}:1", "client_address": f"10.0.1.{n}:2"} for n in (1, 2)
@@ -149,13 +148,13 @@ def test_host_names_are_accepted_wherever_addresses_are() -> None:
     assert build(ServerSettings, values | {"client_address": "alpha:8311"}, "server.toml").join is not None
 
 
-def test_addresses_of_all_interfaces_with_another_to_advertise() -> None:
+def test_wildcard_address_may_advertise_another() -> None:
     values = example()
     values["raft_address"], values["raft_advertise"] = "0.0.0.0:8310", "10.0.0.1:8310"
     assert build(ServerSettings, values, "server.toml").raft_advertised == "10.0.0.1:8310"
 
 
-def test_one_file_does_for_all_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_name_defaults_to_the_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = {"cluster_name": "main", "expect": 3, "join": ["s1", "s2", "s3"], "secret_file": "cluster.secret"}
     monkeypatch.setattr("socket.gethostname", lambda: "s2.example.com")
     settings = build(ServerSettings, shared, "server.toml")

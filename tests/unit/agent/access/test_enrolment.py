@@ -1,4 +1,4 @@
-"""A new agent gets a token of its own by a join token, keeps it, and needs the join token no more."""
+"""Enrolment with a join token, and revocation of tokens, in real processes."""
 
 import concurrent.futures
 import hashlib
@@ -30,11 +30,11 @@ from tests.unit.agent.support.processes import HOST, Server, an_agent, bootstrap
 
 
 def nodes(client: Client) -> set[str]:
-    found = client.read(ListNodes()).value
-    return {one.node for one in found.nodes}
+    result = client.read(ListNodes()).value
+    return {info.node for info in result.nodes}
 
 
-def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
+def test_join_token_enrols_only_one_agent(tmp_path: Path, server: Server) -> None:
     join, management = tmp_path / "join", tmp_path / "management"
     line = f'join_token_file = "{join}"'
     first, second = an_agent(tmp_path, "h1", server, line), an_agent(tmp_path, "h2", server, line)
@@ -49,9 +49,9 @@ def test_a_join_token_sets_up_one_agent(tmp_path: Path, server: Server) -> None:
             with first.running():
                 first.ask(RegisterService(ServiceDefinition("web", "web", port=80), ()))
                 wait_for(lambda: first.metrics()["unsynced"] == 0 and "h1" in nodes(client))
-                assert not [one for one in first.lines() if "denied" in str(one["event"])]
+                assert not [entry for entry in first.lines() if "denied" in str(entry["event"])]
             with second.running():
-                wait_for(lambda: any("no token yet" in str(one["event"]) for one in second.lines()))
+                wait_for(lambda: any("no token yet" in str(entry["event"]) for entry in second.lines()))
                 assert "h2" not in nodes(client)
             join.unlink()
             with first.running():
@@ -96,12 +96,14 @@ def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
                 assert agent.metrics()["problem"] == ""
 
 
-def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Path, server: Server) -> None:
+def test_existing_agent_enrols_after_acls_are_enabled(tmp_path: Path, server: Server) -> None:
     join = tmp_path / "join"
     agent = an_agent(tmp_path, "h1", server)
     address = f"{HOST}:{server.client_port}"
     with server.running():
-        with Client([(address, server.public_key)], timeout=60) as client:  # below level 9 nobody proves himself
+        with Client(
+            [(address, server.public_key)], timeout=60
+        ) as client:  # hosts present proofs from feature level 9 on
             wait_for(lambda: client.info(address).figures["feature_level"] == levels.SUPPORTED)
         with agent.running():
             wait_for(lambda: agent.metrics()["unsynced"] == 0)
@@ -115,7 +117,7 @@ def test_an_agent_that_was_there_before_access_control_gets_a_token(tmp_path: Pa
             wait_for(lambda: (agent.metrics()["token"], agent.metrics()["unsynced"]) == ("valid", 0))
 
 
-def test_a_host_proves_itself_by_what_others_cannot_guess(tmp_path: Path) -> None:
+def test_host_proof_needs_and_hides_a_real_machine_id(tmp_path: Path) -> None:
     machine, empty = tmp_path / "machine-id", tmp_path / "empty"
     machine.write_text("3d1219c7c4c5404aaa1f6d2a48adfda4\n")
     empty.write_text("uninitialized\n")
@@ -126,13 +128,13 @@ def test_a_host_proves_itself_by_what_others_cannot_guess(tmp_path: Path) -> Non
     assert proofs_of_host((machine,)) == ()
 
 
-# --- a token that is deleted can do nothing more, wherever it is connected, and what it waits for ends ---
+# --- revocation ---
 
 
 SECRET = "the-secret-that-goes"
 RULES = '{"key_prefix": {"": "write"}, "service_prefix": {"": "write"}, "node_prefix": {"": "read"}}'
 KEPT_FOR_AN_HOUR = "import coordd_agent.access.authorizers as authorizers; authorizers.CACHE_TTL_S = 3600.0"
-"""What the agent knows of a token does not grow old during the test: only being told ends it."""
+"""Cached permissions do not expire during the test, so only a notification can revoke them."""
 
 
 def get(port: int, path: str, method: str = "GET") -> int:
@@ -167,7 +169,7 @@ def test_revoked_token_stops_working_everywhere_once_the_agent_is_notified(tmp_p
             wait_for(lambda: bool(seen))
             index = own.read(KvGet("a")).index
             waiting = pool.submit(get, port, f"/v1/kv/a?index={index}&wait=10m")
-            time.sleep(0.2)  # the read waits; if it did not yet, it would be refused at once
+            time.sleep(0.2)  # let the read block; otherwise it would be denied at once
 
             management.write(AclDeleteToken("goes"))
             wait_for(lambda: get(port, "/v1/agent/services") == 403)

@@ -33,7 +33,9 @@ def ignore_query_fields(request: Request) -> Request | None:
     return None
 
 
-class Agent:
+class TokenComponents:
+    """The components of an agent that cache permissions."""
+
     def __init__(self, cluster: UnitCluster) -> None:
         self.cluster = cluster
         cluster.agent_client.token = "own"
@@ -53,11 +55,11 @@ class Agent:
 
 
 @contextlib.asynccontextmanager
-async def running(cluster: UnitCluster, *, is_old: bool = False) -> AsyncIterator[Agent]:
+async def running(cluster: UnitCluster, *, is_old: bool = False) -> AsyncIterator[TokenComponents]:
     async def on_change() -> None:
         pass
 
-    agent = Agent(cluster)
+    agent = TokenComponents(cluster)
     cluster.proxy.on_request = ignore_query_fields if is_old else None
     tasks = asyncio.gather(
         Invalidator(cluster.agent_client, agent.authorizers, agent.own, on_change).run(), agent.own.run()

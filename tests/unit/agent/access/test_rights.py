@@ -119,7 +119,7 @@ def test_token_file(tmp_path: Path) -> None:
         read_token(tmp_path / "none")
 
 
-def test_a_token_that_others_may_read_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_world_readable_token_file_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "token"
     file.write_text("secret")
     file.chmod(0o600)
@@ -199,10 +199,10 @@ async def test_heartbeat_follows_a_claim_at_once(cluster: UnitCluster) -> None:
         await eventually(lambda: heartbeats.accepted_at is not None)
 
 
-# --- which token the agent shows for what ---
+# --- token selection ---
 
 
-def test_dns_has_the_agents_token_until_one_is_chosen_and_an_empty_one_means_the_default() -> None:
+def test_dns_token_falls_back_to_the_agent_and_default_tokens() -> None:
     tokens = Tokens(AgentSettings(address="10.0.0.1", servers=SERVERS))
     tokens.set("default", "for all")
     assert (tokens.dns, tokens.agent) == (None, "for all")
@@ -221,7 +221,7 @@ def test_certificate_users_have_their_tokens_in_a_directory(tmp_path: Path) -> N
     (tmp_path / "kube-apiserver").unlink()
     tokens.read()
     assert tokens.of_certificate("kube-apiserver") == ""
-    assert [key for key, _ in settings.conflicts()] == ["etcd.users_dir"], "nobody would check the certificates"
+    assert [key for key, _ in settings.conflicts()] == ["etcd.users_dir"], "client certificates would not be verified"
 
 
 def test_missing_directory_is_named_in_the_error(tmp_path: Path) -> None:
@@ -229,10 +229,10 @@ def test_missing_directory_is_named_in_the_error(tmp_path: Path) -> None:
         Tokens(AgentSettings(servers=SERVERS, etcd=EtcdSettings(users_dir=tmp_path / "nowhere")))
 
 
-# --- what one token or host may take, and that management gets through ---
+# --- rate limits and quotas ---
 
 
-def test_a_bucket_empties_and_fills() -> None:
+def test_token_bucket_limits_all_but_management_tokens() -> None:
     now = 100.0
     rates = RateLimiter(10, lambda token: token == "root", lambda: now)
     assert [rates.allow("a", "") for _ in range(21)] == [True] * 20 + [False]
@@ -242,15 +242,15 @@ def test_a_bucket_empties_and_fills() -> None:
     assert [rates.allow("a", "") for _ in range(2)] == [True, False]
 
 
-def test_a_host_can_not_go_round_it_with_ever_new_tokens() -> None:
+def test_host_cannot_evade_the_rate_limit_with_new_tokens() -> None:
     rates = RateLimiter(10, lambda token: False, lambda: 0.0)
     assert [rates.allow(f"t{n}", "10.0.0.1") for n in range(21)] == [True] * 20 + [False]
     assert rates.allow("t1", "10.0.0.2")
     assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets) == MAX_BUCKETS
 
 
-def test_local_host_is_not_confused_with_another() -> None:
-    assert [other_host(one) for one in ("127.0.0.1", "::1", "10.0.0.1")] == ["", "", "10.0.0.1"]
+def test_loopback_addresses_are_not_remote_hosts() -> None:
+    assert [other_host(address) for address in ("127.0.0.1", "::1", "10.0.0.1")] == ["", "", "10.0.0.1"]
 
 
 def test_one_token_cannot_exhaust_the_quota_of_local_services_and_checks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,14 +266,14 @@ def test_one_token_cannot_exhaust_the_quota_of_local_services_and_checks(monkeyp
         nonlocal known
         service = ServiceDefinition(id, name)
         specs = [CheckSpec(id=f"{id}-{number}", ttl_ms=60_000) for number in range(checks)]
-        local_permissions.require_registration(authorizer, known, "here", service, {one.id for one in specs})
+        local_permissions.require_registration(authorizer, known, "here", service, {spec.id for spec in specs})
         known = register(known, service, specs)
 
     for number in range(12):
         add(web, "web", f"web-{number}", 1)
     with pytest.raises(OverShareError, match="too many services"):
         add(web, "web", "web-12")
-    add(web, "web", "web-11", 14)  # it is there already
+    add(web, "web", "web-11", 14)  # already registered
     with pytest.raises(OverShareError, match="too many checks"):
         add(web, "web", "web-10", 2)
     for number in range(3):

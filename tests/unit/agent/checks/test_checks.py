@@ -1,4 +1,4 @@
-"""When checks run, and when their results count."""
+"""Scheduling of health checks, their thresholds, and alias checks."""
 
 import asyncio
 import inspect
@@ -52,7 +52,7 @@ from tests.unit.agent.support.tasks import running
 Reports = list[tuple[str, CheckStatus, str]]
 
 
-def test_thresholds_against_counting_by_hand() -> None:
+def test_thresholds_match_a_reference_model() -> None:
     seed = int.from_bytes(os.urandom(4), "big")
     rng = random.Random(seed)
     statuses: list[CheckStatus] = ["passing", "warning", "critical"]
@@ -66,8 +66,8 @@ def test_thresholds_against_counting_by_hand() -> None:
             results.append(rng.choice(statuses))
             kind = results[-1] != "critical"
             in_a_row = 0
-            for one in reversed(results):
-                if (one != "critical") != kind:
+            for result in reversed(results):
+                if (result != "critical") != kind:
                     break
                 in_a_row += 1
             if in_a_row >= needs[kind]:
@@ -78,18 +78,18 @@ def test_thresholds_against_counting_by_hand() -> None:
 def test_failures_warn_before_they_are_critical() -> None:
     thresholds = Thresholds(CheckSpec(tcp="x:1", failures_before_warning=2, failures_before_critical=4), "passing")
     results: list[CheckStatus] = ["critical", "critical", "critical", "critical", "critical", "passing", "critical"]
-    seen = [thresholds.update(one) for one in results]
+    seen = [thresholds.update(result) for result in results]
     assert seen == ["passing", "warning", "warning", "critical", "critical", "passing", "passing"]
 
 
-def test_a_failure_makes_nothing_better() -> None:
+def test_failure_never_improves_the_status() -> None:
     spec = CheckSpec(tcp="x:1", success_before_passing=2, failures_before_warning=1, failures_before_critical=3)
     thresholds = Thresholds(spec, "critical")
-    assert [thresholds.update(one) for one in ("passing", "critical")] == ["critical", "critical"]
+    assert [thresholds.update(result) for result in ("passing", "critical")] == ["critical", "critical"]
 
 
-def begin_of_runs(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
-    """When so many checks of one run an hour have run within this time."""
+def start_times(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
+    """Return the times at which `count` hourly checks run during the first `within_s` seconds."""
     begun: list[float] = []
     spec = CheckSpec(tcp="x:1", interval_ms=3_600_000)
 
@@ -107,17 +107,17 @@ def begin_of_runs(count: int, status: CheckStatus, *, soon: bool, within_s: floa
     return begun
 
 
-def test_without_a_result_a_check_runs_soon_but_not_all_at_once() -> None:
-    begun = begin_of_runs(200, "critical", soon=True, within_s=FIRST_RESULT_S + 0.1)
+def test_checks_without_a_result_run_soon_with_jitter() -> None:
+    begun = start_times(200, "critical", soon=True, within_s=FIRST_RESULT_S + 0.1)
     assert len(begun) >= 200
-    assert max(sum(begin <= one < begin + 0.1 for one in begun) for begin in begun) < 40
+    assert max(sum(begin <= start < begin + 0.1 for start in begun) for begin in begun) < 40
 
 
 def test_known_result_is_kept_until_the_next_run() -> None:
-    assert len(begin_of_runs(50, "passing", soon=False, within_s=0.2)) <= 1
+    assert len(start_times(50, "passing", soon=False, within_s=0.2)) <= 1
 
 
-async def test_one_run_at_a_time_and_a_timeout_is_critical() -> None:
+async def test_runs_do_not_overlap_and_a_timeout_is_critical() -> None:
     reports: Reports = []
     at_once = maximum = 0
 
@@ -132,20 +132,20 @@ async def test_one_run_at_a_time_and_a_timeout_is_critical() -> None:
         raise AssertionError("not reached")
 
     spec = CheckSpec(tcp="x:1", interval_ms=10, timeout_ms=40)
-    async with running(run_check("c", spec, "passing", slow, lambda *one: reports.append(one))):
+    async with running(run_check("c", spec, "passing", slow, lambda *report: reports.append(report))):
         await eventually(lambda: len(reports) >= 3)
     assert maximum == 1
     assert reports[0] == ("c", "critical", "no answer within 40 ms")
 
 
-async def test_what_a_probe_raises_is_critical() -> None:
+async def test_probe_exception_is_critical() -> None:
     reports: Reports = []
 
     async def broken() -> Outcome:
         raise OSError("no route")
 
     async with running() as group:
-        report = lambda *one: reports.append(one)  # noqa: E731
+        report = lambda *arguments: reports.append(arguments)  # noqa: E731
         group.create_task(run_check("c", CheckSpec(tcp="x:1", interval_ms=100), "passing", broken, report))
         await eventually(lambda: bool(reports))
     assert reports[0] == ("c", "critical", "no route")
@@ -157,9 +157,9 @@ def test_output_is_truncated_at_a_character_boundary() -> None:
     assert shorten("x" + text).encode().decode() == "x" + "é" * ((MAX_OUTPUT_BYTES - 1) // 2)
 
 
-def test_ttl_runs_out_unless_renewed_and_comes_back() -> None:
+def test_ttl_expires_unless_renewed() -> None:
     reports: Reports = []
-    timer = TtlTimer("c", CheckSpec(ttl_ms=300), lambda *one: reports.append(one), None, lambda: "fine")
+    timer = TtlTimer("c", CheckSpec(ttl_ms=300), lambda *report: reports.append(report), None, lambda: "fine")
 
     async def play() -> None:
         async with running(timer.run()):
@@ -175,7 +175,7 @@ def test_ttl_runs_out_unless_renewed_and_comes_back() -> None:
     assert reports[0] == ("c", "critical", "TTL expired (last output before timeout follows): fine")
 
 
-# --- which checks run, and which of them soon ---
+# --- the check runner ---
 
 
 WEB = ServiceDefinition("web", "web")
@@ -198,16 +198,16 @@ async def test_scripts_run_only_where_the_setting_allows(
     registry.adopt(apply_files(registry.registered, [file])[0])
     async with running() as group:
         CheckRunner(registry, CheckSettings(scripts=setting), group.create_task, NO_CLIENT, "h1").reconcile(0.0)
-        await eventually(lambda: all(one.has_result for one in registry.checks.values()))
-    found = registry.checks
-    assert (found["service:db"].status, found["own"].status) == (status_in_file, status_by_request)
-    assert (found["own"].output == SCRIPTS_OFF) == (status_by_request == "critical")
-    # A check of the host that is not run must not take all its services out of DNS.
-    assert found["of-host"].status == "passing"
-    assert (found["of-host"].output == SCRIPTS_OFF) == (setting == "off")
+        await eventually(lambda: all(state.has_result for state in registry.checks.values()))
+    checks = registry.checks
+    assert (checks["service:db"].status, checks["own"].status) == (status_in_file, status_by_request)
+    assert (checks["own"].output == SCRIPTS_OFF) == (status_by_request == "critical")
+    # A disabled node check must not remove all the node's services from DNS.
+    assert checks["of-host"].status == "passing"
+    assert (checks["of-host"].output == SCRIPTS_OFF) == (setting == "off")
 
 
-async def test_a_changed_check_runs_soon() -> None:
+async def test_changed_check_runs_soon() -> None:
     registry = Registry()
     async with listening(answering("200 OK")) as port, running() as group:
         hourly = CheckSpec(tcp=f"127.0.0.1:{port}", interval_ms=3_600_000)
@@ -222,7 +222,7 @@ async def test_a_changed_check_runs_soon() -> None:
         await eventually(lambda: registry.checks["service:web"].status == "passing")
 
 
-async def test_a_check_that_was_registered_as_passing_runs_in_its_turn() -> None:
+async def test_only_checks_registered_as_critical_run_early() -> None:
     registry = Registry()
     async with running() as group:
         started: list[bool] = []
@@ -244,7 +244,7 @@ async def test_a_check_that_was_registered_as_passing_runs_in_its_turn() -> None
 
 
 @pytest.mark.parametrize("status", get_args(CheckStatus))
-async def test_a_check_with_a_saved_result_runs_soon_after_the_agents_start(status: CheckStatus) -> None:
+async def test_check_with_a_saved_result_runs_soon_after_restart(status: CheckStatus) -> None:
     before = Registry()
     spec = CheckSpec(tcp="127.0.0.1:1", interval_ms=3_600_000)
     put_service(before, WEB, [spec])
@@ -272,7 +272,7 @@ def alias(registry: Registry, check_id: str = "service:web") -> tuple[str, str]:
     return state.status, state.output
 
 
-async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
+async def test_alias_follows_the_worst_check_of_its_target() -> None:
     runner: CheckRunner | None = None
     registry = Registry(lambda checks: runner.checks_changed() if runner else None)
     ttl = CheckSpec(ttl_ms=60_000)
@@ -282,7 +282,7 @@ async def test_an_alias_follows_the_worst_check_of_its_target() -> None:
     async with running() as group:
         runner = CheckRunner(registry, CheckSettings(), group.create_task, NO_CLIENT, "h1")
         runner.reconcile(0.0)
-        # A check of the host that counted itself would never leave critical.
+        # A node check that counted itself would stay critical.
         await eventually(lambda: alias(registry, "self") == ("passing", "No checks found."))
         registry.report("service:db:2", "passing", "")
         registry.report("src", "warning", "hm")

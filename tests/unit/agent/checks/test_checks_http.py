@@ -1,4 +1,4 @@
-"""HTTP and TCP checks against servers that behave well and badly."""
+"""HTTP and TCP checks against well-behaved and broken servers."""
 
 import asyncio
 import contextlib
@@ -42,8 +42,8 @@ NETWORK = Network(allow_link_local=False)
         ("500 Oops", "critical"),
     ],
 )
-async def test_the_status_decides(answer: str, status: str) -> None:
-    head = "Location: /elsewhere\r\n" if "302" in answer else ""
+async def test_http_status_sets_the_check_status(answer: str, status: str) -> None:
+    head = "Location: /other\r\n" if "302" in answer else ""
     async with listening(answering(answer, b"" if "204" in answer else b"hello", head)) as port:
         url = f"http://127.0.0.1:{port}/health"
         outcome = await http(CheckSpec(http=url), NETWORK)
@@ -72,7 +72,7 @@ async def test_the_status_decides(answer: str, status: str) -> None:
         ),
     ],
 )
-async def test_a_healthy_server_passes_whatever_follows_its_status(
+async def test_status_200_passes_despite_a_malformed_response(
     answer: bytes, output: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.checks.http.BODY_S", 60.0)
@@ -85,7 +85,7 @@ async def test_a_healthy_server_passes_whatever_follows_its_status(
 
 
 @pytest.mark.parametrize("answer", [b"", b"SSH-2.0-OpenSSH_9.2\r\n"])
-async def test_what_does_not_speak_http_is_asked_once(answer: bytes) -> None:
+async def test_non_http_server_fails_without_a_retry(answer: bytes) -> None:
     seen: list[str] = []
     async with listening(saying(answer, seen)) as port:
         with pytest.raises((ConnectionError, ValueError), match=r"without an answer|no answer of HTTP"):
@@ -93,7 +93,7 @@ async def test_what_does_not_speak_http_is_asked_once(answer: bytes) -> None:
     assert len(seen) == 1
 
 
-async def test_a_body_without_end_delays_nothing_for_long() -> None:
+async def test_endless_body_does_not_block_the_check() -> None:
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\n\r\nfine")
@@ -105,7 +105,7 @@ async def test_a_body_without_end_delays_nothing_for_long() -> None:
     assert outcome.output.endswith("Output: fine")
 
 
-async def test_it_sends_what_was_asked_for_and_reads_no_more_than_it_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_check_sends_the_configured_request_and_limits_its_output(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     seen: list[str] = []
     async with listening(answering("200 OK", b"x" * 10_000_000, seen=seen)) as port:
@@ -118,23 +118,23 @@ async def test_it_sends_what_was_asked_for_and_reads_no_more_than_it_shows(monke
     assert request == "POST /p%C3%A4th%20x?q=1%202 HTTP/1.1"
     assert {"X-Key: v", "host: web", "Content-Length: 4", "User-Agent: coordd-agent health check"} <= set(headers)
     assert "Authorization: Basic YSB1c2VyOnNlY3JldA==" in headers
-    assert not any(one.startswith("Host:") for one in headers)
+    assert not any(header.startswith("Host:") for header in headers)
 
 
-async def test_a_header_can_not_smuggle_a_second_one() -> None:
+async def test_header_cannot_smuggle_a_second_one() -> None:
     async with listening(answering("200 OK")) as port:
         with pytest.raises(ValueError, match="can't be sent"):
             await http(CheckSpec(http=f"http://127.0.0.1:{port}/", headers={"A": "b\r\nC: d"}), NETWORK)
 
 
 @pytest.mark.parametrize("method", ["GET / HTTP/1.1\r\nX: y\r\n\r\nGET", "GE T", "GÉT"])
-async def test_a_method_can_not_smuggle_a_second_request(method: str) -> None:
+async def test_method_cannot_smuggle_a_second_request(method: str) -> None:
     async with listening(answering("200 OK", b"")) as port:
         with pytest.raises(ValueError, match="can't be sent"):
             await http(CheckSpec(http=f"http://127.0.0.1:{port}/", method=method), NETWORK)
 
 
-async def test_a_port_alone_is_one_of_this_host() -> None:
+async def test_target_without_a_host_means_localhost() -> None:
     async with listening(answering("200 OK", b"")) as port:
         assert (await http(CheckSpec(http=f"http://:{port}/"), NETWORK)).status == "passing"
         assert (await tcp(CheckSpec(tcp=f":{port}"), NETWORK)).status == "passing"
@@ -142,7 +142,7 @@ async def test_a_port_alone_is_one_of_this_host() -> None:
         await tcp(CheckSpec(tcp="h"), NETWORK)
 
 
-async def test_redirects_are_followed_if_asked_for() -> None:
+async def test_redirect_to_another_host_gets_no_credentials() -> None:
     seen: list[str] = []
     async with listening(answering("200 OK", b"moved", seen=seen)) as there:
         head = f"Location: http://127.0.0.1:{there}/new\r\n"
@@ -152,7 +152,7 @@ async def test_redirects_are_followed_if_asked_for() -> None:
                 http=url, method="POST", body="x", headers={"Authorization": "secret"}, follow_redirects=True
             )
             outcome = await http(spec, NETWORK)
-    assert outcome == ("passing", f"HTTP POST {url}: 200 OK Output: "), "what another host says may be a secret"
+    assert outcome == ("passing", f"HTTP POST {url}: 200 OK Output: "), "the body from another host may be confidential"
     assert seen[0].startswith("GET /new ")
     assert "secret" not in seen[0], "it was meant for the first host"
 
@@ -165,7 +165,7 @@ async def test_redirect_loop_fails() -> None:
     assert len(seen) == 1 + MAX_REDIRECTS
 
 
-async def test_nothing_listens() -> None:
+async def test_refused_connection_fails_the_check() -> None:
     with refusing() as port:
         refused = rf"dial tcp 127\.0\.0\.1:{port}: connect: connection refused"
         with pytest.raises(ConnectionRefusedError, match=refused):
@@ -193,7 +193,7 @@ def settings(certificate: Path) -> Iterator[tuple[dict[str, object], bool]]:
     yield {"tls_ca_file": str(certificate), "tls_server_name": "other.example"}, False
 
 
-async def test_certificates_are_verified_as_the_check_says(certificate: Path) -> None:
+async def test_certificate_verification_follows_the_check_settings(certificate: Path) -> None:
     for given, valid in settings(certificate):
         async with secured(certificate) as port:
             given["timeout_ms"] = 60_000
@@ -206,7 +206,7 @@ async def test_certificates_are_verified_as_the_check_says(certificate: Path) ->
                     assert (await probe(spec, NETWORK)).status == "passing", given
 
 
-def test_authorities_are_read_from_a_file_alone() -> None:
+def test_ca_file_must_be_a_regular_file() -> None:
     with pytest.raises(OSError, match="/dev/zero is not a regular file"):
         tls_context(CheckSpec(tls_ca_file="/dev/zero"), "")
 
@@ -220,14 +220,14 @@ async def test_tcp_check_with_tls_is_critical_against_a_plain_port() -> None:
             await tcp(CheckSpec(tcp=f"127.0.0.1:{port}", tls=True), NETWORK)
 
 
-# --- how checks find and reach what they ask ---
+# --- name resolution and link-local addresses ---
 
 
-class NameServer:
-    """Stands in for the system's look-ups: names in `known` have these addresses, those in `silent` get no answer."""
+class FakeGetaddrinfo:
+    """Replaces `socket.getaddrinfo`. It resolves the names in `known`, and hangs for the name `silent`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, known: dict[str, list[str]], silent: str = "") -> None:
-        self.asked: list[str] = []
+        self.lookups: list[str] = []
         self.answer = threading.Event()
         real = socket.getaddrinfo
 
@@ -237,11 +237,11 @@ class NameServer:
             except OSError:
                 if named.get("flags"):
                     raise
-            self.asked.append(host)
+            self.lookups.append(host)
             if host == silent:
                 self.answer.wait(100)
                 raise OSError("no name server answered")
-            return [one for ip in known[host] for one in real(ip, port, type=socket.SOCK_STREAM)]
+            return [info for ip in known[host] for info in real(ip, port, type=socket.SOCK_STREAM)]
 
         monkeypatch.setattr(socket, "getaddrinfo", look_up)
 
@@ -253,7 +253,7 @@ class NameServer:
         "fe80::1",
         "::ffff:169.254.169.254",
         "::169.254.169.254",
-        "64:ff9b::169.254.169.254",  # for a gateway between IPv6 and IPv4
+        "64:ff9b::169.254.169.254",  # NAT64
         "2002:a9fe:a9fe::1",  # 6to4
         "169.254.43518",
         "2852039166",
@@ -261,54 +261,53 @@ class NameServer:
         "\uff11\uff16\uff19.254.169.254",  # full-width digits
     ],
 )
-def test_a_link_local_address_is_known_in_every_spelling(host: str) -> None:
-    assert [is_link_local(one) for one in numeric(host, 80)] == [True]
+def test_link_local_address_is_detected_in_every_notation(host: str) -> None:
+    assert [is_link_local(address) for address in numeric(host, 80)] == [True]
 
 
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", "127.1", "2130706433", "::1", "10.0.0.1", "::ffff:10.0.0.1", "64:ff9b::10.0.0.1"]
 )
 def test_other_addresses_are_not_link_local(host: str) -> None:
-    assert [is_link_local(one) for one in numeric(host, 80)] == [False]
+    assert [is_link_local(address) for address in numeric(host, 80)] == [False]
 
 
-def test_of_a_name_the_other_addresses_are_left() -> None:
-    found = numeric("169.254.1.1", 80) + numeric("10.0.0.1", 80)
-    assert without_link_local("web", found) == numeric("10.0.0.1", 80)
+def test_link_local_addresses_of_a_name_are_filtered_out() -> None:
+    addresses = numeric("169.254.1.1", 80) + numeric("10.0.0.1", 80)
+    assert without_link_local("web", addresses) == numeric("10.0.0.1", 80)
     with pytest.raises(PermissionError, match=r"web is a link-local address; checks\.allow_link_local is false"):
-        without_link_local("web", found[:1])
+        without_link_local("web", addresses[:1])
 
 
 @pytest.mark.parametrize("allowed", [True, False])
-async def test_http_checks_are_guarded(allowed: bool) -> None:
-    """Nothing is connected to: what would be is looked at."""
+async def test_http_check_requires_public_addresses_unless_allowed(allowed: bool) -> None:
 
-    class Looking(Network):
+    class RecordingNetwork(Network):
         def connect(self, *target: Any, public_only: bool = False, **how: Any) -> Any:
             raise ConnectionError(f"{target[0]} guarded: {public_only}")
 
     with pytest.raises(ConnectionError, match=f"web guarded: {not allowed}"):
-        await http(CheckSpec(http="http://web/"), Looking(allow_link_local=allowed))
+        await http(CheckSpec(http="http://web/"), RecordingNetwork(allow_link_local=allowed))
 
 
 async def test_unresponsive_name_server_delays_only_its_own_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = NameServer(monkeypatch, {"here": ["127.0.0.1"]}, silent="away")
+    names = FakeGetaddrinfo(monkeypatch, {"here": ["127.0.0.1"]}, silent="away")
     network = Network(allow_link_local=False)
     async with listening(answering("200 OK")) as port:
         waiting = [asyncio.create_task(tcp(CheckSpec(tcp="away:1"), network)) for _ in range(100)]
-        await eventually(lambda: "away" in names.asked)
+        await eventually(lambda: "away" in names.lookups)
         for host in ("127.0.0.1", "localhost", "here"):
             async with asyncio.timeout(60):
                 assert (await tcp(CheckSpec(tcp=f"{host}:{port}"), network)).status == "passing"
-        assert names.asked == ["away", "here"], "a look-up that is under way is not begun again"
+        assert names.lookups == ["away", "here"], "concurrent lookups of a name are shared"
         assert not any(task.done() for task in waiting)
         names.answer.set()
-        ended = await asyncio.gather(*waiting, return_exceptions=True)
-        assert {str(one) for one in ended} == {"no name server answered"}
+        errors = await asyncio.gather(*waiting, return_exceptions=True)
+        assert {str(error) for error in errors} == {"no name server answered"}
 
 
 async def test_abandoned_lookup_leaves_no_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = NameServer(monkeypatch, {}, silent="away")
+    names = FakeGetaddrinfo(monkeypatch, {}, silent="away")
     network = Network(allow_link_local=False)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.05):
@@ -330,7 +329,7 @@ async def test_threads_are_bounded() -> None:
 
 
 async def test_each_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    NameServer(monkeypatch, {"both": ["::1", "127.0.0.1"], "lost": ["127.0.0.2", "127.0.0.1"]})
+    FakeGetaddrinfo(monkeypatch, {"both": ["::1", "127.0.0.1"], "lost": ["127.0.0.2", "127.0.0.1"]})
     network = Network(allow_link_local=False)
     async with listening(answering("200 OK")) as port:
         outcome = await tcp(CheckSpec(tcp=f"both:{port}"), network)

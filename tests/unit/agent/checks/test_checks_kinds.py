@@ -1,4 +1,4 @@
-"""Each further kind of check against the real thing on this host."""
+"""UDP, gRPC, HTTP/2, script, systemd and host checks, against real targets on this host."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ from tests.unit.agent.listening import Handler, answering, listening, refusing
 NETWORK = Network(allow_link_local=False)
 
 
-def test_each_kind_has_its_function() -> None:
+def test_each_periodic_check_kind_has_a_probe() -> None:
     assert all(callable(probe_of(kind)) for kind in KINDS if kind.repeated)
 
 
@@ -50,7 +50,7 @@ class Echo(asyncio.DatagramProtocol):
         self.transport.sendto(data, addr)
 
 
-async def test_udp_passes_if_there_is_an_answer() -> None:
+async def test_udp_check_passes_on_a_reply() -> None:
     transport, echo = await asyncio.get_running_loop().create_datagram_endpoint(Echo, ("127.0.0.1", 0))
     port = transport.get_extra_info("sockname")[1]
     assert await udp(CheckSpec(udp=f"127.0.0.1:{port}", body="ping"), NETWORK) == (
@@ -95,28 +95,28 @@ async def test_http2_ping(health_server: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [grpc, h2ping])
-async def test_a_server_of_http_1_speaks_neither(kind: Probe) -> None:
+async def test_http2_checks_fail_against_http1(kind: Probe) -> None:
     async with listening(answering("400 Bad Request")) as port:
         target = f"127.0.0.1:{port}"
         with pytest.raises(Exception, match=r"(?i)frame|preamble|closed"):
             await kind(CheckSpec(grpc=target, h2ping=target), NETWORK)
 
 
-def leaving(last: int, *answer: Frame, pause: float = 0.0) -> Handler:
-    """A server that announces its end, `last`: the newest call that it still answers, and then sends these frames."""
+def sending_goaway(last: int, *answer: Frame, pause: float = 0.0) -> Handler:
+    """Return a handler that sends GOAWAY with the last stream id `last`, and then these frames."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         writer.write(SettingsFrame(0).serialize() + GoAwayFrame(0, last, additional_data=b"max_age").serialize())
         await asyncio.sleep(pause)
-        writer.write(b"".join(one.serialize() for one in answer))
+        writer.write(b"".join(frame.serialize() for frame in answer))
         await writer.drain()
 
     return handle
 
 
-def served() -> tuple[Frame, ...]:
-    """SERVING on the first call."""
+def serving_response() -> tuple[Frame, ...]:
+    """Return the frames of a SERVING response on stream 1."""
     encoder = Encoder()
     headers = encoder.encode([(":status", "200"), ("content-type", "application/grpc")])
     trailers = encoder.encode([("grpc-status", "0")])
@@ -129,23 +129,23 @@ def served() -> tuple[Frame, ...]:
 
 @pytest.mark.parametrize("pause", [0.0, 0.05])
 @pytest.mark.parametrize("last", [1, (1 << 31) - 1])
-async def test_the_answer_of_a_server_that_ends_its_connection_counts(pause: float, last: int) -> None:
-    async with listening(leaving(last, *served(), pause=pause)) as port:
+async def test_response_after_goaway_counts(pause: float, last: int) -> None:
+    async with listening(sending_goaway(last, *serving_response(), pause=pause)) as port:
         outcome = await grpc(CheckSpec(grpc=f"127.0.0.1:{port}"), NETWORK)
     assert outcome.status == "passing"
-    async with listening(leaving(0, PingFrame(0, b"checking", flags=["ACK"]), pause=pause)) as port:
+    async with listening(sending_goaway(0, PingFrame(0, b"checking", flags=["ACK"]), pause=pause)) as port:
         assert (await h2ping(CheckSpec(h2ping=f"127.0.0.1:{port}"), NETWORK)).status == "passing"
 
 
-async def test_a_server_that_ends_its_connection_without_an_answer() -> None:
-    for last, answer in ((0, served()), (1, ())):
-        async with listening(leaving(last, *answer)) as port:
+async def test_goaway_without_a_response_fails() -> None:
+    for last, answer in ((0, serving_response()), (1, ())):
+        async with listening(sending_goaway(last, *answer)) as port:
             with pytest.raises(ConnectionError, match="the server ended the connection: error 0"):
                 await grpc(CheckSpec(grpc=f"127.0.0.1:{port}"), NETWORK)
 
 
 NGINX = """
-daemon off; master_process off; pid {folder}/pid; error_log stderr;
+daemon off; master_process off; pid {directory}/pid; error_log stderr;
 events {{}}
 http {{
   access_log off;
@@ -156,11 +156,11 @@ http {{
 
 @pytest.fixture
 def nginx(tmp_path: Path, certificate: Path) -> Iterator[str]:
-    """Serves HTTP/2 with TLS; returns its address."""
+    """Start nginx with HTTP/2 over TLS, and return its address."""
     (port,) = own_ports(1)
     config = tmp_path / "nginx.conf"
     files = {"cert": certificate, "key": certificate.with_name("key.pem")}
-    config.write_text(NGINX.format(folder=tmp_path, port=port, **files))
+    config.write_text(NGINX.format(directory=tmp_path, port=port, **files))
     server = subprocess.Popen(["nginx", "-c", str(config), "-p", str(tmp_path)], stderr=subprocess.DEVNULL)
     yield f"127.0.0.1:{port}"
     server.terminate()
@@ -198,7 +198,7 @@ def shell(command: str) -> CheckSpec:
         ("yes", "critical", "y\n"),
     ],
 )
-async def test_the_exit_code_of_a_script_decides(command: str, status: str, output: str) -> None:
+async def test_script_exit_code_sets_the_status(command: str, status: str, output: str) -> None:
     outcome = await script(shell(command), NETWORK)
     assert outcome.status == status
     assert outcome.output.endswith(output)
@@ -221,7 +221,7 @@ async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path)
     )
     while set(psutil.Process().children()) <= known:  # noqa: ASYNC110  one turn of the loop at a time
         await asyncio.sleep(0)
-    wait_for(path.exists)  # and the loop stands still meanwhile
+    wait_for(path.exists)  # blocks the event loop
     probe.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await probe
@@ -231,7 +231,6 @@ async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path)
 
 @pytest.mark.parametrize("end", ["exit 0", "wait"])
 async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) -> None:
-    """Whether it ends by itself or takes too long."""
     path = tmp_path / "pid"
     command = f"sleep 1000 & echo $! > {path}.new; mv {path}.new {path}; {end}"
     probe = asyncio.create_task(script(shell(command), NETWORK))
@@ -246,7 +245,7 @@ async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) 
     await eventually(lambda: has_ended(child))
 
 
-async def test_a_program_that_is_not_there() -> None:
+async def test_missing_script_raises() -> None:
     with pytest.raises(FileNotFoundError):
         await script(CheckSpec(script=("/no/such/program",)), NETWORK)
 
@@ -255,10 +254,10 @@ async def test_a_program_that_is_not_there() -> None:
     ("inspected", "code", "status"),
     [("echo true", 1, "warning"), ("echo false", 1, "critical"), ("exit 1", 1, "critical"), ("exit 1", 0, "passing")],
 )
-async def test_a_container_that_does_not_run_is_critical(
+async def test_stopped_container_is_critical(
     inspected: str, code: int, status: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`docker exec` ends with 1 also where there is no such container, and a check that ends so warns."""
+    """`docker exec` also exits with 1 if the container does not exist, which would only be a warning."""
     docker = tmp_path / "docker"
     docker.write_text(f'#!/bin/sh\n[ "$1" = exec ] && exit {code}\n{inspected}\n')
     docker.chmod(0o755)
@@ -287,10 +286,10 @@ esac
         ("nobus", "critical", "systemctl show failed: System has not been booted with systemd"),
     ],
 )
-async def test_a_unit_must_be_active(
+async def test_systemd_unit_must_be_active(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unit: str, status: str, output: str
 ) -> None:
-    """Against a program that answers as systemctl does: hosts of tests run without systemd."""
+    """`systemctl` is faked, since test hosts run without systemd."""
     program = tmp_path / "systemctl"
     program.write_text(FAKE_SYSTEMCTL)
     program.chmod(0o755)
@@ -301,8 +300,8 @@ async def test_a_unit_must_be_active(
 # --- this host --------------------------------------------------------------------------------------------------------
 
 
-def test_a_process_must_run_under_its_name(tmp_path: Path) -> None:
-    name = f"one-{os.getpid()}"  # others may run this test, too
+def test_process_check_counts_live_processes_by_name(tmp_path: Path) -> None:
+    name = f"one-{os.getpid()}"  # unique among concurrent runs
     program = tmp_path / name
     program.symlink_to(shutil.which("sleep") or "")
 
@@ -314,12 +313,12 @@ def test_a_process_must_run_under_its_name(tmp_path: Path) -> None:
     assert look() == ("passing", f"1 processes are named {name}")
     running.kill()
     os.waitid(os.P_PID, running.pid, os.WEXITED | os.WNOWAIT)
-    assert look()[0] == "critical", "it has ended, and nobody has collected it yet"
+    assert look()[0] == "critical", "a zombie does not count"
     running.wait()
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
-async def test_a_port_must_be_open(protocol: str) -> None:
+async def test_listener_check_needs_an_open_port(protocol: str) -> None:
     with socket.socket(type=socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM) as service:
         (port,) = own_ports(1)
         service.bind(("127.0.0.1", port))
@@ -340,7 +339,7 @@ async def test_host_metrics() -> None:
     assert (await memory(CheckSpec(memory=True), NETWORK)).output.startswith("memory: ")
     assert (await load(CheckSpec(load=True), NETWORK)).output.startswith("load: ")
     with pytest.raises(FileNotFoundError):
-        await disk(CheckSpec(disk="/no/such/folder"), NETWORK)
+        await disk(CheckSpec(disk="/no/such/directory"), NETWORK)
 
 
 def test_host_metric_is_compared_with_default_or_custom_thresholds() -> None:

@@ -19,7 +19,7 @@ from tests.support.waiting import wait_for
 from tests.unit.agent.support.processes import HOST, Agent
 
 NAME_SERVER = "127.0.53.1"
-"""An address of loopback alone that nobody else uses."""
+"""A loopback address that no other test uses."""
 
 
 class Healthy(http.server.BaseHTTPRequestHandler):
@@ -33,7 +33,7 @@ class Healthy(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def web() -> Iterator[str]:
-    """A healthy HTTP server; returns its address."""
+    """Start a healthy HTTP server, and return its address."""
     server = http.server.ThreadingHTTPServer((HOST, 0), Healthy)
     thread = threading.Thread(target=server.serve_forever)
     thread.start()
@@ -44,29 +44,29 @@ def web() -> Iterator[str]:
 
 
 def start(directory: Path, extra: str = "") -> Agent:
-    port, nobodys_port = own_ports(2)
-    return Agent(directory, port, nobodys_port, extra)
+    port, unused_port = own_ports(2)
+    return Agent(directory, port, unused_port, extra)
 
 
 @pytest.mark.needs("mounts")
-def test_a_silent_name_server_delays_neither_other_checks_nor_the_end(tmp_path: Path, web: str) -> None:
-    class Deaf(Agent):
+def test_unresponsive_name_server_delays_neither_other_checks_nor_shutdown(tmp_path: Path, web: str) -> None:
+    class WithOwnResolvConf(Agent):
         def start(self, log: int) -> "subprocess.Popen[bytes]":
             command = [*ask_names_at(NAME_SERVER, tmp_path / "resolv.conf"), *self.command()]
             with (tmp_path / "resolv.conf").open("a") as file:
                 file.write("options timeout:30 attempts:5\n")
             return subprocess.Popen(command, stderr=log)
 
-    agent = Deaf(tmp_path, *own_ports(2))
+    agent = WithOwnResolvConf(tmp_path, *own_ports(2))
     targets = [f"http://n{number}.example/" for number in range(300)] + [f"http://{web}/"] * 20
     rows = [f'[[services]]\nname = "s{n}"\nchecks = [{{ http = "{url}" }}]' for n, url in enumerate(targets)]
     (tmp_path / "services.d" / "all.toml").write_text("\n".join(rows))
     with socket.socket(type=socket.SOCK_DGRAM) as silent, agent.running() as process:
         silent.bind((NAME_SERVER, 53))
         wait_for(lambda: list(agent.checks().values()).count("passing") == 20)
-        assert silent.recv(512), "it was asked"
+        assert silent.recv(512), "the name server got no query"
         process.send_signal(signal.SIGTERM)
-        assert process.wait(timeout=60) == 0, "it has waited for the name server"
+        assert process.wait(timeout=60) == 0, "the agent waited for the name server"
 
 
 def test_every_kind_of_check_is_registered_and_passes(tmp_path: Path, web: str, health_server: str) -> None:

@@ -1,4 +1,4 @@
-"""HTTP checks with large responses, and with URLs as programs in Go write them."""
+"""HTTP checks with large responses, and with URLs as Go programs format them."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ from tests.unit.agent.listening import answering, listening
 NETWORK = Network(allow_link_local=False)
 PART = b"x" * 65_536
 PARTS = 256
-"""Together more than the buffers of a connection hold."""
+"""In total, the parts exceed a connection's buffers."""
 
 
 @pytest.fixture(autouse=True)

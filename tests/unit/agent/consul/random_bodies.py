@@ -10,25 +10,25 @@ from coordd_agent.consul.endpoint import Endpoint
 from tests.compat.differential.odd import VALUES, odd
 
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
-"""They answer until the client goes."""
+"""These endpoints stream until the client disconnects."""
 
 
 def example_of(kind: Any, rng: random.Random, depth: int = 0) -> Any:
-    """A JSON document of the form that the endpoint takes, as its OpenAPI schema tells."""
+    """Return a random JSON document that matches the OpenAPI schema of `kind`."""
     (schema,), parts = msgspec.json.schema_components([kind], schema_hook=lambda _: {"type": "string"})
 
-    def made(part: dict[str, Any], depth: int) -> Any:
+    def generate(part: dict[str, Any], depth: int) -> Any:
         if "$ref" in part:
             part = parts[part["$ref"].rpartition("/")[2]]
         if "anyOf" in part:
             part = rng.choice(part["anyOf"])
-            return made(part, depth)
+            return generate(part, depth)
         match part.get("type"):
             case "object" if depth < 5:
                 fields = part.get("properties", {"x": part.get("additionalProperties") or {}})
-                return {name: made(one, depth + 1) for name, one in fields.items() if rng.random() < 0.7}
+                return {name: generate(field, depth + 1) for name, field in fields.items() if rng.random() < 0.7}
             case "array" if depth < 5:
-                return [made(part.get("items") or {}, depth + 1)]
+                return [generate(part.get("items") or {}, depth + 1)]
             case "string":
                 return rng.choice(["", "a", "n1", "web", "10s", "jwt", "passing", "(a", "{}", "127.0.0.1", "é" * 70])
             case "integer" | "number":
@@ -37,7 +37,7 @@ def example_of(kind: Any, rng: random.Random, depth: int = 0) -> Any:
                 return rng.random() < 0.5
         return rng.choice(VALUES)
 
-    return made(schema, depth)
+    return generate(schema, depth)
 
 
 def body_for(endpoint: Endpoint, rng: random.Random) -> bytes:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any, cast
 
 from coordd.client.aio import AsyncClient
@@ -27,7 +28,6 @@ from coordd_agent.httpserver.reply import Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
-from coordd_agent.requests.control import Control
 from coordd_agent.requests.datacenters import Datacenters as JoinedDatacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local_requests import LocalRequests
@@ -51,8 +51,8 @@ class _Registrar:
         self._registry.adopt(change(self._registry.registered))
 
 
-class _Syncer(AntiEntropy):
-    """Leaves the catalog as a test has made it."""
+class _CountingAntiEntropy(AntiEntropy):
+    """Counts pushes, and does not write to the catalog."""
 
     pushes = 0
 
@@ -61,35 +61,35 @@ class _Syncer(AntiEntropy):
         return Pushed(1, "")
 
 
-class _Control:
-    """Remembers what the agent was told."""
+class _RecordingControl:
+    """Records reloads, leaves and token changes in `calls`."""
 
     def __init__(self) -> None:
         self.errors = ""
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self._log: RecentLog | None = None
 
     @property
     def log(self) -> RecentLog:
-        """One for each test that reads it."""
+        """Created on first use, since it installs a log handler."""
         if self._log is None:
             self._log = RecentLog()
         return self._log
 
     async def reload_or_raise(self) -> None:
-        self.told.append("reload")
+        self.calls.append("reload")
         if self.errors:
             raise InvalidError(self.errors)
 
     async def leave(self) -> None:
-        self.told.append("leave")
+        self.calls.append("leave")
 
     def set_token(self, token: str, use: str = "agent") -> None:
-        self.told.append(f"{use} token {token}")
+        self.calls.append(f"{use} token {token}")
 
 
 class About:
-    """The agent as endpoints see it."""
+    """A stub of the agent, with the attributes that endpoints read."""
 
     for_datacenter = AboutAgent.for_datacenter
 
@@ -124,22 +124,22 @@ class About:
         self.registry = Registry()
         node = LocalNode(self.node, self.address, self.node_id)
         runner = CheckRunner(self.registry, CheckSettings(), spawn, client, self.node)
-        syncer = _Syncer(node, self.registry, client, SyncSettings(), AgentRun("run1"))
+        syncer = _CountingAntiEntropy(node, self.registry, client, SyncSettings(), AgentRun("run1"))
         self.registrar = cast(Registrar, _Registrar(self.registry))
         syncer.was_claimed = True
         self.anti_entropy = syncer
-        self.told = _Control()
-        self.control = cast(Control, self.told)
+        self.control: Any = _RecordingControl()
+        self.told = SimpleNamespace(told=self.control.calls)
         self.local = LocalRequests(self.registry, self.registrar, runner, syncer, cast(Resolver, None), self.control)
 
 
-def _got(reply: Reply) -> Got:
+def _response(reply: Reply) -> Got:
     assert isinstance(reply.body, bytes)
     return Got(reply.status, {name.lower(): value for name, value in reply.headers.items()}, reply.body)
 
 
 class Served:
-    """An agent on node `here`, which is registered and passing."""
+    """The HTTP API of an agent whose node `here` is registered and passing."""
 
     def __init__(self, cluster: UnitCluster) -> None:
         self.cluster = cluster
@@ -170,20 +170,20 @@ class Served:
         registry = self.agent.registry
         results = {key: (check.status, check.output) for key, check in registry.checks.items()}
         digests = [cluster.digests() for cluster in (self.cluster, *self.remotes)]
-        return digests, registry.registered, results, tuple(self.agent.told.told)
+        return digests, registry.registered, results, tuple(self.agent.control.calls)
 
     async def ask(self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None) -> Got:
-        """`body`: bytes, or what becomes JSON."""
+        """Send a request. A body other than bytes is sent as JSON."""
         path, _, query = target.partition("?")
         content = body if isinstance(body, bytes) else json.dumps(body).encode()
         given = {"host": "127.0.0.1:8500", **{name.lower(): value for name, value in (headers or {}).items()}}
         incoming = Incoming(method, path.encode(), query.encode(), given, content)
         if len(content) > self.application.body_limit(incoming):
-            return _got(self.application.refuse_body(incoming, len(content)))
+            return _response(self.application.refuse_body(incoming, len(content)))
         reply = await await_reply(self.application.answer(incoming))
         if not isinstance(reply.body, bytes):
             reply.body = b"".join([piece async for piece in reply.body])
-        return _got(reply)
+        return _response(reply)
 
     async def get(self, target: str, **headers: str) -> Got:
         return await self.ask("GET", target, headers=headers)
@@ -192,13 +192,13 @@ class Served:
         return await self.ask("PUT", target, body)
 
     async def session(self, **fields: object) -> str:
-        got = await self.put("/v1/session/create", fields)
-        assert got.status == 200, got
-        return str(got.json["ID"])
+        response = await self.put("/v1/session/create", fields)
+        assert response.status == 200, response
+        return str(response.json["ID"])
 
 
 class Guarded(Served):
-    """Access control is on, and `root` is the first management token's secret."""
+    """The HTTP API with ACLs enabled. `root` is the secret of the bootstrap token."""
 
     def __init__(self, cluster: UnitCluster) -> None:
         super().__init__(cluster)
@@ -206,15 +206,15 @@ class Guarded(Served):
         self.root = ""
 
     async def begin(self) -> "Guarded":
-        made = (await self.put("/v1/acl/bootstrap")).json
-        assert made["ID"] == made["SecretID"]
-        self.root = made["SecretID"]
+        token = (await self.put("/v1/acl/bootstrap")).json
+        assert token["ID"] == token["SecretID"]
+        self.root = token["SecretID"]
         return self
 
     async def as_root(self, method: str, target: str, body: object = b"") -> Got:
         return await self.ask(method, target, body, {"X-Consul-Token": self.root})
 
     async def made(self, target: str, **fields: object) -> Any:
-        got = await self.as_root("PUT", target, fields)
-        assert got.status == 200, got
-        return got.json
+        response = await self.as_root("PUT", target, fields)
+        assert response.status == 200, response
+        return response.json

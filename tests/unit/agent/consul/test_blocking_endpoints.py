@@ -30,8 +30,8 @@ TARGETS = [
     f"/v1/acl/role/{OBJECT_ID}",
     "/v1/acl/role/name/role",
     *(
-        f"/v1/acl/tokens?{one}"
-        for one in (f"policy={OBJECT_ID}", f"role={OBJECT_ID}", "authmethod=login", "servicename=web")
+        f"/v1/acl/tokens?{query}"
+        for query in (f"policy={OBJECT_ID}", f"role={OBJECT_ID}", "authmethod=login", "servicename=web")
     ),
     "/v1/acl/token/self",
     f"/v1/acl/token/{OBJECT_ID}",
@@ -79,8 +79,8 @@ TARGETS = [
     "/v1/session/node/n1",
     "/v1/session/list",
     *(
-        f"/v1/coordd/timeline?limit=3&{one}"
-        for one in ("service=web", "node=n1", "lock=", "key=b/", "after=&last=900000h")
+        f"/v1/coordd/timeline?limit=3&{query}"
+        for query in ("service=web", "node=n1", "lock=", "key=b/", "after=&last=900000h")
     ),
     "/v1/coordd/troubles",
 ]
@@ -88,8 +88,8 @@ ALWAYS_EMPTY = {"/v1/catalog/gateway-services/{gateway}", "/v1/health/ingress/{s
 NOT_BLOCKING = {
     *("/v1/acl/templated-policies", "/v1/acl/templated-policy/name/{name*}"),
     *("/v1/coordd/datacenters", "/v1/coordd/http_sd", "/v1/coordd/keys/count", "/v1/coordd/servers"),
-    *(f"/v1/operator/{one}" for one in ("raft/configuration", "usage")),
-    *(f"/v1/operator/autopilot/{one}" for one in ("configuration", "health", "state")),
+    *(f"/v1/operator/{path}" for path in ("raft/configuration", "usage")),
+    *(f"/v1/operator/autopilot/{path}" for path in ("configuration", "health", "state")),
     *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),
     *("/metrics/servers", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
 }
@@ -106,13 +106,13 @@ def test_every_blocking_endpoint_and_parameter_has_a_target() -> None:
         route = Routes().find(path)
         assert route is not None, target
         covered.setdefault(route.methods["GET"].path, set()).update(parse_qs(query, keep_blank_values=True))
-    reads = {one.path: one for one in ENDPOINTS if one.method == "GET" and one.reads}
+    reads = {declared.path: declared for declared in ENDPOINTS if declared.method == "GET" and declared.reads}
     assert reads.keys() - ALWAYS_EMPTY - NOT_BLOCKING == covered.keys()
     for path, parameters in covered.items():
-        assert {one.name for one in reads[path].parameters} - ONLY_SORTS <= parameters, path
+        assert {declared.name for declared in reads[path].parameters} - ONLY_SORTS <= parameters, path
 
 
-class Watched(Served):
+class BlockingReaders(Served):
     """An agent whose every caller has all permissions, with one blocking request per target."""
 
     def __init__(self, cluster: UnitCluster) -> None:
@@ -189,14 +189,14 @@ class Watched(Served):
                     if (
                         is_result(old)
                         and is_result(after[target])
-                        and (fault := await self.missed(target, old, after[target]))
+                        and (problem := await self.missed(target, old, after[target]))
                     ):
-                        missed.append(f"{target}: {fault} after {describe(batch)}")
+                        missed.append(f"{target}: {problem} after {describe(batch)}")
             await self.stop(
                 [
-                    one
-                    for one in self.waiters
-                    if index_of(after[one]) != index_of(before[one]) or not is_result(after[one])
+                    waiting
+                    for waiting in self.waiters
+                    if index_of(after[waiting]) != index_of(before[waiting]) or not is_result(after[waiting])
                 ]
             )
             before = after
@@ -229,6 +229,6 @@ async def test_every_change_of_a_response_raises_the_index_and_wakes_the_waiter(
     missed: list[str] = []
     for log in (field_changes(), every_command()):
         async with UnitCluster(levels.FIRST) as cluster:
-            missed += await Watched(cluster).replay(log, changed)
+            missed += await BlockingReaders(cluster).replay(log, changed)
     assert not missed, "\n".join(missed)
     assert changed == set(TARGETS), "no write changes these responses, so they test nothing"

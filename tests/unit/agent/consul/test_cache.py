@@ -1,4 +1,4 @@
-"""`Cache-Control`, the headers of a response that has several reads, and blocking on the cache."""
+"""`?cached`: `Cache-Control`, the headers of a response with several reads, and blocking queries."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""/v1/coordd: what the web page and probes ask for."""
+"""The endpoints below /v1/coordd, which the web UI and probes use."""
 
 import asyncio
 import json
@@ -42,17 +42,17 @@ from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_servers_with_their_health_and_the_last_minutes(served: Served) -> None:
+async def test_servers_endpoint_has_health_and_metric_history(served: Served) -> None:
     def answer(request: Request) -> ReplyBody | None:
         if isinstance(body := request.body, InfoRequest):
             return Info({"term": 7, "version": "1.2"}, history=(Sample(5_000, 9, 7, 1.04, 3),) * body.history)
         return None
 
     served.cluster.proxy.on_request = answer
-    found = (await served.get("/v1/coordd/servers")).json
-    assert found["Servers"][0]["Healthy"]
-    assert found["Servers"][0]["Version"] == "1.2"
-    assert found["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
+    overview = (await served.get("/v1/coordd/servers")).json
+    assert overview["Servers"][0]["Healthy"]
+    assert overview["Servers"][0]["Version"] == "1.2"
+    assert overview["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
     busy = BusyError("the leader has just been elected")
     served.cluster.proxy.on_request = lambda request: (
         busy if isinstance(request.body, HealthRequest) else answer(request)
@@ -77,14 +77,14 @@ async def test_each_server_is_queried_directly_without_a_leader(
         raise NoLeaderError("it does not answer")
 
     monkeypatch.setattr(served.requests, "ask", ask)
-    found = (await served.get("/v1/coordd/servers")).json
-    assert [(one["Name"], one["Healthy"], one.get("Match")) for one in found["Servers"]] == [
+    overview = (await served.get("/v1/coordd/servers")).json
+    assert [(row["Name"], row["Healthy"], row.get("Match")) for row in overview["Servers"]] == [
         ("alpha", False, None),
         ("beta", True, 9),
         ("gamma", False, None),
     ]
-    assert found["Leader"] == {}
-    assert found["Advice"] == [
+    assert overview["Leader"] == {}
+    assert overview["Advice"] == [
         "No server leads. That takes 2 of 3 voters, and 1 can be reached; missing: alpha, gamma."
     ]
 
@@ -94,48 +94,46 @@ async def test_agent_version_does_not_appear_in_consul_documents(served: Served)
     await served.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
     await served.cluster.apply(Register("external", "10.0.0.2"))
     assert (await served.get("/v1/coordd/agents")).json == [{"Name": "h1", "Version": "1.2"}]
-    (node,) = [one for one in (await served.get("/v1/catalog/nodes")).json if one["Node"] == "h1"]
+    (node,) = [row for row in (await served.get("/v1/catalog/nodes")).json if row["Node"] == "h1"]
     assert node["Locality"] == {"Zone": "a"}
     assert "1.2" not in str(node)
 
 
-async def test_the_first_names_of_however_many_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The servers give some at a time. What is in a folder is passed over."""
+async def test_key_listing_is_paged_and_skips_nested_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 80)
     many = [f"big/{number:03}" for number in range(200)]
     for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
         await served.cluster.apply(KvPut(key, b""))
-    asked = len(served.cluster.proxy.bodies)
-    found = await served.get("/v1/coordd/keys")
-    assert found.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
-    assert len(served.cluster.proxy.bodies) - asked == 2
+    sent = len(served.cluster.proxy.bodies)
+    listing = await served.get("/v1/coordd/keys")
+    assert listing.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
+    assert len(served.cluster.proxy.bodies) - sent == 2
     assert (await served.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
     assert (await served.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
     assert (await served.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}
     assert (await served.get("/v1/coordd/keys?limit=x")).status == 400
 
-    index = int(found.headers["x-consul-index"])
+    index = int(listing.headers["x-consul-index"])
     waiting = asyncio.create_task(served.get(f"/v1/coordd/keys?index={index}&wait=10m"))
     await asyncio.sleep(0.01)
     await served.cluster.apply(KvPut("new", b""))
     assert "new" in (await waiting).json["Keys"]
 
 
-async def test_keys_are_searched_for_a_while(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each page is a request of its own, and a search ends after some of them."""
+async def test_key_search_stops_after_a_page_limit(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     for number in range(12):
         await served.cluster.apply(KvPut(f"a/{number:02}", b""))
     for key in ("b/Limits/1", "b/Limits/2", "c/limit"):
         await served.cluster.apply(KvPut(key, b""))
-    found = (await served.get("/v1/coordd/keys?containing=limit")).json
-    assert found == {"Keys": ["b/Limits/", "c/limit"], "More": False, "Unsearched": False}
+    result = (await served.get("/v1/coordd/keys?containing=limit")).json
+    assert result == {"Keys": ["b/Limits/", "c/limit"], "More": False, "Unsearched": False}
     assert (await served.get("/v1/coordd/keys?containing=limit&limit=1")).json["More"]
     assert (await served.get("/v1/coordd/keys?containing=limit&prefix=c/l")).json["Keys"] == []
 
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 4)
-    found = (await served.get("/v1/coordd/keys?containing=limit")).json
-    assert found == {"Keys": [], "More": False, "Unsearched": True}
+    result = (await served.get("/v1/coordd/keys?containing=limit")).json
+    assert result == {"Keys": [], "More": False, "Unsearched": True}
 
 
 async def test_prefix_is_counted_and_deleted_except_for_later_writes(
@@ -160,9 +158,7 @@ async def test_prefix_is_counted_and_deleted_except_for_later_writes(
     assert (await served.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
 
 
-async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(
-    served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_key_search_on_an_older_server_returns_501(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
         return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
 
@@ -175,8 +171,8 @@ async def test_a_server_that_can_not_search_keys_finds_no_wrong_ones(
 
 
 async def test_web_ui_gets_the_dashboard_url(served: Served) -> None:
-    found = (await served.get("/ui/settings.json")).json
-    assert found == {"Datacenter": "dc1", "DashboardURL": served.agent.dashboard_url}
+    settings = (await served.get("/ui/settings.json")).json
+    assert settings == {"Datacenter": "dc1", "DashboardURL": served.agent.dashboard_url}
 
 
 async def test_web_ui_preloads_all_its_modules() -> None:
@@ -188,7 +184,7 @@ async def test_web_ui_preloads_all_its_modules() -> None:
 # --- checks ------------------------------------------------------------------------------------------------------------
 
 
-async def test_each_status_has_its_time_of_change(served: Served) -> None:
+async def test_checks_report_when_their_status_changed(served: Served) -> None:
     http = CheckDefinition("http", "HTTP", "critical", "web")
     for command in (
         Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(http,)),
@@ -198,10 +194,10 @@ async def test_each_status_has_its_time_of_change(served: Served) -> None:
         await served.cluster.apply(command)
 
     async def checks(query: str = "") -> list[tuple[str, str]]:
-        all_found = (await served.get(f"/v1/coordd/checks{query}")).json
-        found = [one for one in all_found if one["Node"] != "here"]
-        assert all(one["Since"].startswith("20") for one in found)
-        return [(one["Node"], one["CheckID"]) for one in found]
+        all_rows = (await served.get(f"/v1/coordd/checks{query}")).json
+        rows = [row for row in all_rows if row["Node"] != "here"]
+        assert all(row["Since"].startswith("20") for row in rows)
+        return [(row["Node"], row["CheckID"]) for row in rows]
 
     assert await checks() == [("n1", "http"), ("n1", "serfHealth"), ("n2", "serfHealth")]
     assert sorted(await checks("?service=web")) == [("n1", "http"), ("n1", "serfHealth")]
@@ -227,7 +223,7 @@ async def hold_locks(served: Served) -> None:
         await served.cluster.apply(command)
 
 
-async def test_keys_that_are_locked_through_consuls_api_are_in_the_list(served: Served) -> None:
+async def test_lock_list_includes_consul_key_locks(served: Served) -> None:
     await hold_locks(served)
     job, key = (await served.get("/v1/coordd/locks")).json
     assert job.pop("Token") > 0
@@ -240,16 +236,16 @@ async def test_keys_that_are_locked_through_consuls_api_are_in_the_list(served: 
     }
 
 
-async def test_both_kinds_are_freed_with_a_reason(served: Served) -> None:
+async def test_forced_release_of_either_lock_kind_requires_a_reason(served: Served) -> None:
     await hold_locks(served)
     for body in ({"Name": "job"}, {"Name": "app/leader", "Key": True}):
         path = "/v1/coordd/locks/release"
         assert (await served.ask("PUT", path, json.dumps(body).encode())).status == 400  # without a reason
-        got = await served.ask("PUT", path, json.dumps(body | {"Reason": "its host is down"}).encode())
-        assert (got.status, got.json) == (200, True)
+        response = await served.ask("PUT", path, json.dumps(body | {"Reason": "its host is down"}).encode())
+        assert (response.status, response.json) == (200, True)
         assert (await served.ask("PUT", path, json.dumps(body | {"Reason": "again"}).encode())).json is False
-    found = served.cluster.world.value(ListLocks(keys=True))
-    assert [one.name for one in found.locks if one.holder] == []  # type: ignore[union-attr]
+    result = served.cluster.world.value(ListLocks(keys=True))
+    assert [lock.name for lock in result.locks if lock.holder] == []  # type: ignore[union-attr]
 
 
 # --- the timeline ------------------------------------------------------------------------------------------------------
@@ -261,20 +257,20 @@ async def _report(served: Served, status: CheckStatus) -> None:
     await served.cluster.apply(Register("n1", "10.0.0.1", services=services, checks=(check,)))
 
 
-async def test_what_happened_to_a_service(served: Served) -> None:
+async def test_timeline_is_filtered_paged_and_blocking(served: Served) -> None:
     for status in ("passing", "critical", "passing"):
         await _report(served, status)  # type: ignore[arg-type]
-    found = (await served.get("/v1/coordd/timeline?service=web&last=10m")).json
-    assert [(one["Kind"], one["What"]) for one in found["Rows"]] == [
+    timeline = (await served.get("/v1/coordd/timeline?service=web&last=10m")).json
+    assert [(row["Kind"], row["What"]) for row in timeline["Rows"]] == [
         *(("check", "passing"), ("check", "critical"), ("service", "registered"), ("node", "joined"))
     ]
-    critical = found["Rows"][1]
+    critical = timeline["Rows"][1]
     assert critical.pop("Time").startswith("20")
     assert critical.pop("Index") > 0
     assert critical == {
         **{"Kind": "check", "Name": "http", "What": "critical", "Node": "n1", "Service": "web", "Text": "refused"}
     }
-    assert found["Next"] == ""
+    assert timeline["Next"] == ""
 
     first = await served.get("/v1/coordd/timeline?node=n1&limit=3")
     assert len(first.json["Rows"]) == 3
@@ -291,28 +287,28 @@ async def test_what_happened_to_a_service(served: Served) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
-async def test_what_makes_no_sense_is_refused(served: Served, wrong: str) -> None:
-    found = await served.get(f"/v1/coordd/timeline?{wrong}")
-    assert found.status == (500 if wrong.startswith("key") else 400)
-    assert found.text
+async def test_invalid_timeline_parameters_are_refused(served: Served, wrong: str) -> None:
+    response = await served.get(f"/v1/coordd/timeline?{wrong}")
+    assert response.status == (500 if wrong.startswith("key") else 400)
+    assert response.text
 
 
 # --- readiness ---------------------------------------------------------------------------------------------------------
 
 
-async def test_an_agent_is_ready_once_the_cluster_has_taken_it_in(served: Served) -> None:
-    """One that is locked out answers too, so an open port tells nothing."""
+async def test_agent_is_ready_once_its_node_is_registered(served: Served) -> None:
+    """An agent that the cluster rejects also responds, so an open port does not imply readiness."""
     served.agent.anti_entropy.was_claimed = False
     assert (await served.get("/v1/coordd/ready")).status == 503
     await served.agent.anti_entropy._round()
     assert (await served.get("/v1/coordd/ready")).json == "ready"
     served.agent.anti_entropy.node_unknown()
-    assert (await served.get("/v1/coordd/ready")).status == 200, "it still answers DNS, whatever the servers do"
+    assert (await served.get("/v1/coordd/ready")).status == 200, "the agent still serves DNS"
 
 
-async def test_an_agent_that_starts_without_servers_is_ready_if_it_was_taken_in_before(served: Served) -> None:
+async def test_previously_registered_agent_is_ready_without_servers(served: Served) -> None:
     served.agent.anti_entropy.was_claimed, served.agent.anti_entropy.was_claimed_before = False, True
-    assert (await served.get("/v1/coordd/ready")).status == 503, "a server can say it"
+    assert (await served.get("/v1/coordd/ready")).status == 503, "a reachable server must confirm the registration"
     await served.cluster.disconnect()
     assert (await served.get("/v1/coordd/ready")).status == 200
 

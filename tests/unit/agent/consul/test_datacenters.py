@@ -1,4 +1,4 @@
-"""Requests that name another datacenter: answered there, with a token of there, and shown as from there."""
+"""HTTP requests with `?dc=` are forwarded to that datacenter, and authorized there."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ from tests.unit.agent.support.gateway import Gateway
 
 @pytest.fixture
 async def dc2(start_cluster: StartCluster) -> UnitCluster:
-    """A remote datacenter with the service `web` on node `far`."""
+    """Start a remote datacenter with the service `web` on node `far`."""
     dc2 = await start_cluster()
     dc2.world.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
     dc2.world.done(SetNodeStatus(dc2.world.term, (NodeStatus("far", "passing", ""),)))
@@ -42,17 +42,17 @@ async def gateway(cluster: UnitCluster, dc2: UnitCluster) -> Gateway:
     return gateway
 
 
-async def test_a_service_is_found_in_the_datacenter_that_is_named(served: Served) -> None:
+async def test_catalog_is_read_in_the_remote_datacenter(served: Served) -> None:
     assert (await served.get("/v1/catalog/datacenters")).json == ["dc1", "dc2"]
     assert (await served.get("/v1/health/service/web")).json == []
     for name in ("dc", "datacenter"):
-        (found,) = (await served.get(f"/v1/health/service/web?{name}=dc2")).json
-        assert (found["Node"]["Node"], found["Node"]["Datacenter"]) == ("far", "dc2")
-    (found,) = (await served.get("/v1/catalog/nodes?dc=dc2")).json
-    assert (found["Node"], found["Datacenter"]) == ("far", "dc2")
+        (entry,) = (await served.get(f"/v1/health/service/web?{name}=dc2")).json
+        assert (entry["Node"]["Node"], entry["Node"]["Datacenter"]) == ("far", "dc2")
+    (entry,) = (await served.get("/v1/catalog/nodes?dc=dc2")).json
+    assert (entry["Node"], entry["Datacenter"]) == ("far", "dc2")
 
 
-async def test_keys_are_written_and_read_there(served: Served) -> None:
+async def test_keys_are_written_and_read_in_the_remote_datacenter(served: Served) -> None:
     assert (await served.put("/v1/kv/a?dc=dc2", b"1")).json is True
     assert (await served.get("/v1/kv/a")).status == 404
     assert (await served.get("/v1/kv/a?dc=dc2&raw")).body == b"1"
@@ -60,7 +60,7 @@ async def test_keys_are_written_and_read_there(served: Served) -> None:
     assert (await served.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
 
-async def test_a_read_waits_for_a_change_there(dc2: UnitCluster, served: Served) -> None:
+async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitCluster, served: Served) -> None:
     await dc2.apply(KvPut("a", b"1"))
     before = await served.get("/v1/kv/a?dc=dc2")
     waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&index={before.index}&wait=1m"))
@@ -75,12 +75,12 @@ async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway
     assert (await served.get("/v1/kv/a?dc=dc2")).status == 404
     gateway.partitioned.add("dc2")
     for target in ("/v1/kv/a?dc=dc2", "/v1/health/service/web?dc=dc2", "/v1/catalog/nodes?dc=dc3"):
-        got = await served.get(target)
-        assert (got.status, got.text) == (500, "No path to datacenter")
+        response = await served.get(target)
+        assert (response.status, response.text) == (500, "No path to datacenter")
     assert (await served.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
 
 
-async def test_the_token_is_one_of_the_other_datacenter(dc2: UnitCluster, served: Served) -> None:
+async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, served: Served) -> None:
     secret = "root"
     dc2.world.done(AclBootstrap("root", hashlib.sha256(secret.encode()).digest()))
     await dc2.apply(KvPut("a", b"1"))
@@ -90,13 +90,13 @@ async def test_the_token_is_one_of_the_other_datacenter(dc2: UnitCluster, served
     assert (await served.get("/v1/acl/tokens")).status == 401
 
 
-async def test_what_concerns_this_agent_is_answered_here(served: Served) -> None:
+async def test_agent_endpoints_ignore_dc(served: Served) -> None:
     assert (await served.get("/v1/agent/self?dc=dc2")).json["Config"]["Datacenter"] == "dc1"
     assert (await served.get("/v1/kv/a?dc=dc1")).status == 404
 
 
 @pytest.mark.parametrize(
-    ("failover", "nodes", "datacenter", "asked"),
+    ("failover", "nodes", "datacenter", "failovers"),
     [
         ({"Datacenters": ["dc9", "dc3", "dc2"]}, ["far"], "dc2", 2),
         ({"NearestN": 1}, ["far"], "dc2", 1),
@@ -105,24 +105,24 @@ async def test_what_concerns_this_agent_is_answered_here(served: Served) -> None
         ({}, [], "dc1", 0),
     ],
 )
-async def test_a_prepared_query_goes_to_other_datacenters(
+async def test_prepared_query_fails_over(
     gateway: Gateway,
     start_cluster: StartCluster,
     served: Served,
     failover: dict[str, object],
     nodes: list[str],
     datacenter: str,
-    asked: int,
+    failovers: int,
 ) -> None:
     gateway.remotes["dc3"] = await start_cluster()
     service = {"Service": "web", "Failover": failover}
     assert (await served.ask("POST", "/v1/query", {"Name": "q", "Service": service})).status == 200
-    found = (await served.get("/v1/query/q/execute")).json
-    assert [one["Node"]["Node"] for one in found["Nodes"]] == nodes
-    assert (found["Datacenter"], found["Failovers"]) == (datacenter, asked)
+    result = (await served.get("/v1/query/q/execute")).json
+    assert [entry["Node"]["Node"] for entry in result["Nodes"]] == nodes
+    assert (result["Datacenter"], result["Failovers"]) == (datacenter, failovers)
 
 
-async def test_a_query_with_a_token_fails_over_also_for_those_without_one(served: Served) -> None:
+async def test_prepared_query_lends_its_token_during_failover(served: Served) -> None:
     served.cluster.world.done(AclStart("root", hashlib.sha256(b"root").digest()))
     served.agent.acl_enabled = True
     service = {"Service": "web", "Failover": {"NearestN": 1}}
@@ -130,35 +130,35 @@ async def test_a_query_with_a_token_fails_over_also_for_those_without_one(served
         query = {"Name": name, "Service": service, **lent}
         assert (await served.ask("POST", "/v1/query", query, {"X-Consul-Token": "root"})).status == 200
     for name, nodes in (("lends", ["far"]), ("plain", [])):
-        found = (await served.get(f"/v1/query/{name}/execute")).json
-        assert [one["Node"]["Node"] for one in found["Nodes"]] == nodes
+        result = (await served.get(f"/v1/query/{name}/execute")).json
+        assert [entry["Node"]["Node"] for entry in result["Nodes"]] == nodes
 
 
-async def test_a_prepared_query_stays_here_while_something_is_here(served: Served) -> None:
+async def test_prepared_query_prefers_local_instances(served: Served) -> None:
     await served.cluster.apply(Register("here", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     service = {"Service": "web", "Failover": {"Datacenters": ["dc2"]}}
     await served.ask("POST", "/v1/query", {"Name": "q", "Service": service})
-    found = (await served.get("/v1/query/q/execute")).json
-    assert ([one["Node"]["Node"] for one in found["Nodes"]], found["Failovers"]) == (["here"], 0)
+    result = (await served.get("/v1/query/q/execute")).json
+    assert ([entry["Node"]["Node"] for entry in result["Nodes"]], result["Failovers"]) == (["here"], 0)
 
 
-async def test_a_registration_goes_to_the_datacenter_in_its_body(served: Served) -> None:
+async def test_registration_goes_to_the_datacenter_in_its_body(served: Served) -> None:
     node = {"Node": "n1", "Address": "10.2.0.9", "Datacenter": "dc2"}
     assert (await served.put("/v1/catalog/register", node)).json is True
-    assert [one["Node"] for one in (await served.get("/v1/catalog/nodes")).json] == ["here"]
-    assert [one["Node"] for one in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far", "n1"]
-    place = {"Node": "n1", "Datacenter": "dc2", "Coord": {"Vec": [0.0] * 8}}
-    assert (await served.put("/v1/coordinate/update", place)).status == 200
+    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes")).json] == ["here"]
+    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far", "n1"]
+    coordinate = {"Node": "n1", "Datacenter": "dc2", "Coord": {"Vec": [0.0] * 8}}
+    assert (await served.put("/v1/coordinate/update", coordinate)).status == 200
     assert (await served.put("/v1/catalog/deregister", node)).json is True
-    assert [one["Node"] for one in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far"]
+    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far"]
     assert (await served.put("/v1/catalog/register", {**node, "Datacenter": "dc9"})).text == "No path to datacenter"
 
 
-async def test_the_servers_there_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, served: Served) -> None:
+async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, served: Served) -> None:
     async with contextlib.aclosing(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness())) as views:
         assert (await anext(views)).value == (await dc2.agent_client.request(ServersRequest())).servers
     gateway.partitioned.add("dc2")
-    with pytest.raises(NoPathError):  # the cache asks again, and keeps what it has
+    with pytest.raises(NoPathError):  # the cache retries, and keeps its view
         await anext(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness()))
 
 
@@ -166,15 +166,15 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(
     gateway: Gateway, start_cluster: StartCluster, served: Served
 ) -> None:
     assert (await Served(await start_cluster()).get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
-    there = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
-    served.cluster.world.done(JoinDatacenter("dc2", "c2", there, known_as="dc1"))
+    servers = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
+    served.cluster.world.done(JoinDatacenter("dc2", "c2", servers, known_as="dc1"))
     for prefix in ("app/", "secret/"):
         served.cluster.world.done(FollowKeys(prefix, "dc2"))
-    found = (await served.get("/v1/coordd/datacenters?stale")).json
-    assert found["Datacenters"] == [
+    overview = (await served.get("/v1/coordd/datacenters?stale")).json
+    assert overview["Datacenters"] == [
         {"Name": "dc2", "Reached": True, "Fault": "", "RoundTripMs": None, "ContactMs": -1, "Group": False}
     ]
-    assert [(one["Prefix"], one["State"], one["Fails"]) for one in found["Copies"]] == [
+    assert [(mirror["Prefix"], mirror["State"], mirror["Fails"]) for mirror in overview["Copies"]] == [
         ("app/", "copying", False),
         ("secret/", "copying", False),
     ]
@@ -182,20 +182,20 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(
     served.cluster.world.done(AclSetPolicy("reads", "reads", '{"key_prefix": {"app/": "read"}}'))
     grants = Grants(policies=("reads",))
     served.cluster.world.done(AclSetToken("reader", hashlib.sha256(b"reader").digest(), grants=grants))
-    found = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": "reader"})).json
-    assert [one["Prefix"] for one in found["Copies"]] == ["app/"], "the token may read no other"
+    overview = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": "reader"})).json
+    assert [mirror["Prefix"] for mirror in overview["Copies"]] == ["app/"], "the token may read no other"
 
     gateway.partitioned.add("dc2")
     for token, fault in (("reader", ""), ("root", "192.0.2.1 is silent")):
-        found = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": token})).json
-        assert (found["Datacenters"][0]["Reached"], found["Datacenters"][0]["Fault"]) == (False, fault)
+        overview = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": token})).json
+        assert (overview["Datacenters"][0]["Reached"], overview["Datacenters"][0]["Fault"]) == (False, fault)
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
 async def test_remote_datacenter_authorizes_nothing_on_this_host(
     dc2: UnitCluster, served: Served, has_access_control: bool
 ) -> None:
-    """Neither its tokens nor its lack of access control open the agent."""
+    """Neither its tokens nor its disabled ACLs give access to this agent."""
     if has_access_control:
         dc2.world.done(AclBootstrap("root", hashlib.sha256(b"theirs").digest()))
     await served.put("/v1/agent/service/register", {"Name": "db"})
@@ -203,18 +203,18 @@ async def test_remote_datacenter_authorizes_nothing_on_this_host(
     served.agent.acl_enabled = True
     before = served.agent.registry.registered
     for body in (*permission_matrix.OF_AGENT, RegisterService(ServiceDefinition("db", "db")), SetMaintenance("")):
-        asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 1_000, body))
-        got = await served.ask("POST", "/v1/coordd/request?dc=dc2", asked, {"X-Consul-Token": "theirs"})
-        assert isinstance(reply := decode_reply(got.body).body, Error), body
+        frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 1_000, body))
+        response = await served.ask("POST", "/v1/coordd/request?dc=dc2", frame, {"X-Consul-Token": "theirs"})
+        assert isinstance(reply := decode_reply(response.body).body, Error), body
         assert "the agent's own host" in reply.text
     for endpoint in ENDPOINTS:
         if endpoint.path.startswith("/v1/agent/") and endpoint.access.resource:
-            got = await served.ask(
+            response = await served.ask(
                 endpoint.method, f"{permission_matrix.target(endpoint)}?dc=dc2", b"", {"X-Consul-Token": "theirs"}
             )
-            assert got.status == 403, endpoint.path
+            assert response.status == 403, endpoint.path
     assert served.agent.registry.registered == before
-    assert served.agent.told.told == []
+    assert served.agent.control.calls == []
 
 
 async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(

@@ -1,4 +1,4 @@
-"""Events in Consul's form: fired once, listed by the agents that they are for."""
+"""Consul's user events, which each agent filters for its own host."""
 
 import asyncio
 import uuid
@@ -15,16 +15,16 @@ from tests.unit.agent.consul.served import Served
 
 
 async def names(served: Served, query: str = "") -> list[str]:
-    return [one["Name"] for one in (await served.get(f"/v1/event/list{query}")).json]
+    return [event["Name"] for event in (await served.get(f"/v1/event/list{query}")).json]
 
 
-def folded(identity: str) -> int:
-    """The index that Consul's clients take from an event's ID, to leave out the events that they have seen."""
+def index_of(identity: str) -> int:
+    """Return the index that Consul's clients derive from an event's ID to skip events that they have seen."""
     both = uuid.UUID(identity).int
     return both >> 64 ^ both & (1 << 64) - 1
 
 
-async def test_an_event_is_listed_as_it_was_fired(served: Served) -> None:
+async def test_event_is_listed_as_fired(served: Served) -> None:
     fired: dict[str, Any] = (await served.put("/v1/event/fire/deploy?node=^he", b"\0\xff")).json
     assert fired | {"ID": ""} == {
         "ID": "",
@@ -36,18 +36,18 @@ async def test_an_event_is_listed_as_it_was_fired(served: Served) -> None:
         "Version": 1,
         "LTime": fired["LTime"],
     }
-    got = await served.get("/v1/event/list?name=deploy")
-    assert got.json == [fired]
-    assert got.json[0]["LTime"] == got.index == folded(fired["ID"])
+    response = await served.get("/v1/event/list?name=deploy")
+    assert response.json == [fired]
+    assert response.json[0]["LTime"] == response.index == index_of(fired["ID"])
     assert await names(served, "?name=other") == []
 
 
-async def test_an_agent_lists_what_is_for_its_host(served: Served) -> None:
+async def test_agent_lists_only_events_that_match_its_host(served: Served) -> None:
     web = ServiceDefinition("web1", "web", ("v1",))
     await served.agent.local.change(lambda known: register(known, web, ()))
     filters = ("", "node=^here$", "node=other", "service=we", "service=db", "service=web&tag=v1", "service=web&tag=v2")
-    for number, one in enumerate((*filters, "service=^web1$")):
-        assert (await served.put(f"/v1/event/fire/e{number}?{one}")).status == 200
+    for number, query in enumerate((*filters, "service=^web1$")):
+        assert (await served.put(f"/v1/event/fire/e{number}?{query}")).status == 200
     assert await names(served) == ["e0", "e1", "e3", "e5", "e7"]
     assert await names(served, "?service=db") == ["e0", "e1"]
     assert await names(served, "?node=x") == ["e0", "e3", "e5", "e7"]
@@ -62,15 +62,15 @@ async def test_an_agent_lists_what_is_for_its_host(served: Served) -> None:
         ("/v1/event/fire/x?dc=nope", 500, "No path to datacenter"),
     ],
 )
-async def test_what_is_refused(served: Served, target: str, status: int, text: str) -> None:
-    got = await served.put(target, b"p")
-    assert (got.status, got.text) == (status, text)
+async def test_invalid_event_is_refused(served: Served, target: str, status: int, text: str) -> None:
+    response = await served.put(target, b"p")
+    assert (response.status, response.text) == (status, text)
 
 
-async def test_a_payload_has_a_limit(served: Served) -> None:
-    got = await served.put("/v1/event/fire/x", bytes(512))
-    assert got.status == 500
-    assert "exceeds configured limit of 512 bytes" in got.text
+async def test_event_payload_is_limited(served: Served) -> None:
+    response = await served.put("/v1/event/fire/x", bytes(512))
+    assert response.status == 500
+    assert "exceeds configured limit of 512 bytes" in response.text
 
 
 async def test_waiter_for_one_name_is_not_woken_by_another(served: Served) -> None:
@@ -88,9 +88,9 @@ async def test_events_for_other_hosts_neither_end_a_wait_nor_count_in_the_index(
     assert (await served.get("/v1/event/list")).index == 1
     await served.put("/v1/event/fire/deploy")
     await served.put("/v1/event/fire/deploy?node=other")
-    got = await served.get("/v1/event/list")
-    assert [folded(one["ID"]) for one in got.json] == [got.index]
-    waiting = asyncio.create_task(served.get(f"/v1/event/list?index={got.index}&wait=10m"))
+    response = await served.get("/v1/event/list")
+    assert [index_of(event["ID"]) for event in response.json] == [response.index]
+    waiting = asyncio.create_task(served.get(f"/v1/event/list?index={response.index}&wait=10m"))
     await served.put("/v1/event/fire/deploy?node=other")
     done, _ = await asyncio.wait([waiting], timeout=0.05)
     assert not done
@@ -98,10 +98,12 @@ async def test_events_for_other_hosts_neither_end_a_wait_nor_count_in_the_index(
     assert len((await waiting).json) == 2
 
 
-async def test_a_wait_for_events_ends_in_time(served: Served) -> None:
+async def test_event_wait_ends_on_timeout_or_an_unknown_index(served: Served) -> None:
     assert (await served.get("/v1/event/list?index=1&wait=10ms")).json == []
     await served.put("/v1/event/fire/deploy")
-    assert (await served.get("/v1/event/list?index=999&wait=10s")).index < 999, "another last event than the known one"
+    assert (await served.get("/v1/event/list?index=999&wait=10s")).index < 999, (
+        "the last event differs from the known one"
+    )
 
 
 async def test_non_unicode_name_is_shown_as_in_consul(served: Served) -> None:
@@ -109,7 +111,7 @@ async def test_non_unicode_name_is_shown_as_in_consul(served: Served) -> None:
 
 
 async def test_unusable_pattern_matches_nothing(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An earlier version has let it in."""
+    """An earlier version may have stored such a pattern."""
     monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these
     for pattern in ("(" * 400 + "a" + ")" * 400, "(?:a{1000}){1000}", "(?V1)a"):
         await served.cluster.apply(FireEvent(str(uuid.uuid4()), "bad", node_filter=pattern))

@@ -1,4 +1,4 @@
-"""Every endpoint of the HTTP API, with odd paths, parameters and bodies: none meets a fault of the agent."""
+"""No malformed path, parameter or body causes an internal error in any HTTP endpoint."""
 
 import asyncio
 import random
@@ -22,24 +22,24 @@ GENERAL = ("filter", "near", "node-meta", "dc", "pretty", "stale", "consistent",
 @settings(
     max_examples=8, deadline=None, suppress_health_check=list(HealthCheck), database=None, phases=[Phase.generate]
 )
-@given(rng=st.randoms(use_true_random=False), texts=st.lists(STRINGS, min_size=8, max_size=8))
-def test_no_request_fails_an_agent(rng: random.Random, texts: list[str]) -> None:
+@given(rng=st.randoms(use_true_random=False), strings=st.lists(STRINGS, min_size=8, max_size=8))
+def test_random_requests_cause_no_internal_error(rng: random.Random, strings: list[str]) -> None:
     async def ask_all(served: Served) -> None:
         for endpoint in rng.sample(ENDPOINTS, len(ENDPOINTS)):
             if endpoint.path in ENDLESS:
                 continue
             path = "".join(
-                quote(rng.choice([*texts, "a", "web", "here"]), safe="") if number % 2 else part
+                quote(rng.choice([*strings, "a", "web", "here"]), safe="") if number % 2 else part
                 for number, part in enumerate(endpoint.path.replace("}", "{").split("{"))
             )
-            names = [*(one.name for one in endpoint.parameters), *GENERAL]
-            given = {name: rng.choice(texts) for name in rng.sample(names, min(len(names), 2))}
+            names = [*(parameter.name for parameter in endpoint.parameters), *GENERAL]
+            given = {name: rng.choice(strings) for name in rng.sample(names, min(len(names), 2))}
             given["wait"] = "1ms"
             target = f"{path}?{urlencode(given, errors='replace')}"
             before = INTERNAL_ERRORS.count
             async with asyncio.timeout(60):
-                got = await served.ask(endpoint.method, target, body_for(endpoint, rng))
-            assert INTERNAL_ERRORS.count == before, (endpoint.method, target[:300], got.text[:300])
+                response = await served.ask(endpoint.method, target, body_for(endpoint, rng))
+            assert INTERNAL_ERRORS.count == before, (endpoint.method, target[:300], response.text[:300])
         assert (await served.get("/v1/agent/self")).status == 200
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""The language of `filter=`."""
+"""The expression language of `?filter=`."""
 
 import contextlib
 import itertools
@@ -58,7 +58,7 @@ ENTRIES: Json = [
         ("ID is empty", [0, 1, 2]),
     ],
 )
-def test_what_fits(expression: str, left: list[int]) -> None:
+def test_filter_selects_matching_nodes(expression: str, left: list[int]) -> None:
     assert compiled("node", expression)(NODES) == [NODES[number] for number in left]
 
 
@@ -77,11 +77,11 @@ def test_what_fits(expression: str, left: list[int]) -> None:
         ("Service.EnableTagOverride == true", [1]),
     ],
 )
-def test_lists_numbers_and_flags(expression: str, left: list[int]) -> None:
+def test_filter_matches_lists_numbers_and_booleans(expression: str, left: list[int]) -> None:
     assert compiled("health entry", expression)(ENTRIES) == [ENTRIES[number] for number in left]
 
 
-def test_items_of_a_map_and_inside_a_document() -> None:
+def test_filter_applies_to_map_values_and_nested_maps() -> None:
     services = {"a": {"Service": "web"}, "b": {"Service": "db"}}
     assert compiled("service", "Service == db")(services) == {"b": {"Service": "db"}}
     document = {"Node": {}, "Services": services}
@@ -110,12 +110,12 @@ def test_items_of_a_map_and_inside_a_document() -> None:
         ("(" * 5000 + "Node == a" + ")" * 3000, "levels|no match"),
     ],
 )
-def test_what_makes_no_sense(expression: str, reason: str) -> None:
+def test_invalid_filter_is_refused(expression: str, reason: str) -> None:
     with pytest.raises(HttpError) as raised:
         compiled("node", expression)
     assert raised.value.status == 400
     assert raised.value.text.startswith("Failed to create boolean expression evaluator: ")
-    assert any(one in raised.value.text for one in reason.split("|"))
+    assert any(part in raised.value.text for part in reason.split("|"))
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_type_error_names_its_selector(selector: str, value: str, reason: str) -
     assert raised.value.text.endswith(f': Failed to coerce value "{value}" for selector "{selector}": {reason}')
 
 
-def test_limits() -> None:
+def test_filter_length_and_run_time_are_limited() -> None:
     with pytest.raises(HttpError, match="characters"):
         compiled("node", "x" * (MAX_LENGTH + 1))
     began = time.thread_time()
@@ -142,7 +142,7 @@ def test_limits() -> None:
 
 
 @given(st.text('Node=!()not andor"`.[]ab1\\ ', max_size=60))
-def test_any_text_is_compiled_or_refused(expression: str) -> None:
+def test_any_string_is_compiled_or_refused(expression: str) -> None:
     with contextlib.suppress(HttpError):
         compiled("node", expression)(NODES)
 
@@ -152,7 +152,7 @@ def test_any_text_is_compiled_or_refused(expression: str) -> None:
 async def test_slow_filter_does_not_block_other_requests(
     served: Served, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is read and applied beside the loop, and not for ever."""
+    """A long filter runs in a thread, with a limit on its CPU time."""
     threads = set[int]()
     await served.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))
     await served.cluster.apply(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
@@ -164,10 +164,10 @@ async def test_slow_filter_does_not_block_other_requests(
         return 0.0
 
     monkeypatch.setattr(filtering.time, "thread_time", thread_time)
-    got = await served.get(f"{path}?filter={expression}")
-    assert (got.status, bool(got.json)) == (200, True)
+    response = await served.get(f"{path}?filter={expression}")
+    assert (response.status, bool(response.json)) == (200, True)
     assert threads
     assert threading.get_ident() not in threads
     monkeypatch.setattr(filtering.time, "thread_time", itertools.count(0, 2).__next__)
-    got = await served.get(f"{path}?filter={expression}")
-    assert (got.status, "takes too long" in got.text) == (400, True)
+    response = await served.get(f"{path}?filter={expression}")
+    assert (response.status, "takes too long" in response.text) == (400, True)

@@ -1,4 +1,4 @@
-"""Figures and targets for Prometheus."""
+"""Metrics and service discovery for Prometheus."""
 
 import asyncio
 import contextlib
@@ -26,9 +26,9 @@ SAMPLES = {
 
 async def test_agent_metrics(served: Served) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
-        got = await served.get(path)
-        assert got.headers["content-type"].startswith("text/plain; version=")
-        assert samples(got.text) == SAMPLES
+        response = await served.get(path)
+        assert response.headers["content-type"].startswith("text/plain; version=")
+        assert samples(response.text) == SAMPLES
     shown = (await served.get("/v1/agent/metrics")).json
     assert {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}} in shown["Gauges"]
     assert shown["Counters"][0]["Name"] == "coordd.agent.dns_built"
@@ -44,9 +44,9 @@ async def test_agent_metrics(served: Served) -> None:
         (";;,,", "application/json"),
     ],
 )
-async def test_prometheus_need_not_name_the_format(served: Served, accept: str, kind: str) -> None:
-    got = await served.get("/v1/agent/metrics", accept=accept)
-    assert got.headers["content-type"].startswith(kind)
+async def test_accept_header_selects_the_prometheus_format(served: Served, accept: str, kind: str) -> None:
+    response = await served.get("/v1/agent/metrics", accept=accept)
+    assert response.headers["content-type"].startswith(kind)
 
 
 async def test_metrics_stream_repeats(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,14 +59,14 @@ async def test_metrics_stream_repeats(served: Served, monkeypatch: pytest.Monkey
             assert json.loads(summary)["Gauges"][0] == {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}}
 
 
-async def test_several_sources_have_a_label() -> None:
+async def test_metrics_of_several_servers_have_a_name_label() -> None:
     text = exposition("coordd", {"here": {"term": 3, "role": "leader"}, "s2": {"term": 4}}, label="name").decode()
-    found = samples(text)
-    assert found["coordd_term", (("name", "s2"),)] == 4.0
-    assert found["coordd_info", (("name", "here"), ("role", "leader"))] == 1.0
+    values = samples(text)
+    assert values["coordd_term", (("name", "s2"),)] == 4.0
+    assert values["coordd_info", (("name", "here"), ("role", "leader"))] == 1.0
 
 
-async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> None:
+async def test_metric_names_use_base_units_and_keep_their_old_names() -> None:
     metrics = {
         "tick_late_ms_max": 250.0,
         "oldest_entry_age_s": 3,
@@ -74,9 +74,9 @@ async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> N
         "state_digest": "ab",
         "role": "leader",
     }
-    found = samples(exposition("coordd", {"": metrics}).decode())
-    assert found.pop(("coordd_fsync_seconds", ())) != 0  # NaN
-    assert found == {
+    values = samples(exposition("coordd", {"": metrics}).decode())
+    assert values.pop(("coordd_fsync_seconds", ())) != 0  # NaN
+    assert values == {
         ("coordd_tick_late_ms_max", ()): 250.0,
         ("coordd_tick_late_max_seconds", ()): 0.25,
         ("coordd_oldest_entry_age_s", ()): 3.0,
@@ -86,8 +86,8 @@ async def test_names_have_the_units_of_prometheus_and_keep_those_they_had() -> N
 
 
 async def test_server_metrics(served: Served) -> None:
-    found = samples((await served.get("/metrics/servers")).text)
-    assert (found["coordd_term", (("name", "here"),)], found["coordd_up", (("name", "here"),)]) == (
+    values = samples((await served.get("/metrics/servers")).text)
+    assert (values["coordd_term", (("name", "here"),)], values["coordd_up", (("name", "here"),)]) == (
         served.cluster.world.term,
         1.0,
     )
@@ -104,7 +104,7 @@ async def test_missing_permission_is_not_reported_as_servers_down(served: Served
     assert (await served.get("/metrics/servers")).status == 403
 
 
-async def test_targets(served: Served) -> None:
+async def test_http_sd_lists_targets_with_consul_labels(served: Served) -> None:
     web = {"Service": "web", "Port": 80, "Tags": ["a", "b"], "Meta": {"path-x": "/m"}}
     node = {"Node": "n1", "Address": "2001:db8::1", "NodeMeta": {"rack": "1"}}
     await served.put("/v1/catalog/register", {**node, "Service": web, "Check": {"CheckID": "c", "Status": "warning"}})

@@ -1,4 +1,4 @@
-"""`coordd.client` and `coordctl` over HTTP, against the whole application."""
+"""`HttpClient`, which tunnels the native protocol through the agent's HTTP API."""
 
 import asyncio
 import queue
@@ -62,7 +62,7 @@ async def test_keys_and_locks(served: tuple[Served, HttpClient]) -> None:
     await on_thread(work)
 
 
-async def test_a_fenced_write_that_is_refused_is_a_loss_at_once(served: tuple[Served, HttpClient]) -> None:
+async def test_refused_fenced_write_marks_the_lock_as_lost(served: tuple[Served, HttpClient]) -> None:
     _, client = served
 
     def work() -> None:
@@ -78,13 +78,13 @@ async def test_a_fenced_write_that_is_refused_is_a_loss_at_once(served: tuple[Se
     await on_thread(work)
 
 
-async def test_changes_are_shown(served: tuple[Served, HttpClient]) -> None:
+async def test_subscription_delivers_views_despite_callback_errors(served: tuple[Served, HttpClient]) -> None:
     _, client = served
     seen: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
 
     def show(view: View | CoorddError) -> None:
         seen.put(view)
-        raise ZeroDivisionError  # the next views come all the same
+        raise ZeroDivisionError
 
     def work() -> None:
         client.kv_put("a", b"1")
@@ -100,9 +100,9 @@ async def test_changes_are_shown(served: tuple[Served, HttpClient]) -> None:
     await on_thread(work)
 
 
-async def test_permissions_are_those_of_the_token(served: tuple[Served, HttpClient]) -> None:
-    world, client = served
-    world.cluster.world.done(AclBootstrap("root", bytes(32)))
+async def test_requests_are_authorized_with_the_clients_token(served: tuple[Served, HttpClient]) -> None:
+    consul, client = served
+    consul.cluster.world.done(AclBootstrap("root", bytes(32)))
     for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
         with pytest.raises(DeniedError):
             await on_thread(work)
@@ -136,24 +136,24 @@ async def test_checks_that_reveal_host_details_need_a_setting(
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.field)
-async def test_each_kind_of_check_says_whether_it_may_come_over_http(cluster: UnitCluster, kind: Kind) -> None:
+async def test_only_checks_about_the_host_are_denied_over_http(cluster: UnitCluster, kind: Kind) -> None:
     check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
     with pytest.raises(DeniedError) if kind.about_host else nullcontext():
         Served(cluster).agent.local.require_for_http([check])
 
 
-async def test_a_kind_of_check_can_not_leave_that_out() -> None:
+async def test_check_kind_must_declare_about_host() -> None:
     with pytest.raises(TypeError, match="about_host"):
         Kind("new", KINDS[0].target, "", "")  # type: ignore[call-arg]
 
 
-async def test_what_needs_a_connection_that_stays_is_refused(served: tuple[Served, HttpClient]) -> None:
+async def test_subscribe_request_is_refused_over_http(served: tuple[Served, HttpClient]) -> None:
     _, client = served
     with pytest.raises(TransportError, match="Subscribe"):
         await on_thread(lambda: client.ask(request_types.request(Subscribe(1, KvGet("a")))))
 
 
-async def test_server_that_is_not_an_agent_is_detected() -> None:
+async def test_unreachable_agent_and_invalid_addresses_raise() -> None:
     with refusing() as port:
         client = HttpClient(f"http://127.0.0.1:{port}")
         with pytest.raises(TransportError, match="no agent can be reached"):
@@ -171,7 +171,7 @@ async def test_server_that_is_not_an_agent_is_detected() -> None:
             HttpClient(address)
 
 
-async def test_https_with_certificates_on_both_sides(real_io: None, cluster: UnitCluster, tmp_path: Path) -> None:
+async def test_mutual_tls(real_io: None, cluster: UnitCluster, tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["h1.example"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
@@ -205,7 +205,7 @@ async def test_https_with_certificates_on_both_sides(real_io: None, cluster: Uni
             await on_thread(lambda: client.kv_get("a"))
 
 
-async def test_files_for_https_that_can_not_be_used_are_named(tmp_path: Path) -> None:
+async def test_unusable_tls_files_are_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     for tls in (
         Tls(ca_file=tmp_path / "none"),
@@ -221,10 +221,10 @@ async def test_files_for_https_that_can_not_be_used_are_named(tmp_path: Path) ->
 
 
 async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> None:
-    asked: list[bytes] = []
+    requests: list[bytes] = []
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.append(await reader.readuntil(b"\r\n\r\n"))
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(b"HTTP/1.0 404 Not Found\r\n\r\n")
         writer.close()
 
@@ -234,15 +234,15 @@ async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> No
             client = HttpClient(address, auth=auth, token="secret")
             with pytest.raises(TransportError, match=f"http://{netloc}/a%20b/c answered 404"):
                 await on_thread(lambda: client.kv_get("a"))  # noqa: B023
-    for request in asked:
+    for request in requests:
         assert request.startswith(b"POST /a%20b/c/v1/coordd/request HTTP/1.1\r\n")
         assert b"\r\nAuthorization: Basic YW5uOnBAc3M=\r\n" in request
         assert b"\r\nX-Consul-Token: secret\r\n" in request
 
 
-async def test_a_request_of_very_many_values_is_refused_before_it_is_read(cluster: UnitCluster) -> None:
+async def test_request_with_too_many_values_is_refused_before_decoding(cluster: UnitCluster) -> None:
     frame = encode_local_request(
         LocalRequest(1, 1, "", 1000, RegisterService(ServiceDefinition("w", "w", ("",) * 40_000)))
     )
-    got = await Served(cluster).ask("POST", "/v1/coordd/request", frame)
-    assert (got.status, "values in one request" in got.text) == (400, True)
+    response = await Served(cluster).ask("POST", "/v1/coordd/request", frame)
+    assert (response.status, "values in one request" in response.text) == (400, True)

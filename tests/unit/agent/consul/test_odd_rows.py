@@ -1,4 +1,4 @@
-"""Rows that an earlier version or an archive has let in: each list stays valid JSON of the declared form, and nothing is forged."""
+"""Malformed rows from an older version or an archive neither break a list's JSON schema nor inject fields."""
 
 import json
 from collections.abc import Iterator
@@ -24,11 +24,11 @@ from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import Served
 
 LISTS = [
-    one
-    for one in ENDPOINTS
-    if one.method == "GET"
-    and one.path.startswith(("/v1/catalog", "/v1/health", "/v1/session"))
-    and answer_type(one) is not None
+    endpoint
+    for endpoint in ENDPOINTS
+    if endpoint.method == "GET"
+    and endpoint.path.startswith(("/v1/catalog", "/v1/health", "/v1/session"))
+    and answer_type(endpoint) is not None
 ]
 STRINGS = (
     "x",
@@ -48,7 +48,7 @@ STRINGS = (
 )
 
 
-def odd() -> Iterator[Command]:
+def malformed_commands() -> Iterator[Command]:
     for text in STRINGS:
         yield registered(CheckDetails("c", text), ServiceDetails("web", "", "web", text))
     for text in ("ms", "xms", "9" * 100 + "ms"):
@@ -64,8 +64,8 @@ def odd() -> Iterator[Command]:
     )
 
 
-def number(text: str) -> int:
-    """As programs in Go read it."""
+def parse_int64(text: str) -> int:
+    """Parse an integer, which must fit Go's int64."""
     assert -(1 << 63) <= int(text) < 1 << 63
     return int(text)
 
@@ -81,21 +81,23 @@ def registered(check: CheckDetails, service: ServiceDetails) -> Register:
     )
 
 
-@pytest.mark.parametrize("command", list(odd()), ids=lambda one: str(msgspec.json.encode(one)[40:100]))
-async def test_one_odd_row_breaks_no_list(served: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "command", list(malformed_commands()), ids=lambda command: str(msgspec.json.encode(command)[40:100])
+)
+async def test_malformed_row_breaks_no_list(served: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these rows
     world = served.cluster.world
     world.done(command)
     for endpoint in LISTS:
-        got = await served.get(permission_matrix.target(endpoint))
-        assert got.status in (200, 404), (endpoint.path, got)
-        if got.status == 200:
-            known = msgspec.convert(got.json, answer_type(endpoint))
-            assert msgspec.to_builtins(known) == json.loads(got.body, parse_int=number), endpoint.path
-            assert "forged" not in got.text
+        response = await served.get(permission_matrix.target(endpoint))
+        assert response.status in (200, 404), (endpoint.path, response)
+        if response.status == 200:
+            known = msgspec.convert(response.json, answer_type(endpoint))
+            assert msgspec.to_builtins(known) == json.loads(response.body, parse_int=parse_int64), endpoint.path
+            assert "forged" not in response.text
 
 
-async def test_what_is_known_of_an_odd_definition_is_shown(served: Served) -> None:
+async def test_known_fields_of_a_malformed_definition_are_returned(served: Served) -> None:
     text = '{"http": "http://x", "Interval": 10000000000, "Mine": {"a": 5}}'
     served.cluster.world.done(registered(CheckDetails("c", text), ServiceDetails("web")))
     (check,) = (await served.get("/v1/health/checks/web")).json

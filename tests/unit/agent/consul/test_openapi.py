@@ -1,4 +1,4 @@
-"""The OpenAPI document tells what endpoints really take and answer."""
+"""The OpenAPI document matches the real request and response bodies."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from tests.unit.access import permission_matrix
 from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import Got, Served
 
-TRIED = [one for one in ENDPOINTS if (one.method, one.path) not in permission_matrix.NOT_TRIED]
+TRIED = [row for row in ENDPOINTS if (row.method, row.path) not in permission_matrix.NOT_TRIED]
 
 
 @pytest.fixture
@@ -25,22 +25,24 @@ async def agents(real_io: None) -> AsyncIterator[Reused[Served]]:
         yield reused
 
 
-async def answer(endpoint: Endpoint, made: Served) -> Got:
+async def answer(endpoint: Endpoint, agent: Served) -> Got:
     body = permission_matrix.BODIES.get((endpoint.method, endpoint.path), b"")
-    return await made.ask(endpoint.method, permission_matrix.target(endpoint), body, {"X-Consul-Token": "root"})
+    return await agent.ask(endpoint.method, permission_matrix.target(endpoint), body, {"X-Consul-Token": "root"})
 
 
-async def test_answers_have_the_form_that_is_declared(agents: Reused[Served]) -> None:
-    declared = [one for one in TRIED if answer_type(one) is not None]
+async def test_responses_match_their_declared_schemas(agents: Reused[Served]) -> None:
+    declared = [row for row in TRIED if answer_type(row) is not None]
     assert len(declared) > 30
     for endpoint in declared:
-        got = await answer(endpoint, await agents.get())
-        assert got.status == 200, (endpoint.path, got)
-        known = msgspec.convert(got.json, answer_type(endpoint))
-        assert json.loads(msgspec.json.encode(known)) == got.json, f"{endpoint.path} answers more than it declares"
+        response = await answer(endpoint, await agents.get())
+        assert response.status == 200, (endpoint.path, response)
+        known = msgspec.convert(response.json, answer_type(endpoint))
+        assert json.loads(msgspec.json.encode(known)) == response.json, f"{endpoint.path} answers more than it declares"
 
 
-async def test_bodies_have_the_form_that_is_declared(agents: Reused[Served], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_bodies_match_their_declared_schemas(
+    agents: Reused[Served], monkeypatch: pytest.MonkeyPatch
+) -> None:
     convert, shapes = consul_json.convert, list[Any]()
 
     def noted(given: Any, shape: Any, **options: Any) -> Any:
@@ -50,33 +52,33 @@ async def test_bodies_have_the_form_that_is_declared(agents: Reused[Served], mon
     monkeypatch.setattr(consul_json, "convert", noted)
     for endpoint in TRIED:
         if endpoint.method != "GET":
-            made = await agents.get()
+            agent = await agents.get()
             shapes.clear()
-            await answer(endpoint, made)
+            await answer(endpoint, agent)
             with_body = (endpoint.method, endpoint.path) in permission_matrix.BODIES
             assert shapes[:1] == [endpoint.takes] * (with_body or bool(shapes)), endpoint.path
 
 
-async def test_generators_find_names_and_schemas(served: Served) -> None:
-    told = (await served.get("/v1/openapi.json")).json
-    assert told["openapi"].startswith("3.1")
-    operations = {(method.upper(), path) for path, methods in told["paths"].items() for method in methods}
+async def test_openapi_document_has_unique_operation_ids_and_schemas(served: Served) -> None:
+    document = (await served.get("/v1/openapi.json")).json
+    assert document["openapi"].startswith("3.1")
+    operations = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}
     assert operations == {(endpoint.method, endpoint.path.replace("*}", "}")) for endpoint in ENDPOINTS}
-    key = told["paths"]["/v1/kv/{key}"]["get"]
-    parameters = {one["name"]: one for one in key["parameters"]}
+    key = document["paths"]["/v1/kv/{key}"]["get"]
+    parameters = {parameter["name"]: parameter for parameter in key["parameters"]}
     assert {"key", "index", "raw", "dc"} <= parameters.keys()
     assert parameters["raw"]["schema"] == {}, "any value will do"
     assert re.search(parameters["max_stale"]["schema"]["pattern"], ""), "as if it were not given"
-    unread = told["paths"]["/v1/coordinate/datacenters"]["get"]["parameters"]
-    assert "index" not in {one["name"] for one in unread}
-    assert "content" not in told["components"]["responses"]["Fault"], "an absent key has no text"
-    ids = [operation["operationId"] for methods in told["paths"].values() for operation in methods.values()]
+    unread = document["paths"]["/v1/coordinate/datacenters"]["get"]["parameters"]
+    assert "index" not in {parameter["name"] for parameter in unread}
+    assert "content" not in document["components"]["responses"]["Fault"], "an absent key has no text"
+    ids = [operation["operationId"] for methods in document["paths"].values() for operation in methods.values()]
     assert len(set(ids)) == len(ids)
     content = {"schema": {"type": "array", "items": {"$ref": "#/components/schemas/HealthEntry"}}}
-    health = told["paths"]["/v1/health/service/{service}"]["get"]
+    health = document["paths"]["/v1/health/service/{service}"]["get"]
     assert health["operationId"] == "getHealthServiceByService"
     assert health["responses"]["200"]["content"] == {"application/json": content}
-    assert told["components"]["schemas"]["Place"]["required"] == ["Vec", "Error", "Adjustment", "Height"]
-    session = told["paths"]["/v1/session/create"]["put"]["requestBody"]["content"]["application/json"]["schema"]
+    assert document["components"]["schemas"]["Place"]["required"] == ["Vec", "Error", "Adjustment", "Height"]
+    session = document["paths"]["/v1/session/create"]["put"]["requestBody"]["content"]["application/json"]["schema"]
     assert session["properties"]["LockDelay"]["type"] == ["string", "integer"]
     assert "$ref" not in str(session)

@@ -1,4 +1,4 @@
-"""The operator's endpoints in Consul's form."""
+"""The endpoints below /v1/operator, and /v1/snapshot."""
 
 from urllib.parse import quote
 
@@ -14,10 +14,10 @@ SETTINGS = "/v1/operator/autopilot/configuration"
 PEER = "/v1/operator/raft/peer"
 
 
-async def test_the_servers(served: Served) -> None:
-    got = await served.get("/v1/operator/raft/configuration")
+async def test_raft_configuration_removal_and_transfer(served: Served) -> None:
+    response = await served.get("/v1/operator/raft/configuration")
     server = served.cluster.server.id
-    assert got.json == {
+    assert response.json == {
         "Servers": [
             {
                 "ID": server,
@@ -43,12 +43,17 @@ async def test_health_sets_the_status_code(served: Served) -> None:
             return reply
         return replace(reply, healthy=False, servers=(replace(reply.servers[0], healthy=False, contact_ms=5),))
 
-    got = await served.get("/v1/operator/autopilot/health")
-    (server,) = got.json["Servers"]
-    assert (got.status, got.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (200, True, "alive", "0s")
+    response = await served.get("/v1/operator/autopilot/health")
+    (server,) = response.json["Servers"]
+    assert (response.status, response.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (
+        200,
+        True,
+        "alive",
+        "0s",
+    )
     served.cluster.proxy.on_reply = fail_server
-    got = await served.get("/v1/operator/autopilot/health")
-    assert (got.status, got.json["Servers"][0]["SerfStatus"], got.json["Servers"][0]["LastContact"]) == (
+    response = await served.get("/v1/operator/autopilot/health")
+    assert (response.status, response.json["Servers"][0]["SerfStatus"], response.json["Servers"][0]["LastContact"]) == (
         429,
         "failed",
         "5ms",
@@ -59,7 +64,7 @@ async def test_health_sets_the_status_code(served: Served) -> None:
     assert server["Version"] == state["Servers"][server["ID"]]["Version"] == shown != ""
 
 
-async def test_settings_are_kept_with_an_index(served: Served) -> None:
+async def test_autopilot_configuration_supports_cas(served: Served) -> None:
     assert (await served.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
     given = {"CleanupDeadServers": False, "LastContactThreshold": "1m", "serverstabilizationtime": 5 * 10**9}
     assert (await served.put(f"{SETTINGS}?cas=7", given)).json is False
@@ -78,7 +83,7 @@ async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(served: 
     assert (await served.get(SETTINGS)).json["Admit"] is True
 
 
-async def test_how_much_there_is(served: Served) -> None:
+async def test_usage_counts_nodes_services_and_instances(served: Served) -> None:
     web = ServiceDefinition("web1", "web"), ServiceDefinition("web2", "Web")
     served.cluster.world.done(Register("here", "10.0.0.1", services=web))
     usage = (await served.get("/v1/operator/usage")).json["Usage"]["dc1"]
@@ -110,24 +115,26 @@ async def test_how_much_there_is(served: Served) -> None:
         ("PUT", "/v1/operator/keyring", b'{"Key": "AAAA"}', 500, "there is no keyring"),
     ],
 )
-async def test_what_is_refused(served: Served, method: str, target: str, body: bytes, status: int, text: str) -> None:
-    got = await served.ask(method, target, body)
-    assert got.status == status
-    assert text in got.text
+async def test_invalid_operator_requests_get_consuls_errors(
+    served: Served, method: str, target: str, body: bytes, status: int, text: str
+) -> None:
+    response = await served.ask(method, target, body)
+    assert response.status == status
+    assert text in response.text
 
 
-async def test_untouched_settings_have_an_index_that_can_be_compared(served: Served) -> None:
+async def test_default_autopilot_configuration_has_an_index_for_cas(served: Served) -> None:
     first = (await served.get(SETTINGS)).json
     assert (first["CreateIndex"], first["ModifyIndex"]) == (1, 1)
     assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 9})).json is True
     assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 8})).json is False
 
 
-# --- the state as a file -----------------------------------------------------------------------------------------------
+# --- snapshots ---
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_a_state_is_saved_and_restored(served: Served) -> None:
+async def test_snapshot_is_saved_and_restored(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"1"))
     saved = await served.get("/v1/snapshot")
     assert (saved.status, saved.headers["content-type"], saved.body[:2]) == (200, "application/x-gzip", b"\x1f\x8b")
@@ -147,15 +154,15 @@ async def test_a_state_is_saved_and_restored(served: Served) -> None:
     ],
 )
 @pytest.mark.usefixtures("real_io")
-async def test_which_archives_are_refused(served: Served, target: str, body: bytes, text: str) -> None:
+async def test_invalid_snapshot_is_refused(served: Served, target: str, body: bytes, text: str) -> None:
     applied = served.cluster.world.index
-    got = await served.put(target, body)
-    assert (got.status, got.text) == (500, text)
+    response = await served.put(target, body)
+    assert (response.status, response.text) == (500, text)
     assert served.cluster.world.index == applied
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_a_damaged_file_changes_nothing(served: Served) -> None:
+async def test_corrupt_snapshot_changes_nothing(served: Served) -> None:
     saved = bytearray((await served.get("/v1/snapshot")).body)
     saved[len(saved) // 2] ^= 1
     applied = served.cluster.world.index

@@ -1,4 +1,4 @@
-"""Names with empty parts and dots in them: each is reached, and none is taken for another."""
+"""Keys and ids with empty or dot segments are reachable, and never confused with others."""
 
 from urllib.parse import quote
 
@@ -12,7 +12,7 @@ NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/.
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("way", ["/v1/kv/{}?", "/v1/kv/?key={}&"])
-async def test_each_key_is_reached_and_no_other(served: Served, name: str, way: str) -> None:
+async def test_key_with_unusual_segments_is_addressed_exactly(served: Served, name: str, way: str) -> None:
     for other in {*NAMES, "a", "b"} - {name}:
         served.cluster.world.done(KvPut(other, b"other"))
     target = way.format(quote(name, safe="").replace(".", "%2E"))
@@ -24,8 +24,8 @@ async def test_each_key_is_reached_and_no_other(served: Served, name: str, way: 
     assert (await served.ask("DELETE", target)).json is True
     assert (await served.get(target)).status == 404
     left = (await served.get("/v1/kv/?recurse")).json
-    assert {one["Key"] for one in left} == {*NAMES, "a", "b"} - {name}
-    assert {one["Value"] for one in left} == {"b3RoZXI="}
+    assert {pair["Key"] for pair in left} == {*NAMES, "a", "b"} - {name}
+    assert {pair["Value"] for pair in left} == {"b3RoZXI="}
 
 
 async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(served: Served) -> None:
@@ -37,12 +37,14 @@ async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(serve
     assert (await served.get("/v1/kv/?keys")).json == []
 
 
-async def test_a_key_without_the_empty_parts_is_meant_unless_there_is_one_with_them(served: Served) -> None:
-    got = await served.put("/v1/kv/a//b?flags=7", b"1")
-    assert (got.status, got.headers["location"]) == (307, "/v1/kv/a/b?flags=7"), "a client sends the body again"
+async def test_path_with_empty_segments_redirects_unless_its_key_exists(served: Served) -> None:
+    response = await served.put("/v1/kv/a//b?flags=7", b"1")
+    assert (response.status, response.headers["location"]) == (307, "/v1/kv/a/b?flags=7"), (
+        "a client sends the body again"
+    )
     assert (await served.get("/v1/kv/?keys")).json == []
-    got = await served.get("/v1/kv//a/./b?raw")
-    assert (got.status, got.headers["location"]) == (301, "/v1/kv/a/b?raw")
+    response = await served.get("/v1/kv//a/./b?raw")
+    assert (response.status, response.headers["location"]) == (301, "/v1/kv/a/b?raw")
     served.cluster.world.done(KvPut("a//b", b"this"))
     served.cluster.world.done(KvPut("a/b", b"other"))
     assert (await served.get("/v1/kv/a//b?raw")).body == b"this"
@@ -55,11 +57,11 @@ async def test_a_key_without_the_empty_parts_is_meant_unless_there_is_one_with_t
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("safe", ["", "/"])
-async def test_whatever_id_a_service_has_it_can_be_deregistered(served: Served, name: str, safe: str) -> None:
-    for one in (name, "a", "x"):
-        check = {"CheckID": f"check {one}", "TTL": "1h"}
+async def test_service_with_any_id_can_be_deregistered(served: Served, name: str, safe: str) -> None:
+    for service_id in (name, "a", "x"):
+        check = {"CheckID": f"check {service_id}", "TTL": "1h"}
         assert (
-            await served.put("/v1/agent/service/register", {"ID": one, "Name": "web", "Check": check})
+            await served.put("/v1/agent/service/register", {"ID": service_id, "Name": "web", "Check": check})
         ).status == 200
     written = quote(name, safe=safe)
     assert (await served.put(f"/v1/agent/service/maintenance/{written}?enable=true")).status == 200
@@ -67,12 +69,12 @@ async def test_whatever_id_a_service_has_it_can_be_deregistered(served: Served, 
     assert set((await served.get("/v1/agent/services")).json) == {"a", "x"}
 
 
-async def test_the_id_of_a_check_is_taken_as_written_too(served: Served) -> None:
+async def test_check_id_in_a_path_is_not_normalized(served: Served) -> None:
     for check in ("/a", "a"):
         await served.put("/v1/agent/check/register", {"ID": check, "Name": "n", "TTL": "1h"})
     assert (await served.put("/v1/agent/check/pass//a")).status == 200
     checks = (await served.get("/v1/agent/checks")).json
-    assert {one: checks[one]["Status"] for one in checks} == {"/a": "passing", "a": "critical"}
+    assert {check_id: checks[check_id]["Status"] for check_id in checks} == {"/a": "passing", "a": "critical"}
     assert (await served.put("/v1/agent/check/deregister//a")).status == 200
     assert set((await served.get("/v1/agent/checks")).json) == {"a"}
 
@@ -86,7 +88,7 @@ async def test_the_id_of_a_check_is_taken_as_written_too(served: Served) -> None
         ("/v1/kv", "/v1/kv/"),
     ],
 )
-async def test_the_rest_of_a_path_has_no_empty_parts(served: Served, path: str, moved: str) -> None:
+async def test_endpoint_path_is_normalized_by_a_redirect(served: Served, path: str, moved: str) -> None:
     for method, status in (("GET", 301), ("PUT", 307), ("DELETE", 307)):
-        got = await served.ask(method, path)
-        assert (got.status, got.headers["location"]) == (status, moved)
+        response = await served.ask(method, path)
+        assert (response.status, response.headers["location"]) == (status, moved)

@@ -1,4 +1,4 @@
-"""What all reads have in common: waiting for a change, consistency, the agent's cache, and how an answer is written."""
+"""Behaviour common to all HTTP reads: blocking, consistency modes, caching and response encoding."""
 
 import asyncio
 import gzip
@@ -69,24 +69,24 @@ async def test_identical_write_wakes_no_waiter(served: Served) -> None:
     waiting.cancel()
 
 
-async def test_the_wait_has_an_end_and_the_answer_the_real_index(served: Served) -> None:
+async def test_blocking_query_times_out_with_the_real_index(served: Served) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
-    got = await asyncio.wait_for(served.get("/v1/kv/a?index=99999&wait=10ms"), 30)
-    assert got.index == served.cluster.world.index
+    response = await asyncio.wait_for(served.get("/v1/kv/a?index=99999&wait=10ms"), 30)
+    assert response.index == served.cluster.world.index
 
 
-async def test_waits_are_capped_and_end_at_different_times(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[Read] = []
+async def test_wait_is_capped_and_jittered(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    reads: list[Read] = []
     ask_really = served.requests.ask
 
     async def note(body: Read, token: str, budget_s: float) -> object:
-        asked.append(body)
+        reads.append(body)
         return await ask_really(Read(body.query), token, budget_s)
 
     monkeypatch.setattr(served.requests, "ask", note)
     for wait in ("0s", "1s", *["99h"] * 5):
         await served.get(f"/v1/kv/a?index=5&wait={wait}")
-    longest = [body.wait_ms for body in asked]
+    longest = [body.wait_ms for body in reads]
     assert all(600_000 <= wait <= 600_000 * (1 + caller_module.JITTER) for wait in longest[2:])
     assert len(set(longest[2:])) > 1
     assert 300_000 <= longest[0] <= 300_000 * (1 + caller_module.JITTER)
@@ -94,7 +94,7 @@ async def test_waits_are_capped_and_end_at_different_times(served: Served, monke
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
-async def test_the_index_is_never_0(served: Served, target: str) -> None:
+async def test_index_is_never_0(served: Served, target: str) -> None:
     assert (await served.get(target)).index >= 1
 
 
@@ -102,15 +102,15 @@ async def test_the_index_is_never_0(served: Served, target: str) -> None:
     ("parameters", "consistency", "shown"),
     [("", "default", "leader"), ("stale", "stale", "stale"), ("consistent", "consistent", "consistent")],
 )
-async def test_consistency_is_passed_on_and_shown(
+async def test_consistency_mode_is_forwarded_and_reported(
     served: Served, parameters: str, consistency: str, shown: str
 ) -> None:
-    got = await served.get(f"/v1/kv/a?{parameters}")
-    assert got.headers["x-consul-effective-consistency"] == shown
+    response = await served.get(f"/v1/kv/a?{parameters}")
+    assert response.headers["x-consul-effective-consistency"] == shown
     assert [body.consistency for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]
 
 
-async def test_a_bound_on_staleness_is_passed_on(served: Served) -> None:
+async def test_max_stale_is_forwarded(served: Served) -> None:
     await served.get("/v1/kv/a?max_stale=1500ms")
     assert [body.max_stale_ms for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
 
@@ -129,21 +129,23 @@ async def test_a_bound_on_staleness_is_passed_on(served: Served) -> None:
         ("/v1/kv/a", {"Cache-Control": "max-age=x"}, "Invalid Cache-Control header."),
     ],
 )
-async def test_wrong_parameters_are_named(served: Served, target: str, headers: dict[str, str], text: str) -> None:
-    got = await served.get(target, **headers)
-    assert (got.status, got.text) == (400, text)
+async def test_invalid_parameters_get_consuls_errors(
+    served: Served, target: str, headers: dict[str, str], text: str
+) -> None:
+    response = await served.get(target, **headers)
+    assert (response.status, response.text) == (400, text)
 
 
-async def test_a_wait_below_0_is_none_and_an_index_has_64_bits(served: Served) -> None:
+async def test_negative_wait_and_64_bit_index_are_accepted(served: Served) -> None:
     for parameters in ("wait=-1s&max_stale=-1s", f"index={(1 << 64) - 1}&wait=1ms"):
         assert (await served.get(f"/v1/catalog/nodes?{parameters}")).status == 200
 
 
-async def test_a_namespace_is_refused_where_consul_has_them(served: Served) -> None:
+async def test_namespace_is_refused_on_namespaced_endpoints(served: Served) -> None:
     assert (await served.get("/v1/kv/a")).status == 404
     for target, headers in (("/v1/kv/a?ns=team", {}), ("/v1/kv/a", {"X-Consul-Namespace": "team"})):
-        got = await served.get(target, **headers)
-        assert (got.status, got.text[-45:]) == (400, " - Namespaces are a Consul Enterprise feature")
+        response = await served.get(target, **headers)
+        assert (response.status, response.text[-45:]) == (400, " - Namespaces are a Consul Enterprise feature")
     assert (await served.get("/v1/catalog/gateway-services/x?ns=team")).status == 400
     for path in ("/v1/catalog/register", "/v1/catalog/deregister"):
         assert (await served.put(f"{path}?ns=team", {"Node": "x", "Address": "1"})).status == 400
@@ -151,15 +153,15 @@ async def test_a_namespace_is_refused_where_consul_has_them(served: Served) -> N
     assert (await served.get("/v1/catalog/nodes?ns=team")).status == 200
 
 
-async def test_flags_that_exclude_one_another_are_named_in_order(served: Served) -> None:
-    got = await served.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
-    assert (got.status, got.text) == (400, "Conflicting flags: acquire=s&cas=1&flags=2")
+async def test_conflicting_flags_are_listed_in_order(served: Served) -> None:
+    response = await served.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
+    assert (response.status, response.text) == (400, "Conflicting flags: acquire=s&cas=1&flags=2")
 
 
-async def test_the_cache_answers_also_without_servers(served: Served) -> None:
+async def test_cached_read_works_without_servers(served: Served) -> None:
     services = "/v1/catalog/service/web"
     first, second = await served.get(f"{services}?cached"), await served.get(f"{services}?cached")
-    assert [got.headers["x-cache"] for got in (first, second)] == ["MISS", "HIT"]
+    assert [response.headers["x-cache"] for response in (first, second)] == ["MISS", "HIT"]
     assert (first.headers.get("age"), second.headers["age"]) == (None, "0")
     assert first.json == second.json
     assert not served.cluster.proxy.bodies
@@ -169,20 +171,20 @@ async def test_the_cache_answers_also_without_servers(served: Served) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/?keys", "/v1/session/list", "/v1/session/node/here"])
-async def test_keys_and_sessions_are_never_old(served: Served, target: str) -> None:
+async def test_keys_and_sessions_are_never_cached(served: Served, target: str) -> None:
     for _ in range(2):
-        got = await served.get(target + ("&" if "?" in target else "?") + "cached")
-        assert "x-cache" not in got.headers
+        response = await served.get(target + ("&" if "?" in target else "?") + "cached")
+        assert "x-cache" not in response.headers
     assert len(served.cluster.proxy.bodies) == 2
 
 
 @pytest.mark.parametrize("other", [{"Cache-Control": "must-revalidate"}, {"X-Consul-Token": "another"}])
-async def test_a_cached_answer_is_for_one_token_that_takes_old_ones(served: Served, other: dict[str, str]) -> None:
+async def test_cache_misses_for_another_token_or_must_revalidate(served: Served, other: dict[str, str]) -> None:
     await served.get("/v1/catalog/services?cached")
     assert (await served.get("/v1/catalog/services?cached", **other)).headers["x-cache"] == "MISS"
 
 
-async def test_an_answer_is_indented_and_packed_if_asked(served: Served) -> None:
+async def test_response_supports_pretty_and_gzip(served: Served) -> None:
     for number in range(50):
         served.cluster.world.done(KvPut(f"k{number}", b"value"))
     plain = await served.get("/v1/kv/?recurse")
@@ -192,21 +194,25 @@ async def test_an_answer_is_indented_and_packed_if_asked(served: Served) -> None
     assert packed.headers["content-encoding"] == "gzip"
     assert gzip.decompress(packed.body) == plain.body
     for refused in ("gzip;q=0", "br, gzip; q=0.0, deflate", "gzipped"):
-        got = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": refused})
-        assert "content-encoding" not in got.headers
+        response = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": refused})
+        assert "content-encoding" not in response.headers
 
 
 async def test_path_reports_its_allowed_methods(served: Served) -> None:
-    got = await served.ask("OPTIONS", "/v1/kv/a")
-    assert (got.status, got.headers["allow"], got.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
+    response = await served.ask("OPTIONS", "/v1/kv/a")
+    assert (response.status, response.headers["allow"], response.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
     assert (await served.ask("OPTIONS", "/v1/query/x/execute")).json == {}
-    got = await served.ask("POST", "/v1/kv/a")
-    assert (got.status, got.headers["allow"], got.text) == (405, "OPTIONS,GET,PUT,DELETE", "method POST not allowed")
+    response = await served.ask("POST", "/v1/kv/a")
+    assert (response.status, response.headers["allow"], response.text) == (
+        405,
+        "OPTIONS,GET,PUT,DELETE",
+        "method POST not allowed",
+    )
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_the_parser_of_filters_is_loaded_beside_the_loop(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes 0.1 s, and this loop answers DNS too."""
+async def test_filter_parser_is_loaded_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Loading takes 0.1 s, and would block DNS on the same event loop."""
     threads = []
 
     def parser() -> Callable[[str, Shape], Test]:
@@ -224,7 +230,7 @@ async def test_the_parser_of_filters_is_loaded_beside_the_loop(served: Served, m
 
 
 BOTH = "Cannot specify ?stale with ?consistent, conflicting semantics."
-SOMEBODY = "11111111-0000-0000-0000-000000000000"
+SESSION_ID = "11111111-0000-0000-0000-000000000000"
 
 
 @pytest.mark.parametrize(
@@ -236,14 +242,14 @@ SOMEBODY = "11111111-0000-0000-0000-000000000000"
     ],
 )
 async def test_first_error_is_reported(served: Served, parameters: str, text: str) -> None:
-    got = await served.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
-    assert (got.status, got.text) == (400, text)
+    response = await served.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
+    assert (response.status, response.text) == (400, text)
 
 
 @pytest.mark.parametrize("age", ["0", "0s", "-5s"])
 async def test_missing_max_age_does_not_allow_a_stale_answer(served: Served, age: str) -> None:
-    got = await served.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
-    assert got.headers["x-consul-effective-consistency"] == "consistent"
+    response = await served.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
+    assert response.headers["x-consul-effective-consistency"] == "consistent"
 
 
 @pytest.mark.parametrize(
@@ -257,7 +263,7 @@ async def test_missing_max_age_does_not_allow_a_stale_answer(served: Served, age
         (f"max-age={1 << 63}", 400),
     ],
 )
-async def test_ages_of_cached_answers(served: Served, header: str, status: int) -> None:
+async def test_cache_control_header_is_validated(served: Served, header: str, status: int) -> None:
     assert (await served.get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
 
 
@@ -271,19 +277,18 @@ async def test_ages_of_cached_answers(served: Served, header: str, status: int) 
         ("", {"authorization": "Basic c"}, ""),
     ],
 )
-async def test_which_token_counts(query: str, headers: dict[str, str], token: str) -> None:
+async def test_token_sources_have_consuls_precedence(query: str, headers: dict[str, str], token: str) -> None:
     assert Incoming("GET", b"/", query.encode(), headers).token == token
 
 
-async def test_of_several_values_the_first_counts(served: Served) -> None:
-    """As in Consul, also if it is empty."""
+async def test_first_value_of_a_repeated_parameter_wins_even_if_empty(served: Served) -> None:
     assert (await served.get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
 
 
-async def test_a_query_string_that_cannot_be_decoded_is_refused(served: Served) -> None:
+async def test_query_string_that_cannot_be_decoded_is_refused(served: Served) -> None:
     for method in ("GET", "OPTIONS", "DELETE"):
-        got = await served.ask(method, "/v1/catalog/nodes?filter=%zz")
-        assert (got.status, got.body) == (500, b"")
+        response = await served.ask(method, "/v1/catalog/nodes?filter=%zz")
+        assert (response.status, response.body) == (500, b"")
 
 
 @pytest.mark.parametrize(
@@ -291,36 +296,36 @@ async def test_a_query_string_that_cannot_be_decoded_is_refused(served: Served) 
     [
         ("PUT", "/v1/kv/a"),
         ("DELETE", "/v1/kv/a"),
-        ("PUT", f"/v1/session/renew/{SOMEBODY}"),
+        ("PUT", f"/v1/session/renew/{SESSION_ID}"),
         ("GET", "/v1/status/leader"),
         ("GET", "/v1/status/peers"),
         ("GET", "/v1/operator/raft/configuration"),
         ("GET", "/v1/operator/autopilot/health"),
     ],
 )
-async def test_they_count_for_more_than_reads_of_the_state(served: Served, method: str, path: str) -> None:
+async def test_writes_and_status_endpoints_validate_query_options(served: Served, method: str, path: str) -> None:
     for parameters, status, text in (
         ("index=x", 400, "Invalid index"),
         ("stale&consistent", 400, BOTH),
-        ("dc=elsewhere", 500, "No path to datacenter"),
+        ("dc=unknown", 500, "No path to datacenter"),
     ):
-        got = await served.ask(method, f"{path}?{parameters}")
-        assert (got.status, got.text) == (status, text)
-        assert "x-consul-knownleader" not in got.headers
+        response = await served.ask(method, f"{path}?{parameters}")
+        assert (response.status, response.text) == (status, text)
+        assert "x-consul-knownleader" not in response.headers
 
 
 @pytest.mark.parametrize("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
-async def test_others_do_without_a_datacenter(served: Served, path: str) -> None:
-    assert (await served.get(f"{path}?dc=elsewhere&index=x")).status == 200
+async def test_local_endpoints_ignore_dc_and_index(served: Served, path: str) -> None:
+    assert (await served.get(f"{path}?dc=unknown&index=x")).status == 200
 
 
 async def test_datacenters_are_listed_despite_invalid_parameters(served: Served) -> None:
-    got = await served.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
-    assert (got.status, got.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
+    response = await served.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
+    assert (response.status, response.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
     assert (await served.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'
 
 
-async def test_a_service_of_the_host_can_be_waited_for(served: Served) -> None:
+async def test_agent_service_endpoint_validates_only_blocking_parameters(served: Served) -> None:
     assert (await served.put("/v1/agent/service/register", {"Name": "web"})).status == 200
     assert (await served.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
     assert (await served.get("/v1/agent/service/web?index=x")).text == "Invalid index"

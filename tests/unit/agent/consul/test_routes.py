@@ -1,4 +1,4 @@
-"""From a path to its endpoint."""
+"""Routing of HTTP paths to endpoints."""
 
 import re
 from pathlib import Path
@@ -32,7 +32,7 @@ ROWS = [
         ("/v1/kv/x/y\nz/", "/v1/kv/{key*}", {"key": "x/y\nz/"}),
     ],
 )
-def test_a_path_finds_its_endpoint(path: str, template: str, arguments: dict[str, str]) -> None:
+def test_path_matches_its_endpoint(path: str, template: str, arguments: dict[str, str]) -> None:
     route = Routes(ROWS).find(path)
     assert route is not None
     endpoint = route.methods["GET"]
@@ -41,12 +41,11 @@ def test_a_path_finds_its_endpoint(path: str, template: str, arguments: dict[str
 
 
 @pytest.mark.parametrize("path", ["/", "/v1", "/v1/b", "/v1/A", "/v1/kv", "", "/v1/a/b".upper()])
-def test_others_find_none(path: str) -> None:
+def test_unknown_path_matches_nothing(path: str) -> None:
     assert Routes(ROWS).find(path) is None
 
 
-def test_a_longer_template_is_meant_also_without_its_last_slash() -> None:
-    """Where a shorter one would fit as well: `deregister` is no service here."""
+def test_longer_template_wins_even_without_its_trailing_slash() -> None:
     routes = Routes(ENDPOINTS)
     assert routes.find("/v1/agent/service/deregister") is None
     assert routes.has_below("/v1/agent/service/deregister")
@@ -59,12 +58,12 @@ def test_allowed_methods_are_named_in_order() -> None:
     assert route.allow == "OPTIONS,GET,PUT"
 
 
-def test_the_table_has_no_path_twice() -> None:
+def test_endpoint_table_has_no_duplicate_paths() -> None:
     Routes(ENDPOINTS)
     assert all(endpoint.path == "/" or endpoint.path.startswith(("/v1/", "/ui/", "/metrics")) for endpoint in ENDPOINTS)
 
 
-# --- the page for teams that leave Consul ------------------------------------------------------------------------------
+# --- docs/from-consul.md ---
 
 
 PAGE = Path(__file__).parents[4] / "docs" / "from-consul.md"
@@ -79,7 +78,7 @@ def test_table_of_differences_names_only_existing_endpoints() -> None:
     assert set(named) <= ours
 
 
-def test_what_is_missing_is_named_with_its_reason() -> None:
+def test_absent_endpoints_are_documented_with_their_reasons() -> None:
     rows = re.findall(r"^\| (`/\S+`(?:, `/\S+`)*) \| (.*) \|$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
     assert {path: reason for paths, reason in rows for path in re.findall(r"`(.+?)`", paths)} == ABSENT
     assert not [endpoint.path for endpoint in ENDPOINTS if endpoint.path.startswith(tuple(ABSENT))]

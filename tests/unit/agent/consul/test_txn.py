@@ -1,4 +1,4 @@
-"""Transactions in Consul's form: every operation, the list of errors, and that nothing is left of one that fails."""
+"""/v1/txn: its operations, its list of errors, and atomicity."""
 
 from typing import Any
 
@@ -16,31 +16,34 @@ def check(verb: str, **given: object) -> dict[str, Any]:
 
 
 async def errors(served: Served, *operations: object) -> list[tuple[int, str]]:
-    got = await txn(served, *operations)
-    assert got.status == 409, got
-    assert got.json["Results"] is None
-    return [(one["OpIndex"], one["What"]) for one in got.json["Errors"]]
+    response = await txn(served, *operations)
+    assert response.status == 409, response
+    assert response.json["Results"] is None
+    return [(error["OpIndex"], error["What"]) for error in response.json["Errors"]]
 
 
-async def test_changes_and_reads_together(served: Served) -> None:
-    got = await txn(served, kv("set", "a", "1", Flags=7), kv("get", "a"), kv("delete", "a"), kv("get-tree", "a"))
-    assert got.status == 200
-    assert got.json["Errors"] is None
-    assert [one["KV"]["Value"] for one in got.json["Results"]] == [None, "MQ=="]
-    assert "Index" not in got.json
+async def test_transaction_mixes_writes_and_reads(served: Served) -> None:
+    response = await txn(served, kv("set", "a", "1", Flags=7), kv("get", "a"), kv("delete", "a"), kv("get-tree", "a"))
+    assert response.status == 200
+    assert response.json["Errors"] is None
+    assert [result["KV"]["Value"] for result in response.json["Results"]] == [None, "MQ=="]
+    assert "Index" not in response.json
 
 
 async def test_read_only_transaction_adds_no_log_entry(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"1"))
     applied = served.cluster.world.machine.applied
-    got = await served.put("/v1/txn?stale", [kv("get", "a"), kv("get-or-empty", "b"), kv("check-not-exists", "b")])
-    assert [(one["KV"]["Key"], one["KV"]["Value"]) for one in got.json["Results"]] == [("a", "MQ=="), ("b", None)]
-    assert got.json["KnownLeader"] is True
-    assert got.headers["x-consul-knownleader"] == "true"
-    assert "x-consul-index" not in got.headers
+    response = await served.put("/v1/txn?stale", [kv("get", "a"), kv("get-or-empty", "b"), kv("check-not-exists", "b")])
+    assert [(result["KV"]["Key"], result["KV"]["Value"]) for result in response.json["Results"]] == [
+        ("a", "MQ=="),
+        ("b", None),
+    ]
+    assert response.json["KnownLeader"] is True
+    assert response.headers["x-consul-knownleader"] == "true"
+    assert "x-consul-index" not in response.headers
     assert served.cluster.world.machine.applied == applied
-    (asked,) = (body for body in served.cluster.proxy.bodies if isinstance(body, Read))
-    assert asked.consistency == "stale"
+    (read,) = (body for body in served.cluster.proxy.bodies if isinstance(body, Read))
+    assert read.consistency == "stale"
 
 
 async def test_all_errors_are_reported_and_nothing_changes(served: Served) -> None:
@@ -74,7 +77,7 @@ async def test_invalid_operation_is_refused_before_any_is_tried(served: Served) 
     assert served.cluster.world.machine.applied == applied
 
 
-async def test_an_unknown_verb_fails_when_its_turn_comes(served: Served) -> None:
+async def test_unknown_verb_is_reported_at_its_index(served: Served) -> None:
     bogus = kv("bogus", "x"), node("bogus"), service("bogus"), check("bogus")
     whats = [f'unknown {kind} verb "bogus"' for kind in ("KV", "Node", "Service", "Check")]
     missing = len(bogus), 'key "none" doesn\'t exist'
@@ -83,7 +86,7 @@ async def test_an_unknown_verb_fails_when_its_turn_comes(served: Served) -> None
     assert (await served.get("/v1/kv/x")).status == 404
 
 
-async def test_a_failed_condition_changes_nothing_for_later_steps(served: Served) -> None:
+async def test_failed_condition_changes_nothing_for_later_steps(served: Served) -> None:
     missing = "Missing node registration"
     assert await errors(served, node("cas", ModifyIndex=1), service("set"), check("set"), node("get")) == [
         (0, 'failed to set node "n1", index is stale'),
@@ -94,32 +97,32 @@ async def test_a_failed_condition_changes_nothing_for_later_steps(served: Served
 
 
 async def test_node_is_not_looked_up_by_an_invalid_id(served: Served) -> None:
-    fault = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
-    assert await errors(served, node("get", ID="x")) == [(0, fault)]
+    error = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
+    assert await errors(served, node("get", ID="x")) == [(0, error)]
 
 
-async def test_nodes_services_and_checks(served: Served) -> None:
+async def test_transaction_operates_on_nodes_services_and_checks(served: Served) -> None:
     parts = service("set", Port=80), check("set", ServiceID="s1", Status="passing")
-    got = await txn(served, node("set"), *parts)
-    assert [list(one) for one in got.json["Results"]] == [["Node"], ["Service"], ["Check"]]
-    got = await txn(served, node("get"), service("get"), check("get"))
-    shown = [next(iter(one.values())) for one in got.json["Results"]]
+    response = await txn(served, node("set"), *parts)
+    assert [list(result) for result in response.json["Results"]] == [["Node"], ["Service"], ["Check"]]
+    response = await txn(served, node("get"), service("get"), check("get"))
+    shown = [next(iter(result.values())) for result in response.json["Results"]]
     assert (shown[0]["Address"], shown[1]["Port"], shown[2]["ServiceName"]) == ("10.5.0.1", 80, "web")
     index = shown[0]["ModifyIndex"]
-    got = await txn(served, node("cas", ModifyIndex=index, Address="10.5.0.2"), service("cas", ModifyIndex=index))
-    assert got.json["Results"][0]["Node"]["Address"] == "10.5.0.2"
+    response = await txn(served, node("cas", ModifyIndex=index, Address="10.5.0.2"), service("cas", ModifyIndex=index))
+    assert response.json["Results"][0]["Node"]["Address"] == "10.5.0.2"
     assert (await txn(served, check("delete"), service("delete"), node("delete"))).json["Results"] == []
     assert await errors(served, node("get")) == [(0, 'node "n1" doesn\'t exist')]
 
 
-async def test_another_spelling_of_a_node_is_the_same_node(served: Served) -> None:
+async def test_node_name_is_case_insensitive(served: Served) -> None:
     identity = "11111111-2222-3333-4444-555555555555"
     await txn(served, node("set", Node="Foo", Address="10.0.0.1", ID=identity))
-    got = await txn(served, node("get", ID=identity.upper()), node("set", Node="foo", Address="10.0.0.2"))
-    assert [one["Node"]["Node"] for one in got.json["Results"]] == ["Foo", "Foo"], got
+    response = await txn(served, node("get", ID=identity.upper()), node("set", Node="foo", Address="10.0.0.2"))
+    assert [result["Node"]["Node"] for result in response.json["Results"]] == ["Foo", "Foo"], response
 
 
-async def test_what_the_catalog_refuses(served: Served) -> None:
+async def test_catalog_operations_get_consuls_errors(served: Served) -> None:
     assert await errors(served, service("set")) == [(0, "Missing node registration")]
     await txn(served, node("set"))
     assert await errors(served, check("set", ServiceID="gone")) == [(0, "Missing service registration")]
@@ -142,18 +145,21 @@ async def test_service_and_check_require_a_name(served: Served) -> None:
     ):
         assert (await txn(served, make("delete", **nameless))).json["Results"] == []
         assert await errors(served, make("get", **nameless)) == [(0, f'{kind} "" on node "n1" doesn\'t exist')]
-        fault = f"failed inserting {kind}: object missing primary index"
-        assert await errors(served, make("set", **nameless)) == [(0, fault)]
+        error = f"failed inserting {kind}: object missing primary index"
+        assert await errors(served, make("set", **nameless)) == [(0, error)]
     assert (await txn(served, node("get"))).status == 200
 
 
 @pytest.mark.parametrize(
-    ("value", "fault"),
+    ("value", "offset"),
     [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
 )
-async def test_invalid_base64_value(served: Served, value: str, fault: int) -> None:
-    got = await served.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
-    assert (got.status, got.text) == (400, f"Failed to parse body: illegal base64 data at input byte {fault}")
+async def test_invalid_base64_value_is_reported_with_its_offset(served: Served, value: str, offset: int) -> None:
+    response = await served.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
+    assert (response.status, response.text) == (
+        400,
+        f"Failed to parse body: illegal base64 data at input byte {offset}",
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,23 +176,23 @@ async def test_invalid_base64_value(served: Served, value: str, fault: int) -> N
         (b"[" + b" " * 524_288 + b"]", 413, "txn_max_req_len"),
     ],
 )
-async def test_bad_bodies(served: Served, body: bytes, status: int, text: str) -> None:
-    got = await served.put("/v1/txn", body)
-    assert got.status == status
-    assert text in got.text
+async def test_invalid_body_is_refused(served: Served, body: bytes, status: int, text: str) -> None:
+    response = await served.put("/v1/txn", body)
+    assert response.status == status
+    assert text in response.text
 
 
 @pytest.mark.parametrize("body", [b"null", b"[]", b"[{}]"])
-async def test_nothing_to_do(served: Served, body: bytes) -> None:
-    got = await served.put("/v1/txn", body)
-    assert (got.status, got.json["Results"], got.json["Errors"]) == (200, [], None)
+async def test_empty_transaction_succeeds(served: Served, body: bytes) -> None:
+    response = await served.put("/v1/txn", body)
+    assert (response.status, response.json["Results"], response.json["Errors"]) == (200, [], None)
 
 
-async def test_servers_of_level_3_take_a_service_without_what_they_do_not_know(served: Served) -> None:
+async def test_level_3_servers_get_a_service_without_newer_fields(served: Served) -> None:
     """Agents may be upgraded before the servers."""
     served.cluster.proxy.on_request = reject_commands_above(3)
     service = {"ID": "w", "Service": "web", "Port": 7, "Locality": {"Region": "r"}}
-    asked = [{"Service": {"Verb": "set", "Node": "here", "Service": service}}]
-    got = await served.put("/v1/txn", asked)
-    assert (got.status, got.json["Errors"]) == (200, None)
-    assert [one["ServiceID"] for one in (await served.get("/v1/catalog/service/web")).json] == ["w"]
+    operations = [{"Service": {"Verb": "set", "Node": "here", "Service": service}}]
+    response = await served.put("/v1/txn", operations)
+    assert (response.status, response.json["Errors"]) == (200, None)
+    assert [row["ServiceID"] for row in (await served.get("/v1/catalog/service/web")).json] == ["w"]

@@ -28,14 +28,14 @@ def lose_response(served: Served, value_in_group: bytes) -> None:
 
 async def test_keys_that_still_have_their_values_are_returned(served: Served) -> None:
     lose_response(served, b"1")
-    got = await txn(served, kv("set", "root", "1"), kv("set", "m/a", "1"))
-    shown = [(row["KV"]["Key"], row["KV"]["ModifyIndex"], row["KV"]["Value"]) for row in got.json["Results"]]
+    response = await txn(served, kv("set", "root", "1"), kv("set", "m/a", "1"))
+    shown = [(row["KV"]["Key"], row["KV"]["ModifyIndex"], row["KV"]["Value"]) for row in response.json["Results"]]
     assert shown == [("root", COMMITTED, None), ("m/a", 7, None)]
 
 
 @pytest.mark.parametrize("verb", ["set", "get"])
 async def test_later_value_is_not_passed_off_as_the_result(served: Served, verb: str) -> None:
     lose_response(served, b"later")
-    got = await txn(served, kv("set", "root", "1"), kv(verb, "m/a", "1"))
-    assert got.status == 500
-    assert "took effect" in got.text
+    response = await txn(served, kv("set", "root", "1"), kv(verb, "m/a", "1"))
+    assert response.status == 500
+    assert "took effect" in response.text

@@ -46,20 +46,23 @@ async def test_committed_transaction_returns_the_results_that_were_lost(
     start_cluster: StartCluster, served: Served, operations: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
     undisturbed = Served(await start_cluster())
-    for one in (served, undisturbed):
-        await one.cluster.agent_client.kv_put("a", b"1")
-        await one.cluster.apply(KvPut("b", b"1"))
+    for agent in (served, undisturbed):
+        await agent.cluster.agent_client.kv_put("a", b"1")
+        await agent.cluster.apply(KvPut("b", b"1"))
     expected = await txn(undisturbed, *operations)
     lost = lose_response(served, *meanwhile)
-    got = await txn(served, *operations)
+    response = await txn(served, *operations)
     assert lost
-    assert (got.status, got.json) == (200, expected.json)
+    assert (response.status, response.json) == (200, expected.json)
 
 
 async def test_failed_transaction_is_retried_to_report_its_errors(served: Served) -> None:
     lose_response(served)
-    got = await txn(served, kv("cas", "a", "1", Index=9))
-    assert (got.status, got.json["Errors"]) == (409, [{"OpIndex": 0, "What": 'failed to set key "a", index is stale'}])
+    response = await txn(served, kv("cas", "a", "1", Index=9))
+    assert (response.status, response.json["Errors"]) == (
+        409,
+        [{"OpIndex": 0, "What": 'failed to set key "a", index is stale'}],
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,6 +73,6 @@ async def test_value_that_has_changed_since_is_not_passed_off_as_the_result(
 ) -> None:
     await served.cluster.apply(KvPut("b", b"1"))
     lose_response(served, *meanwhile)
-    got = await txn(served, kv("set", "a", "1"), kv("get", "b"), *later)
-    assert got.status == 500
-    assert "took effect" in got.text
+    response = await txn(served, kv("set", "a", "1"), kv("get", "b"), *later)
+    assert response.status == 500
+    assert "took effect" in response.text

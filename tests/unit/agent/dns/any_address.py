@@ -1,8 +1,8 @@
-"""`unshare --net python -m tests.unit.agent.dns.any_address`: asks a server on all addresses at each of several.
+"""Query a DNS server that is bound to the wildcard address, at several addresses of the host.
 
-Who asks from a loopback address is told from others.
+    unshare --net python -m tests.unit.agent.dns.any_address
 
-The asking sockets are connected, as most clients' are: an answer from another address never reaches them.
+The clients' sockets are connected, so they receive only responses from the address that they queried.
 """
 
 import asyncio
@@ -21,40 +21,40 @@ from tests.unit.agent.dns.catalog import large
 ADDRESSES = {"0.0.0.0": ["127.0.0.5", "10.99.0.1"], "::": ["127.0.0.5", "10.99.0.1", "::1", "fd99::1"]}
 
 
-async def ask(asked: str, port: int) -> int:
-    family = socket.AF_INET6 if ":" in asked else socket.AF_INET
+async def ask(address: str, port: int) -> int:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
     loop = asyncio.get_running_loop()
-    with socket.socket(family, socket.SOCK_DGRAM) as asker:
-        asker.setblocking(False)
-        asker.connect((asked, port))
-        for _ in range(3):  # built, and then ready-made
-            asker.send(dns.message.make_query("big.service.coord", "A").to_wire())
+    with socket.socket(family, socket.SOCK_DGRAM) as client:
+        client.setblocking(False)
+        client.connect((address, port))
+        for _ in range(3):  # the later responses come from the packet cache
+            client.send(dns.message.make_query("big.service.coord", "A").to_wire())
             async with asyncio.timeout(30):
-                answer = dns.message.from_wire(await loop.sock_recv(asker, 4096))
+                answer = dns.message.from_wire(await loop.sock_recv(client, 4096))
     return len(answer.answer[0])
 
 
-def check_who_is_near(everywhere: str, asked: str) -> None:
-    (udp, tcp), family = bind_pair(everywhere, 0, "test"), socket.AF_INET6 if ":" in asked else socket.AF_INET
-    with udp, tcp, socket.socket(family, socket.SOCK_DGRAM) as asker:
+def check_loopback_detection(wildcard: str, address: str) -> None:
+    (udp, tcp), family = bind_pair(wildcard, 0, "test"), socket.AF_INET6 if ":" in address else socket.AF_INET
+    with udp, tcp, socket.socket(family, socket.SOCK_DGRAM) as client:
         datagrams = Datagrams(udp)
-        asker.bind((asked, 0))
-        asker.sendto(b"00question", (asked, udp.getsockname()[1]))
+        client.bind((address, 0))
+        client.sendto(b"00question", (address, udp.getsockname()[1]))
         assert datagrams.receive() == [b"question"]
-        assert datagrams.from_loopback(1) == [asked.startswith("127.") or asked == "::1"]
-        assert datagrams.host(datagrams.sender(0)).removeprefix("::ffff:") == asked
+        assert datagrams.from_loopback(1) == [address.startswith("127.") or address == "::1"]
+        assert datagrams.host(datagrams.sender(0)).removeprefix("::ffff:") == address
 
 
 async def main() -> None:
     settings = DnsSettings()
-    for everywhere, asked in ADDRESSES.items():
-        for one in asked:
-            check_who_is_near(everywhere, one)
+    for wildcard, addresses in ADDRESSES.items():
+        for address in addresses:
+            check_loopback_detection(wildcard, address)
         async with asyncio.TaskGroup() as group:
-            sockets = bind_pair(everywhere, 0, "test")
+            sockets = bind_pair(wildcard, 0, "test")
             async with DnsServer(Resolver(large(3), settings), sockets, group.create_task) as server:
                 port = int(server.address.rpartition(":")[2])
-                assert [await ask(one, port) for one in asked] == [3] * len(asked)
+                assert [await ask(address, port) for address in addresses] == [3] * len(addresses)
 
 
 if __name__ == "__main__":

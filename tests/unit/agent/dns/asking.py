@@ -1,4 +1,4 @@
-"""Asks a resolver as dnspython does, without a socket."""
+"""A DNS client that calls the agent's resolver directly, without a socket."""
 
 import random
 
@@ -32,14 +32,14 @@ class Asker:
         size: int = 0,
         options: tuple[dns.edns.Option, ...] = (),
     ) -> dns.message.Message:
-        """`size`: of the UDP payload, with EDNS; 0 without EDNS. `far`: from another host."""
+        """Send a query. `size` is the EDNS payload size, or 0 for no EDNS. With `far`, the query comes from another host."""
         query = dns.message.make_query(name, qtype, use_edns=0 if size else -1, payload=size, options=list(options))
         transport = Transport.TCP if tcp else Transport.UDP if far else Transport.LOOPBACK
         reply = self.resolver.reply(query.to_wire(), transport, "192.0.2.1" if far else "127.0.0.1")
         assert not isinstance(reply, PendingQuery), f"no view for {reply.missing}"
         answer = dns.message.from_wire(reply)
         assert answer.id == query.id
-        # The question comes back byte for byte, in the case it was asked in.
+        # The response repeats the question byte for byte, including its case.
         assert reply[12 : 12 + len(query.question[0].name.to_wire() or b"")] == query.question[0].name.to_wire()
         return answer
 
@@ -50,5 +50,5 @@ class Asker:
 
 
 def strings(section: list[dns.rrset.RRset]) -> list[str]:
-    """Records as text, sorted: `owner ttl class type data`."""
+    """Return the records as sorted lines of the form `owner ttl class type data`."""
     return sorted(line for rrset in section for line in rrset.to_text().splitlines())

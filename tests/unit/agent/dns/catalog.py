@@ -1,4 +1,4 @@
-"""A catalog made by hand, in the place of the agent's cache: for the tests of DNS and its bench."""
+"""An in-memory catalog that replaces the agent's cache in DNS tests and benchmarks."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -39,13 +39,13 @@ def server(name: str, address: str) -> ServerInfo:
 
 
 class HandmadeCatalog:
-    """Knows all it was given, and that there is nothing else; what is in `unknown` it can't get."""
+    """Answers queries from what was added. The queries in `unknown` are cache misses."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, NodeInfo] = {}
         self._services: dict[str, list[HealthEntry]] = {}
         self._results: dict[Query, QueryResult] = {}
-        self.places: dict[str, Coordinate] = {}
+        self.coordinates: dict[str, Coordinate] = {}
         self.prepared: dict[str, PreparedQuery] = {}
         self.server_list: tuple[ServerInfo, ...] = ()
         self.unknown: set[Query] = {ListServices()}
@@ -54,7 +54,7 @@ class HandmadeCatalog:
         self.flooded = False
         self.waited_for: list[Query] = []
         self.joined: dict[str, HandmadeCatalog | None] = {}
-        """Other datacenters by name, the nearest first. None: it can't be reached."""
+        """Other datacenters by name, the nearest first. None stands for an unreachable one."""
 
     def add_node(self, info: NodeInfo) -> None:
         self._nodes[info.node.lower()] = info
@@ -112,10 +112,10 @@ class HandmadeCatalog:
 
     def _result(self, query: Query) -> QueryResult:
         if isinstance(query, ListCoordinates):
-            return Coordinates(tuple(self.places.items()))
+            return Coordinates(tuple(self.coordinates.items()))
         if isinstance(query, FindPreparedQuery):
-            found = self.prepared.get(query.name)
-            return PreparedQueries((PreparedQueryInfo("id", found, 1, 1),) if found else ())
+            prepared = self.prepared.get(query.name)
+            return PreparedQueries((PreparedQueryInfo("id", prepared, 1, 1),) if prepared else ())
         if isinstance(query, ServiceHealth) and query.address:
             known = (entry for entries in self._services.values() for entry in entries)
             return Health(tuple(entry for entry in known if entry.service.service.address == query.address))
@@ -135,6 +135,7 @@ class HandmadeCatalog:
 
 
 def large(count: int, prefix: str = "10.0", meta: dict[str, str] | None = None) -> HandmadeCatalog:
+    """Return a catalog with `count` passing instances of the service `big`."""
     catalog = HandmadeCatalog()
     for number in range(count):
         address = f"{prefix}.{number // 250}.{number % 250 + 1}" if "." in prefix else f"{prefix}::{number + 1:x}"

@@ -13,28 +13,28 @@ import dns.message
 import dns.rcode
 
 from coordd.messages.command import ServiceDefinition
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.sockets import HOST
 
 PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")
-START_S = 50
 
 
-def shown(program: str, port: int) -> str:
-    """The configuration in docs/dns.md, for an agent on another port."""
-    found = re.search(rf"```{program}\n(.*?)```", PAGE, re.DOTALL)
-    assert "8600" in found[1]
-    return found[1].replace("8600", str(port))
+def documented_config(program: str, port: int) -> str:
+    """Return a program's configuration from docs/dns.md, with the agent's port replaced."""
+    block = re.search(rf"```{program}\n(.*?)```", PAGE, re.DOTALL)
+    assert "8600" in block[1]
+    return block[1].replace("8600", str(port))
 
 
 def catalog() -> HandmadeCatalog:
-    made = HandmadeCatalog()
-    made.server_list = (server("s1", "127.0.0.1"),)
+    result = HandmadeCatalog()
+    result.server_list = (server("s1", "127.0.0.1"),)
     for number in (1, 2):
         host = node(f"h{number}", f"10.0.0.{number}")
-        made.add(host, ServiceDefinition(f"web{number}", "web", ("v1.2",), port=8000 + number), "passing")
-    return made
+        result.add(host, ServiceDefinition(f"web{number}", "web", ("v1.2",), port=8000 + number), "passing")
+    return result
 
 
 @contextlib.asynccontextmanager
@@ -49,8 +49,8 @@ async def running(program: str, *arguments: str) -> AsyncIterator[None]:
 
 
 async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message.Message:
-    """Ask until there is an answer other than SERVFAIL: the program may just be starting."""
-    async with asyncio.timeout(START_S):
+    """Repeat a query until the response is not SERVFAIL, since the program may still be starting."""
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             with contextlib.suppress(dns.exception.Timeout, OSError):
                 query = dns.message.make_query(name, qtype, use_edns=0)
@@ -61,7 +61,7 @@ async def ask(port: int, name: str, qtype: str, host: str = HOST) -> dns.message
 
 
 async def check_names(port: int, host: str = HOST) -> None:
-    """Names of every depth, and the targets of SRV records, as a program asks for them one after the other."""
+    """Resolve names of every depth, and the targets of SRV records."""
 
     async def ask_here(name: str, qtype: str) -> dns.message.Message:
         return await ask(port, name, qtype, host)

@@ -1,8 +1,9 @@
-"""`python -m tests.unit.agent.dns.random_packets --packets 1000000 --seed 1`: broken packets at the DNS of an agent.
+"""Fuzz the agent's DNS resolver with mutated queries.
 
-Each packet is a good question with some of its bytes changed, cut, doubled or joined with those of another. After each one:
-no error in the program, no answer that dnspython can't read, none larger than was asked for. At the end: what is kept has
-its bounds, and the process has not grown since the first tenth.
+    python -m tests.unit.agent.dns.random_packets --packets 1000000 --seed 1
+
+No packet may cause an internal error, a response that dnspython can't parse, or one above the requested size. At the
+end, the packet cache must be within its limits, and memory must not have grown since the first tenth of the run.
 """
 
 import argparse
@@ -55,14 +56,14 @@ class Outcome:
 
 
 def catalog() -> HandmadeCatalog:
-    made = HandmadeCatalog()
-    made.server_list = (server("s1", "10.7.0.1"),)
-    made.prepared = {"q": PreparedQuery("web")}
-    made.add(node("h1", "10.0.0.1", {"k": "v" * 100}), ServiceDefinition("web", "web", ("v1",), port=80), "passing")
-    made.add(node("h1", "10.0.0.1"), ServiceDefinition("out", "outside", address="web.service.coord"), "passing")
+    result = HandmadeCatalog()
+    result.server_list = (server("s1", "10.7.0.1"),)
+    result.prepared = {"q": PreparedQuery("web")}
+    result.add(node("h1", "10.0.0.1", {"k": "v" * 100}), ServiceDefinition("web", "web", ("v1",), port=80), "passing")
+    result.add(node("h1", "10.0.0.1"), ServiceDefinition("out", "outside", address="web.service.coord"), "passing")
     for number in range(40):
-        made.add(node(f"b{number}", f"fd00::{number:x}"), ServiceDefinition("big", "big", port=number), "passing")
-    return made
+        result.add(node(f"b{number}", f"fd00::{number:x}"), ServiceDefinition("big", "big", port=number), "passing")
+    return result
 
 
 def question(rng: random.Random) -> bytes:
@@ -76,7 +77,7 @@ def question(rng: random.Random) -> bytes:
     ).to_wire()
 
 
-def broken(rng: random.Random, good: bytes, other: bytes) -> bytes:
+def mutate(rng: random.Random, good: bytes, other: bytes) -> bytes:
     packet = bytearray(good)
     for _ in range(rng.randrange(5)):
         at = rng.randrange(2, len(packet))
@@ -86,7 +87,7 @@ def broken(rng: random.Random, good: bytes, other: bytes) -> bytes:
         elif kind == 1:
             packet[at] ^= 1 << rng.randrange(8)
         elif kind == 2:
-            packet[at : at + 2] = bytes([0xC0 | rng.randrange(64), rng.randrange(256)])  # a pointer to anywhere
+            packet[at : at + 2] = bytes([0xC0 | rng.randrange(64), rng.randrange(256)])  # a random compression pointer
         elif kind == 3:
             packet[at:at] = packet[at : at + rng.randrange(64)]
         elif kind == 4:
@@ -98,8 +99,8 @@ def broken(rng: random.Random, good: bytes, other: bytes) -> bytes:
     return bytes(packet)
 
 
-def asks_for_no_subnet(packet: bytes) -> bool:
-    """By a client subnet of no family (RFC 7871, 7.1.2), which dnspython can't read."""
+def has_empty_client_subnet(packet: bytes) -> bool:
+    """Return whether the query has a client subnet of family 0 (RFC 7871, 7.1.2), which dnspython can't parse."""
     try:
         edns = read_question(packet).edns
     except MalformedQuery:
@@ -107,8 +108,7 @@ def asks_for_no_subnet(packet: bytes) -> bool:
     return edns is not None and edns.subnet[:2] == b"\0\0"
 
 
-def limit(packet: bytes, transport: Transport, settings: DnsSettings) -> int:
-    """How large an answer may be."""
+def max_response_size(packet: bytes, transport: Transport, settings: DnsSettings) -> int:
     if transport is Transport.TCP:
         return 65_535
     try:
@@ -120,14 +120,14 @@ def limit(packet: bytes, transport: Transport, settings: DnsSettings) -> int:
 
 
 def run(packets: int, seed: int) -> Outcome:
-    """Raises: AssertionError with the packet."""
+    """Send mutated packets. An AssertionError includes the packet that failed."""
     rng, outcome = random.Random(seed), Outcome()
     settings = DnsSettings(packet_cache_entries=1_000)
     resolver = Resolver(catalog(), settings, random.Random(seed))
     good = [question(rng) for _ in range(2_000)]
     before = 0
     for number in range(packets):
-        packet = broken(rng, rng.choice(good), rng.choice(good))
+        packet = mutate(rng, rng.choice(good), rng.choice(good))
         transport = rng.choice(list(Transport))
         began = time.thread_time()
         try:
@@ -135,15 +135,15 @@ def run(packets: int, seed: int) -> Outcome:
             took = time.thread_time() - began
             assert not isinstance(reply, PendingQuery)
             assert not resolver.counters.failed
-            if reply is not None and asks_for_no_subnet(packet):
+            if reply is not None and has_empty_client_subnet(packet):
                 outcome.replies["no subnet"] += 1
             elif reply is not None:
                 message = dns.message.from_wire(reply, ignore_trailing=False)
                 outcome.replies[message.rcode().name] += 1
-                assert len(reply) <= limit(packet, transport, settings)
+                assert len(reply) <= max_response_size(packet, transport, settings)
             else:
                 outcome.replies["no reply"] += 1
-            _addresses(packet, 12)  # what reads the answers of other name servers
+            _addresses(packet, 12)  # the parser for upstream responses
         except Exception as error:
             raise AssertionError(f"seed {seed}, packet {number}, {transport.value}: {packet.hex()}") from error
         outcome.seconds += took

@@ -1,7 +1,9 @@
-"""`unshare --net --mount python -m tests.unit.agent.dns.resolved PROGRAM`: systemd-resolved, as docs/dns.md configures it.
+"""Check systemd-resolved with the configuration in docs/dns.md.
 
-It answers at 127.0.0.53:53, has a user of its own and reads the host's files: so it gets a network and files of its own. It
-asks nobody while no interface but loopback is up.
+    unshare --net --mount python -m tests.unit.agent.dns.resolved PROGRAM
+
+It listens on 127.0.0.53:53, runs as its own user and reads the host's files, so it gets its own network and mount
+namespaces. It sends no queries while only the loopback interface is up.
 """
 
 import asyncio
@@ -12,9 +14,9 @@ from pathlib import Path
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.programs import catalog, check_names, running, shown
+from tests.unit.agent.dns.programs import catalog, check_names, documented_config, running
 
-OWN = """
+SETUP = """
 ip link set lo up
 ip link add one type veth peer name two
 ip link set one up
@@ -39,11 +41,11 @@ async def main(program: str) -> None:
         async with DnsServer(resolver, bind("127.0.0.1:8600"), group.create_task), running(program):
             await check_names(53, "127.0.0.53")
             getent = await asyncio.create_subprocess_exec("getent", "hosts", "h1.node.coord", stdout=subprocess.PIPE)
-            told, _ = await getent.communicate()
-            assert told.split() == [b"10.0.0.1", b"h1.node.coord"]
+            output, _ = await getent.communicate()
+            assert output.split() == [b"10.0.0.1", b"h1.node.coord"]
 
 
 if __name__ == "__main__":
-    subprocess.run(["sh", "-e", "-c", OWN], check=True, stdout=subprocess.DEVNULL)
-    Path("/run/systemd/resolved.conf.d/coord.conf").write_text(shown("resolved", 8600), encoding="utf-8")
+    subprocess.run(["sh", "-e", "-c", SETUP], check=True, stdout=subprocess.DEVNULL)
+    Path("/run/systemd/resolved.conf.d/coord.conf").write_text(documented_config("resolved", 8600), encoding="utf-8")
     asyncio.run(main(sys.argv[1]))

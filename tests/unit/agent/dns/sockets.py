@@ -14,6 +14,7 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.settings import DnsSettings
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.dns.catalog import HandmadeCatalog
 
 HOST = "127.0.0.1"
@@ -33,8 +34,8 @@ def question(name: str = "big.service.coord", qtype: str = "A") -> dns.message.M
     return dns.message.make_query(name, qtype)
 
 
-async def udp(port: int, query: dns.message.Message, patience_s: float = 60) -> dns.message.Message:
-    return await dns.asyncquery.udp(query, HOST, port=port, timeout=patience_s)
+async def udp(port: int, query: dns.message.Message) -> dns.message.Message:
+    return await dns.asyncquery.udp(query, HOST, port=port, timeout=TIMEOUT_S)
 
 
 Reply = Callable[[dns.message.Message], list[bytes]]
@@ -50,10 +51,10 @@ def answer(query: dns.message.Message, count: int = 1, rcode: int = 0) -> bytes:
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """Sends what `reply` gives. `asked` holds each question with the port that it came from."""
+    """Responds with the packets that `reply` returns. `queries` holds each query and its source port."""
 
     def __init__(self, reply: Reply) -> None:
-        self.asked: list[tuple[dns.message.Message, int]] = []
+        self.queries: list[tuple[dns.message.Message, int]] = []
         self.address = ""
         self._reply = reply
 
@@ -63,7 +64,7 @@ class NameServer(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         query = dns.message.from_wire(data)
-        self.asked.append((query, addr[1]))
+        self.queries.append((query, addr[1]))
         for reply in self._reply(query):
             self._transport.sendto(reply, addr)
 

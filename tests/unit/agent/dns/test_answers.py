@@ -1,4 +1,4 @@
-"""What each kind of name answers, asked with dnspython. The expectations are Consul's behaviour."""
+"""DNS responses for each kind of name. The expected values are Consul's."""
 
 import dns.flags
 import dns.message
@@ -21,19 +21,19 @@ SOA = "coord. 0 IN SOA ns.coord. hostmaster.coord. "
 
 @pytest.fixture
 def catalog() -> HandmadeCatalog:
-    made = HandmadeCatalog()
+    result = HandmadeCatalog()
     h1 = node("h1", "10.0.0.1", {"rack": "r1"})
     h2 = node("h2", "10.0.0.2")
     h3 = node("h3", "fd00::3")
-    made.add(h1, ServiceDefinition("web1", "web", tags=("Blue", "v1.2"), port=80), "passing")
-    made.add(h2, ServiceDefinition("web2", "web", port=81, address="10.9.9.9", weight_warning=3), "warning")
-    made.add(h2, ServiceDefinition("web3", "web", tags=("blue",), port=82), "passing", "critical")
-    made.add(h3, ServiceDefinition("six", "six", port=6), "passing")
-    made.add(h1, ServiceDefinition("down", "down", port=1), "critical")
-    made.add(h1, ServiceDefinition("outside", "outside", port=5, address="db.example.com"), "passing")
-    made.add(h1, ServiceDefinition("inside", "inside", port=5, address="h2.node.coord"), "passing")
-    made.add(h1, ServiceDefinition("self", "self", port=5, address="self.service.coord"), "passing")
-    made.add(
+    result.add(h1, ServiceDefinition("web1", "web", tags=("Blue", "v1.2"), port=80), "passing")
+    result.add(h2, ServiceDefinition("web2", "web", port=81, address="10.9.9.9", weight_warning=3), "warning")
+    result.add(h2, ServiceDefinition("web3", "web", tags=("blue",), port=82), "passing", "critical")
+    result.add(h3, ServiceDefinition("six", "six", port=6), "passing")
+    result.add(h1, ServiceDefinition("down", "down", port=1), "critical")
+    result.add(h1, ServiceDefinition("outside", "outside", port=5, address="db.example.com"), "passing")
+    result.add(h1, ServiceDefinition("inside", "inside", port=5, address="h2.node.coord"), "passing")
+    result.add(h1, ServiceDefinition("self", "self", port=5, address="self.service.coord"), "passing")
+    result.add(
         h1,
         ServiceDefinition(
             "dual",
@@ -44,15 +44,15 @@ def catalog() -> HandmadeCatalog:
         ),
         "passing",
     )
-    made.add_node(node("rack.h9", "10.0.0.9"))
-    made.add_node(node("alias", "h1.node.coord"))
-    made.server_list = (
+    result.add_node(node("rack.h9", "10.0.0.9"))
+    result.add_node(node("alias", "h1.node.coord"))
+    result.server_list = (
         server("s1", "10.7.0.1"),
         server("s2", "10.7.0.2"),
         server("s3", "10.7.0.3"),
         server("s4", "10.7.0.4"),
     )
-    return made
+    return result
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-def test_addresses_of_a_service_without_critical_instances(asker: Asker) -> None:
+def test_service_lookup_omits_critical_instances(asker: Asker) -> None:
     reply = asker.ask("web.service.coord")
     assert strings(reply.answer) == ["web.service.coord. 0 IN A 10.0.0.1", "web.service.coord. 0 IN A 10.9.9.9"]
     assert reply.flags & dns.flags.AA
@@ -134,7 +134,7 @@ ANSWERS: dict[tuple[str, str], tuple[list[str], list[str]]] = {
 
 
 @pytest.mark.parametrize(("name", "qtype"), ANSWERS)
-def test_what_is_answered(asker: Asker, name: str, qtype: str) -> None:
+def test_answer_and_additional_records_match_consul(asker: Asker, name: str, qtype: str) -> None:
     reply = asker.ask(name, qtype)
 
     def short(section: list[dns.rrset.RRset]) -> list[str]:
@@ -144,8 +144,8 @@ def test_what_is_answered(asker: Asker, name: str, qtype: str) -> None:
     assert (short(reply.answer), short(reply.additional)) == tuple(map(sorted, ANSWERS[name, qtype]))
 
 
-def test_names_end_as_the_question_does() -> None:
-    """So they become pointers into it also for resolvers that draw the case of each letter."""
+def test_records_use_the_domain_case_of_the_question() -> None:
+    """Name compression then also works for resolvers that randomize case (DNS 0x20)."""
     catalog = HandmadeCatalog()
     catalog.add(node("H1", "10.0.0.1", {"k": "v"}), ServiceDefinition("w", "w", port=1), "passing")
     catalog.server_list = (server("S1", "10.7.0.1"),)
@@ -157,7 +157,7 @@ def test_names_end_as_the_question_does() -> None:
     assert strings(asker.ask("x.CoOrD").authority)[0].startswith(SOA)
 
 
-def test_targets_answer_when_asked_on_their_own(asker: Asker) -> None:
+def test_srv_targets_resolve(asker: Asker) -> None:
     for rrset in asker.ask("web.service.coord", "SRV").answer:
         for record in rrset:
             assert asker.ask(record.target.to_text()).answer
@@ -183,14 +183,14 @@ def test_srv_may_leave_out_the_word_service(asker: Asker, name: str) -> None:
         ("web.service.dc1.peer.coord", "A"),
         ("web.service.a.b.dc1.coord", "A"),
         ("web.coord", "A"),
-        ("nobody.node.coord", "A"),
+        ("unknown.node.coord", "A"),
         ("h1.node.dc2.coord", "A"),
         ("zzzzzzzz.addr.coord", "A"),
         ("web.virtual.coord", "A"),
         ("x.query.coord", "A"),
     ],
 )
-def test_names_that_do_not_exist(asker: Asker, name: str, qtype: str) -> None:
+def test_unknown_names_get_nxdomain(asker: Asker, name: str, qtype: str) -> None:
     assert is_no_such_name(asker.ask(name, qtype))
 
 
@@ -208,7 +208,7 @@ INNER_NAMES = [
 
 
 @pytest.mark.parametrize("name", INNER_NAMES)
-def test_names_that_only_have_others_below_them(catalog: HandmadeCatalog, name: str) -> None:
+def test_empty_non_terminals_get_nodata_except_under_consul(catalog: HandmadeCatalog, name: str) -> None:
     reply = Asker(catalog).ask(name)
     assert (reply.rcode(), reply.answer, len(reply.authority)) == (dns.rcode.NOERROR, [], 1)
     under_consul = name.replace("coord", "consul")
@@ -216,19 +216,19 @@ def test_names_that_only_have_others_below_them(catalog: HandmadeCatalog, name: 
     assert Asker(catalog, DnsSettings(nxdomain_above_names=())).ask(under_consul).rcode() == dns.rcode.NOERROR
 
 
-def test_soa_is_of_the_domain_that_was_asked(asker: Asker) -> None:
+def test_soa_matches_the_queried_domain(asker: Asker) -> None:
     assert is_no_such_name(asker.ask("nothing.service.consul"), "consul")
 
 
 @pytest.mark.parametrize("qtype", ["MX", "CNAME", "PTR", "HTTPS"])
-def test_types_that_a_service_does_not_have(asker: Asker, qtype: str) -> None:
+def test_unsupported_record_type_gets_nodata(asker: Asker, qtype: str) -> None:
     reply = asker.ask("web.service.coord", qtype)
     assert reply.rcode() == dns.rcode.NOERROR
     assert not reply.answer
     assert strings(reply.authority)[0].startswith(SOA)
 
 
-def test_a_family_that_a_service_does_not_have(asker: Asker) -> None:
+def test_missing_address_family_gets_nodata(asker: Asker) -> None:
     reply = asker.ask("web.service.coord", "AAAA")
     assert (reply.rcode(), reply.answer) == (dns.rcode.NOERROR, [])
     assert strings(reply.authority)[0].startswith(SOA)
@@ -236,11 +236,11 @@ def test_a_family_that_a_service_does_not_have(asker: Asker) -> None:
 
 
 @pytest.mark.parametrize("qtype", ["ANY", "TXT"])
-def test_any_and_oddly_txt_give_addresses(asker: Asker, qtype: str) -> None:
+def test_any_and_txt_queries_for_a_service_return_addresses(asker: Asker, qtype: str) -> None:
     assert len(asker.ask("web.service.coord", qtype).answer[0]) == 2
 
 
-def test_a_nodes_tagged_address_has_a_name_of_its_own_in_srv_records() -> None:
+def test_srv_target_for_a_tagged_node_address_is_an_addr_name() -> None:
     catalog = HandmadeCatalog()
     both = node("both", "10.0.0.1", tagged={"lan_ipv4": "10.0.0.1", "lan_ipv6": "fd00::1"})
     catalog.add(both, ServiceDefinition("a", "a", port=80), "passing")
@@ -250,7 +250,7 @@ def test_a_nodes_tagged_address_has_a_name_of_its_own_in_srv_records() -> None:
     assert strings(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
 
 
-def test_ipv4_address_is_also_the_tagged_address_without_an_ipv6_address() -> None:
+def test_tagged_ipv4_address_replaces_a_host_name() -> None:
     catalog = HandmadeCatalog()
     far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.7"})
     own = ServiceDefinition("b", "b", port=80, address="b.example.com", tagged_addresses={"lan_ipv4": ("10.0.0.8", 1)})
@@ -265,18 +265,18 @@ def test_ipv4_address_is_also_the_tagged_address_without_an_ipv6_address() -> No
 
 
 def test_invalid_host_address_has_no_records() -> None:
-    """From before the catalog looked at them."""
+    """Older versions did not validate addresses."""
     catalog = HandmadeCatalog()
     for name, address in (("a", "http://10.0.0.2"), ("b", "10.0.0.3")):
         service = ServiceDefinition(name, "web", port=80, address=address)
-        catalog.add(node(name, f"{name} is no host"), service, "passing")
+        catalog.add(node(name, f"{name} is not a host"), service, "passing")
     asker = Asker(catalog)
     assert strings(asker.ask("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
     assert len(asker.ask("web.service.coord", "SRV").answer) == 1
     assert not asker.ask("a.node.coord", "A").answer
 
 
-def test_an_ipv4_address_that_is_written_as_ipv6() -> None:
+def test_ipv4_mapped_address_gets_an_a_record() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("h1", "::ffff:10.0.0.1"), ServiceDefinition("a", "a", port=80), "passing")
     asker = Asker(catalog)
@@ -284,7 +284,7 @@ def test_an_ipv4_address_that_is_written_as_ipv6() -> None:
     assert asker.ask("1.0.0.10.in-addr.arpa", "PTR").answer
 
 
-def test_wan_addresses_for_those_outside() -> None:
+def test_wan_addresses_setting_selects_wan_addresses() -> None:
     catalog = HandmadeCatalog()
     h1 = node("h1", "10.0.0.1", tagged={"wan": "192.0.2.1", "wan_ipv6": "2001:db8::1"})
     own = {"wan": ("192.0.2.9", 8080), "lan_ipv4": ("10.0.0.9", 80)}
@@ -310,7 +310,7 @@ def test_wan_addresses_for_those_outside() -> None:
     assert strings(srv.answer) == ["b.service.coord. 0 IN SRV 1 1 8080 c0000209.addr.dc1.coord."]
 
 
-def test_instances_on_a_node_with_a_host_name(catalog: HandmadeCatalog) -> None:
+def test_srv_target_is_the_host_name_of_its_node(catalog: HandmadeCatalog) -> None:
     catalog.add(node("far", "far.example.com"), ServiceDefinition("far", "far", port=7), "passing")
     catalog.add(node("alias", "h1.node.coord"), ServiceDefinition("near", "near", port=8), "passing")
     asker = Asker(catalog)
@@ -319,12 +319,12 @@ def test_instances_on_a_node_with_a_host_name(catalog: HandmadeCatalog) -> None:
     assert not far.additional
     assert strings(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
     assert strings(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
-    # A node's own name tells also the metadata of the node that it leads to, a service's doesn't.
+    # A node lookup includes the metadata of the CNAME's target. A service lookup does not.
     assert len(asker.ask("alias.node.coord").answer) == 3
     assert len(asker.ask("near.service.coord").answer) == 2
 
 
-def test_an_alias_comes_with_the_family_that_was_asked_for_or_with_the_other(catalog: HandmadeCatalog) -> None:
+def test_cname_target_prefers_the_queried_address_family(catalog: HandmadeCatalog) -> None:
     both = {"lan_ipv4": "10.0.0.9", "lan_ipv6": "fd00::9"}
     catalog.add_node(node("both", "10.0.0.9", tagged=both))
     catalog.add_node(node("alias", "both.node.coord"))
@@ -339,8 +339,8 @@ def test_an_alias_comes_with_the_family_that_was_asked_for_or_with_the_other(cat
         assert address in strings(asker.ask(f"{name}.node.coord", qtype).answer)
 
 
-def test_srv_leads_to_the_ipv6_address_of_a_service_that_has_both(catalog: HandmadeCatalog) -> None:
-    """As in Consul, also if that is its main address."""
+def test_srv_target_of_a_dual_stack_service_is_its_ipv6_address(catalog: HandmadeCatalog) -> None:
+    """As in Consul, this holds even if the IPv6 address is the service's main address."""
     tagged = {"lan_ipv4": ("10.5.5.5", 2), "lan_ipv6": ("fd00::5", 1)}
     definition = ServiceDefinition("main6", "main6", port=1, address="fd00::5", tagged_addresses=tagged)
     catalog.add(node("h1", "10.0.0.1"), definition, "passing")
@@ -348,36 +348,36 @@ def test_srv_leads_to_the_ipv6_address_of_a_service_that_has_both(catalog: Handm
     assert strings(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
 
 
-def test_an_alias_that_lacks_the_family_asked_for_comes_with_the_other(catalog: HandmadeCatalog) -> None:
+def test_cname_target_falls_back_to_the_other_address_family(catalog: HandmadeCatalog) -> None:
     catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
     catalog.add_node(node("alias", "half.node.coord"))
     answer = strings(Asker(catalog).ask("alias.node.coord", "AAAA").answer)
     assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN A 10.0.0.9"]
 
 
-def test_an_alias_of_a_service_leads_to_its_instances_in_every_order(catalog: HandmadeCatalog) -> None:
+def test_cname_to_a_service_shuffles_its_instances(catalog: HandmadeCatalog) -> None:
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("www", "www", address="web.service.coord"), "passing")
     asker = Asker(catalog)
     assert len({asker.ask("www.service.coord").answer[1][0].address for _ in range(100)}) == 2
 
 
-def test_an_alias_of_a_prepared_query(catalog: HandmadeCatalog) -> None:
+def test_cname_to_a_prepared_query_is_followed(catalog: HandmadeCatalog) -> None:
     catalog.prepared = {"best.web": PreparedQuery("web", only_passing=True, ttl="7s")}
     catalog.add(node("far", "best.web.query.coord"), ServiceDefinition("far", "far", port=5), "passing")
     asker = Asker(catalog)
-    found = "best.web.query.coord. 0 IN A 10.0.0.1"
+    address = "best.web.query.coord. 0 IN A 10.0.0.1"
     for name in ("far.service.coord", "far.node.coord"):
-        assert strings(asker.ask(name).answer) == [found, f"{name}. 0 IN CNAME best.web.query.coord."]
-    assert strings(asker.ask("far.service.coord", "SRV").additional) == [found]
+        assert strings(asker.ask(name).answer) == [address, f"{name}. 0 IN CNAME best.web.query.coord."]
+    assert strings(asker.ask("far.service.coord", "SRV").additional) == [address]
 
 
-def test_a_service_that_leads_to_itself_has_the_address_of_its_node_for_that_family(catalog: HandmadeCatalog) -> None:
+def test_self_referencing_service_gets_its_node_address(catalog: HandmadeCatalog) -> None:
     far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.9"})
     catalog.add(far, ServiceDefinition("own", "own", port=7, address="own.service.coord"), "passing")
     assert strings(Asker(catalog).ask("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
 
 
-def test_three_aliases_are_followed(catalog: HandmadeCatalog) -> None:
+def test_cname_chain_is_followed_three_times(catalog: HandmadeCatalog) -> None:
     for number in range(9):
         catalog.add_node(node(f"x{number}", f"x{number + 1}.node.coord"))
     reply = Asker(catalog).ask("x0.node.coord")
@@ -385,17 +385,17 @@ def test_three_aliases_are_followed(catalog: HandmadeCatalog) -> None:
 
 
 def test_cname_loop_terminates(catalog: HandmadeCatalog) -> None:
-    for one, other in (("x", "y"), ("y", "x")):
-        catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(one, one, address=f"{other}.service.coord"), "passing")
+    for name, other in (("x", "y"), ("y", "x")):
+        catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name, address=f"{other}.service.coord"), "passing")
     assert len(Asker(catalog).ask("x.service.coord").answer) == 2
 
 
-def test_only_passing(catalog: HandmadeCatalog) -> None:
+def test_only_passing_omits_warning_instances(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(only_passing=True))
     assert strings(asker.ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
 
 
-def test_ttl_by_the_longest_name_that_fits(catalog: HandmadeCatalog) -> None:
+def test_service_ttl_uses_the_longest_matching_pattern(catalog: HandmadeCatalog) -> None:
     names = [("*", 1), ("we*", 2), ("w*", 3), ("web", 4), ("six*", 6)]
     settings = DnsSettings(node_ttl_s=9, service_ttl=tuple(ServiceTtl(name=name, ttl_s=ttl) for name, ttl in names))
     asker = Asker(catalog, settings)
@@ -408,7 +408,7 @@ def test_ttl_by_the_longest_name_that_fits(catalog: HandmadeCatalog) -> None:
     assert settings.service_ttl_of("wet") == 2
 
 
-def test_each_address_once_and_each_port_once() -> None:
+def test_duplicate_addresses_and_ports_are_removed() -> None:
     catalog = HandmadeCatalog()
     for port in (1, 2, 2):
         catalog.add(node("h1", "10.0.0.1", {"k": "v"}), ServiceDefinition(f"w{port}", "w", port=port), "passing")
@@ -421,7 +421,7 @@ def test_each_address_once_and_each_port_once() -> None:
     assert int.from_bytes(wire[10:12], "big") == 4
 
 
-def test_a_limit_of_addresses_counts_no_aliases() -> None:
+def test_record_limit_does_not_count_cnames() -> None:
     catalog = HandmadeCatalog()
     for number in range(1, 4):
         catalog.add(node(f"h{number}", f"10.0.0.{number}"), ServiceDefinition("w", "w", port=1), "passing")
@@ -459,7 +459,7 @@ def test_prepared_queries(catalog: HandmadeCatalog) -> None:
 # --- nodes, addresses, reverse names, the zone ------------------------------------------------------------------------
 
 
-def test_a_node_by_its_id_or_the_beginning_of_it(catalog: HandmadeCatalog) -> None:
+def test_node_is_found_by_id_or_id_prefix(catalog: HandmadeCatalog) -> None:
     node_id = "deadbeef-0000-0000-0000-000000000001"
     catalog.add_node(msgspec.structs.replace(node("known", "10.0.0.7"), node_id=node_id))
     asker = Asker(catalog)
@@ -468,7 +468,7 @@ def test_a_node_by_its_id_or_the_beginning_of_it(catalog: HandmadeCatalog) -> No
     assert asker.ask(f"{node_id[:7]}.node.coord").rcode() == dns.rcode.NXDOMAIN
 
 
-def test_metadata_can_be_left_out(catalog: HandmadeCatalog) -> None:
+def test_node_meta_txt_can_be_disabled(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(node_meta_txt=False))
     assert not asker.ask("h1.node.coord").additional
     assert not [line for line in strings(asker.ask("web.service.coord", "SRV").additional) if " TXT " in line]
@@ -476,14 +476,14 @@ def test_metadata_can_be_left_out(catalog: HandmadeCatalog) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "qtype"), [("h1.node.coord", "AAAA"), ("nobody.node.coord", "MX"), ("h1.node.coord", "SRV")]
+    ("name", "qtype"), [("h1.node.coord", "AAAA"), ("unknown.node.coord", "MX"), ("h1.node.coord", "SRV")]
 )
-def test_nodes_say_nothing_without_soa(asker: Asker, name: str, qtype: str) -> None:
+def test_node_nodata_response_has_no_soa(asker: Asker, name: str, qtype: str) -> None:
     reply = asker.ask(name, qtype)
     assert (reply.rcode(), reply.answer, reply.authority) == (dns.rcode.NOERROR, [], [])
 
 
-def test_addresses_in_names(asker: Asker) -> None:
+def test_addr_names_encode_addresses(asker: Asker) -> None:
     assert strings(asker.ask("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
     wrong = asker.ask("0a000001.addr.anything.coord", "AAAA")
     assert (wrong.answer, wrong.authority) == ([], [])
@@ -505,11 +505,11 @@ def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
 @pytest.mark.parametrize(
     "name", ["4.3.2.1.in-addr.arpa", "x.in-addr.arpa", "999.1.1.1.in-addr.arpa", "1.ip6.arpa", "arpa"]
 )
-def test_reverse_lookup_of_unknown_addresses(asker: Asker, name: str) -> None:
+def test_unknown_reverse_name_gets_nxdomain(asker: Asker, name: str) -> None:
     assert is_no_such_name(asker.ask(name, "PTR"))
 
 
-def test_the_zone(asker: Asker) -> None:
+def test_zone_has_soa_and_ns_records(asker: Asker) -> None:
     soa = asker.ask("whatever.service.coord", "SOA")
     assert strings(soa.answer)[0].startswith(SOA)
     assert len(soa.authority[0]) == 3
@@ -522,7 +522,7 @@ def test_the_zone(asker: Asker) -> None:
 
 @pytest.mark.parametrize("name", ["service.coord", "web.service.coord", "dc1.coord", "service.consul"])
 def test_no_ns_records_below_the_zone_apex(asker: Asker, name: str) -> None:
-    """BIND asks label by label, and takes the zone's own records here for an error."""
+    """BIND uses QNAME minimisation, and treats the zone's NS records at these names as an error."""
     ns = asker.ask(name, "NS")
     assert (ns.rcode(), ns.answer, len(ns.authority)) == (dns.rcode.NOERROR, [], 1)
 
@@ -554,7 +554,7 @@ def test_other_domains_are_refused(asker: Asker) -> None:
     assert reply.flags & dns.flags.RD
 
 
-def test_no_transfer(asker: Asker) -> None:
+def test_zone_transfer_is_not_implemented(asker: Asker) -> None:
     query = bytearray(dns.message.make_query("coord", "A").to_wire())
     query[-3] = 252
     wire = asker.wire(bytes(query))
@@ -562,17 +562,17 @@ def test_no_transfer(asker: Asker) -> None:
     assert wire[2] & 4, "AA"
 
 
-def test_a_domain_in_another_one(catalog: HandmadeCatalog) -> None:
+def test_alt_domain_may_be_below_the_domain(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog, DnsSettings(domain="consul", alt_domain="test.consul"))
     assert asker.ask("web.service.test.consul").answer
     srv = asker.ask("web.service.test.consul", "SRV")
     assert any(line.endswith("h1.node.dc1.test.consul.") for line in strings(srv.answer))
 
 
-# --- what is not known ------------------------------------------------------------------------------------------------
+# --- cache misses and errors ---
 
 
-def test_a_missing_view_is_named(catalog: HandmadeCatalog) -> None:
+def test_cache_miss_reports_the_missing_view(catalog: HandmadeCatalog) -> None:
     catalog.unknown.add(ServiceHealth("web"))
     packet = dns.message.make_query("WEB.service.coord", "A").to_wire()
     waiting = Asker(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1")
@@ -580,7 +580,7 @@ def test_a_missing_view_is_named(catalog: HandmadeCatalog) -> None:
 
 
 @pytest.mark.parametrize("name", ["coord", "a.b.coord", "x.query.a.b.coord", "web.service.a.b.coord", "example.com"])
-def test_names_that_nothing_can_have_need_no_view(catalog: HandmadeCatalog, name: str) -> None:
+def test_impossible_names_need_no_view(catalog: HandmadeCatalog, name: str) -> None:
     packet = dns.message.make_query(name, "A").to_wire()
     views_used: list[object] = []
     catalog.peek = lambda query: views_used.append(query)
@@ -589,7 +589,7 @@ def test_names_that_nothing_can_have_need_no_view(catalog: HandmadeCatalog, name
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_an_error_of_ours_is_servfail_and_is_not_kept(
+def test_internal_error_gets_servfail_and_is_not_cached(
     catalog: HandmadeCatalog, tcp: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     asker = Asker(catalog)
@@ -603,7 +603,7 @@ def test_an_error_of_ours_is_servfail_and_is_not_kept(
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_an_answer_that_can_not_be_written_is_servfail_and_is_not_kept(tcp: bool) -> None:
+def test_unencodable_response_gets_servfail_and_is_not_cached(tcp: bool) -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("w", "w", port=70_000), "passing")
     asker = Asker(catalog)
@@ -613,7 +613,7 @@ def test_an_answer_that_can_not_be_written_is_servfail_and_is_not_kept(tcp: bool
 
 
 @pytest.mark.parametrize(("status", "weight"), [("passing", 5), ("warning", 0)])
-def test_weight_by_status(status: CheckStatus, weight: int) -> None:
+def test_srv_weight_depends_on_status(status: CheckStatus, weight: int) -> None:
     catalog = HandmadeCatalog()
     service = ServiceDefinition("w", "w", port=1, weight_passing=5, weight_warning=0)
     catalog.add(node("h1", "10.0.0.1"), service, "passing", status)

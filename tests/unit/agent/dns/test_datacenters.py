@@ -1,4 +1,4 @@
-"""Names of other datacenters, and the way there when nothing here is healthy."""
+"""DNS lookups in other datacenters, and failover to them."""
 
 import dns.message
 import dns.rcode
@@ -20,7 +20,7 @@ def service(name: str = "web", address: str = "") -> ServiceDefinition:
 
 @pytest.fixture
 def catalog() -> HandmadeCatalog:
-    """Here `web` is down. In dc2 it is up, and reached from outside at 192.0.2.2; dc3 can't be reached."""
+    """Return a catalog in which `web` is critical. In dc2 it passes, with the WAN address 192.0.2.2. dc3 is unreachable."""
     here, there = HandmadeCatalog(), HandmadeCatalog()
     here.add(node("h1", "10.0.0.1"), service(), "critical")
     there.add(node("far", "10.2.0.1"), service(address="192.0.2.2"), "passing")
@@ -30,7 +30,7 @@ def catalog() -> HandmadeCatalog:
     return here
 
 
-def test_names_lead_to_another_datacenter(catalog: HandmadeCatalog) -> None:
+def test_remote_names_resolve(catalog: HandmadeCatalog) -> None:
     asker = Asker(catalog)
     for name in ("web.service.dc2.coord", "blue.web.service.dc2.dc.coord", "_web._tcp.service.DC2.coord"):
         assert strings(asker.ask(name).answer)[0].endswith(" 0 IN A 192.0.2.2")
@@ -42,7 +42,7 @@ def test_names_lead_to_another_datacenter(catalog: HandmadeCatalog) -> None:
     assert strings(asker.ask("standby.service.dc2.coord", "SRV").answer)[0].endswith("far.node.dc2.coord.")
 
 
-def test_a_query_of_another_datacenter_fails_over_from_there(catalog: HandmadeCatalog) -> None:
+def test_remote_prepared_query_fails_over_from_its_datacenter(catalog: HandmadeCatalog) -> None:
     there, third = catalog.joined["dc2"], HandmadeCatalog()
     catalog.joined["dc4"] = third
     for name in ("db", "cache"):
@@ -58,14 +58,14 @@ def test_a_query_of_another_datacenter_fails_over_from_there(catalog: HandmadeCa
     assert asker.ask("none.query.dc2.coord").rcode() == dns.rcode.NXDOMAIN
 
 
-def test_a_wan_address_that_an_agent_has_filled_in_hides_no_other(catalog: HandmadeCatalog) -> None:
+def test_default_wan_ipv4_address_does_not_hide_the_wan_address(catalog: HandmadeCatalog) -> None:
     there = catalog.joined["dc2"]
     tagged = {"wan_ipv4": ("10.2.0.9", 80), "wan": ("192.0.2.9", 81)}
     there.add(node("far", "10.2.0.1"), ServiceDefinition("db", "db", (), "10.2.0.9", 80, {}, tagged), "passing")
     assert strings(Asker(catalog).ask("db.service.dc2.coord").answer) == ["db.service.dc2.coord. 0 IN A 192.0.2.9"]
 
 
-def test_the_servers_of_another_datacenter_are_its_service_consul(catalog: HandmadeCatalog) -> None:
+def test_remote_servers_are_the_remote_consul_service(catalog: HandmadeCatalog) -> None:
     there = catalog.joined["dc2"]
     catalog.server_list = (server("alpha", "10.0.0.5"),)
     there.server_list = (server("beta", "10.2.0.5"), server("gamma", "10.2.0.6"))
@@ -83,7 +83,7 @@ def test_the_servers_of_another_datacenter_are_its_service_consul(catalog: Handm
     assert asker.ask("consul.service.dc3.coord").rcode() == dns.rcode.SERVFAIL
 
 
-def test_a_token_that_may_not_read_the_service_consul_sees_no_servers(catalog: HandmadeCatalog) -> None:
+def test_remote_servers_require_a_view_of_the_consul_service(catalog: HandmadeCatalog) -> None:
     catalog.joined["dc2"].server_list = (server("gamma", "10.2.0.6"),)
     catalog.unknown.add(RemoteQuery("dc2", ServiceHealth("consul")))
     for name in ("consul.service.dc2.coord", "gamma.node.dc2.coord"):
@@ -99,7 +99,7 @@ def test_missing_name_is_nxdomain_but_partitioned_datacenter_is_not(catalog: Han
     assert asker.ask("web.service.dc3.coord").rcode() == dns.rcode.SERVFAIL
 
 
-def test_the_names_of_datacenters_are_asked_for_once(catalog: HandmadeCatalog) -> None:
+def test_unknown_datacenter_needs_only_the_list_of_datacenters(catalog: HandmadeCatalog) -> None:
     catalog.unknown = {JoinedNames(), ListServices()}
     packet = dns.message.make_query("web.service.dc9.coord", "A").to_wire()
     reply = Asker(catalog).resolver.reply(packet, Transport.LOOPBACK, "127.0.0.1")
@@ -118,13 +118,13 @@ def test_the_names_of_datacenters_are_asked_for_once(catalog: HandmadeCatalog) -
         ((), ""),
     ],
 )
-def test_a_service_names_where_it_is_found_while_it_is_down(
+def test_service_fails_over_only_while_it_is_down(
     catalog: HandmadeCatalog, failover: tuple[str, ...], answer: str
 ) -> None:
     catalog.remove("web")
     catalog.add(node("h1", "10.0.0.1"), service(), "critical", failover=failover)
-    found = Asker(catalog).ask("web.service.coord")
-    assert strings(found.answer) == ([f"web.service.coord. 0 IN A {answer}"] if answer else [])
+    reply = Asker(catalog).ask("web.service.coord")
+    assert strings(reply.answer) == ([f"web.service.coord. 0 IN A {answer}"] if answer else [])
     catalog.add(node("h2", "10.0.0.2"), service(), "passing", failover=failover)
     assert strings(Asker(catalog).ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.2"]
 
@@ -138,15 +138,13 @@ def test_a_service_names_where_it_is_found_while_it_is_down(
         (PreparedQuery("web"), ""),
     ],
 )
-def test_a_prepared_query_goes_to_other_datacenters(
-    catalog: HandmadeCatalog, query: PreparedQuery, answer: str
-) -> None:
+def test_prepared_query_fails_over(catalog: HandmadeCatalog, query: PreparedQuery, answer: str) -> None:
     catalog.prepared["best"] = query
-    found = Asker(catalog).ask("best.query.coord")
-    assert strings(found.answer) == ([f"best.query.coord. 0 IN A {answer}"] if answer else [])
+    reply = Asker(catalog).ask("best.query.coord")
+    assert strings(reply.answer) == ([f"best.query.coord. 0 IN A {answer}"] if answer else [])
 
 
-def test_an_address_may_be_a_name_of_another_datacenter(catalog: HandmadeCatalog) -> None:
+def test_cname_may_point_to_another_datacenter(catalog: HandmadeCatalog) -> None:
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("db", "db", address="standby.service.dc2.coord"), "passing")
     assert strings(Asker(catalog).ask("db.service.coord").answer) == [
         "db.service.coord. 0 IN CNAME standby.service.dc2.coord.",

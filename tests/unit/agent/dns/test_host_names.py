@@ -20,7 +20,7 @@ async def test_address_comes_from_the_second_recursor(instances: int, max_wait_m
     for number in range(instances):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(f"db{number}", "db", address=f"w{number}.db.example"))
     async with name_server(lambda query: []) as silent, name_server(lambda query: [answer(query)]) as working:
-        # The repetitions are for a machine that is too busy for the second recursor to answer in time.
+        # The repetitions allow for a machine so busy that the second recursor times out.
         recursors = (silent.address, *[working.address] * 100)
         settings = DnsSettings(recursors=recursors, recursor_timeout_ms=100, max_wait_ms=max_wait_ms)
         resolver = Resolver(catalog, settings, random.Random(1))
@@ -29,4 +29,4 @@ async def test_address_comes_from_the_second_recursor(instances: int, max_wait_m
         assert isinstance(waiting, PendingQuery)
         reply = dns.message.from_wire(await resolver.complete(waiting))
     assert [record.split()[3] for record in strings(reply.answer)] == ["CNAME", "A"]
-    assert len(silent.asked) == 1
+    assert len(silent.queries) == 1

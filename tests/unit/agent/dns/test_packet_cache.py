@@ -1,4 +1,4 @@
-"""Ready-made answers: found again, varied, dropped with their view, bounded."""
+"""The cache of encoded DNS responses: hits, shuffled variants, invalidation and limits."""
 
 import math
 import random
@@ -16,8 +16,7 @@ from tests.unit.agent.dns.asking import Asker
 from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
 
 
-def check(packed: PacketCache) -> None:
-    """The invariant of the class, counted anew."""
+def check_invariants(packed: PacketCache) -> None:
     entries = packed._entries
     assert all(variants is entries[key].variants for key, variants in packed.ready.items())
     assert packed.bytes == sum(len(key) + sum(map(len, set(entry.variants))) for key, entry in entries.items())
@@ -25,7 +24,7 @@ def check(packed: PacketCache) -> None:
     assert named == {(query, key) for key, entry in entries.items() for query in entry.queries}
 
 
-def test_every_instance_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 16)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", math.inf)
     asker = Asker(large(30))
@@ -35,12 +34,12 @@ def test_every_instance_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(reply.answer[0]) == 3
         seen.update(record.address for record in reply.answer[0])
     assert len(seen) == 30
-    assert asker.resolver.counters.built == 2, "a finished answer is given while it gets other variants"
-    # Each is expected 150 times; a variant is used some 16 * 8 times, so the spread is wide, but nobody is left out.
+    assert asker.resolver.counters.built == 2, "the cached response is served while variants are added"
+    # Each address is expected 150 times. A variant is used about 16 * 8 times, so the variance is high.
     assert min(seen.values()) > 25
 
 
-def test_other_variants_take_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_variant_generation_is_limited_by_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 1)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", 1e-9)
     asker = Asker(large(30))
@@ -54,10 +53,10 @@ def test_equal_variants_are_kept_once() -> None:
         packed.put(b"key", bytes(10), [], lambda: bytes(10))
     assert packed.take(b"key") == (bytes(10),) * VARIANTS
     assert packed.bytes == 13
-    check(packed)
+    check_invariants(packed)
 
 
-def test_a_changed_view_drops_its_answers_alone() -> None:
+def test_changed_view_invalidates_only_its_responses() -> None:
     catalog = HandmadeCatalog()
     for name in ("one", "other"):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name), "passing")
@@ -70,10 +69,10 @@ def test_a_changed_view_drops_its_answers_alone() -> None:
     asker.resolver.view_changed(ServiceHealth("one"))
     assert [*map(len, asker.resolver.packed.values())] == [1, 0, 1]
     assert asker.ask("one.service.coord").rcode() == dns.rcode.NXDOMAIN
-    check(asker.resolver.packed[Transport.LOOPBACK])
+    check_invariants(asker.resolver.packed[Transport.LOOPBACK])
 
 
-def test_ready_made_answers_count_as_use_of_their_views() -> None:
+def test_cache_hit_counts_as_a_use_of_its_views() -> None:
     catalog = large(30)
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("other", "other"), "passing")
     asker = Asker(catalog)
@@ -84,11 +83,11 @@ def test_ready_made_answers_count_as_use_of_their_views() -> None:
     assert asker.resolver.used_queries() == set()
     built = asker.resolver.counters.built
     asker.ask("other.service.coord")
-    assert asker.resolver.counters.built == built, "this one was ready"
+    assert asker.resolver.counters.built == built, "the response was cached"
     assert asker.resolver.used_queries() == {ServiceHealth("other")}
 
 
-def test_options_and_ids_do_not_matter_but_size_and_case_do() -> None:
+def test_cache_key_includes_size_and_case_but_not_id_or_options() -> None:
     asker = Asker(large(1))
     built = asker.resolver.counters
     for cookie in range(20):
@@ -119,16 +118,16 @@ def test_entries_and_bytes_are_bounded_under_random_use() -> None:
             )
         assert len(packed) <= 20, f"seed {seed}"
         assert packed.bytes <= 3_000, f"seed {seed}"
-        check(packed)
+        check_invariants(packed)
 
 
-def test_what_names_are_asked_for_does_not_grow_without_bound() -> None:
+def test_full_cache_admits_a_name_only_on_its_second_query() -> None:
     asker = Asker(HandmadeCatalog(), DnsSettings(packet_cache_entries=20))
     kept = asker.resolver.packed[Transport.LOOPBACK]
     asker.ask("x.service.coord")
     for number in range(200):
         asker.ask(f"x{number}.service.coord")
-    assert len(kept) == 0, "each was asked for once"
+    assert len(kept) == 0, "each name was queried once"
     for number in range(200):
         for _ in range(2):
             asker.ask(f"x{number}.service.coord")

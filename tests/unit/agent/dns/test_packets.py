@@ -1,4 +1,4 @@
-"""How much fits, what is left out, and what EDNS says back."""
+"""Size limits, truncation and EDNS of DNS responses."""
 
 import time
 
@@ -22,7 +22,7 @@ def count(asker: Asker, qtype: str = "A", **how: object) -> int:
 
 
 @pytest.mark.parametrize(("size", "records"), [(0, 3), (1, 3), (512, 3), (513, 29), (4096, 30)])
-def test_udp_size(size: int, records: int) -> None:
+def test_udp_payload_size_limits_the_records(size: int, records: int) -> None:
     assert count(Asker(large(30)), size=size) == records
 
 
@@ -30,12 +30,12 @@ def test_udp_answer_limit_is_a_setting() -> None:
     assert count(Asker(large(30), DnsSettings(udp_answer_limit=8))) == 8
 
 
-def test_a_record_limit_holds_everywhere_but_for_srv() -> None:
+def test_address_record_limit_applies_to_all_but_srv() -> None:
     asker = Asker(large(30), DnsSettings(a_record_limit=5))
     assert [count(asker, tcp=True), count(asker, size=4096), count(asker, "SRV", tcp=True)] == [5, 5, 30]
 
 
-def test_aliases_come_with_an_address_however_many_they_are() -> None:
+def test_cname_chain_always_ends_with_an_address() -> None:
     catalog = large(30)
     for name, other in (("one", "two"), ("two", "three"), ("three", "big")):
         catalog.add(node(name, f"{other}.service.coord"), ServiceDefinition(name, name), "passing")
@@ -44,7 +44,7 @@ def test_aliases_come_with_an_address_however_many_they_are() -> None:
 
 
 def test_large_targets_lose_answers_at_512_bytes() -> None:
-    # Measured without compression, so that it fits also when somebody sends it on uncompressed.
+    # The size is measured without compression, so that the response also fits if a forwarder decompresses it.
     reply = Asker(large(30, "fd00", {"some": "metadata"})).ask("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 2
     targets = {record.target for record in reply.answer[0]}
@@ -70,34 +70,34 @@ def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
 
 @pytest.mark.parametrize("size", range(512, 3000, 37))
 @pytest.mark.parametrize("qtype", ["A", "SRV", "ANY"])
-def test_no_message_is_larger_than_was_asked(size: int, qtype: str) -> None:
+def test_response_never_exceeds_the_requested_size(size: int, qtype: str) -> None:
     asker = Asker(large(100, meta={"key": "v" * 60}))
     query = dns.message.make_query("big.service.coord", qtype, use_edns=0, payload=size)
     assert len(asker.wire(query.to_wire())) <= size
 
 
-@pytest.mark.parametrize(("size", "kept", "texts_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
-def test_partial_answer_has_only_address_records_as_additional(size: int, kept: int, texts_kept: int) -> None:
+@pytest.mark.parametrize(("size", "kept", "txt_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
+def test_partial_answer_has_only_address_records_as_additional(size: int, kept: int, txt_kept: int) -> None:
     reply = Asker(large(10, meta={"a": "b", "c": "d"})).ask("big.service.coord", "SRV", size=size)
     kinds = [rrset.rdtype for rrset in reply.additional for _ in rrset]
     assert len(reply.answer[0]) == kinds.count(1) == kept
-    assert kinds.count(16) == texts_kept
+    assert kinds.count(16) == txt_kept
 
 
-def test_one_answer_always_stays_and_its_additional_records_give_way() -> None:
+def test_last_answer_is_kept_at_the_cost_of_additional_records() -> None:
     asker = Asker(large(1, meta={f"k{number}": "v" * 200 for number in range(5)}))
     reply = asker.ask("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 1
     assert [rrset.rdtype for rrset in reply.additional] == [1]
 
 
-def test_tcp_takes_thousands() -> None:
+def test_tcp_response_holds_thousands_of_records() -> None:
     asker = Asker(large(5000))
     assert 4_000 <= len(asker.ask("big.service.coord", tcp=True).answer[0]) <= 4096
     assert len(asker.ask("big.service.coord", "SRV", tcp=True).answer[0]) > 500
 
 
-def test_tc_only_if_wanted() -> None:
+def test_tc_flag_needs_enable_truncate() -> None:
     assert not Asker(large(30)).ask("big.service.coord").flags & dns.flags.TC
     asker = Asker(large(30), DnsSettings(enable_truncate=True))
     assert asker.ask("big.service.coord").flags & dns.flags.TC
@@ -105,7 +105,7 @@ def test_tc_only_if_wanted() -> None:
     assert not asker.ask("big.service.coord", tcp=True).flags & dns.flags.TC
 
 
-def test_edns_is_echoed_if_asked_for() -> None:
+def test_edns_is_echoed() -> None:
     asker = Asker(large(1))
     assert asker.ask("big.service.coord").edns == -1
     for size in (100, 1232):
@@ -117,7 +117,7 @@ def test_edns_is_echoed_if_asked_for() -> None:
     ("name", "scope"), [("big.service", 0), ("none.service", 0), ("big.query", 24), ("none.query", 0)]
 )
 def test_client_subnet_is_echoed_with_its_scope(name: str, scope: int) -> None:
-    """A prepared query may look at the asker's address: its answer is for that network alone."""
+    """A prepared query may depend on the client's address, so its response is valid only for that subnet."""
     catalog = large(1)
     catalog.prepared["big"] = PreparedQuery("big")
     subnet = dns.edns.ECSOption("10.1.2.0", 24)
@@ -125,7 +125,7 @@ def test_client_subnet_is_echoed_with_its_scope(name: str, scope: int) -> None:
     assert (echoed.address, echoed.srclen, echoed.scopelen) == ("10.1.2.0", 24, scope)
 
 
-def test_other_hosts_get_no_fragments() -> None:
+def test_udp_responses_to_other_hosts_avoid_fragmentation() -> None:
     def size(asker: Asker, *, far: bool) -> int:
         return len(asker.ask("big.service.coord", "SRV", size=4096, far=far).answer[0])
 
@@ -136,7 +136,7 @@ def test_other_hosts_get_no_fragments() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 512, 1232])
-def test_text_that_does_not_fit_is_to_be_asked_for_over_tcp(size: int) -> None:
+def test_oversized_txt_response_sets_tc(size: int) -> None:
     catalog = HandmadeCatalog()
     catalog.add_node(node("h1", "10.0.0.1", {"long": "w" * 520, "longer": "w" * 1240}))
     asker = Asker(catalog)
@@ -147,11 +147,11 @@ def test_text_that_does_not_fit_is_to_be_asked_for_over_tcp(size: int) -> None:
     assert len(asker.ask("h1.node.coord", "TXT", tcp=True).answer[0]) == 2
 
 
-def test_a_large_answer_takes_time_like_its_size() -> None:
-    """Compared with a smaller one, because machines differ: it takes some 8 times as long."""
+def test_response_time_grows_about_linearly_with_size() -> None:
+    """Machines differ, so the time is compared with that of a smaller response. The usual ratio is about 8."""
 
     def quickest(instances: int) -> float:
-        """Of three: seconds of the processor."""
+        """Return the lowest CPU time of three runs, in seconds."""
         took = []
         for _ in range(3):
             asker = Asker(large(instances, "fd00", {"some": "metadata"}))
@@ -165,7 +165,7 @@ def test_a_large_answer_takes_time_like_its_size() -> None:
     assert quickest(1200) < 40 * quickest(300), "1,200 instances held up the agent"
 
 
-def test_metadata_as_text() -> None:
+def test_node_meta_is_encoded_as_rfc_1464_txt() -> None:
     catalog = HandmadeCatalog()
     meta = {"rfc1035-00": "v=spf1 -all", "a=b`c": "x`y=z", " k ": "1", "long": "w" * 600}
     catalog.add_node(node("h1", "10.0.0.1", meta))

@@ -1,4 +1,4 @@
-"""The resolvers that hosts run, as docs/dns.md configures them: the real programs, with ports of the test."""
+"""dnsmasq, Unbound, systemd-resolved and HAProxy work with the configurations in docs/dns.md."""
 
 import asyncio
 import os
@@ -17,9 +17,10 @@ from coordd_agent.settings import DnsSettings
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
-from tests.unit.agent.dns.programs import START_S, ask, catalog, check_names, running, shown
+from tests.unit.agent.dns.programs import ask, catalog, check_names, documented_config, running
 from tests.unit.agent.dns.sockets import HOST, serving
 
 
@@ -27,7 +28,7 @@ from tests.unit.agent.dns.sockets import HOST, serving
 async def test_dnsmasq() -> None:
     (port,) = own_ports(1)
     async with serving(catalog(), DnsSettings()) as (_, agent):
-        options = [f"--{line}" for line in shown("dnsmasq", agent).splitlines() if not line.startswith("#")]
+        options = [f"--{line}" for line in documented_config("dnsmasq", agent).splitlines() if not line.startswith("#")]
         own = [
             "--keep-in-foreground",
             "--conf-file=/dev/null",
@@ -45,13 +46,13 @@ async def test_dnsmasq() -> None:
 
 @pytest.mark.needs("unbound")
 @pytest.mark.parametrize("as_consul", [False, True])
-async def test_unbound_that_asks_label_by_label(tmp_path: Path, as_consul: bool) -> None:
+async def test_unbound_with_qname_minimisation(tmp_path: Path, as_consul: bool) -> None:
     (port,) = own_ports(1)
     settings = DnsSettings(nxdomain_above_names=("coord",) if as_consul else ())
     async with serving(catalog(), settings) as (_, agent):
         file = tmp_path / "unbound.conf"
         file.write_text(
-            f"{shown('unbound', agent)}"
+            f"{documented_config('unbound', agent)}"
             f"server:\n interface: {HOST}\n port: {port}\n do-daemonize: no\n use-syslog: no\n verbosity: 0\n"
             f' chroot: ""\n username: ""\n directory: "{tmp_path}"\n pidfile: ""\n num-threads: 1\n'
             " qname-minimisation: yes\n qname-minimisation-strict: yes\n"
@@ -80,7 +81,7 @@ def test_systemd_resolved() -> None:
 
 @pytest.mark.needs("haproxy")
 async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
-    """Its servers are the instances, also several of one host; when some go, requests go to the others."""
+    """HAProxy balances over all instances, even on one host, and drops those that are deregistered."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -89,13 +90,13 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
         writer.close()
 
     (port,) = own_ports(1)
-    made, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(3)]
-    ports = [one.sockets[0].getsockname()[1] for one in listeners]
+    services, listeners = HandmadeCatalog(), [await asyncio.start_server(answer, HOST, 0) for _ in range(3)]
+    ports = [listener.sockets[0].getsockname()[1] for listener in listeners]
 
     def register(*instances: int) -> None:
         for number in instances:
             service = ServiceDefinition(f"web{number}", "web", port=number)
-            made.add(node("h1", HOST, {"consul-network-segment": ""}), service, "passing")
+            services.add(node("h1", HOST, {"consul-network-segment": ""}), service, "passing")
 
     async def reached() -> str:
         try:
@@ -108,22 +109,23 @@ async def test_haproxy_follows_a_service(tmp_path: Path) -> None:
         return text.rpartition("\r\n")[2] if " 200 " in text else ""
 
     async def await_ports(expected: set[str]) -> None:
-        async with asyncio.timeout(START_S * 2):
-            while {await reached() for _ in range(6)} != expected:  # noqa: ASYNC110  HAProxy has no event for it
-                await asyncio.sleep(0.1)
+        async def is_balanced() -> bool:
+            return {await reached() for _ in range(6)} == expected
+
+        await eventually(is_balanced, timeout_s=2 * TIMEOUT_S)
 
     register(*ports)
-    async with serving(made, DnsSettings()) as (agent, agent_port):
+    async with serving(services, DnsSettings()) as (agent, agent_port):
         file = tmp_path / "haproxy.cfg"
         file.write_text(
             "defaults\n mode http\n timeout connect 1s\n timeout client 5s\n timeout server 5s\n"
-            f"frontend front\n bind {HOST}:{port}\n default_backend web\n{shown('haproxy', agent_port)}"
+            f"frontend front\n bind {HOST}:{port}\n default_backend web\n{documented_config('haproxy', agent_port)}"
         )
         async with running("haproxy", "-db", "-f", str(file)):
             await await_ports(set(map(str, ports)))
-            made.remove("web")
+            services.remove("web")
             register(ports[0])
             agent._resolver.clear_packet_cache()
             await await_ports({str(ports[0])})
-    for one in listeners:
-        one.close()
+    for listener in listeners:
+        listener.close()

@@ -1,4 +1,4 @@
-"""Bytes that anyone may send."""
+"""Parsing of untrusted DNS queries."""
 
 import os
 
@@ -19,7 +19,7 @@ def reply_to(packet: bytes) -> bytes | None:
     return caught.value.reply
 
 
-def test_reads_labels_in_their_case_and_the_section_as_it_came() -> None:
+def test_question_keeps_its_case_and_raw_section() -> None:
     question = read_question(PLAIN)
     assert question.name == (b"Web", b"service", b"coord")
     assert question.qtype == 33
@@ -28,7 +28,7 @@ def test_reads_labels_in_their_case_and_the_section_as_it_came() -> None:
     assert question.key == PLAIN[2:]
 
 
-def test_options_are_left_out_of_the_key() -> None:
+def test_edns_options_are_not_part_of_the_cache_key() -> None:
     def key(*options: dns.edns.Option) -> bytes:
         return read_question(
             dns.message.make_query("a.coord", "A", use_edns=0, payload=1232, options=list(options)).to_wire()
@@ -39,7 +39,7 @@ def test_options_are_left_out_of_the_key() -> None:
     assert key(dns.edns.GenericOption(dns.edns.OptionType.COOKIE, b"12345678")) == key()
 
 
-def test_a_client_subnet_has_no_key() -> None:
+def test_query_with_a_client_subnet_has_no_cache_key() -> None:
     query = dns.message.make_query("a.coord", "A", use_edns=0, options=[dns.edns.ECSOption("10.0.0.0", 8)])
     question = read_question(query.to_wire())
     assert question.key == b""
@@ -56,9 +56,9 @@ def test_a_client_subnet_has_no_key() -> None:
         PLAIN[:-1],
         PLAIN[:2] + b"\x81" + PLAIN[3:],  # a response
         PLAIN[:12] + b"\xc0\x0c" + PLAIN[-4:],  # a pointer to itself
-        PLAIN[:12] + b"\x40" + PLAIN[13:],  # a label of a kind that does not exist
+        PLAIN[:12] + b"\x40" + PLAIN[13:],  # an undefined label type
         PLAIN[:12] + b"\x3fx" * 140 + b"\0" + PLAIN[-4:],
-        PLAIN[:11] + b"\1" + PLAIN[12:],  # an additional record that is not there
+        PLAIN[:11] + b"\1" + PLAIN[12:],  # a missing additional record
     ],
 )
 def test_invalid_question_gets_no_reply(packet: bytes) -> None:
@@ -102,11 +102,11 @@ def test_two_opt_records_are_a_format_error() -> None:
         b"\0\x08\0\2\0\1",
         b"\0\x08\0\3\0\1\0",
         b"\0\x08\0\4\0\1\x18\0",  # no address
-        b"\0\x08\0\x08\0\1\x18\0\x0a\0\0\1",  # more of it than the prefix has
-        b"\0\x08\0\x07\0\1\x14\0\x0a\0\x1f",  # bits behind the prefix
+        b"\0\x08\0\x08\0\1\x18\0\x0a\0\0\1",  # an address longer than the prefix
+        b"\0\x08\0\x07\0\1\x14\0\x0a\0\x1f",  # bits set after the prefix
         b"\0\x08\0\x09\0\1\x21\0\x0a\0\0\1\0",  # a prefix of 33 bits
-        b"\0\x08\0\5\0\3\x08\0\x0a",  # a family that does not exist
-        b"\0\x08\0\x09\0\1\x08\0\x0a",  # goes on behind the end
+        b"\0\x08\0\5\0\3\x08\0\x0a",  # an undefined family
+        b"\0\x08\0\x09\0\1\x08\0\x0a",  # longer than the record
         b"\0\x0a\0\x09a",
         b"\0\x0a\0",
     ],
@@ -119,7 +119,7 @@ def test_malformed_options_are_a_format_error(options: bytes) -> None:
     assert message.question[0].name.to_text() == "a.coord."
 
 
-def test_no_bytes_break_it() -> None:
+def test_mutated_packets_cause_no_error() -> None:
     outcome = run(8_000, seed=int.from_bytes(os.urandom(4), "big"))
     assert outcome.growth < MAX_GROWTH
     assert outcome.replies["NOERROR"] > 500

@@ -1,4 +1,4 @@
-"""The sockets, asked by dnspython and by `dig`."""
+"""The DNS server on real sockets, queried by dnspython and `dig`."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ async def test_udp_and_tcp() -> None:
             assert len(reply.answer[0]) == 30
 
 
-async def test_a_missing_view_is_waited_for() -> None:
+async def test_query_waits_for_a_missing_view() -> None:
     catalog = large(2)
     catalog.unknown.add(ServiceHealth("big"))
     async with serving(catalog, DnsSettings()) as (_, port):
@@ -44,7 +44,7 @@ async def test_a_missing_view_is_waited_for() -> None:
         assert catalog.waited_for == [ServiceHealth("big")]
 
 
-async def test_in_a_flood_of_names_lists_say_what_does_not_exist() -> None:
+async def test_flood_of_unknown_names_is_answered_from_name_lists() -> None:
     catalog = large(2)
     names = ["x1.service", "x2.service", "x3.node", "x4.node", "big.service"]
     lists: list[Query] = [ListServices(), ListNodes()]
@@ -55,12 +55,12 @@ async def test_in_a_flood_of_names_lists_say_what_does_not_exist() -> None:
         rcodes = [(await udp(port, question(f"{name}.coord"))).rcode() for name in names]
     assert rcodes == [dns.rcode.NXDOMAIN] * 4 + [dns.rcode.NOERROR]
     assert not catalog.unknown & set(lists)
-    assert {ServiceHealth("x2"), NodeCatalog("x4")} <= catalog.unknown  # nobody asked the servers for them
+    assert {ServiceHealth("x2"), NodeCatalog("x4")} <= catalog.unknown  # never fetched
     assert server._resolver._conversions._entries.keys() <= {ServiceHealth("big"), *lists}
 
 
-class Unreachable(HandmadeCatalog):
-    """No view comes until `reached`."""
+class UnreachableCatalog(HandmadeCatalog):
+    """Delivers no view until `reached` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,8 +70,8 @@ class Unreachable(HandmadeCatalog):
         await self.reached.wait()
 
 
-async def test_servfail_while_nothing_was_ever_known() -> None:
-    catalog = Unreachable()
+async def test_servfail_without_any_view() -> None:
+    catalog = UnreachableCatalog()
     catalog.unknown.add(ServiceHealth("big"))
     async with serving(catalog, DnsSettings(max_wait_ms=50)) as (_, port):
         reply = await udp(port, question())
@@ -92,7 +92,7 @@ async def test_cached_packets_expire_when_views_are_too_old() -> None:
                 assert over_udp.rcode() == over_tcp.rcode() == expected
 
 
-async def test_other_settings_count_at_once() -> None:
+async def test_reconfiguration_applies_at_once() -> None:
     async with serving(large(3), DnsSettings()) as (server, port):
         for ttl_s, limit in ((0, 3), (7, 2)):
             server._resolver.reconfigure(
@@ -103,33 +103,33 @@ async def test_other_settings_count_at_once() -> None:
                 assert (records.ttl, len(records)) == (ttl_s, limit)
 
 
-async def test_waiting_questions_are_bounded() -> None:
-    catalog = Unreachable()
+async def test_waiting_queries_are_bounded() -> None:
+    catalog = UnreachableCatalog()
     names = [f"s{number}" for number in range(10)]
     catalog.unknown |= {ServiceHealth(name) for name in names}
     async with serving(catalog, DnsSettings(max_wait_ms=600_000, max_waiting=4)) as (server, port):
-        asked = [asyncio.ensure_future(udp(port, question(f"{name}.service.coord"))) for name in names]
+        tasks = [asyncio.ensure_future(udp(port, question(f"{name}.service.coord"))) for name in names]
         await eventually(lambda: server._resolver.counters.dropped == 6)
         catalog.reached.set()
-        await eventually(lambda: sum(one.done() for one in asked) == 4)
-        assert [one.result().rcode() for one in asked if one.done()] == [dns.rcode.SERVFAIL] * 4
-        for one in asked:
-            one.cancel()
+        await eventually(lambda: sum(task.done() for task in tasks) == 4)
+        assert [task.result().rcode() for task in tasks if task.done()] == [dns.rcode.SERVFAIL] * 4
+        for task in tasks:
+            task.cancel()
 
 
 async def test_queued_queries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.server.MAX_FETCHING", 1)
-    catalog = Unreachable()
+    catalog = UnreachableCatalog()
     catalog.unknown.add(ServiceHealth("big"))
     async with serving(catalog, DnsSettings(max_wait_ms=600_000)) as (server, port):
-        asked = [asyncio.ensure_future(udp(port, question())) for _ in range(3)]
+        tasks = [asyncio.ensure_future(udp(port, question())) for _ in range(3)]
         queue = server._fetching.queue
         await eventually(lambda: len(queue) == 2)
         queue[0] = queue[0]._replace(expires_at=float("-inf"))
         catalog.reached.set()
-        await eventually(lambda: sum(task.done() for task in asked) == 2)
+        await eventually(lambda: sum(task.done() for task in tasks) == 2)
         assert server._resolver.counters.dropped == 1
-        for task in asked:
+        for task in tasks:
             task.cancel()
 
 
@@ -144,12 +144,12 @@ async def test_stalled_recursor_leaves_room_for_catalog_names(monkeypatch: pytes
     catalog = large(2)
     catalog.unknown.add(ServiceHealth("big"))
     async with serving(catalog, DnsSettings(recursors=(f"{HOST}:{own_ports(1)[0]}",), max_waiting=4)) as (server, port):
-        asked = [asyncio.ensure_future(udp(port, question("example.org"))) for _ in range(5)]
+        tasks = [asyncio.ensure_future(udp(port, question("example.org"))) for _ in range(5)]
         await eventually(lambda: server._resolver.counters.dropped == 1)
         assert len((await udp(port, question())).answer[0]) == 2
         assert server._resolver.counters.dropped == 2
         answered.set()
-        for task in asked:
+        for task in tasks:
             task.cancel()
 
 
@@ -167,7 +167,7 @@ async def test_tcp_pipelining() -> None:
         await writer.wait_closed()
 
 
-async def test_idle_and_broken_connections_end() -> None:
+async def test_idle_and_malformed_connections_are_closed() -> None:
     async with serving(large(5), DnsSettings(tcp_idle_ms=100)) as (_, port):
         for first_bytes in (b"", b"\0\xffhalf a message", b"\0\x04junk"):
             reader, writer = await asyncio.open_connection(HOST, port)
@@ -182,25 +182,24 @@ async def test_connections_are_bounded() -> None:
     async with serving(large(5), DnsSettings(tcp_connections=2)) as (server, port):
         opened = [await asyncio.open_connection(HOST, port) for _ in range(2)]
         async with asyncio.timeout(60):
-            while server.tcp_connections < 2:  # noqa: ASYNC110  the server has no event for it
-                await asyncio.sleep(0.01)
+            await eventually(lambda: server.tcp_connections >= 2)
             reader, writer = await asyncio.open_connection(HOST, port)
             assert await reader.read() == b""
-        for _, one in [*opened, (reader, writer)]:
-            one.close()
+        for _, client in [*opened, (reader, writer)]:
+            client.close()
             with contextlib.suppress(ConnectionError):
-                await one.wait_closed()
+                await client.wait_closed()
 
 
-async def test_a_connection_that_comes_at_the_end_starts_nothing() -> None:
+async def test_connection_after_shutdown_is_closed() -> None:
     async with serving(large(5), DnsSettings()) as (server, _):
         pass
     writer = Mock()
-    server._connected(Mock(), writer)  # its tasks have ended, and raise an error for another one
+    server._connected(Mock(), writer)  # the task group has exited, and would reject a new task
     writer.close.assert_called_once()
 
 
-async def test_a_flood_leaves_time_for_others() -> None:
+async def test_udp_flood_does_not_starve_tcp() -> None:
     async with serving(large(5), DnsSettings()) as (_, port):
         wire = question().to_wire()
         loop = asyncio.get_running_loop()
@@ -211,7 +210,7 @@ async def test_a_flood_leaves_time_for_others() -> None:
         transport.close()
 
 
-def test_a_port_in_use_is_said_so() -> None:
+def test_port_in_use_is_reported() -> None:
     udp_socket, tcp_socket = bind_pair(HOST, *own_ports(1), "test")
     with udp_socket, tcp_socket:
         port = udp_socket.getsockname()[1]
@@ -236,17 +235,17 @@ async def test_dig() -> None:
 
 
 @pytest.mark.needs("mounts", "ip")
-def test_an_answer_comes_from_the_address_that_was_asked() -> None:
+def test_response_comes_from_the_queried_address() -> None:
     command = ["unshare", "--net", sys.executable, "-m", "tests.unit.agent.dns.any_address"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stderr
 
 
-# --- batches of datagrams: each reply goes to its own sender, under its own id ---
+# --- batches of datagrams ---
 
 
-class Side:
-    """A server's socket, and clients that have asked it."""
+class UdpEndpoint:
+    """A server socket, with a new client socket for each packet."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
@@ -267,55 +266,55 @@ class Side:
 
 
 @pytest.fixture
-def side() -> Iterator[Side]:
+def endpoint() -> Iterator[UdpEndpoint]:
     with ExitStack() as stack:
-        yield Side(stack)
+        yield UdpEndpoint(stack)
 
 
 def is_silent(client: socket.socket) -> bool:
     return not select.select([client], [], [], 0)[0]
 
 
-def test_each_reply_goes_to_its_sender_and_empty_replies_are_dropped(side: Side) -> None:
-    clients = [side.ask(b"%02dquestion %d" % (number, number)) for number in range(6)]
-    assert side.receive() == [b"question %d" % number for number in range(6)]
-    assert side.datagrams.from_loopback(6) == [True] * 6
-    assert side.datagrams.answer([b"", b"a", b"bb" * 5_000, b"", b"", b"c"]) == 0
+def test_each_reply_goes_to_its_sender_and_empty_replies_are_dropped(endpoint: UdpEndpoint) -> None:
+    clients = [endpoint.ask(b"%02dquestion %d" % (number, number)) for number in range(6)]
+    assert endpoint.receive() == [b"question %d" % number for number in range(6)]
+    assert endpoint.datagrams.from_loopback(6) == [True] * 6
+    assert endpoint.datagrams.answer([b"", b"a", b"bb" * 5_000, b"", b"", b"c"]) == 0
     assert [clients[number].recv(65_535) for number in (1, 2, 5)] == [b"01a", b"02" + b"bb" * 5_000, b"05c"]
     assert all(is_silent(clients[number]) for number in (0, 3, 4))
-    assert side.datagrams.receive() == []
+    assert endpoint.datagrams.receive() == []
 
 
-def test_a_sender_is_answered_after_later_batches(side: Side) -> None:
-    first = side.ask(b"01first")
-    side.receive()
-    sender = side.datagrams.sender(0)
-    second = side.ask(b"02second")
-    side.receive()
-    assert side.datagrams.host(sender) == HOST
-    assert side.datagrams.send(b"01later", sender) == 0
-    assert side.datagrams.answer([b"now"]) == 0
+def test_sender_can_be_answered_after_later_batches(endpoint: UdpEndpoint) -> None:
+    first = endpoint.ask(b"01first")
+    endpoint.receive()
+    sender = endpoint.datagrams.sender(0)
+    second = endpoint.ask(b"02second")
+    endpoint.receive()
+    assert endpoint.datagrams.host(sender) == HOST
+    assert endpoint.datagrams.send(b"01later", sender) == 0
+    assert endpoint.datagrams.answer([b"now"]) == 0
     assert (first.recv(100), second.recv(100)) == (b"01later", b"02now")
 
 
-def test_a_batch_is_bounded(side: Side) -> None:
-    client = side.ask(b"00")
+def test_batch_is_bounded(endpoint: UdpEndpoint) -> None:
+    client = endpoint.ask(b"00")
     for _ in range(BATCH_SIZE + 5):
         client.send(b"00x")
-    assert [len(side.receive()), len(side.receive())] == [BATCH_SIZE, 6]
+    assert [len(endpoint.receive()), len(endpoint.receive())] == [BATCH_SIZE, 6]
 
 
 @pytest.mark.parametrize("size", [0, 1, 2, 12, 512, MAX_BYTES, MAX_BYTES + 1])
-def test_datagrams_of_any_size(side: Side, size: int) -> None:
+def test_datagrams_of_any_size(endpoint: UdpEndpoint, size: int) -> None:
     packet = bytes(number % 251 for number in range(size))
-    side.ask(packet)
-    (question,) = side.receive()
+    endpoint.ask(packet)
+    (question,) = endpoint.receive()
     assert question == packet[2:MAX_BYTES]
-    assert side.datagrams.packet(0) == packet[:MAX_BYTES]
+    assert endpoint.datagrams.packet(0) == packet[:MAX_BYTES]
 
 
-def test_what_the_kernel_refuses_is_counted(side: Side) -> None:
-    client = side.ask(b"00x")
-    side.receive()
-    assert side.datagrams.answer([bytes(70_000)]) == 1, "no datagram is that long"
+def test_failed_send_is_counted(endpoint: UdpEndpoint) -> None:
+    client = endpoint.ask(b"00x")
+    endpoint.receive()
+    assert endpoint.datagrams.answer([bytes(70_000)]) == 1, "no datagram is that long"
     assert is_silent(client)

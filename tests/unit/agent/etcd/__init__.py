@@ -1,1 +1,1 @@
-"""etcd's API on the agent."""
+"""Tests of etcd's API on the agent."""

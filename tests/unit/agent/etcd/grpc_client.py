@@ -51,7 +51,7 @@ async def count(caller: Caller, requests: AsyncIterator[Any]) -> AsyncIterator[A
             yield wire.PutRequest(lease=number, value=request.value)
 
 
-class Gateway:
+class EchoGateway:
     """Echoes the requests that are not gRPC."""
 
     def answer(self, incoming: Incoming) -> Reply:
@@ -66,25 +66,25 @@ class Gateway:
 
 
 class Client:
-    """Both ends in one process, without a socket."""
+    """An `h2` client, and the transport of the agent's HTTP/2 connection."""
 
     def __init__(self, user: str = "", more: Iterable[Method] = ()) -> None:
-        """`user` is the common name in the client's certificate, if it has one. `more` methods are those of a part of the API."""
+        """`user` is the common name in the client's certificate, if any. `more` has methods to serve besides the test's own."""
         self.user = user
         self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
         self.client.initiate_connection()
         methods = [
             Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
         ]
-        methods += [one._replace(name=f"t/{one.name.partition('/')[2]}") for one in more]
+        methods += [method._replace(name=f"t/{method.name.partition('/')[2]}") for method in more]
         cluster = self.cluster = Backend(
             cast(Any, None),
             cast(Any, NoAuthorizers()),
-            default_token=lambda: "nobody",
+            default_token=lambda: "default",
             token_of=lambda user: {"ann": "that of ann"}.get(user, ""),
         )
-        self.gateway = Gateway()
-        calls = Calls(cluster, {one.name: one for one in methods}, self.gateway)
+        self.gateway = EchoGateway()
+        calls = Calls(cluster, {method.name: method for method in methods}, self.gateway)
         self.server = Http2(calls.begin, idle_s=60)
         self.events: list[Event] = []
         self.sent = 0
@@ -93,7 +93,7 @@ class Client:
         self.closed = False
         self.server.connection_made(cast(Any, self))
 
-    # as a transport
+    # --- asyncio.Transport ---
     def get_extra_info(self, name: str) -> Any:
         if name == "ssl_object" and self.user:
             subject = ((("organizationName", "x"),), (("commonName", self.user),))
@@ -119,7 +119,7 @@ class Client:
     def is_closing(self) -> bool:
         return self.closed
 
-    # as a client
+    # --- the client ---
     def flush(self) -> None:
         if data := self.client.data_to_send():
             self.server.data_received(data)
@@ -134,7 +134,7 @@ class Client:
     def send(self, number: int, data: bytes, *, end: bool = True) -> None:
         self.flush()
         if self.server._streams.get(number) is None:
-            return  # it was answered without a look at the request
+            return  # the server has already responded
         while data:
             self.flush()
             size = min(len(data), self.client.local_flow_control_window(number), self.client.max_outbound_frame_size)
@@ -151,21 +151,24 @@ class Client:
         return number
 
     async def wait(self, done: Callable[[], object]) -> None:
+        """Exchange frames until `done` returns a true value."""
         async with asyncio.timeout(60):
             while not done():
                 await asyncio.sleep(0.001)
                 self.flush()
 
     def data(self, number: int) -> bytes:
-        return b"".join(one.data for one in self.events if isinstance(one, DataReceived) and one.stream_id == number)
+        return b"".join(
+            event.data for event in self.events if isinstance(event, DataReceived) and event.stream_id == number
+        )
 
     def status(self, number: int) -> dict[str, str]:
-        """Headers of the response, once it has ended."""
-        found: dict[str, str] = {}
+        """Return the response's headers and trailers, or {} until it has ended."""
+        headers: dict[str, str] = {}
         for event in self.events:
             if isinstance(event, ResponseReceived | TrailersReceived) and event.stream_id == number:
-                found |= {str(name): str(text) for name, text in event.headers}
-        return found if "grpc-status" in found or found.get(":status", "200") != "200" else {}
+                headers |= {str(name): str(text) for name, text in event.headers}
+        return headers if "grpc-status" in headers or headers.get(":status", "200") != "200" else {}
 
 
 def framed(message: Any) -> bytes:

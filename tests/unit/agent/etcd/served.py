@@ -51,7 +51,7 @@ class Etcd:
         self.cluster = Backend(self.requests, authorizers, replicas=replicas)
 
     async def call(self, name: str, token: str = "", /, **fields: Any) -> Message:
-        """Of a stream the first response. Raises: EtcdError."""
+        """Call a method, and return its response, or the first one of a stream."""
         method = _METHODS[name]
         caller, request = Caller(self.cluster, token), message_class(method.request)(**fields)
         if not method.is_stream:
@@ -63,11 +63,10 @@ class Etcd:
             raise caller.status(error) from error
 
     async def login(self, user: str, password: str) -> str:
-        """The token. Raises: EtcdError."""
         return str((await self.call("Authenticate", name=user, password=password)).token)
 
     async def root(self) -> None:
-        """Make the user `root`, with all rights as soon as access control is on."""
+        """Add the user `root` with the role `root`."""
         await self.call("UserAdd", name="root", password="r")
         await self.root_role()
 
@@ -78,7 +77,7 @@ class Etcd:
 
 async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
     gateway = JsonGateway(
-        etcd.cluster, {path: one for one in METHODS for path in one.path.split()}, CrossOriginGuard(())
+        etcd.cluster, {path: method for method in METHODS for path in method.path.split()}, CrossOriginGuard(())
     )
     return await await_reply(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
 

@@ -1,4 +1,4 @@
-"""The audit log has what is asked over etcd's API, without secrets."""
+"""The audit log records etcd requests without their secrets."""
 
 import json
 from typing import Any, cast
@@ -20,8 +20,8 @@ TRANSACTION = wire.TxnRequest(
 )
 
 
-async def asked(name: str, request: Any, error: Exception | None = None, *, reads: bool = False) -> list[Any]:
-    """The lines of one request."""
+async def audit_records(name: str, request: Any, error: Exception | None = None, *, reads: bool = False) -> list[Any]:
+    """Run one request, and return its audit records."""
 
     async def run(caller: Caller, request: Any) -> Any:
         if error is not None:
@@ -42,8 +42,8 @@ async def asked(name: str, request: Any, error: Exception | None = None, *, read
     return [{name: value for name, value in json.loads(line).items() if name != "time"} for line in lines]
 
 
-async def test_a_change_is_written_down_with_its_keys() -> None:
-    (line,) = await asked("etcdserverpb.KV/Txn", TRANSACTION)
+async def test_write_is_audited_with_its_keys() -> None:
+    (line,) = await audit_records("etcdserverpb.KV/Txn", TRANSACTION)
     assert line == {
         "accessor": "ann",
         "source": "192.0.2.1",
@@ -54,21 +54,23 @@ async def test_a_change_is_written_down_with_its_keys() -> None:
     }
 
 
-async def test_passwords_are_not_written_down() -> None:
+async def test_passwords_are_not_audited() -> None:
     user = wire.AuthUserAddRequest(name="bob", password="secret")
-    (line,) = await asked("etcdserverpb.Auth/UserAdd", user)
+    (line,) = await audit_records("etcdserverpb.Auth/UserAdd", user)
     assert line["about"] == "name='bob'"
 
 
-async def test_a_read_is_written_down_if_it_is_denied_or_that_is_wanted() -> None:
+async def test_read_is_audited_if_denied_or_configured() -> None:
     read = "etcdserverpb.KV/Range", wire.RangeRequest(key=b"a")
-    assert await asked(*read) == []
-    assert len(await asked(*read, reads=True)) == 1
-    (line,) = await asked(*read, DeniedError("permission denied: it may not"))
+    assert await audit_records(*read) == []
+    assert len(await audit_records(*read, reads=True)) == 1
+    (line,) = await audit_records(*read, DeniedError("permission denied: it may not"))
     assert (line["status"], line["outcome"], line["reason"]) == (403, "denied", "etcdserver: permission denied")
-    (line,) = await asked("etcdserverpb.Auth/Authenticate", wire.AuthenticateRequest(name="ann"), WRONG_PASSWORD())
+    (line,) = await audit_records(
+        "etcdserverpb.Auth/Authenticate", wire.AuthenticateRequest(name="ann"), WRONG_PASSWORD()
+    )
     assert (line["status"], line["outcome"]) == (400, "denied")
 
 
-async def test_what_only_reads_is_known_by_its_name() -> None:
-    assert {one.name for one in METHODS} >= READ_ONLY_METHODS
+async def test_read_only_methods_exist() -> None:
+    assert {method.name for method in METHODS} >= READ_ONLY_METHODS

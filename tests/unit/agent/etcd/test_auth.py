@@ -1,4 +1,4 @@
-"""etcd's users and roles: who may what, and what is left if a caller goes away between any two steps."""
+"""etcd's users and roles, including calls that are cancelled between two of their writes."""
 
 import asyncio
 import itertools
@@ -43,7 +43,7 @@ async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, *
     return False
 
 
-async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control_is_on(
+async def test_interrupted_auth_enable_never_locks_out_root(
     start_cluster: StartCluster,
 ) -> None:
     for step in range(MAX_STEPS):
@@ -57,14 +57,14 @@ async def test_whenever_the_caller_goes_away_root_can_log_in_once_access_control
         root = await etcd.login("root", "r")
         assert list((await etcd.call("UserList", root)).users) == ["root"]
         tokens = await Caller(etcd.cluster, root).read(ListTokens(), Tokens)
-        assert [one.description for one in tokens.tokens] == ["root"], "nothing is left of the first call"
+        assert [token.description for token in tokens.tokens] == ["root"], "nothing is left of the first call"
         if not interrupted:
             assert step > 1
             return
-    pytest.fail("it has more steps than that")
+    pytest.fail("AuthEnable has more than MAX_STEPS writes")
 
 
-async def test_a_password_that_is_changed_leaves_no_other_and_the_same_leases(etcd: Etcd) -> None:
+async def test_password_change_is_atomic_and_keeps_leases(etcd: Etcd) -> None:
     await etcd.root()
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann", password="old")
@@ -81,14 +81,14 @@ async def test_a_password_that_is_changed_leaves_no_other_and_the_same_leases(et
     await etcd.call("LeaseRevoke", after, ID=lease)
 
 
-async def test_a_second_password_of_an_earlier_version_ends_with_the_next_change(etcd: Etcd) -> None:
-    """Also if the user returns to it."""
+async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd: Etcd) -> None:
+    """This holds even if the new password equals that of a duplicate."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
         etcd.world.done(AclSetToken(accessor, secret, "ann", method=USER))
     await etcd.call("UserChangePassword", name="ann", password="old")
     tokens = await Caller(etcd.cluster, "").read(ListTokens(), Tokens)
-    assert [one.accessor for one in tokens.tokens] == ["second"]
+    assert [token.accessor for token in tokens.tokens] == ["second"]
 
 
 async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_keys(etcd: Etcd) -> None:
@@ -109,7 +109,7 @@ async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_key
     await etcd.call("LeaseRevoke", ann, ID=hers)
 
 
-async def test_passwords_go_along_into_another_cluster(start_cluster: StartCluster) -> None:
+async def test_passwords_survive_a_restore_into_another_cluster(start_cluster: StartCluster) -> None:
     old, new = Etcd(await start_cluster()), Etcd(await start_cluster())
     await old.root()
     await old.call("AuthEnable")
@@ -130,11 +130,11 @@ async def test_change_whose_caller_disconnected_blocks_no_other(etcd: Etcd) -> N
     assert step
 
 
-async def test_changes_at_once_are_all_kept(etcd: Etcd) -> None:
+async def test_concurrent_changes_are_all_kept(etcd: Etcd) -> None:
     roles = [f"r{number}" for number in range(8)]
     await asyncio.gather(*(etcd.call("RoleAdd", name=role) for role in roles))
     added = await asyncio.gather(*(etcd.call("UserAdd", name="ann") for _ in range(3)), return_exceptions=True)
-    assert sum(isinstance(one, EtcdError) for one in added) == 2
+    assert sum(isinstance(outcome, EtcdError) for outcome in added) == 2
     await asyncio.gather(*(etcd.call("UserGrantRole", user="ann", role=role) for role in roles))
     assert list((await etcd.call("UserGet", name="ann")).roles) == roles
     perms = [{"key": bytes((65 + number,))} for number in range(8)]
@@ -142,7 +142,7 @@ async def test_changes_at_once_are_all_kept(etcd: Etcd) -> None:
     assert len((await etcd.call("RoleGet", role="r0")).perm) == 8
 
 
-async def test_the_role_root_counts_whenever_it_was_given_until_it_is_deleted(etcd: Etcd) -> None:
+async def test_root_role_grants_management_until_revoked_or_deleted(etcd: Etcd) -> None:
     await etcd.root()
     for name in ("ann", "bob"):
         await etcd.call("UserAdd", name=name, password="a")
@@ -163,7 +163,7 @@ async def test_the_role_root_counts_whenever_it_was_given_until_it_is_deleted(et
     assert (await etcd.call("UserList", await etcd.login("root", "r"))).users
 
 
-async def test_the_role_root_need_not_be_added_and_a_range_needs_no_first_key(etcd: Etcd) -> None:
+async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: Etcd) -> None:
     await etcd.call("UserAdd", name="root", password="r")
     await etcd.call("UserGrantRole", user="root", role="root")
     await etcd.call("RoleAdd", name="web")
@@ -185,7 +185,7 @@ async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -
 
 
 @pytest.mark.parametrize("level", [5, 6])
-async def test_servers_of_earlier_versions_take_all_but_a_new_password(start_cluster: StartCluster, level: int) -> None:
+async def test_older_servers_support_all_but_password_changes(start_cluster: StartCluster, level: int) -> None:
     """Agents may be upgraded first."""
     etcd = Etcd(await start_cluster(level))
     await etcd.root()
@@ -217,4 +217,4 @@ async def test_binary_key_ranges_can_be_granted(etcd: Etcd) -> None:
     for key, end in wanted:
         await etcd.call("RoleGrantPermission", name="web", perm={"key": key, "range_end": end})
     shown = (await etcd.call("RoleGet", role="web")).perm
-    assert [(one.key, one.range_end) for one in shown] == wanted
+    assert [(permission.key, permission.range_end) for permission in shown] == wanted

@@ -1,4 +1,4 @@
-"""What a request waits for before it is answered."""
+"""The state of an etcd call: admission, revisions, quotas, and results whose reply was lost."""
 
 import asyncio
 import itertools
@@ -32,8 +32,8 @@ from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.proxy import command_of
 
 
-async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None:
-    """Else the first ones after the agent's start are refused: the cluster has no history yet."""
+async def test_requests_wait_until_the_history_is_enabled() -> None:
+    """Otherwise the first requests after the agent's start would fail for lack of a history."""
 
     cluster = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
     cluster.prepared.clear()
@@ -45,14 +45,14 @@ async def test_requests_wait_until_the_cluster_was_asked_for_a_history() -> None
 
 
 def answer_changes(etcd: Etcd, results: Iterator[CommandResult]) -> None:
-    """Answer writes with these results, as a server answers a retry with what it has kept."""
+    """Answer writes with these results, as a server answers a deduplicated retry."""
     etcd.proxy.on_request = lambda request: (
         Written(next(results)) if isinstance(command_of(request), KvChange) else None
     )
 
 
-async def test_remaining_result_of_a_lost_reply_is_returned(etcd: Etcd) -> None:
-    """The write was sent again, and the servers tell only that it took effect."""
+async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: Etcd) -> None:
+    """For a retried write, the servers report only that it took effect."""
     answer_changes(etcd, itertools.repeat(Done(7)))
     caller = Caller(etcd.cluster, "")
     assert await caller.change(Put("a", b"1")) == KvOutcome(7, 7, PutDone())
@@ -71,37 +71,39 @@ async def test_remaining_result_of_a_lost_reply_is_returned(etcd: Etcd) -> None:
             await caller.change(operation)
 
 
-async def test_a_transaction_that_has_changed_nothing_runs_again_if_its_reply_was_lost(etcd: Etcd) -> None:
-    """Kubernetes' API server would otherwise answer 500 after the death of a leader."""
-    found = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
-    answer_changes(etcd, iter([Done(7, ok=False), found, Done(9, ok=False)]))
+async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd: Etcd) -> None:
+    """Kubernetes' API server would otherwise return 500 after a leader failure."""
+    outcome = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
+    answer_changes(etcd, iter([Done(7, ok=False), outcome, Done(9, ok=False)]))
     caller = Caller(etcd.cluster, "")
     compare = (Compare("a", "modify", "=", 5),)
-    assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == found
+    assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == outcome
     with pytest.raises(OutcomeUnknownError, match="found that its comparisons fail"):
         await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
 
 
 async def test_first_response_of_an_agent_has_the_current_revision(etcd: Etcd) -> None:
-    """Clients follow the changes behind the revision that a new lease came with."""
+    """Clients start to watch after the revision in the response to a lease grant."""
     revision = etcd.world.run(KvChange(Put("a", b""))).index
     assert (await Caller(etcd.cluster, "").header()).revision == revision
 
 
-async def test_invented_tokens_have_one_share_of_the_memory_together(etcd: Etcd) -> None:
+async def test_invalid_tokens_share_one_memory_quota(etcd: Etcd) -> None:
     await etcd.root()
     await etcd.call("AuthEnable")
     token = await etcd.login("root", "r")
     await etcd.call("Range", token, key=b"a")
     with pytest.raises(EtcdError):
         await etcd.call("Range", "invented", key=b"a")
-    invented, another, root = (etcd.cluster.hold(one, "10.0.0.1")._caller for one in ("invented", "another", token))
+    invented, another, root = (
+        etcd.cluster.hold(secret, "10.0.0.1")._caller for secret in ("invented", "another", token)
+    )
     assert invented == another == ((UNAUTHENTICATED, ""), (OF_HOST, "10.0.0.1"))
     assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}
 
 
 async def test_abandoned_lock_request_leaves_no_key(etcd: Etcd) -> None:
-    """Also while the key is on its way."""
+    """The call is cancelled after each number of loop iterations, so also while its key is being written."""
 
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for steps in range(200):

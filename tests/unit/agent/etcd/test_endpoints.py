@@ -1,4 +1,4 @@
-"""Which endpoints the member list names, to whom; and when the agent enables the key history."""
+"""The endpoints that MemberList returns to each client, and the enabling of the key history."""
 
 import asyncio
 from dataclasses import replace
@@ -18,6 +18,7 @@ from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.endpoints import MAX_ENDPOINTS
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
+from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd, enable_auth
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
@@ -143,10 +144,8 @@ def starting(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def attempts(etcd: Etcd, count: int) -> None:
-    """Wait until the cluster has received so many writes."""
-    async with asyncio.timeout(60):
-        while sum(isinstance(body, Write) for body in etcd.proxy.bodies) < count:  # noqa: ASYNC110
-            await asyncio.sleep(0)
+    """Wait until the agent has sent `count` writes."""
+    await eventually(lambda: sum(isinstance(body, Write) for body in etcd.proxy.bodies) >= count)
 
 
 async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Feeds cost what their listeners use, and notice a subscription that has gone silent."""
+"""Feeds cover only the keys that their listeners use, and replace a silent subscription."""
 
 import asyncio
 

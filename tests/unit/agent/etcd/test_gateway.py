@@ -1,4 +1,4 @@
-"""The JSON gateway."""
+"""etcd's JSON gateway."""
 
 import json
 
@@ -15,7 +15,7 @@ async def test_rate_limited_client_is_refused_before_the_request_is_read(
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 429
 
 
-async def test_transactions_inside_each_other_are_answered_however_deep(etcd: Etcd) -> None:
+async def test_nested_transactions_are_answered_up_to_the_depth_limit(etcd: Etcd) -> None:
     nested = {"success": [{"request_put": {"key": "YQ=="}}]}
     for depth in range(1, 120):
         nested = {"success": [{"request_txn": nested}]}

@@ -1,4 +1,4 @@
-"""gRPC on our own HTTP/2, with the client side of the `h2` package at the other end."""
+"""gRPC on the agent's own HTTP/2 implementation, with the `h2` package as the client."""
 
 import asyncio
 import time
@@ -31,17 +31,17 @@ async def client() -> Client:
     return Client()
 
 
-async def test_a_call_is_answered_with_the_token_that_it_shows(client: Client) -> None:
-    shown = client.call("echo", wire.PutRequest(value=b"1"), token="secret")
-    none = client.call("echo", wire.PutRequest(value=b"2"))
-    await client.wait(lambda: client.status(shown) and client.status(none))
-    assert client.data(shown) == framed(wire.PutRequest(key=b"secret", value=b"1"))
-    assert client.data(none) == framed(wire.PutRequest(key=b"nobody", value=b"2"))
-    assert client.status(none)["grpc-status"] == "0"
+async def test_call_uses_its_token_or_the_default(client: Client) -> None:
+    with_token = client.call("echo", wire.PutRequest(value=b"1"), token="secret")
+    without_token = client.call("echo", wire.PutRequest(value=b"2"))
+    await client.wait(lambda: client.status(with_token) and client.status(without_token))
+    assert client.data(with_token) == framed(wire.PutRequest(key=b"secret", value=b"1"))
+    assert client.data(without_token) == framed(wire.PutRequest(key=b"default", value=b"2"))
+    assert client.status(without_token)["grpc-status"] == "0"
 
 
-async def test_the_common_name_of_a_certificate_is_the_user() -> None:
-    for user, header, token in (("ann", "", b"that of ann"), ("ann", "secret", b"secret"), ("bob", "", b"nobody")):
+async def test_certificate_common_name_selects_the_token() -> None:
+    for user, header, token in (("ann", "", b"that of ann"), ("ann", "secret", b"secret"), ("bob", "", b"default")):
         client = Client(user)
         number = client.call("echo", wire.PutRequest(), token=header)
         await client.wait(lambda client=client, number=number: client.status(number))
@@ -52,7 +52,7 @@ async def test_large_messages_pass_both_ways_within_the_windows(client: Client) 
     value = bytes(1_500_000)
     number = client.call("echo", wire.PutRequest(value=value))
     await client.wait(lambda: client.status(number))
-    assert client.data(number) == framed(wire.PutRequest(key=b"nobody", value=value))
+    assert client.data(number) == framed(wire.PutRequest(key=b"default", value=value))
 
 
 async def test_errors_have_their_code_and_text(client: Client) -> None:
@@ -65,9 +65,9 @@ async def test_errors_have_their_code_and_text(client: Client) -> None:
     assert client.status(missing)["grpc-status"] == "12"
 
 
-@pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://elsewhere.example"}])
+@pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://other.example"}])
 async def test_non_grpc_request_is_answered_by_the_gateway(client: Client, headers: dict[str, str]) -> None:
-    """Web pages among them: it judges which may ask."""
+    """This includes requests from web pages, since the gateway checks their origin."""
     number = client.begin("echo?a=1", **headers)
     client.send(number, bytes(90_000))
     await client.wait(lambda: any(isinstance(event, StreamEnded) for event in client.events))
@@ -75,7 +75,7 @@ async def test_non_grpc_request_is_answered_by_the_gateway(client: Client, heade
     assert client.data(number) == b"x" + bytes(90_000)
 
 
-async def test_a_body_that_is_too_large_for_the_gateway_is_refused(client: Client) -> None:
+async def test_oversized_gateway_body_is_refused(client: Client) -> None:
     number = client.begin("echo", content_type="text/plain")
     client.send(number, bytes(100_001), end=False)
     await client.wait(lambda: client.status(number))
@@ -99,7 +99,7 @@ async def test_streamed_response_is_aborted_when_the_buffer_is_full(client: Clie
     assert not len(client.cluster.memory)
 
 
-async def test_an_answer_for_a_client_that_has_gone_takes_no_memory() -> None:
+async def test_response_to_a_disconnected_client_holds_no_memory() -> None:
     client, may_answer = Client(), asyncio.Event()
 
     async def answer(incoming: Incoming) -> Reply:
@@ -134,7 +134,7 @@ async def test_clients_with_a_smaller_header_table_are_answered(client: Client) 
     ],
     ids=["too large", "compressed", "no message of that kind", "none"],
 )
-async def test_what_can_not_be_read_is_refused(client: Client, begin: bytes, code: str) -> None:
+async def test_unreadable_message_is_refused(client: Client, begin: bytes, code: str) -> None:
     number = client.begin("echo")
     client.send(number, begin)
     await client.wait(lambda: client.status(number))
@@ -152,7 +152,7 @@ async def test_stream_continues_until_the_client_closes_it(client: Client) -> No
     await client.wait(lambda: client.status(number))
 
 
-async def test_a_client_that_does_not_read_holds_up_its_stream_alone(client: Client) -> None:
+async def test_client_that_does_not_read_blocks_only_its_stream(client: Client) -> None:
     client.reads = False
     slow = client.call("count", wire.PutRequest(lease=100_000, value=bytes(30_000)))
     await client.wait(lambda: client.sent > 60_000)
@@ -168,12 +168,12 @@ async def test_a_client_that_does_not_read_holds_up_its_stream_alone(client: Cli
     await client.wait(lambda: slow not in client.server._streams)
 
 
-async def test_a_connection_that_breaks_the_protocol_ends() -> None:
+async def test_protocol_violation_closes_the_connection() -> None:
     frames = {
         "a frame that is too large": b"\xff\xff\xff\0\0\0\0\0\1",
         "data without a stream": b"\0\0\1\0\0\0\0\0\7x",
         "a stream of the server": b"\0\0\0\1\4\0\0\0\2",
-        "a block that goes on elsewhere": b"\0\0\0\1\0\0\0\0\1" + b"\0\0\0\x09\4\0\0\0\3",
+        "a block that continues on another stream": b"\0\0\0\1\0\0\0\0\1" + b"\0\0\0\x09\4\0\0\0\3",
         "headers that can't be read": b"\0\0\1\1\4\0\0\0\1\xff",
         "a window that is too wide": 2 * b"\0\0\4\x08\0\0\0\0\0\x7f\xff\xff\xff",
         "a ping of another size": b"\0\0\1\6\0\0\0\0\0x",
@@ -197,7 +197,7 @@ async def test_endless_headers_close_the_connection(client: Client) -> None:
     assert client.closed
 
 
-async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client) -> None:
+async def test_unreadable_message_ends_its_method(client: Client) -> None:
     number = client.begin("count")
     client.flush()
     call = cast(Any, client.server._streams[number].receiver)
@@ -207,7 +207,7 @@ async def test_a_method_ends_with_a_request_that_can_not_be_read(client: Client)
     assert client.status(number)["grpc-status"] == "12"
 
 
-async def test_what_has_come_of_requests_is_bounded_over_all_connections(client: Client) -> None:
+async def test_partial_requests_count_against_the_memory_quota(client: Client) -> None:
     client.cluster.memory.maximum = 160_000
     begun = b"\0" + (60_000).to_bytes(4, "big") + bytes(50_000)
     numbers = [client.begin("echo") for _ in range(3)]
@@ -230,28 +230,27 @@ async def test_unread_replies_are_bounded(client: Client) -> None:
     client.cluster.memory.maximum = 1_000_000
     await client.wait(lambda: client.status(refused))
     assert client.status(refused)["grpc-status"] == "8"
-    late(client, WRITE_S + 1)
+    check_timeouts_after(client, WRITE_S + 1)
     await client.wait(lambda: not client.server._streams)
     assert not len(client.cluster.memory)
 
 
-def late(client: Client, seconds: float) -> None:
-    """The time goes on, and the connection is looked at."""
+def check_timeouts_after(client: Client, seconds: float) -> None:
     client.server._check_timeouts(time.monotonic() + seconds)
 
 
-async def test_a_request_that_does_not_come_is_given_up(client: Client) -> None:
+async def test_only_unary_calls_time_out_without_a_request(client: Client) -> None:
     client.call("count", wire.PutRequest())
     watching, begun = client.begin("count"), client.begin("echo")
     client.flush()
-    late(client, REQUEST_TIMEOUT_S / 2)
+    check_timeouts_after(client, REQUEST_TIMEOUT_S / 2)
     assert begun in client.server._streams
-    late(client, REQUEST_TIMEOUT_S + 1)
+    check_timeouts_after(client, REQUEST_TIMEOUT_S + 1)
     assert begun not in client.server._streams
-    assert watching in client.server._streams, "it may be silent"
+    assert watching in client.server._streams, "a stream may be idle"
 
 
-async def test_a_silent_client_is_asked_whether_it_is_there(client: Client) -> None:
+async def test_silent_client_is_pinged_and_then_disconnected(client: Client) -> None:
     client.begin("count")
     client.flush()
     client.server._received_at -= KEEPALIVE_S
@@ -266,25 +265,25 @@ async def test_a_silent_client_is_asked_whether_it_is_there(client: Client) -> N
     assert client.closed
 
 
-async def test_windows_cost_no_more_with_many_streams(client: Client) -> None:
-    """One frame may set the first window thousands of times."""
+async def test_window_updates_flush_streams_once_per_read(client: Client) -> None:
+    """One SETTINGS frame may set the initial window thousands of times."""
     for _ in range(100):
         client.begin("count")
     client.flush()
-    looked = 0
+    flushes = 0
 
     def flush_all() -> None:
-        nonlocal looked
-        looked += 1
+        nonlocal flushes
+        flushes += 1
 
     client.server._flush_all = flush_all  # type: ignore[method-assign]
     client.server.data_received(
         b"\0\x2e\xe0\4\0\0\0\0\0" + 2000 * b"\0\4\0\0\xff\xff" + 100 * b"\0\0\4\x08\0\0\0\0\0\0\0\0\1"
     )
-    assert looked == 1
+    assert flushes == 1
 
 
-async def test_after_the_end_nothing_more_is_read(client: Client) -> None:
+async def test_closed_connection_ignores_input(client: Client) -> None:
     client.flush()
     client.begin("count")
     begun = client.client.data_to_send()
@@ -309,7 +308,7 @@ async def test_require_leader_fails_without_a_leader(client: Client) -> None:
     await client.wait(lambda: client.status(watching))
     refused = client.call("echo", wire.PutRequest(), hasleader="true"), client.begin("count", hasleader="true")
     await client.wait(lambda: all(map(client.status, refused)))
-    assert {client.status(one)["grpc-status"] for one in (watching, *refused)} == {"14"}
+    assert {client.status(number)["grpc-status"] for number in (watching, *refused)} == {"14"}
     assert not client.status(other)
 
 

@@ -1,4 +1,4 @@
-"""Header blocks that are remembered mean what hpack reads in them."""
+"""Cached HPACK header blocks decode as `hpack` decodes them."""
 
 import random
 
@@ -7,8 +7,8 @@ import hpack
 from coordd_agent.etcd.connection.headers import MAX_CACHED_BLOCKS, Headers
 
 
-def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
-    """Whatever has changed the table between: new entries, those that they push out, and another size."""
+def test_cached_block_follows_changes_of_the_dynamic_table() -> None:
+    """The changes are insertions, evictions and resizes."""
     rng = random.Random(1)
     ours, plain, encoder = Headers(1 << 14), hpack.Decoder(1 << 14), hpack.Encoder()
     repeated = 0
@@ -25,8 +25,8 @@ def test_a_block_is_read_as_if_nothing_were_remembered() -> None:
     assert repeated > 1_000
 
 
-def test_a_token_is_not_taken_for_an_earlier_one_in_the_same_place() -> None:
-    """Only one of these fits into the table: the new entry may also lie in memory where the old one was."""
+def test_token_is_not_confused_with_an_evicted_one_at_the_same_index() -> None:
+    """The table holds only one of these tokens, and a new entry may reuse the memory address of the old one."""
     ours, encoder = Headers(1 << 14), hpack.Encoder()
     for round_ in range(200):
         tokens = [f"{round_}{letter}" * 600 for letter in "abc"]

@@ -22,22 +22,22 @@ def read(kind: str, document: Any) -> Any:
     return read_one(kind, json.dumps(document).encode())
 
 
-def test_fields_may_be_written_in_both_ways() -> None:
+def test_fields_accept_snake_case_and_camel_case() -> None:
     wanted = wire.RangeRequest(key=b"foo", range_end=b"fop", limit=2, sort_order=2)
     assert read("RangeRequest", {"key": "Zm9v", "range_end": "Zm9w", "limit": "2", "sort_order": "DESCEND"}) == wanted
     assert read("RangeRequest", {"key": "Zm9v", "rangeEnd": "Zm9w", "limit": 2, "sortOrder": 2, "else": None}) == wanted
 
 
-def test_what_has_its_default_is_left_out() -> None:
+def test_default_values_are_omitted() -> None:
     response = wire.RangeResponse(header=wire.ResponseHeader(revision=1 << 60), kvs=[wire.KeyValue(key=b"a")])
     assert to_json(response) == {"header": {"revision": str(1 << 60)}, "kvs": [{"key": "YQ=="}]}
     assert to_json(wire.Event(type=1)) == {"type": "DELETE"}
     assert to_json(wire.HashResponse(hash=7)) == {"hash": 7}
 
 
-def test_a_body_may_hold_several_requests() -> None:
+def test_body_may_hold_several_requests() -> None:
     body = b' {"cancel_request": {"watch_id": 1}}\n{"progress_request": {}} '
-    assert [one.WhichOneof("request_union") for one in read_all("WatchRequest", body)] == [
+    assert [request.WhichOneof("request_union") for request in read_all("WatchRequest", body)] == [
         "cancel_request",
         "progress_request",
     ]
@@ -57,17 +57,17 @@ def test_a_body_may_hold_several_requests() -> None:
         ({"sort_order": "descend"}, "sort_order must be one of NONE, ASCEND, DESCEND"),
     ],
 )
-def test_what_is_wrong_is_named(document: Any, reason: str) -> None:
+def test_invalid_field_is_named_in_the_error(document: Any, reason: str) -> None:
     with pytest.raises(JsonFormError, match=reason):
         read("RangeRequest", document)
 
 
-def test_text_is_text() -> None:
+def test_lone_surrogate_is_refused() -> None:
     with pytest.raises(JsonFormError, match="name has half of a surrogate pair"):
         read_one("AuthUserAddRequest", b'{"name": "\\ud800"}')
 
 
-def test_a_list_must_be_one() -> None:
+def test_repeated_field_must_be_a_list() -> None:
     with pytest.raises(JsonFormError, match="compare must be a list"):
         read("TxnRequest", {"compare": {}})
 
@@ -78,7 +78,7 @@ def test_invalid_json_is_refused(body: bytes) -> None:
         read_one("RangeRequest", body)
 
 
-def test_what_would_take_long_to_be_read_is_refused() -> None:
+def test_too_many_or_too_deeply_nested_messages_are_refused() -> None:
     """A megabyte may hold a million messages."""
     nested: dict[str, Any] = {}
     for _ in range(90):
@@ -94,7 +94,7 @@ def test_what_would_take_long_to_be_read_is_refused() -> None:
         next(read_all("WatchRequest", b"{}" * (MAX_MESSAGES + 1)))
 
 
-def test_a_large_answer_is_the_same_in_turns() -> None:
+def test_async_encoding_equals_sync_encoding() -> None:
     pairs = wire.RangeResponse(header=wire.ResponseHeader(revision=5), kvs=[wire.KeyValue(key=b"a")] * 1000, count=1000)
     for response in (pairs, wire.TxnResponse(succeeded=True, responses=[wire.ResponseOp(response_range=pairs)])):
         assert asyncio.run(to_json_async(response)) == to_json(response)

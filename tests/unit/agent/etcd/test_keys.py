@@ -1,4 +1,4 @@
-"""Keys are bytes in etcd and text in the cluster: none is lost, and ranges hold what etcd's would."""
+"""The mapping of etcd's binary keys, ranges and leases to the cluster's strings and sessions."""
 
 import pytest
 from hypothesis import given
@@ -17,19 +17,19 @@ STRINGS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """As clients compute it."""
+    """Return the range end for a prefix, as etcd's clients compute it."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
 
 
 @given(KEYS)
-def test_every_key_comes_back_as_it_was(key: bytes) -> None:
+def test_key_round_trips(key: bytes) -> None:
     assert bytes_of(key_of(key)) == key
     assert "\0" not in key_of(key)
 
 
 @given(STRINGS, STRINGS)
-def test_a_prefix_holds_the_keys_that_begin_so(prefix: str, key: str) -> None:
+def test_prefix_range_contains_exactly_the_keys_with_the_prefix(prefix: str, key: str) -> None:
     first, end = range_of(prefix.encode(), prefix_end(prefix.encode()))
     assert end is not None
     assert (first <= key and (not end or key < end)) == key.startswith(prefix)
@@ -47,24 +47,24 @@ def test_binary_prefix_contains_its_keys(prefix: bytes, rest: bytes) -> None:
 
 
 def _joins(prefix: bytes, rest: bytes) -> bool:
-    """Bytes that are no text by themselves become a character together."""
+    """Return whether bytes from both parts combine into one UTF-8 character."""
     return key_of(prefix + rest) != key_of(prefix) + key_of(rest)
 
 
-def test_ranges_of_other_kinds() -> None:
+def test_single_key_and_open_ranges() -> None:
     assert range_of(b"a", b"") == ("a", None)
     assert range_of(ALL, ALL) == ("", "")
     assert range_of(b"a", ALL) == ("a", "")
-    assert range_of(b"a/1\0", b"a0") == ("a/1\0", "a0"), "where a list goes on"
+    assert range_of(b"a/1\0", b"a0") == ("a/1\0", "a0"), "the continuation of a paged list"
 
 
 @given(KEYS)
-def test_a_range_up_to_the_next_possible_key_is_one_key(key: bytes) -> None:
+def test_range_up_to_the_next_possible_key_is_one_key(key: bytes) -> None:
     assert range_of(key, key + b"\0") == (key_of(key), None)
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1))
-def test_a_lease_is_a_session_and_back(lease: int) -> None:
+def test_lease_id_round_trips_through_a_session_id(lease: int) -> None:
     assert lease_of(session_of(lease)) == lease
     assert lease_of("3b241101-e2bb-4255-8caf-4136c566a962") == 0
 
@@ -73,5 +73,5 @@ def test_a_lease_is_a_session_and_back(lease: int) -> None:
     "rest", ["not-a-number", "", "0000-00000000000g", "0000-0000000000001", "٣000-000000000001", "-1"]
 )
 def test_session_that_resembles_a_lease_is_not_a_lease(rest: str) -> None:
-    """One that another door has let in must not break lists for all."""
+    """A session with such an id, created through another API, must not break the list of leases."""
     assert lease_of(LEASE + rest) == 0

@@ -1,4 +1,4 @@
-"""What etcd's clients read."""
+"""etcd's Range and Txn: revisions, sorting and large results."""
 
 from typing import Any
 
@@ -47,9 +47,9 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
 
     async def run(*operations: Any) -> list[list[bytes]]:
         responses = (
-            await etcd.call("Txn", success=[wire.RequestOp(**{f"request_{kind}": one}) for kind, one in operations])
+            await etcd.call("Txn", success=[wire.RequestOp(**{f"request_{kind}": item}) for kind, item in operations])
         ).responses
-        return [[pair.key for pair in one.response_range.kvs] for one in responses if one.HasField("response_range")]
+        return [[pair.key for pair in item.response_range.kvs] for item in responses if item.HasField("response_range")]
 
     whole = ("range", wire.RangeRequest(key=b"a/", range_end=b"a0"))
     inner = ("txn", wire.TxnRequest(success=[wire.RequestOp(request_put=wire.PutRequest(key=b"b"))]))
@@ -63,14 +63,14 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
 
 
 async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartCluster) -> None:
-    """In each order, and with each limit: to sort a range once more for each page took a leader too long."""
+    """Sorting the range again for each page took the leader too long."""
     etcd = Etcd(await start_cluster(7))
     for number in range(12):
         etcd.world.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
 
     async def run(**more: Any) -> tuple[list[int], bool, int]:
-        found = await etcd.call("Range", key=b"a/", range_end=b"a0", **more)
-        return [int(pair.key[2:]) for pair in found.kvs], found.more, found.count
+        response = await etcd.call("Range", key=b"a/", range_end=b"a0", **more)
+        return [int(pair.key[2:]) for pair in response.kvs], response.more, response.count
 
     by_value = [0, 3, 6, 9, 1, 4, 7, 10, 2, 5, 8, 11]
     for order, target, expected in (
@@ -87,23 +87,23 @@ async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartC
                 limit == 5,
                 12,
             )
-            asked = [query.operation for query in etcd.proxy.queries if isinstance(query, KvRead)]
-            assert sum(one.by != "key" for one in asked) <= 1
-            assert all(one.skip <= 1 for one in asked)
+            reads = [query.operation for query in etcd.proxy.queries if isinstance(query, KvRead)]
+            assert sum(read.by != "key" for read in reads) <= 1
+            assert all(read.skip <= 1 for read in reads)
 
 
-async def test_without_an_order_the_first_keys_are_sorted(start_cluster: StartCluster) -> None:
+async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cluster: StartCluster) -> None:
     etcd = Etcd(await start_cluster(7))
     for key in "dcba":
         etcd.world.run(KvChange(Put(key, key.encode())))
-    found = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)
-    assert ([pair.key for pair in found.kvs], found.more, found.count) == ([b"c", b"b"], True, 4)
+    response = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)
+    assert ([pair.key for pair in response.kvs], response.more, response.count) == ([b"c", b"b"], True, 4)
 
 
 async def test_transaction_with_too_many_operations_is_refused_before_conversion(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each of its lists is short, and a megabyte has half a million operations."""
+    """Each list is short, but a megabyte can hold half a million operations in total."""
     monkeypatch.setattr(kv, "_operation", None)
     inner = wire.RequestOp(request_txn=wire.TxnRequest(success=[wire.RequestOp()] * 100))
     with pytest.raises(EtcdError, match="too many operations"):

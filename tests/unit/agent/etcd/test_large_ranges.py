@@ -140,7 +140,7 @@ async def test_large_transaction_response_is_sent_in_slices(client: Client) -> N
 @pytest.mark.parametrize("options", [{"limit": 5, "sort_order": 1}, {"count_only": True}, {"keys_only": True}])
 async def test_range_stream_merges_to_the_range_response(client: Client, etcd: Etcd, options: dict[str, Any]) -> None:
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))
-    parts = [one.range_response for one in await responses(client, stream, "RangeStreamResponse")]
+    parts = [response.range_response for response in await responses(client, stream, "RangeStreamResponse")]
     assert len(parts) == (3 if "limit" in options else 1)
     assert all([field.name for field, _ in part.ListFields()] == ["kvs"] for part in parts[:-1])
     whole = wire.RangeResponse.FromString(b"".join(part.SerializeToString() for part in parts))

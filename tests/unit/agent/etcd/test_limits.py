@@ -81,9 +81,9 @@ async def test_responses_before_first_write_have_previous_revision(etcd: Etcd) -
     read, put = {"request_range": {"key": b"a"}}, {"request_put": {"key": b"b"}}
     no_change = {"request_delete_range": {"key": b"missing"}}
     response = await etcd.call("Txn", success=[read, no_change, {"request_txn": {"success": [read, put]}}, read])
-    first, second, inner, last = (getattr(one, one.WhichOneof("response")) for one in response.responses)
+    first, second, inner, last = (getattr(step, step.WhichOneof("response")) for step in response.responses)
     steps = first, second, inner.responses[0].response_range, inner.responses[1].response_put, last
-    assert [one.header.revision for one in steps] == [old] * 3 + [old + 2] * 2
+    assert [step.header.revision for step in steps] == [old] * 3 + [old + 2] * 2
     response = await etcd.call("Txn", success=[read, no_change])
     assert response.responses[0].response_range.header.revision == response.header.revision == old + 2
 

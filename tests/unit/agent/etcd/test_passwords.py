@@ -1,4 +1,4 @@
-"""Secrets from passwords, while others guess; and the names of roles."""
+"""Derivation of secrets from passwords during a guessing attack, and the mapping of roles to policies."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ MAX_OF_HOST, MAX_OF_USER = 192, 16
 
 @pytest.fixture
 def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The users whose secrets were derived."""
+    """Replace the key derivation, and return a list that receives the user of each call."""
     order = []
 
     def derive(salt: str, user: str, password: str) -> str:
@@ -28,26 +28,28 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 async def test_guessing_one_password_does_not_block_other_logins(order: list[str]) -> None:
     known = Passwords()
-    guesses = [asyncio.ensure_future(known.secret("s", "root", str(one))) for one in range(3 * MAX_OF_USER)]
+    guesses = [asyncio.ensure_future(known.secret("s", "root", str(guess))) for guess in range(3 * MAX_OF_USER)]
     await asyncio.sleep(0)
     assert await known.secret("s", "ann", "hers") == "hers"
     assert order.index("ann") <= 2
-    assert await known.secret("s", "root", "his", "10.0.0.9") == "his", "from another host"
+    assert await known.secret("s", "root", "own", "10.0.0.9") == "own", "from another host"
     known.remember("s", "root", "right", "secret")
     assert await known.secret("s", "root", "right") == "secret"
-    ends = await asyncio.gather(*guesses, return_exceptions=True)
-    assert sum(isinstance(one, BusyError) for one in ends) == 2 * MAX_OF_USER - 1
+    outcomes = await asyncio.gather(*guesses, return_exceptions=True)
+    assert sum(isinstance(guess, BusyError) for guess in outcomes) == 2 * MAX_OF_USER - 1
     assert await known.secret("s", "root", "more") == "more"
 
 
 async def test_guessing_many_names_does_not_block_logins_from_other_hosts(order: list[str]) -> None:
     known = Passwords()
-    guesses = [asyncio.ensure_future(known.secret("s", f"u{one}", "x", "10.0.0.6")) for one in range(2 * MAX_OF_HOST)]
+    guesses = [
+        asyncio.ensure_future(known.secret("s", f"u{guess}", "x", "10.0.0.6")) for guess in range(2 * MAX_OF_HOST)
+    ]
     await asyncio.sleep(0)
     assert await known.secret("s", "ann", "hers", "10.0.0.7") == "hers"
     assert order.index("ann") <= 2
-    ends = await asyncio.gather(*guesses, return_exceptions=True)
-    assert sum(isinstance(one, BusyError) for one in ends) == MAX_OF_HOST - 1
+    outcomes = await asyncio.gather(*guesses, return_exceptions=True)
+    assert sum(isinstance(guess, BusyError) for guess in outcomes) == MAX_OF_HOST - 1
     assert not known._waiting
 
 
@@ -56,7 +58,7 @@ async def test_disconnected_caller_yields_its_turn(monkeypatch: pytest.MonkeyPat
 
     known = Passwords()
     for gone_after in range(4):
-        first, second, third = (asyncio.ensure_future(known.secret("s", "ann", one)) for one in "123")
+        first, second, third = (asyncio.ensure_future(known.secret("s", "ann", digit)) for digit in "123")
         for _ in range(gone_after):
             await asyncio.sleep(0)
         first.cancel()
@@ -65,6 +67,6 @@ async def test_disconnected_caller_yields_its_turn(monkeypatch: pytest.MonkeyPat
 
 
 @given(st.text(min_size=1), st.text(min_size=1))
-def test_each_role_is_a_policy_of_its_own(role: str, other: str) -> None:
+def test_role_name_round_trips_through_a_unique_policy_name(role: str, other: str) -> None:
     assert role_of(policy_of(role)) == role
     assert role == other or policy_of(role) != policy_of(other)

@@ -1,4 +1,4 @@
-"""Which plain URLs of other agents a client on this host may send its password to."""
+"""The member list offers a local client only plain URLs to which it can safely send a password."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Probes get in without a token or a certificate, and learn whether there is a leader."""
+"""Health probes need no token or certificate, and report whether there is a leader."""
 
 import asyncio
 import http.client
@@ -31,21 +31,21 @@ async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: 
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     probes = Probes(etcd.cluster, None)
 
-    async def told(path: str, query: bytes = b"") -> tuple[int, bytes]:
+    async def probe(path: str, query: bytes = b"") -> tuple[int, bytes]:
         reply = await await_reply(probes.answer(Incoming("GET", path.encode(), query)))
         return reply.status, cast(bytes, reply.body)
 
-    assert await told("/health") == (200, b'{"health":"true"}')
-    assert await told("/readyz", b"verbose") == (200, b"[+]serving ok\nok\n")
+    assert await probe("/health") == (200, b'{"health":"true"}')
+    assert await probe("/readyz", b"verbose") == (200, b"[+]serving ok\nok\n")
     etcd.proxy.error = NoLeaderError("no majority")
-    assert await told("/health") == (503, b'{"health":"false"}')
-    assert (await told("/readyz"))[0] == 503
-    assert await told("/livez") == (200, b"ok\n"), "another start of the agent would not help"
-    assert (await told("/health", b"serializable=true"))[0] == 200
-    assert (await told("/v3/kv/range"))[0] == 403
+    assert await probe("/health") == (503, b'{"health":"false"}')
+    assert (await probe("/readyz"))[0] == 503
+    assert await probe("/livez") == (200, b"ok\n"), "restarting the agent would not help"
+    assert (await probe("/health", b"serializable=true"))[0] == 200
+    assert (await probe("/v3/kv/range"))[0] == 403
 
 
-async def test_a_leader_that_is_lost_for_some_time_ends_the_wait(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_loss_wakes_its_waiters(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     waiting = [asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss()) for _ in range(2)]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
@@ -68,15 +68,15 @@ async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_only_probes_get_in_without_the_certificate_that_clients_need(etcd: Etcd, tmp_path: Path) -> None:
+async def test_only_probes_are_served_without_a_client_certificate(etcd: Etcd, tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["localhost", "etcd.example.com"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)
     files = TlsSettings(cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate)
     certificates = Certificates(files, ("h2", "http/1.1"), defer_client_check=True)
     browsers = CrossOriginGuard((), lambda: certificates.names)
-    answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {one.path: one for one in METHODS}, browsers))
-    speaks = partial(ProtocolDetector, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
+    answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {row.path: row for row in METHODS}, browsers))
+    detector = partial(ProtocolDetector, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
     (port,) = own_ports(1)
 
     def ask(method: str, path: str, host: str = "localhost", *, certified: bool = True) -> int:
@@ -91,11 +91,11 @@ async def test_only_probes_get_in_without_the_certificate_that_clients_need(etcd
             connection.close()
 
     listener = bind(f"127.0.0.1:{port}")
-    async with HttpServer(answers, HttpSettings(), listener, certificates.context, protocol_factory=speaks):
+    async with HttpServer(answers, HttpSettings(), listener, certificates.context, protocol_factory=detector):
         assert await asyncio.to_thread(ask, "GET", "/health", certified=False) == 200
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", certified=False) == 403
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range") == 200
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", "etcd.example.com") == 200, (
-            "as its certificate says"
+            "a name in its certificate"
         )
         assert await asyncio.to_thread(ask, "POST", "/v3/kv/range", "evil.example.com") == 403

@@ -1,4 +1,4 @@
-"""Watches, from a history that comes in pages."""
+"""Watches that read the history in pages."""
 
 import asyncio
 import contextlib
@@ -48,46 +48,45 @@ def positions(etcd: Etcd) -> list[tuple[int, int]]:
 
 
 def received(sent: Any) -> Any:
-    """What a client sees of a response, which is the same with gRPC and JSON."""
+    """Return a response as the client decodes it, and check that gRPC and JSON agree."""
     response = wire.WatchResponse.FromString(sent.SerializeToString())
     assert to_json(sent) == to_json(response)
     return response
 
 
 async def watch(**wanted: Any) -> AsyncIterator[Any]:
-    """The requests of a client with one watch."""
+    """Yield the requests of a client with one watch."""
     yield wire.WatchRequest(create_request=wire.WatchCreateRequest(**wanted))
     await asyncio.sleep(60)
 
 
 async def receive_keys(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
     """Return the revision and the keys of each response with events, until `count` keys have arrived."""
-    found: list[tuple[int, list[str]]] = []
+    batches: list[tuple[int, list[str]]] = []
     responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
-    while sum(len(keys) for _, keys in found) < count:
+    while sum(len(keys) for _, keys in batches) < count:
         response = received(await asyncio.wait_for(anext(responses), 120))
         if response.events:
-            found.append((response.header.revision, [one.kv.key.decode() for one in response.events]))
+            batches.append((response.header.revision, [event.kv.key.decode() for event in response.events]))
     await responses.aclose()
-    return found
+    return batches
 
 
 async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision(etcd: Etcd, last: int) -> None:
-    """A client that goes on behind the revision of a response must have seen all of it."""
+    """A client that resumes after the revision of a response must have seen all events of that revision."""
     for fragment in (False, True):
         assert await receive_keys(etcd, 4, last - 1, fragment=fragment) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_watches_at_one_position_share_what_they_ask(etcd: Etcd, last: int) -> None:
-    """Also those that come a little later."""
+async def test_watches_at_one_position_share_their_reads(etcd: Etcd, last: int) -> None:
+    """A watch that starts slightly later shares them too."""
     await asyncio.gather(*(receive_keys(etcd, 4, last - 1) for _ in range(5)))
     await receive_keys(etcd, 4, last - 1)
     assert [positions(etcd).count(position) for position in ((last - 2, 0), (last, 1))] == [1, 1]
 
 
-async def test_an_event_goes_out_before_the_reply_to_its_write(etcd: Etcd) -> None:
-    """Both come from the servers at once, the event first. With the reply first Kubernetes' API server would go on with what it has
-    cached, and have its next write refused."""
+async def test_event_is_sent_before_the_response_to_its_write(etcd: Etcd) -> None:
+    """Otherwise Kubernetes' API server would act on its stale cache, and its next write would conflict."""
     client = Client(more=(METHOD, *kv.METHODS))
     client.cluster.requests, client.cluster.pages = etcd.requests, etcd.cluster.pages
     watching = client.begin("Watch")
@@ -97,7 +96,11 @@ async def test_an_event_goes_out_before_the_reply_to_its_write(etcd: Etcd) -> No
     await eventually(lambda: positions(etcd))
     putting = client.call("Put", wire.PutRequest(key=b"a"))
     await client.wait(lambda: client.status(putting))
-    assert [one.stream_id for one in client.events if isinstance(one, DataReceived)] == [watching, watching, putting]
+    assert [event.stream_id for event in client.events if isinstance(event, DataReceived)] == [
+        watching,
+        watching,
+        putting,
+    ]
 
 
 async def test_filters_leave_out_a_type_of_events(etcd: Etcd, last: int) -> None:
@@ -106,7 +109,7 @@ async def test_filters_leave_out_a_type_of_events(etcd: Etcd, last: int) -> None
 
 
 async def test_watch_from_a_future_revision_gets_no_older_events(etcd: Etcd) -> None:
-    """And does not ask again and again."""
+    """The watch must not poll in the meantime."""
     watching = asyncio.ensure_future(receive_keys(etcd, 1, 100))
     await eventually(lambda: len(positions(etcd)) >= 2)
     await asyncio.sleep(0.05)
@@ -149,7 +152,7 @@ async def test_concurrent_polls_are_limited(etcd: Etcd, monkeypatch: pytest.Monk
 
 
 async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last: int) -> None:
-    """The position stays where it was, also inside of a revision."""
+    """The watch keeps its position, even in the middle of a revision."""
 
     async def lag_once(read: Read, forward: Forward) -> ReplyBody:
         is_first = positions(etcd)[-1:] == [(last, 1)] and positions(etcd).count((last, 1)) == 1
@@ -165,7 +168,7 @@ async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last:
 
 
 async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last: int) -> None:
-    """It was bootstrapped again, and its revisions may be higher."""
+    """The cluster was bootstrapped again, and its revisions may be higher."""
 
     def change_cluster(request: Request, reply: ReplyBody) -> ReplyBody:
         if isinstance(reply, ReadResult) and isinstance(reply.value, KvEvents) and len(positions(etcd)) > 1:
@@ -176,19 +179,19 @@ async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last:
     responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=last - 1))
     async with contextlib.aclosing(responses):
         replies = [received(await asyncio.wait_for(anext(responses), 30)) for _ in range(3)]
-    assert [one.canceled for one in replies] == [False, False, True]
+    assert [response.canceled for response in replies] == [False, False, True]
     assert replies[-1].compact_revision
 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
 async def test_watch_without_capacity_or_leader_starts_later(etcd: Etcd, last: int, error: type[RequestError]) -> None:
-    """Also when that takes longer than a request may. etcd refuses no watch then."""
+    """etcd refuses no watch in this case, even if the outage outlasts the request timeout."""
     etcd.proxy.on_request = lambda request: error("refused") if isinstance(request.body, Read) else None
     asyncio.get_running_loop().call_later(2 * REQUEST_S, setattr, etcd.proxy, "on_request", None)
     assert await receive_keys(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_a_request_that_can_not_be_read_ends_the_stream_with_its_error(etcd: Etcd) -> None:
+async def test_unreadable_request_ends_the_stream_with_its_error(etcd: Etcd) -> None:
     async def requests() -> AsyncIterator[Any]:
         yield wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
         raise EtcdError(UNKNOWN, "unreadable")
@@ -199,8 +202,8 @@ async def test_a_request_that_can_not_be_read_ends_the_stream_with_its_error(etc
         await anext(responses)
 
 
-async def test_a_watch_from_before_the_compaction_ends_only_if_it_has_missed_something(etcd: Etcd) -> None:
-    """Clients whose keys seldom change begin again where they saw the last change."""
+async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_events(etcd: Etcd) -> None:
+    """A client whose keys rarely change resumes from the last change that it saw."""
     for key in (b"seldom", b"often", b"often", b"often"):
         revision = (await etcd.call("Put", key=key)).header.revision
     await etcd.call("Compact", revision=revision)
@@ -211,16 +214,16 @@ async def test_a_watch_from_before_the_compaction_ends_only_if_it_has_missed_som
         waiting = asyncio.ensure_future(anext(responses))
         await asyncio.sleep(0)
         await etcd.call("Put", key=b"seldom")
-        found = await asyncio.wait_for(waiting, 30)
+        response = await asyncio.wait_for(waiting, 30)
         await responses.aclose()
-        return received(found)
+        return received(response)
 
     assert (await first(b"often")).compact_revision == revision
     assert [event.kv.key for event in (await first(b"seldom")).events] == [b"seldom"]
 
 
-async def test_after_a_restore_a_revision_of_the_former_cluster_is_compacted(etcd: Etcd) -> None:
-    """Else its clients would miss all changes, until this cluster has come as far."""
+async def test_revision_from_before_a_restore_counts_as_compacted(etcd: Etcd) -> None:
+    """Otherwise a client would miss all changes until the new cluster reaches that revision."""
     world = etcd.world
     world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     world.done(FinishRestore("r", 0))
@@ -229,9 +232,9 @@ async def test_after_a_restore_a_revision_of_the_former_cluster_is_compacted(etc
     async def second(start: int) -> Any:
         responses = METHOD.run(Caller(etcd.cluster, ""), watch(key=b"a", start_revision=start))
         assert (await anext(responses)).created
-        found = await asyncio.wait_for(anext(responses), 30)
+        response = await asyncio.wait_for(anext(responses), 30)
         await responses.aclose()
-        return received(found)
+        return received(response)
 
     assert (await second(revision + 1000)).compact_revision == revision
     assert [event.kv.mod_revision for event in (await second(revision)).events] == [revision]
@@ -247,7 +250,7 @@ async def test_shared_page_is_denied_to_a_revoked_token(etcd: Etcd, last: int) -
 
 
 async def test_idle_watch_gets_progress_notifications_at_the_configured_interval(etcd: Etcd) -> None:
-    """Kubernetes' API server compares its caches with what the history still has."""
+    """Kubernetes' API server needs them to keep its caches within the retained history."""
     etcd.cluster.progress_s = 0.01
     responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", progress_notify=True))
     assert (await asyncio.wait_for(anext(responses), 30)).created

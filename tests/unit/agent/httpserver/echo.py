@@ -1,4 +1,4 @@
-"""A handler for tests of the HTTP server."""
+"""An echo handler and a raw client for tests of the HTTP server."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ LIMIT = 1000
 
 
 class Echo:
-    """Answers with what was asked; `/slow` waits, `/later` needs no task for that, `/stream` answers in parts."""
+    """Echoes the path and body. `/slow` waits for `go`, `/later` returns the future `later`, and `/stream` sends two chunks."""
 
     def __init__(self) -> None:
         self.seen: list[Incoming] = []
@@ -70,7 +70,7 @@ async def serving(
 
 
 async def talk(server: HttpServer, *sent: bytes) -> bytes:
-    """All that comes back until the server hangs up."""
+    """Send the parts one by one, and return all that arrives until the server closes the connection."""
     reader, writer = await connect(server)
     for part in sent:
         writer.write(part)

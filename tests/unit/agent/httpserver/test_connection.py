@@ -1,4 +1,4 @@
-"""The HTTP server over real sockets: how requests are read, and what becomes of clients that take too much."""
+"""The HTTP/1 server on real sockets: request parsing, pipelining, timeouts and memory limits."""
 
 import asyncio
 import math
@@ -29,16 +29,18 @@ async def server(echo: Echo) -> AsyncIterator[HttpServer]:
         yield server
 
 
-async def test_requests_in_one_piece_and_in_many(server: HttpServer, echo: Echo) -> None:
+async def test_request_may_arrive_byte_by_byte(server: HttpServer, echo: Echo) -> None:
     whole = request("/a?b=c", "PUT", "X-Some: Thing", body=b"body")
     assert (await talk(server, whole)).endswith(b"\r\n\r\n/a body")
     assert (await talk(server, *(whole[at : at + 1] for at in range(len(whole))))).endswith(b"/a body")
-    assert [(one.method, one.query, one.headers["x-some"]) for one in echo.seen] == [("PUT", b"b=c", "Thing")] * 2
+    assert [(seen.method, seen.query, seen.headers["x-some"]) for seen in echo.seen] == [("PUT", b"b=c", "Thing")] * 2
 
 
-async def test_a_path_may_come_as_it_was_typed(server: HttpServer, echo: Echo) -> None:
+async def test_non_ascii_target_is_percent_encoded(server: HttpServer, echo: Echo) -> None:
     await talk(server, request("/größe?dc=ä", "PUT", body="ü".encode()))
-    assert [(one.path, one.query, one.body) for one in echo.seen] == [(b"/gr%C3%B6%C3%9Fe", b"dc=%C3%A4", "ü".encode())]
+    assert [(seen.path, seen.query, seen.body) for seen in echo.seen] == [
+        (b"/gr%C3%B6%C3%9Fe", b"dc=%C3%A4", "ü".encode())
+    ]
 
 
 async def test_pipelined_requests_are_answered_in_order(server: HttpServer, echo: Echo) -> None:
@@ -50,7 +52,7 @@ async def test_pipelined_requests_are_answered_in_order(server: HttpServer, echo
     assert bodies == [b"at last", *(b"/%d" % number for number in range(50))]
 
 
-async def test_a_body_in_chunks(server: HttpServer) -> None:
+async def test_chunked_body_is_decoded(server: HttpServer) -> None:
     head = request("/a", "PUT", "Transfer-Encoding: chunked")
     assert (await talk(server, head, b"3\r\nabc\r\n", b"2\r\nde\r\n0\r\n\r\n")).endswith(b"/a abcde")
 
@@ -65,10 +67,10 @@ async def test_a_body_in_chunks(server: HttpServer) -> None:
 )
 @pytest.mark.parametrize("chunked", [False, True])
 @pytest.mark.parametrize("piece", [30, 10_000])
-async def test_an_offer_of_another_protocol_is_ignored(
+async def test_upgrade_header_is_ignored(
     server: HttpServer, echo: Echo, offer: tuple[str, ...], chunked: bool, piece: int
 ) -> None:
-    """`piece`: bytes that come at once."""
+    """`piece` is the number of bytes per write."""
     if chunked:
         first = request("/a?b=c", "PUT", *offer, "Transfer-Encoding: chunked", close=False) + b"4\r\nbody\r\n0\r\n\r\n"
     else:
@@ -76,14 +78,14 @@ async def test_an_offer_of_another_protocol_is_ignored(
     sent = first + request("/get", "GET", *offer, close=False) + request("/last", "PUT", body=b"more")
     received = await talk(server, *(sent[at : at + piece] for at in range(0, len(sent), piece)))
     assert received.count(b"HTTP/1.1 200 OK") == 3
-    assert [(one.method, one.path, one.query, one.body) for one in echo.seen] == [
+    assert [(seen.method, seen.path, seen.query, seen.body) for seen in echo.seen] == [
         ("PUT", b"/a", b"b=c", b"body"),
         ("GET", b"/get", b"", b""),
         ("PUT", b"/last", b"", b"more"),
     ]
 
 
-async def test_an_offer_of_another_protocol_changes_no_limit(server: HttpServer, echo: Echo) -> None:
+async def test_upgrade_header_does_not_bypass_limits(server: HttpServer, echo: Echo) -> None:
     offer = ("Connection: Upgrade", "Upgrade: h2c")
     assert b" 413 " in await talk(server, request("/", "PUT", *offer, body=b"x" * (LIMIT + 1), close=False))
     many = (f"X-{number}: 1" for number in range(200))
@@ -93,10 +95,10 @@ async def test_an_offer_of_another_protocol_changes_no_limit(server: HttpServer,
     assert (await talk(server, close)).endswith(b"/a body")
 
 
-async def test_nothing_is_passed_on_to_another_host(server: HttpServer, echo: Echo) -> None:
+async def test_connect_opens_no_tunnel(server: HttpServer, echo: Echo) -> None:
     received = await talk(server, b"CONNECT other:80 HTTP/1.1\r\nHost: other:80\r\n\r\n" + request("/inner"))
     assert received.count(b"HTTP/1.1") == 1
-    assert [one.method for one in echo.seen] == ["CONNECT"]
+    assert [seen.method for seen in echo.seen] == ["CONNECT"]
 
 
 async def test_trailers_are_dropped(server: HttpServer, echo: Echo) -> None:
@@ -105,19 +107,19 @@ async def test_trailers_are_dropped(server: HttpServer, echo: Echo) -> None:
     sent = head + b"2\r\nab\r\n0\r\n" + trailers + request("/b")
     for piece in (10, len(sent)):
         await talk(server, *(sent[at : at + piece] for at in range(0, len(sent), piece)))
-        assert [sorted(one.headers) for one in echo.seen] == [
+        assert [sorted(seen.headers) for seen in echo.seen] == [
             ["host", "transfer-encoding", "x-own"],
             ["connection", "host"],
         ]
         echo.seen.clear()
 
 
-async def test_a_trailer_that_ends_the_connection_leaves_no_request_refused(server: HttpServer, echo: Echo) -> None:
+async def test_connection_close_trailer_is_confirmed_in_the_response(server: HttpServer, echo: Echo) -> None:
     head = request("/a", "PUT", "Transfer-Encoding: chunked", close=False)
     received = await talk(server, head + b"2\r\nab\r\n0\r\nConnection: close\r\n\r\n" + request("/b"))
     assert received.count(b"HTTP/1.1") == 1
-    assert b"Connection: close" in received, "the client knows that it has to ask the second again"
-    assert [one.path for one in echo.seen] == [b"/a"]
+    assert b"Connection: close" in received, "the client must learn that it has to resend the second request"
+    assert [seen.path for seen in echo.seen] == [b"/a"]
 
 
 async def test_body_framing_is_bounded(server: HttpServer, echo: Echo) -> None:
@@ -127,7 +129,7 @@ async def test_body_framing_is_bounded(server: HttpServer, echo: Echo) -> None:
     assert not echo.seen
 
 
-async def test_a_body_in_another_encoding_is_refused(server: HttpServer, echo: Echo) -> None:
+async def test_unknown_transfer_coding_is_refused(server: HttpServer, echo: Echo) -> None:
     sent = request("/a", "PUT", "Transfer-Encoding: gzip, chunked") + b"2\r\nab\r\n0\r\n\r\n"
     assert (await talk(server, sent)).startswith(b"HTTP/1.1 501 ")
     assert not echo.seen
@@ -143,7 +145,7 @@ async def test_a_body_in_another_encoding_is_refused(server: HttpServer, echo: E
     ],
     ids=["length", "chunks", "asks first", "endless"],
 )
-async def test_a_body_beyond_the_limit_is_refused(sent: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_body_is_refused(sent: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "MAX_IGNORED_BYTES", 100_000)
     async with serving() as (server, echo):
         received = await talk(server, *sent)
@@ -221,7 +223,7 @@ async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeyp
         writer.write(request("/slow", close=False))
         await eventually(lambda: echo.waiting == 1)
         writer.write(request("/next"))
-        await asyncio.sleep(0.2)  # ten times what a head may take
+        await asyncio.sleep(0.2)  # ten times the header timeout
         echo.go.set()
         async with asyncio.timeout(60):
             received = await reader.read()
@@ -229,7 +231,7 @@ async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeyp
         writer.close()
 
 
-async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     async with serving(HttpSettings(idle_s=1)) as (server, _):
         assert (await talk(server, request(close=False))).endswith(b"/ ")
@@ -237,16 +239,14 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize("path", ["/slow", "/later", "/quick"])
 @pytest.mark.parametrize("more", [0, 1])
-async def test_a_client_that_sends_nothing_more_is_answered(
-    path: str, more: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_half_closed_client_is_answered(path: str, more: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HALF_CLOSED_S", 60.0)
     async with serving() as (server, echo):
         reader, writer = await connect(server)
         writer.write(request(path, close=False) + request("/last", close=False) * more)
         writer.write_eof()
         await eventually(lambda: bool(echo.seen))
-        await asyncio.sleep(0.05)  # the end has arrived
+        await asyncio.sleep(0.05)  # let the EOF arrive
         echo.go.set()
         echo.later.set_result(plain(200, "at last"))
         async with asyncio.timeout(60):
@@ -255,7 +255,7 @@ async def test_a_client_that_sends_nothing_more_is_answered(
         writer.close()
 
 
-async def test_a_read_ends_with_its_client_and_a_write_does_not(server: HttpServer, echo: Echo) -> None:
+async def test_disconnect_cancels_a_read_but_not_a_write(server: HttpServer, echo: Echo) -> None:
     for method in ("GET", "PUT"):
         _, writer = await connect(server)
         writer.write(request("/slow", method))
@@ -269,7 +269,7 @@ async def test_a_read_ends_with_its_client_and_a_write_does_not(server: HttpServ
     await eventually(lambda: not echo.waiting)
 
 
-async def test_a_stream_is_sent_part_by_part_and_closed_with_its_client(server: HttpServer, echo: Echo) -> None:
+async def test_stream_is_sent_in_chunks_and_cancelled_on_disconnect(server: HttpServer, echo: Echo) -> None:
     reader, writer = await connect(server)
     writer.write(request("/stream"))
     assert b"Transfer-Encoding: chunked" in await reader.readuntil(b"\r\n\r\n")
@@ -280,7 +280,7 @@ async def test_a_stream_is_sent_part_by_part_and_closed_with_its_client(server: 
     assert (await talk(server, request("/stream"))).endswith(b"3\r\none\r\n3\r\ntwo\r\n0\r\n\r\n")
 
 
-async def test_all_are_answered_where_a_client_reads_slowly(
+async def test_pipelined_large_responses_all_arrive(
     server: HttpServer, echo: Echo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(echo, "answer", lambda incoming: Reply(200, bytes(20_000_000)))
@@ -295,11 +295,11 @@ async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.Mon
     monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "WRITE_S", 0.05)
     async with serving() as (server, echo):
-        asked: list[Incoming] = []
-        monkeypatch.setattr(echo, "answer", lambda incoming: asked.append(incoming) or Reply(200, bytes(20_000_000)))
+        requests: list[Incoming] = []
+        monkeypatch.setattr(echo, "answer", lambda incoming: requests.append(incoming) or Reply(200, bytes(20_000_000)))
         _, writer = await connect(server)
         writer.write(request(close=False))
-        await eventually(lambda: bool(asked))
+        await eventually(lambda: bool(requests))
         await eventually(lambda: not len(server))
         writer.close()
 
@@ -319,13 +319,13 @@ async def test_stream_continues_after_one_slow_read(
     async with asyncio.timeout(60):
         await reader.readuntil(b"\r\n\r\n1312d00\r\n")
         await reader.readexactly(20_000_002)
-        await eventually(lambda: [one.deadline for one in server._connections] == [math.inf])
+        await eventually(lambda: [connection.deadline for connection in server._connections] == [math.inf])
         echo.go.set()
         assert await reader.readuntil(b"two\r\n") == b"3\r\ntwo\r\n"
     writer.close()
 
 
-async def test_the_head_of_a_reply_has_no_lines_from_outside(server: HttpServer, echo: Echo) -> None:
+async def test_response_header_cannot_inject_a_line(server: HttpServer, echo: Echo) -> None:
     reply = Reply(200, b"", {"X-Consul-Reason": "a\r\nSet-Cookie: b=c"})
     echo.answer = lambda incoming: reply  # type: ignore[method-assign]
     received = await talk(server, request())
@@ -334,7 +334,7 @@ async def test_the_head_of_a_reply_has_no_lines_from_outside(server: HttpServer,
 
 @pytest.mark.parametrize("more", [0, 2])
 async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: int) -> None:
-    """`more`: connections beyond them that may show a management token."""
+    """`more` is the number of extra connections for management tokens."""
     monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", more)
     monkeypatch.setattr(server_module, "FIRST_REQUEST_TIMEOUT_S", 0.0)
     async with serving(HttpSettings(connections=16)) as (server, _):
@@ -352,7 +352,7 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: in
         writer.close()
 
 
-async def test_head_gets_no_body_and_an_old_client_no_chunks(server: HttpServer, echo: Echo) -> None:
+async def test_head_gets_no_body_and_http_1_0_no_chunks(server: HttpServer, echo: Echo) -> None:
     received = await talk(server, request("/a", "HEAD"))
     assert b"Content-Length: 3" in received
     assert received.endswith(b"\r\n\r\n")
@@ -363,24 +363,24 @@ async def test_head_gets_no_body_and_an_old_client_no_chunks(server: HttpServer,
 
 async def test_requests_after_connection_close_are_not_run(server: HttpServer, echo: Echo) -> None:
     echo.go.set()
-    # A stream for a client of HTTP/1.0 ends with the connection, also if the client wanted to go on.
+    # For HTTP/1.0, only closing the connection can end a stream, even if the client requested keep-alive.
     old = b"%b /%b HTTP/1.0\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n"
     received = await talk(server, old % (b"GET", b"stream") + old % (b"PUT", b"change"))
     assert b"\r\nConnection: close\r\n" in received
     assert received.endswith(b"onetwo")
-    assert [one.path for one in echo.seen] == [b"/stream"]
+    assert [seen.path for seen in echo.seen] == [b"/stream"]
 
 
 async def test_http_1_0_client_gets_keep_alive_header(server: HttpServer) -> None:
-    asked = b"GET /a HTTP/1.0\r\nConnection: %b\r\n\r\n"
-    received = await talk(server, asked % b"keep-alive", asked % b"close")
+    template = b"GET /a HTTP/1.0\r\nConnection: %b\r\n\r\n"
+    received = await talk(server, template % b"keep-alive", template % b"close")
     assert [line for line in received.split(b"\r\n") if line.startswith(b"Connection:")] == [
         b"Connection: keep-alive",
         b"Connection: close",
     ]
 
 
-async def test_an_address_in_use_is_named() -> None:
+async def test_address_in_use_is_reported() -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -428,7 +428,7 @@ async def test_large_replies_count_until_they_are_read(monkeypatch: pytest.Monke
         await eventually(lambda: not len(server.memory))
 
 
-async def test_a_body_counts_until_it_is_done_with_also_without_its_client(server: HttpServer, echo: Echo) -> None:
+async def test_body_counts_until_its_handler_ends_even_after_a_disconnect(server: HttpServer, echo: Echo) -> None:
     _, writer = await connect(server)
     writer.write(request("/later", "PUT", body=b"x" * LIMIT))
     await eventually(lambda: bool(echo.seen))
@@ -439,11 +439,11 @@ async def test_a_body_counts_until_it_is_done_with_also_without_its_client(serve
     await eventually(lambda: not len(server.memory))
 
 
-# --- odd forms of requests ---------------------------------------------------------------------------------------------
+# --- request smuggling ---
 
 
-# As the public tests of llhttp, Go, Tornado and h11 have them. Where a body ends must not be a matter of opinion between this
-# server and a proxy before it. So another request follows each, and is answered only where that is sure.
+# These cases follow the test suites of llhttp, Go, Tornado and h11. The server and a proxy in front of it must agree on
+# where a body ends. So a second request follows each case, and is answered only if the framing is unambiguous.
 CHUNKED = "Transfer-Encoding: chunked"
 TWO = b"2\r\nab\r\n0\r\n\r\n"
 
@@ -494,7 +494,7 @@ def get(line: str, *headers: str) -> bytes:
         get("PRI * HTTP/2.0") + b"SM\r\n\r\n",
     ],
 )
-async def test_a_request_that_can_be_read_in_two_ways_is_refused(server: HttpServer, echo: Echo, sent: bytes) -> None:
+async def test_ambiguous_request_is_refused(server: HttpServer, echo: Echo, sent: bytes) -> None:
     received = await talk(server, sent + request("/next"))
     assert received.startswith(b"HTTP/1.1 400 ")
     assert received.count(b"HTTP/1.1") == 1
@@ -517,40 +517,40 @@ async def test_a_request_that_can_be_read_in_two_ways_is_refused(server: HttpSer
         (get("GET /a HTTP/1.1", "Host: x", "Content-Length: 2") + b"ab", b"ab"),
     ],
 )
-async def test_an_odd_request_that_can_be_read_in_one_way_is_answered(
+async def test_unusual_but_unambiguous_request_is_answered(
     server: HttpServer, echo: Echo, sent: bytes, body: bytes
 ) -> None:
     await talk(server, sent + request("/next"))
-    assert [(one.path, one.body) for one in echo.seen] == [(b"/a", body), (b"/next", b"")]
+    assert [(seen.path, seen.body) for seen in echo.seen] == [(b"/a", body), (b"/next", b"")]
 
 
 @pytest.mark.parametrize("line", ["GET /", "GET / HTTP/0.9", "GET / HTTP/2.0"])
-async def test_other_versions_are_refused(server: HttpServer, echo: Echo, line: str) -> None:
+async def test_other_http_versions_are_refused(server: HttpServer, echo: Echo, line: str) -> None:
     assert (await talk(server, get(line, "Host: x"))).startswith((b"HTTP/1.1 505 ", b"HTTP/1.1 400 "))
     assert not echo.seen
 
 
-async def test_chunks_of_an_old_client_end_its_connection(server: HttpServer, echo: Echo) -> None:
+async def test_chunked_http_1_0_request_closes_the_connection(server: HttpServer, echo: Echo) -> None:
     head = get("PUT /a HTTP/1.0", "Connection: keep-alive", CHUNKED)
     received = await talk(server, head + TWO + request("/next"))
     assert b"Connection: close" in received
-    assert [(one.path, one.body) for one in echo.seen] == [(b"/a", b"ab")]
+    assert [(seen.path, seen.body) for seen in echo.seen] == [(b"/a", b"ab")]
 
 
 async def test_only_http_1_1_clients_get_100_continue(server: HttpServer) -> None:
-    asked = "Expect: 100-continue ", "Content-Length: 2"
-    old = get("PUT /a HTTP/1.0", *asked) + b"ab"
+    headers = "Expect: 100-continue ", "Content-Length: 2"
+    old = get("PUT /a HTTP/1.0", *headers) + b"ab"
     assert (await talk(server, old)).startswith(b"HTTP/1.1 200 ")
-    received = await talk(server, put(*asked, body=b"ab") * 2 + request("/next"))
+    received = await talk(server, put(*headers, body=b"ab") * 2 + request("/next"))
     assert [part[:3] for part in received.split(b"HTTP/1.1 ")[1:]] == [b"100", b"200", b"200", b"200"]
 
 
-async def test_of_several_headers_the_first_counts_without_the_space_around_it(server: HttpServer, echo: Echo) -> None:
+async def test_first_of_repeated_headers_wins_and_is_trimmed(server: HttpServer, echo: Echo) -> None:
     await talk(server, request("/a", "GET", "X-Consul-Token: \tone \t", "X-Consul-Token: two"))
     assert echo.seen[0].token == "one"
 
 
-async def test_what_follows_the_last_request_takes_no_memory(server: HttpServer, echo: Echo) -> None:
+async def test_input_after_a_refused_request_holds_no_memory(server: HttpServer, echo: Echo) -> None:
     refused = request("/", "PUT", "Host: y", body=b"ab", close=False)
     received = await talk(server, refused + request("/next", "PUT", body=b"ab", close=False))
     assert received.count(b"HTTP/1.1") == 1

@@ -1,4 +1,4 @@
-"""Web pages, and input that no client would send: a clear status, and nothing lost."""
+"""Protection against cross-origin requests, DNS rebinding and malformed input."""
 
 import re
 
@@ -31,7 +31,7 @@ ID = "11111111-2222-3333-4444-555555555555"
         ("notconsul.evil.consul.example:8500", False),
     ],
 )
-def test_only_names_of_this_agent_are_answered(host: str, known: bool) -> None:
+def test_host_header_must_name_this_agent(host: str, known: bool) -> None:
     assert (CrossOriginGuard(NAMES).rejection_reason({"host": host} if host else {}) == "") is known
 
 
@@ -54,7 +54,7 @@ def test_only_names_of_this_agent_are_answered(host: str, known: bool) -> None:
         ("consul.", True),
     ],
 )
-def test_of_the_clusters_names_only_the_nodes_own_are_answered(host: str, known: bool) -> None:
+def test_host_header_in_the_cluster_domain_must_name_this_node(host: str, known: bool) -> None:
     own = names_of_node("h1", ID, "10.0.0.1", ("consul", "coord"), "dc1")
     assert (CrossOriginGuard(own).rejection_reason({"host": host}) == "") is known
 
@@ -68,26 +68,26 @@ def test_of_the_clusters_names_only_the_nodes_own_are_answered(host: str, known:
         ("null", False),
     ],
 )
-def test_pages_of_others_are_not_answered(origin: str, answered: bool) -> None:
+def test_foreign_origin_is_refused(origin: str, answered: bool) -> None:
     assert (CrossOriginGuard(NAMES).rejection_reason({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
 
 
-async def test_no_page_of_a_browser_gets_an_answer(served: Served) -> None:
-    got = await served.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
-    assert got.status == 403
+async def test_cross_origin_and_rebinding_requests_are_refused(served: Served) -> None:
+    response = await served.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
+    assert response.status == 403
     assert (await served.get("/v1/kv/a", Host="rebound.example")).status == 403
     assert (await served.get("/v1/kv/a")).status == 404
     for method in ("GET", "OPTIONS"):
-        got = await served.ask(method, "/v1/kv/a", headers={"Origin": "http://127.0.0.1:8500"})
-        assert not [name for name in got.headers if name.startswith("access-control")]
+        response = await served.ask(method, "/v1/kv/a", headers={"Origin": "http://127.0.0.1:8500"})
+        assert not [name for name in response.headers if name.startswith("access-control")]
 
 
 async def test_value_is_not_served_as_html(served: Served) -> None:
     served.cluster.world.done(KvPut("a", b"<script>alert(1)</script>"))
-    got = await served.get("/v1/kv/a?raw")
-    assert got.headers["content-type"].startswith("text/plain")
-    assert got.headers["x-content-type-options"] == "nosniff"
-    assert got.headers["content-security-policy"] == "sandbox"
+    response = await served.get("/v1/kv/a?raw")
+    assert response.headers["content-type"].startswith("text/plain")
+    assert response.headers["x-content-type-options"] == "nosniff"
+    assert response.headers["content-security-policy"] == "sandbox"
 
 
 BODIES = {
@@ -126,23 +126,23 @@ NOT_TRIED = ("/v1/agent/leave", "/v1/snapshot", "/v1/agent/monitor", "/v1/agent/
 
 @pytest.mark.parametrize(
     ("parameters", "body"),
-    [*(("", one) for one in BODIES.values()), *((one, None) for one in PARAMETERS.values())],
+    [*(("", body) for body in BODIES.values()), *((query, None) for query in PARAMETERS.values())],
     ids=[*BODIES, *PARAMETERS],
 )
-async def test_nothing_odd_breaks_an_endpoint(
+async def test_malformed_input_causes_no_internal_error(
     served: Served, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without a `body`, endpoints that only read are asked."""
+    """A case with a body goes to each PUT and POST endpoint, and one without to each GET endpoint."""
     for endpoint in ENDPOINTS:
         if endpoint.method in (("GET",) if body is None else ("PUT", "POST")) and endpoint.path not in NOT_TRIED:
             path = re.sub(r"\{.*?\}", "x", endpoint.path)
-            got = await served.ask(endpoint.method, f"{path}?{parameters}", body or b"")
-            assert 200 <= got.status < 600, (path, got)
-            assert b"internal error" not in re.sub(rb"# HELP .*", b"", got.body), (path, caplog.text[-3000:])
+            response = await served.ask(endpoint.method, f"{path}?{parameters}", body or b"")
+            assert 200 <= response.status < 600, (path, response)
+            assert b"internal error" not in re.sub(rb"# HELP .*", b"", response.body), (path, caplog.text[-3000:])
 
 
-async def test_what_consul_has_and_coordd_has_not_is_said(served: Served) -> None:
-    got = await served.get("/v1/connect/ca/roots")
-    assert got.status == 404
-    assert "service mesh" in got.text
+async def test_unsupported_consul_endpoint_gives_the_reason(served: Served) -> None:
+    response = await served.get("/v1/connect/ca/roots")
+    assert response.status == 404
+    assert "service mesh" in response.text
     assert (await served.get("/v1/nonsense")).text == ""

@@ -1,4 +1,4 @@
-"""HTTPS with certificates that coordctl has made."""
+"""HTTPS with certificates from `coordctl tls`."""
 
 import asyncio
 import socket
@@ -23,22 +23,24 @@ from tests.unit.agent.consul.served import Served
 from tests.unit.agent.httpserver.echo import Echo
 
 
-def made(directory: Path, authority: Written, name: str, *, client: bool = False) -> Written:
+def issue(directory: Path, authority: Written, name: str, *, client: bool = False) -> Written:
     return create_certificate(authority, directory, name, 1, [] if client else ["localhost"], [], client=client)
 
 
-def made_with_rsa(directory: Path) -> Written:
+def self_signed_rsa(directory: Path) -> Written:
     written = Written(directory / "rsa.pem", directory / "rsa-key.pem")
     sign_itself(written.certificate, written.key, "rsa", "localhost", with_rsa=True)
     return written
 
 
-def settings(shown: Written, client_ca: Path | None = None) -> TlsSettings:
-    return TlsSettings(address="127.0.0.1:0", cert_file=shown.certificate, key_file=shown.key, client_ca_file=client_ca)
+def settings(certificate: Written, client_ca: Path | None = None) -> TlsSettings:
+    return TlsSettings(
+        address="127.0.0.1:0", cert_file=certificate.certificate, key_file=certificate.key, client_ca_file=client_ca
+    )
 
 
 async def ask(port: int, trusted: Path, own: Written | None = None) -> tuple[str, str]:
-    """Status line, and the common name of the server's certificate."""
+    """Send a request, and return the status line and the common name of the server's certificate."""
     context = ssl.create_default_context(cafile=str(trusted))
     if own is not None:
         context.load_cert_chain(own.certificate, own.key)
@@ -52,8 +54,8 @@ async def ask(port: int, trusted: Path, own: Written | None = None) -> tuple[str
         writer.transport.abort()
 
 
-async def gets_in(port: int, trusted: Path, own: Written | None) -> bool:
-    """With TLS 1.3 a client is told after its handshake that it was refused."""
+async def is_accepted(port: int, trusted: Path, own: Written | None) -> bool:
+    """Send a request, since with TLS 1.3 a client learns of its rejection only after the handshake."""
     try:
         line, _ = await ask(port, trusted, own)
     except (ssl.SSLError, ConnectionError):
@@ -61,22 +63,22 @@ async def gets_in(port: int, trusted: Path, own: Written | None) -> bool:
     return bool(line)
 
 
-async def test_only_the_authoritys_certificates_are_taken_and_new_ones_shown_after_a_reload(tmp_path: Path) -> None:
+async def test_client_certificates_are_verified_and_the_server_certificate_is_reloaded(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     authority, other = create_authority(tmp_path, "ours", 1), create_authority(tmp_path / "other", "theirs", 1)
-    server, ann = made(tmp_path, authority, "h1"), made(tmp_path, authority, "ann", client=True)
-    eve = made(tmp_path / "other", other, "eve", client=True)
-    shown = settings(server, authority.certificate)
-    certificates = Certificates(shown)
+    server, ann = issue(tmp_path, authority, "h1"), issue(tmp_path, authority, "ann", client=True)
+    eve = issue(tmp_path / "other", other, "eve", client=True)
+    tls = settings(server, authority.certificate)
+    certificates = Certificates(tls)
     port = own_ports(1)[0]
     async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
         assert await ask(port, authority.certificate, ann) == ("HTTP/1.1 200 OK", "h1")
         with pytest.raises(ssl.SSLCertVerificationError):
             await ask(port, other.certificate, ann)
-        for stranger in (None, eve, server):
-            assert not await gets_in(port, authority.certificate, stranger)
+        for untrusted in (None, eve, server):
+            assert not await is_accepted(port, authority.certificate, untrusted)
 
-        renewed = made(tmp_path, authority, "h1-renewed")
+        renewed = issue(tmp_path, authority, "h1-renewed")
         renewed.certificate.replace(server.certificate)
         with pytest.raises(ConfigError, match="can't be used"):
             certificates.reload()  # the key is still the old one
@@ -86,26 +88,26 @@ async def test_only_the_authoritys_certificates_are_taken_and_new_ones_shown_aft
         assert (await ask(port, authority.certificate, ann))[1] == "h1-renewed"
 
 
-def test_the_file_that_cant_be_used_is_named(tmp_path: Path) -> None:
+def test_unusable_file_is_named_in_the_error(tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
-    server = made(tmp_path, authority, "h1")
-    shown = settings(server, authority.certificate)
-    server.key.rename(tmp_path / "aside")
+    server = issue(tmp_path, authority, "h1")
+    tls = settings(server, authority.certificate)
+    server.key.rename(tmp_path / "moved")
     with pytest.raises(ConfigError, match=rf"^http\.tls\.key_file {server.key} can't be used: No such file"):
-        Certificates(shown)
-    (tmp_path / "aside").rename(server.key)
+        Certificates(tls)
+    (tmp_path / "moved").rename(server.key)
     authority.certificate.write_text("nothing")
     with pytest.raises(ConfigError, match=rf"^http\.tls\.client_ca_file {authority.certificate} can't be used"):
-        Certificates(shown)
+        Certificates(tls)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_after_a_reload_clients_of_another_authority_get_in_no_more(tmp_path: Path, version: ssl.TLSVersion) -> None:
-    """On both loops; also who would resume an earlier session."""
+def test_reload_locks_out_clients_of_the_old_ca(tmp_path: Path, version: ssl.TLSVersion) -> None:
+    """This holds on asyncio and uvloop, and for resumed TLS sessions."""
     (tmp_path / "new").mkdir()
     old, new = create_authority(tmp_path, "old", 1), create_authority(tmp_path / "new", "new", 1)
-    server = made(tmp_path, old, "h1")
-    ann, bob = made(tmp_path, old, "ann", client=True), made(tmp_path / "new", new, "bob", client=True)
+    server = issue(tmp_path, old, "h1")
+    ann, bob = issue(tmp_path, old, "ann", client=True), issue(tmp_path / "new", new, "bob", client=True)
     clients = {}
     for client in (ann, bob):
         clients[client] = ssl.create_default_context(cafile=str(old.certificate))
@@ -142,10 +144,10 @@ def test_after_a_reload_clients_of_another_authority_get_in_no_more(tmp_path: Pa
             runner.run(play())
 
 
-async def test_after_a_reload_a_certificate_with_another_kind_of_key_is_shown(tmp_path: Path) -> None:
+async def test_reload_may_change_the_key_type(tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
-    first = made(tmp_path, authority, "h1")
-    rsa = made_with_rsa(tmp_path)
+    first = issue(tmp_path, authority, "h1")
+    rsa = self_signed_rsa(tmp_path)
     certificates = Certificates(settings(first))
     port = own_ports(1)[0]
     async with HttpServer(Echo(), HttpSettings(), bind(f"127.0.0.1:{port}"), certificates.context):
@@ -160,13 +162,13 @@ async def test_after_a_reload_a_certificate_with_another_kind_of_key_is_shown(tm
 async def test_silent_connection_counts_towards_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int
 ) -> None:
-    """`more`: connections beyond the limit that may show a management token."""
+    """`more` is the number of extra connections for management tokens."""
     monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", more)
     monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(server_module, "FIRST_REQUEST_TIMEOUT_S", 600.0)
     monkeypatch.setattr(server_module, "HANDSHAKE_S", 600.0)
     authority = create_authority(tmp_path, "ours", 1)
-    certificates = Certificates(settings(made(tmp_path, authority, "h1")))
+    certificates = Certificates(settings(issue(tmp_path, authority, "h1")))
     port = own_ports(1)[0]
     async with HttpServer(
         Echo(), HttpSettings(connections=16), bind(f"127.0.0.1:{port}"), certificates.context
@@ -180,7 +182,7 @@ async def test_silent_connection_counts_towards_the_limit(
             assert connection.deadline <= time.monotonic() + 600
             connection.deadline = 0.0
         for reader, _ in silent:
-            assert await reader.read() == b"", "the time for a handshake is over"
+            assert await reader.read() == b"", "the handshake has timed out"
         await eventually(lambda: not len(server))
         assert (await ask(port, authority.certificate))[0] == "HTTP/1.1 200 OK"
         for writer in (last, *(writer for _, writer in silent)):
@@ -190,25 +192,25 @@ async def test_silent_connection_counts_towards_the_limit(
 def test_certificate_that_expires_soon_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = create_authority(tmp_path, "ours", 400)
 
-    def shown(name: str, days: int, client_ca: Path | None = None) -> TlsSettings:
+    def valid_for(name: str, days: int, client_ca: Path | None = None) -> TlsSettings:
         return settings(create_certificate(authority, tmp_path, name, days, ["localhost"], [], client=False), client_ca)
 
-    certificates = Certificates(shown("long", 31))
+    certificates = Certificates(valid_for("long", 31))
     assert not caplog.messages
     assert certificates.expires_at is not None
     assert abs(certificates.expires_at - time.time() - 31 * 86_400) < 600
-    certificates.reload(shown("short", 30))
+    certificates.reload(valid_for("short", 30))
     assert [line for line in caplog.messages if "expires in 29 days" in line]
     caplog.clear()
     (tmp_path / "old").mkdir()
     old = create_authority(tmp_path / "old", "old", 2)
-    certificates.reload(shown("other", 300, old.certificate))
-    assert [line for line in caplog.messages if "expires in" in line], "no client would get in"
+    certificates.reload(valid_for("other", 300, old.certificate))
+    assert [line for line in caplog.messages if "expires in" in line], "every client would be rejected"
     caplog.clear()
     both = tmp_path / "both.pem"
     both.write_bytes(old.certificate.read_bytes() + authority.certificate.read_bytes())
-    certificates.reload(shown("last", 300, both))
-    assert not caplog.messages, "an authority among others may go"
+    certificates.reload(valid_for("last", 300, both))
+    assert not caplog.messages, "one of several CAs may expire"
 
 
 @pytest.mark.parametrize(
@@ -223,17 +225,17 @@ def test_certificate_that_expires_soon_is_reported(tmp_path: Path, caplog: pytes
         (-9, "expired"),
     ],
 )
-def test_a_warning_says_how_much_time_is_left(days: float | None, text: str) -> None:
-    found = warning(None if days is None else 1e9 + days * 86_400, now=1e9)
-    assert text in found
-    assert bool(text) == bool(found)
+def test_expiry_warning_has_the_time_left(days: float | None, text: str) -> None:
+    message = warning(None if days is None else 1e9 + days * 86_400, now=1e9)
+    assert text in message
+    assert bool(text) == bool(message)
 
 
-async def test_the_log_is_reminded(
+async def test_expiry_warning_is_repeated(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls_module, "REMIND_S", 0.01)
-    certificates = Certificates(settings(made(tmp_path, create_authority(tmp_path, "ours", 1), "h1")))
+    certificates = Certificates(settings(issue(tmp_path, create_authority(tmp_path, "ours", 1), "h1")))
     reminder = asyncio.create_task(certificates.remind())
     await eventually(lambda: len(caplog.messages) > 2)
     reminder.cancel()
@@ -246,11 +248,11 @@ async def test_web_ui_reports_an_expiring_certificate(served: Served, monkeypatc
         assert (await served.get("/ui/notices.json")).json == notice
 
 
-def test_what_is_missing_or_there_already_is_named(tmp_path: Path) -> None:
+def test_missing_and_existing_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="coordctl tls cert create"):
         Certificates(TlsSettings(address="127.0.0.1:0"))
     with pytest.raises(ConfigError, match="`coordctl tls ca create` comes first"):
-        made(tmp_path, Written(tmp_path / "ca.pem", tmp_path / "ca-key.pem"), "h1")
+        issue(tmp_path, Written(tmp_path / "ca.pem", tmp_path / "ca-key.pem"), "h1")
     authority = create_authority(tmp_path, "ours", 1)
     assert authority.key.stat().st_mode & 0o777 == 0o600
     with pytest.raises(ConfigError, match=r"ca-key\.pem can't be made"):
@@ -258,7 +260,7 @@ def test_what_is_missing_or_there_already_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "..", "../h1", "a b", "h1\n", "-h1", "h1..lan", "*.*.lan"])
-def test_a_name_that_no_host_has_makes_no_certificate(tmp_path: Path, name: str) -> None:
+def test_invalid_host_name_gets_no_certificate(tmp_path: Path, name: str) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     with pytest.raises(ConfigError, match=r"not a valid host name|name of the files"):
         create_certificate(authority, tmp_path, name, 1, [name], [], client=False)

@@ -107,7 +107,7 @@ class Session:
             self.client.reset_stream(number, 8)
 
     def change_setting(self) -> None:
-        if not self.pending_acks:  # h2 can't tell which change an acknowledgement is for
+        if not self.pending_acks:  # h2 can't match an acknowledgement to its change
             code = self.random.choice(list(SETTINGS))
             self.client.update_settings({code: self.random.choice(SETTINGS[code])})
             self.pending_acks += 1

@@ -33,7 +33,9 @@ pytestmark = pytest.mark.usefixtures("virtual_time")
 PUT = request_types.write_body(KvPut("k", b"1"))
 
 
-class Agent(NamedTuple):
+class Dispatcher(NamedTuple):
+    """An agent's request dispatch, with a task group for calls in the background."""
+
     cluster: UnitCluster
     subscriptions: Subscriptions
     requests: Requests
@@ -57,7 +59,7 @@ class Agent(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def started(*, acl: bool = True) -> AsyncIterator[Agent]:
+async def started(*, acl: bool = True) -> AsyncIterator[Dispatcher]:
     async with UnitCluster() as cluster, running() as group:
         if acl:
             cluster.world.done(AclBootstrap("management", secret_hash("root")))
@@ -65,7 +67,7 @@ async def started(*, acl: bool = True) -> AsyncIterator[Agent]:
         authorizers = Authorizers(client)
         await authorizers.of("")
         subscriptions = Subscriptions(client, group.create_task, authorizers)
-        yield Agent(
+        yield Dispatcher(
             cluster, subscriptions, Requests(client, subscriptions, authorizers, None, group.create_task), group
         )
 

@@ -1,4 +1,4 @@
-"""JSON as Consul's programs write it."""
+"""JSON decoding that is compatible with Go's, and Consul's check definitions."""
 
 import json
 from typing import Any
@@ -42,12 +42,12 @@ ALIASES = {"enable_tag_override": "EnableTagOverride"}
         (".5ms", 500000),
     ],
 )
-def test_a_duration_is_read(text, nanoseconds):
+def test_duration_is_parsed(text, nanoseconds):
     assert parse_duration(text) == nanoseconds
 
 
 @pytest.mark.parametrize(
-    ("text", "fault"),
+    ("text", "error"),
     [
         ("", "invalid duration"),
         ("s", "invalid duration"),
@@ -61,31 +61,31 @@ def test_a_duration_is_read(text, nanoseconds):
         ("5mins", 'unknown unit "mins" in duration'),
     ],
 )
-def test_duration_errors_are_worded_as_in_go(text, fault):
+def test_duration_errors_are_worded_as_in_go(text, error):
     with pytest.raises(JsonError) as refused:
         parse_duration(text)
-    assert str(refused.value) == f'time: {fault} "{text}"'
+    assert str(refused.value) == f'time: {error} "{text}"'
 
 
 @pytest.mark.parametrize("text", ["0s", "1m30s", "1.5s", "250ms", "1h0m0s", "1.5µs", "3ns", "-2m0s"])
-def test_a_duration_is_printed_as_go_does(text):
+def test_duration_is_formatted_as_in_go(text):
     assert format_duration(parse_duration(text)) == text
 
 
-def test_names_fit_whatever_their_case_and_null_is_not_given():
+def test_field_names_are_case_insensitive_and_null_is_unset():
     body = b'{"id": "a", "ENABLE_TAG_OVERRIDE": true, "Check": {"ttl": "15.0s", "Name": null}, "checks": [{"TTL": 5000000000}]}'
     service = decode(body, Service, aliases={"enable_tag_override": "EnableTagOverride"})
     assert service == Service("a", True, Check("", 15 * 10**9), [Check(ttl=5 * 10**9)])
 
 
 def test_null_in_a_list_or_map_is_an_empty_entry():
-    class Places(msgspec.Struct):
+    class Collections(msgspec.Struct):
         by_name: dict[str, Check] = {}
         ports: list[int] = []
         vector: list[float] = []
 
     assert decode(b'{"Checks": [null, {"Tags": [null]}]}', Service) == Service(checks=[Check(), Check(tags=[""])])
-    assert decode(b'{"by_name": {"lan": null}, "ports": [null], "vector": [null]}', Places) == Places(
+    assert decode(b'{"by_name": {"lan": null}, "ports": [null], "vector": [null]}', Collections) == Collections(
         {"lan": Check()}, [0], [0.0]
     )
 
@@ -98,26 +98,26 @@ def test_null_in_a_list_or_map_is_an_empty_entry():
         ('{"enable_tag_override": false}', False),
     ],
 )
-def test_a_further_name_counts_where_the_field_s_own_gives_nothing(body, expected):
+def test_alias_applies_if_the_field_has_its_zero_value(body, expected):
     assert decode(body.encode(), Service, aliases=ALIASES).enable_tag_override is expected
     with pytest.raises(JsonError):
         decode(b'{"enable_tag_override": true, "EnableTagOverride": []}', Service, aliases=ALIASES)
 
 
-def test_an_unknown_name_is_named_or_passed_over():
+def test_unknown_field_is_an_error_only_in_strict_mode():
     with pytest.raises(JsonError, match=r'^json: unknown field "Foo"$'):
         decode(b'{"Checks": [{"Foo": 1}]}', Service)
     assert decode(b'{"Checks": [{"Foo": 1}]}', Service, strict=False) == Service(checks=[Check()])
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b'{"ID": 5}', b'{"Checks": {}}', b"[" * 100_000, b"\xff\xfe"])
-def test_what_does_not_fit_is_an_error(body):
+def test_malformed_or_mistyped_json_is_an_error(body):
     with pytest.raises(JsonError):
         decode(body, Service)
 
 
 @pytest.mark.parametrize(
-    ("body", "fault"),
+    ("body", "error"),
     [
         ('{"ID": 5}', "number into Go struct field .ID of type string"),
         (
@@ -132,17 +132,17 @@ def test_what_does_not_fit_is_an_error(body):
         ("[]", "array into Go value of type Some"),
     ],
 )
-def test_type_errors_are_worded_as_in_consul(body, fault):
+def test_type_errors_are_worded_as_in_consul(body, error):
     class Some(Service, rename="pascal"):
         ports: dict[str, int] = {}
 
     with pytest.raises(JsonError) as raised:
         decode(body.encode(), Some, aliases={"enable_tag_override": "EnableTagOverride"})
-    assert str(raised.value) == f"json: cannot unmarshal {fault}"
+    assert str(raised.value) == f"json: cannot unmarshal {error}"
 
 
 @pytest.mark.parametrize(
-    ("body", "fault"),
+    ("body", "error"),
     [
         ('{"ID": "a', "unexpected EOF"),
         ('{"ID": "a"', "unexpected EOF"),
@@ -155,18 +155,18 @@ def test_type_errors_are_worded_as_in_consul(body, fault):
         ('{"ID": "\\x"}', "invalid character 'x' in string escape code"),
     ],
 )
-def test_syntax_errors_are_worded_as_in_consul(body, fault):
+def test_syntax_errors_are_worded_as_in_consul(body, error):
     with pytest.raises(JsonError) as raised:
         decode(body.encode(), Service)
-    assert str(raised.value) == fault
+    assert str(raised.value) == error
 
 
-def test_a_duration_that_is_neither_text_nor_number_is_none():
+def test_duration_of_another_json_type_is_zero():
     for given in (b"true", b"{}", b"[5]"):
         assert decode(b'{"TTL": %s}' % given, Check).ttl == 0
 
 
-def test_a_strict_duration_is_text_or_a_number():
+def test_strict_duration_must_be_a_string_or_a_number():
     class Settings(msgspec.Struct, rename="pascal"):
         wait: StrictDuration = 1
 
@@ -191,7 +191,7 @@ def test_invalid_unicode_is_replaced():
 
 
 @pytest.mark.parametrize("number", ["9223372036854775808", "-9223372036854775809", "1e300"])
-def test_a_number_beyond_64_bits_is_refused(number):
+def test_number_beyond_64_bits_is_refused(number):
     class Numbers(msgspec.Struct, rename="pascal"):
         port: int = 0
         ttl: Duration = 0
@@ -206,7 +206,7 @@ def test_a_number_beyond_64_bits_is_refused(number):
 
 
 @pytest.mark.parametrize("unit", [b"{}", b"0", b'""', b"[]", b'{"a":[0]}'])
-def test_a_document_of_very_many_values_is_refused_before_it_is_read(unit, monkeypatch):
+def test_document_with_too_many_values_is_refused_before_decoding(unit, monkeypatch):
     monkeypatch.setattr(consul_json, "_DECODER", None)
     with pytest.raises(JsonError, match="more than 16384 values"):
         decode(b"[" + b",".join([unit] * 16_400) + b"]", list[Any])
@@ -214,7 +214,7 @@ def test_a_document_of_very_many_values_is_refused_before_it_is_read(unit, monke
 
 @pytest.mark.parametrize("end", [b"", b"\\"])
 def test_unterminated_string_is_scanned_once(end):
-    """Else each quote in it costs as much as the whole text: 33 kB took half a minute."""
+    """Rescanning at each quote is quadratic: 33 kB took half a minute."""
     with pytest.raises(JsonError):
         decode(b'{"Name": "' + b'\\"' * 200_000 + b"," * 17_000 + end, Check)
 
@@ -224,7 +224,7 @@ def test_commas_and_brackets_in_strings_are_not_counted_as_values():
     assert decode(msgspec.json.encode([text, text + '\\"']), list[str]) == [text, text + '\\"']
 
 
-# --- checks as Consul's API and service files write them ---
+# --- check definitions ---
 
 
 COMMON: dict[str, Any] = {"id": "c", "name": "c"}
@@ -259,13 +259,13 @@ HTTP: dict[str, Any] = COMMON | {"http": "http://h/", "headers": {"User-Agent": 
         ({"AliasNode": "n", "Interval": "0s"}, CheckSpec(**COMMON, alias_node="n")),
     ],
 )
-def test_each_kind_of_consul_is_understood(given: dict[str, Any], expected: CheckSpec) -> None:
+def test_each_consul_check_kind_is_converted(given: dict[str, Any], expected: CheckSpec) -> None:
     spec = to_check(decode(json.dumps({"Name": "c", "Interval": "10s"} | given).encode(), ConsulCheck))
     assert spec == expected
     assert find_error(spec) is None
 
 
-def test_the_api_takes_some_names_in_snake_case_too() -> None:
+def test_api_accepts_snake_case_aliases() -> None:
     body = json.dumps({"Name": "c", "Interval": "10s", "HTTP": "http://h/", "disable_redirects": True}).encode()
     assert not to_check(decode(body, ConsulCheck, aliases=REQUEST_ALIASES)).follow_redirects
     body = json.dumps({"Name": "c", "Interval": "10s", "H2PING": "h:1", "h2ping_use_tls": False}).encode()

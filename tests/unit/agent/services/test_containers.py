@@ -1,4 +1,4 @@
-"""Which services the labels of a container describe, and where they are reached."""
+"""Services from container labels, and their registration as containers start and stop."""
 
 import asyncio
 import contextlib
@@ -32,20 +32,20 @@ TWO = [*PUBLISHED, {"PrivatePort": 9090, "PublicPort": 32769, "Type": "tcp"}]
 
 
 def row(labels: dict[str, str] | None, ports: list[dict[str, Any]] | None = None, **more: Any) -> dict[str, Any]:
-    """As Docker lists a container."""
+    """Return a container as Docker's API lists it."""
     networks = {"Networks": {"bridge": {"IPAddress": "172.17.0.2", "GlobalIPv6Address": ""}}}
     given = {"Names": ["/web-1"], "State": "running", "Labels": labels, "Ports": ports, "NetworkSettings": networks}
     return given | more
 
 
 def services(*given: Any, **more: Any) -> dict[str, ServiceWithChecks]:
-    found, faults = read_containers(json.dumps([row(*given, **more)]).encode())
-    assert not faults
-    return {one.definition.name: one for container in found for one in services_of(container)}
+    parsed, errors = read_containers(json.dumps([row(*given, **more)]).encode())
+    assert not errors
+    return {service.definition.name: service for container in parsed for service in services_of(container)}
 
 
-def reached(found: dict[str, ServiceWithChecks]) -> dict[str, tuple[str, int]]:
-    return {name: (one.definition.address, one.definition.port) for name, one in found.items()}
+def reached(by_name: dict[str, ServiceWithChecks]) -> dict[str, tuple[str, int]]:
+    return {name: (service.definition.address, service.definition.port) for name, service in by_name.items()}
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def reached(found: dict[str, ServiceWithChecks]) -> dict[str, tuple[str, int]]:
         },
     ],
 )
-def test_labels_say_what_a_file_says(labels: dict[str, str]) -> None:
+def test_labels_define_a_service_and_its_check(labels: dict[str, str]) -> None:
     web = services(labels, PUBLISHED)["web"]
     assert (web.definition.id, web.container) == ("container:web-1:8080", "web-1")
     assert (web.definition.address, web.definition.port) == ("", 32768)
@@ -96,13 +96,13 @@ def test_labels_say_what_a_file_says(labels: dict[str, str]) -> None:
         (None, {"NetworkSettings": {"Networks": {"six": {"GlobalIPv6Address": "fd00::2"}}}}, ("fd00::2", 8080)),
     ],
 )
-def test_address_and_port_are_those_that_others_reach(
+def test_address_and_port_are_reachable_from_other_hosts(
     ports: list[dict[str, Any]], more: dict[str, Any], expected: tuple[str, int]
 ) -> None:
-    found = services({"coordd.name": "web", "coordd.port": "8080", "coordd.check.tcp": "true"}, ports, **more)
-    assert reached(found) == {"web": expected}
+    by_name = services({"coordd.name": "web", "coordd.port": "8080", "coordd.check.tcp": "true"}, ports, **more)
+    assert reached(by_name) == {"web": expected}
     host = f"[{expected[0]}]" if ":" in expected[0] else expected[0] or "localhost"
-    assert found["web"].checks[0].tcp == f"{host}:{expected[1]}"
+    assert by_name["web"].checks[0].tcp == f"{host}:{expected[1]}"
 
 
 @pytest.mark.parametrize(
@@ -122,19 +122,19 @@ def test_address_and_port_are_those_that_others_reach(
     ],
 )
 def test_several_ports_are_several_services(labels: dict[str, str], expected: dict[str, int]) -> None:
-    found = services(labels, TWO)
-    assert {name: port for name, (_, port) in reached(found).items()} == expected
-    assert len({one.definition.id for one in found.values()}) == len(expected)
+    by_name = services(labels, TWO)
+    assert {name: port for name, (_, port) in reached(by_name).items()} == expected
+    assert len({service.definition.id for service in by_name.values()}) == len(expected)
 
 
-def test_a_port_that_is_not_published_counts_only_if_none_is() -> None:
+def test_unpublished_port_counts_only_if_none_is_published() -> None:
     assert list(services({"coordd.name": "web"}, [*PUBLISHED, {"PrivatePort": 9090}])) == ["web"]
     assert reached(services({"coordd.name": "web"}, [{"PrivatePort": 9090}])) == {"web": ("172.17.0.2", 9090)}
     assert reached(services({"coordd.name": "job"})) == {"job": ("172.17.0.2", 0)}
 
 
 @pytest.mark.parametrize(
-    ("labels", "fault"),
+    ("labels", "error"),
     [
         ({"coordd.port": "80"}, "no label names the service: add coordd.name"),
         ({"coordd.name": "web", "coordd.port": "http"}, "port = 'http': must be a port number"),
@@ -150,12 +150,12 @@ def test_a_port_that_is_not_published_counts_only_if_none_is() -> None:
         ({"coordd.name": "web", "SERVICE_CHECK_HTPP": "/"}, "htpp is not a known setting"),
     ],
 )
-def test_a_wrong_label_is_named(labels: dict[str, str], fault: str) -> None:
-    with pytest.raises(ConfigError, match=fault):
+def test_invalid_label_is_named_in_the_error(labels: dict[str, str], error: str) -> None:
+    with pytest.raises(ConfigError, match=error):
         services(labels)
 
 
-def test_a_script_is_split_as_in_a_shell() -> None:
+def test_script_is_split_as_in_a_shell() -> None:
     web = services({"coordd.name": "web", "coordd.check.script": "/bin/check --name 'a b'"})["web"]
     assert web.checks[0].script == ("/bin/check", "--name", "a b")
 
@@ -177,7 +177,7 @@ def test_a_script_is_split_as_in_a_shell() -> None:
         ({"TIMEOUT": "2s"}, None),
     ],
 )
-def test_registrators_checks_do_what_they_do_there(labels: dict[str, str], expected: dict[str, Any] | None) -> None:
+def test_registrator_check_labels_are_supported(labels: dict[str, str], expected: dict[str, Any] | None) -> None:
     given = {f"SERVICE_CHECK_{name}": text for name, text in labels.items()}
     checks = services({"SERVICE_NAME": "web", **given}, PUBLISHED)["web"].checks
     assert len(checks) == (expected is not None)
@@ -185,26 +185,26 @@ def test_registrators_checks_do_what_they_do_there(labels: dict[str, str], expec
         assert getattr(checks[0], name) == value
 
 
-def test_a_comma_in_a_tag_and_a_name_that_is_metadata_there() -> None:
+def test_registrator_labels_allow_escaped_commas_and_treat_region_as_metadata() -> None:
     labels = {"SERVICE_NAME": "web", "SERVICE_TAGS": r"rule=a\,b, blue", "SERVICE_REGION": "us2"}
     web = services(labels, PUBLISHED)["web"]
     assert (web.definition.tags, web.definition.meta, web.later) == (("rule=a,b", "blue"), {"region": "us2"}, {})
 
 
-def test_a_port_for_tcp_and_udp_is_two_services() -> None:
+def test_port_with_tcp_and_udp_gives_two_services() -> None:
     both = [PUBLISHED[0] | {"PublicPort": 32781, "Type": "udp"}, *PUBLISHED]
     (container,), _ = read_containers(
         json.dumps([row({"coordd.name": "dns", "coordd.check.tcp": "true"}, both)]).encode()
     )
     tcp, udp = services_of(container)
-    assert [(one.definition.id, one.definition.port, one.definition.tags) for one in (tcp, udp)] == [
+    assert [(service.definition.id, service.definition.port, service.definition.tags) for service in (tcp, udp)] == [
         ("container:web-1:8080", 32768, ()),
         ("container:web-1:8080:udp", 32781, ("udp",)),
     ]
-    assert [[check.tcp for check in one.checks] for one in (tcp, udp)] == [["localhost:32768"], []]
+    assert [[check.tcp for check in service.checks] for service in (tcp, udp)] == [["localhost:32768"], []]
 
 
-def test_a_container_in_the_network_of_another_is_reached_there() -> None:
+def test_container_in_a_shared_network_namespace_uses_its_owners_address() -> None:
     nowhere = {"NetworkSettings": {"Networks": {}}}
     vpn = row(None, PUBLISHED, Names=["/vpn"], Id="5f0c")
     for port, expected in (("8080", ("", 32768)), ("7000", ("172.17.0.2", 7000))):
@@ -216,7 +216,7 @@ def test_a_container_in_the_network_of_another_is_reached_there() -> None:
         assert (web.definition.address, web.definition.port) == expected
 
 
-def test_an_unhealthy_container_is_critical() -> None:
+def test_unhealthy_container_is_critical() -> None:
     def statuses(status: str) -> list[str]:
         return [check.status for check in services({"coordd.name": "web"}, PUBLISHED, Status=status)["web"].checks]
 
@@ -224,13 +224,13 @@ def test_an_unhealthy_container_is_critical() -> None:
     assert statuses("Up 5 minutes (healthy)") == statuses("Up 5 minutes") == []
 
 
-def test_an_odd_row_leaves_the_others() -> None:
-    odd = row({"coordd.name": "odd"}, Names=7)
+def test_malformed_and_stopped_containers_are_skipped() -> None:
+    malformed = row({"coordd.name": "odd"}, Names=7)
     stopped, paused = (row({"coordd.name": "web"}, Names=[f"/{state}"], State=state) for state in ("exited", "paused"))
     linked = row({"coordd.name": "web"}, Names=["/other/alias", "/own"])
-    found, faults = read_containers(json.dumps([odd, stopped, paused, linked]).encode())
-    assert [one.name for one in found] == ["own"]
-    assert list(faults) == ["number 0"]
+    parsed, errors = read_containers(json.dumps([malformed, stopped, paused, linked]).encode())
+    assert [container.name for container in parsed] == ["own"]
+    assert list(errors) == ["number 0"]
 
 
 def test_unchanged_container_is_not_validated_again() -> None:
@@ -245,22 +245,22 @@ def test_unchanged_container_is_not_validated_again() -> None:
     assert changed["web-1"].services[0].definition.name == "db"
 
 
-def test_there_is_a_limit_of_containers_and_the_oldest_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_limit_keeps_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(containers, "MAX_CONTAINERS", 2)
     rows = [row({"coordd.name": "web"}, Names=[f"/c{created}"], Created=created) for created in (4, 3, 2, 1)]
-    found, faults = read_containers(json.dumps(rows).encode())
-    assert [one.name for one in found] == ["c1", "c2"]
-    assert list(faults) == ["c3"]
+    parsed, errors = read_containers(json.dumps(rows).encode())
+    assert [container.name for container in parsed] == ["c1", "c2"]
+    assert list(errors) == ["c3"]
 
 
-# --- the agent beside a container engine: what is registered follows what runs, whatever the socket does ---
+# --- following a container engine ---
 
 
 WEB, DB = "container:web:80", "container:db:80"
 
 
-class Engine:
-    """Answers on a unix socket as Docker does, for what is asked here."""
+class FakeDocker:
+    """Serves the part of Docker's API that the agent uses, on a Unix socket."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -268,7 +268,7 @@ class Engine:
         self.lists = 0
         self.status = "200 OK"
         self.content: bytes | None = None
-        """In place of the list."""
+        """Replaces the list of containers in responses."""
         self._events: set[asyncio.StreamWriter] = set()
 
     def run(self, name: str, **labels: str) -> None:
@@ -277,13 +277,13 @@ class Engine:
             f"coordd.{key.replace('__', '.')}": text for key, text in labels.items()
         }
         self.containers[name] = row(described, Names=[f"/{name}"])
-        self.tell()
+        self.send_event()
 
     def stop(self, name: str) -> None:
         del self.containers[name]
-        self.tell()
+        self.send_event()
 
-    def tell(self) -> None:
+    def send_event(self) -> None:
         for writer in self._events:
             writer.write(b'{"Type":"container"}\n')
 
@@ -304,12 +304,12 @@ class Engine:
         version = "Api-Version: 1.44\r\n" if request.startswith("GET /_ping ") else ""
         writer.write(f"HTTP/1.0 {self.status}\r\nContent-Type: application/json\r\n{version}\r\n".encode())
         if request.startswith("GET /v1.44/events?"):
-            # The filters of Docker and Podman have different names for the end of a container.
+            # Docker and Podman name the exit event differently.
             assert {"die", "died"} <= set(
                 json.loads(parse_qs(request.split()[1].partition("?")[2])["filters"][0])["event"]
             )
             self._events.add(writer)
-            with contextlib.suppress(OSError):  # the agent may go while it is told something
+            with contextlib.suppress(OSError):  # the agent may disconnect during an event
                 await reader.read()
             self._events.discard(writer)
         elif not version:
@@ -319,13 +319,13 @@ class Engine:
         writer.close()
 
 
-class Agent:
+class ContainerRegistration:
     """The parts of an agent that registration needs."""
 
     def __init__(self, data: Path, files: Files | None = None) -> None:
         self.registry = Registry()
-        self.keeper = Persistence(data)
-        self.registrar = Registrar(self.registry, self.keeper, None, files or Files([], {}))
+        self.persistence = Persistence(data)
+        self.registrar = Registrar(self.registry, self.persistence, None, files or Files([], {}))
 
     @property
     def services(self) -> set[str]:
@@ -335,7 +335,7 @@ class Agent:
     async def following(self, socket: Path | str) -> AsyncIterator[None]:
         async with running(self.registrar.run(), ContainerEngine(str(socket), self.registrar, _require).run()):
             yield
-        self.keeper.close()
+        self.persistence.close()
 
 
 def _require(checks: Iterable[CheckSpec]) -> None:
@@ -344,9 +344,9 @@ def _require(checks: Iterable[CheckSpec]) -> None:
 
 
 @pytest.fixture
-def engine() -> Iterator[Engine]:
+def engine() -> Iterator[FakeDocker]:
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
-        yield Engine(Path(directory) / "engine.sock")
+        yield FakeDocker(Path(directory) / "engine.sock")
 
 
 @pytest.fixture(autouse=True)
@@ -354,13 +354,13 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(container_engine, "_MIN_BACKOFF_S", 0.01)
 
 
-async def test_services_come_and_go_with_their_containers(engine: Engine, tmp_path: Path) -> None:
-    agent = Agent(tmp_path)
+async def test_services_come_and_go_with_their_containers(engine: FakeDocker, tmp_path: Path) -> None:
+    agent = ContainerRegistration(tmp_path)
     engine.run("web", check__http="/health")
     async with engine.listening(), agent.following(engine.path):
         await eventually(lambda: agent.services == {WEB})
         assert agent.registry.checks[f"service:{WEB}"].spec.http == "http://172.17.0.2:80/health"
-        # Its scripts are those of a request, not of a file: whoever makes an image can write its labels.
+        # Its scripts count as from a request and not from a file, since the author of an image controls its labels.
         assert not agent.registry.registered.checks[f"service:{WEB}"].file
         engine.run("db")
         await eventually(lambda: agent.services == {WEB, DB})
@@ -369,10 +369,10 @@ async def test_services_come_and_go_with_their_containers(engine: Engine, tmp_pa
         assert not agent.registry.checks
 
 
-async def test_what_is_registered_outlives_the_socket_and_the_agent(
-    engine: Engine, tmp_path: Path, caplog: pytest.LogCaptureFixture
+async def test_registrations_survive_engine_and_agent_restarts(
+    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    agent = Agent(tmp_path)
+    agent = ContainerRegistration(tmp_path)
     engine.run("web")
     async with agent.following(engine.path):
         async with engine.listening():
@@ -381,17 +381,19 @@ async def test_what_is_registered_outlives_the_socket_and_the_agent(
         assert agent.services == {WEB}
         engine.containers.clear()
         engine.run("db")
-        async with engine.listening():  # what has happened meanwhile is in the list
+        async with engine.listening():  # the list has the changes that were missed
             await eventually(lambda: agent.services == {DB})
-    again = Agent(tmp_path)
+    again = ContainerRegistration(tmp_path)
     assert again.services == {DB}
-    async with again.following(""):  # switched off
+    async with again.following(""):  # disabled
         await eventually(lambda: not again.services)
 
 
-async def test_a_container_takes_over_nothing(engine: Engine, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_container_cannot_replace_another_service(
+    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "db.toml").write_text(f'[[services]]\nname = "db"\nid = "{DB}"\n')
-    agent = Agent(tmp_path / "data", read_files(tmp_path))
+    agent = ContainerRegistration(tmp_path / "data", read_files(tmp_path))
     async with engine.listening(), agent.following(engine.path):
         await agent.registrar.change(lambda known: register(known, ServiceDefinition(WEB, "mine")))
         for name in ("web", "db", "api"):
@@ -400,16 +402,16 @@ async def test_a_container_takes_over_nothing(engine: Engine, tmp_path: Path, ca
         assert agent.registry.services[WEB].definition.name == "mine"
         assert agent.registry.services[DB].file
         engine.containers.clear()
-        engine.tell()
+        engine.send_event()
         await eventually(lambda: agent.services == {WEB, DB})
     assert f"container web is not registered: service {WEB} is registered by a program already" in caplog.text
     assert f"container db is not registered: service {DB} is registered by {tmp_path}/db.toml already" in caplog.text
 
 
 async def test_invalid_container_is_logged_once_and_blocks_no_other(
-    engine: Engine, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    engine: FakeDocker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    agent = Agent(tmp_path)
+    agent = ContainerRegistration(tmp_path)
     engine.run("odd", weight_passing="0")
     engine.run("nosy", check__disk="/home")
     async with engine.listening(), agent.following(engine.path):
@@ -417,8 +419,8 @@ async def test_invalid_container_is_logged_once_and_blocks_no_other(
             engine.run(name)
             await eventually(lambda name=name: f"container:{name}:80" in agent.services)
     assert agent.services == {WEB, DB}
-    told = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert sorted(line.partition(" = ")[0] for line in told) == [
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert sorted(line.partition(" = ")[0] for line in errors) == [
         "container nosy is not registered: a check with disk reveals details of this host",
         "container odd is not registered: weight_passing",
     ]
@@ -433,8 +435,8 @@ async def test_invalid_container_is_logged_once_and_blocks_no_other(
         ("200 OK", b" " * 2_000, "its list has more than 2000 bytes"),
     ],
 )
-async def test_a_socket_that_answers_badly_changes_nothing(
-    engine: Engine,
+async def test_invalid_engine_response_changes_nothing(
+    engine: FakeDocker,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -443,12 +445,12 @@ async def test_a_socket_that_answers_badly_changes_nothing(
     problem: str,
 ) -> None:
     monkeypatch.setattr(container_engine, "_MAX_LIST_BYTES", 2_000)
-    agent = Agent(tmp_path)
+    agent = ContainerRegistration(tmp_path)
     engine.run("web")
     async with engine.listening(), agent.following(engine.path):
         await eventually(lambda: agent.services == {WEB})
         engine.status, engine.content = status, content
-        engine.tell()
+        engine.send_event()
         await eventually(lambda: problem in caplog.text)
         assert agent.services == {WEB}
         engine.status, engine.content = "200 OK", None

@@ -179,7 +179,7 @@ class Discovery(RuleBasedStateMachine):
     def check_write(self, command: Command) -> None:
         entry = self.host.entry()
         checks = {info.check.id: (info.check.service_id, info.check.status) for info in entry.checks}
-        before, self.catalog = self.catalog, instances({one.service.id: one.service for one in entry.services}, checks)
+        before, self.catalog = self.catalog, instances({row.service.id: row.service for row in entry.services}, checks)
         expected = self.expected()
         removed = (before.keys() - self.catalog.keys()) & expected.keys()
         assert removed <= self.host.denied, f"{removed} is still registered: {command}"

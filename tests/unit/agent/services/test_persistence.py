@@ -1,4 +1,4 @@
-"""The agent's data folder: what is written is there or was refused, and each start knows the runs before it."""
+"""The agent's data directory: run ids, node identity, learned servers and check results."""
 
 import asyncio
 import errno
@@ -15,28 +15,28 @@ from tests.support.waiting import eventually
 
 
 def started(directory: Path) -> Persistence:
-    keeper = Persistence(directory)
-    keeper.close()  # for the next one
-    return keeper
+    persistence = Persistence(directory)
+    persistence.close()  # release the directory's lock
+    return persistence
 
 
-def test_a_run_knows_those_before_it_until_the_catalog_knows_one(tmp_path: Path) -> None:
+def test_run_lists_its_predecessors_until_one_is_in_the_catalog(tmp_path: Path) -> None:
     runs = []
     for _ in range(3):
-        keeper = started(tmp_path)
-        runs.append(keeper.new_run())
-        keeper.begin_run(runs[-1])
+        persistence = started(tmp_path)
+        runs.append(persistence.new_run())
+        persistence.begin_run(runs[-1])
     assert [run.before for run in runs] == [(), (runs[0].id,), (runs[0].id, runs[1].id)]
     assert len({run.id for run in runs}) == 3
-    asyncio.run(keeper.save_run(runs[-1]))
+    asyncio.run(persistence.save_run(runs[-1]))
     assert started(tmp_path).new_run().before == (runs[-1].id,)
 
 
 def test_only_the_last_runs_are_reported(tmp_path: Path) -> None:
     for _ in range(MAX_RUNS + 5):
-        keeper = started(tmp_path)
-        run = keeper.new_run()
-        keeper.begin_run(run)
+        persistence = started(tmp_path)
+        run = persistence.new_run()
+        persistence.begin_run(run)
     assert len(run.before) == MAX_RUNS
 
 
@@ -47,28 +47,28 @@ def test_node_id_is_generated_once_and_may_be_edited(tmp_path: Path) -> None:
     assert started(tmp_path).node_id() == "mine"
 
 
-def test_a_node_keeps_its_name_while_the_host_has_none(tmp_path: Path) -> None:
-    """As for a moment after a boot: its services would be registered on a node `localhost`."""
+def test_node_keeps_its_name_while_the_host_name_is_localhost(tmp_path: Path) -> None:
+    """This happens briefly after a boot, and would register the services on a node named `localhost`."""
     assert started(tmp_path).node_name("localhost") == "localhost"
     assert started(tmp_path).node_name("h1") == "h1"
     assert started(tmp_path).node_name("localhost") == "h1"
     assert started(tmp_path).node_name("renamed") == "renamed"
 
 
-def test_servers_that_were_learned_count_until_the_file_names_another_cluster(tmp_path: Path) -> None:
-    """The file may be old, and all that it names be replaced by now."""
+def test_learned_servers_are_used_until_the_configuration_names_another_cluster(tmp_path: Path) -> None:
+    """The configuration may be so old that all its servers have been replaced."""
     learned, old, moved = {"10.0.0.1:1": "a", "10.0.0.2:1": "b"}, {"10.0.0.9:1": "gone"}, {"10.0.0.1:1": "another"}
-    keeper = started(tmp_path)
-    assert keeper.learned_servers(old) == ({}, {})
-    asyncio.run(keeper.save_servers(learned))
+    persistence = started(tmp_path)
+    assert persistence.learned_servers(old) == ({}, {})
+    asyncio.run(persistence.save_servers(learned))
     for configured in (old, {"alpha:1": "a"}, {"10.0.0.7:1": "new", "10.0.0.2:1": "b"}):
         assert started(tmp_path).learned_servers(configured) == (learned, {})
     for _ in range(2):
         assert started(tmp_path).learned_servers(moved) == ({}, {})
 
 
-def test_servers_that_an_earlier_version_learned_are_in_reserve(tmp_path: Path) -> None:
-    """It did not write down what its file named then."""
+def test_servers_learned_by_an_older_version_are_a_fallback(tmp_path: Path) -> None:
+    """That version did not save which servers were configured at the time."""
     (tmp_path / "servers.json").write_text('{"10.0.0.1:1": "a"}')
     assert started(tmp_path).learned_servers({"10.0.0.9:1": "gone"}) == ({}, {"10.0.0.1:1": "a"})
     assert started(tmp_path).learned_servers({"10.0.0.9:1": "a"}) == ({"10.0.0.1:1": "a"}, {})
@@ -77,27 +77,27 @@ def test_servers_that_an_earlier_version_learned_are_in_reserve(tmp_path: Path) 
 async def test_first_results_are_saved_at_once_and_later_ones_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A service whose check has no result after a crash is not in DNS."""
+    """A service whose check has no result after a crash would be missing from DNS."""
     monkeypatch.setattr(module, "RESULTS_INTERVAL_S", 3600.0)
-    keeper = started(tmp_path)
+    persistence = started(tmp_path)
     now = [b"1"]
-    running = asyncio.ensure_future(keeper.run(lambda: now[-1]))
-    keeper.save_results_soon(urgent=False)
-    await eventually(lambda: keeper.results == b"1")
+    running = asyncio.ensure_future(persistence.run(lambda: now[-1]))
+    persistence.save_results_soon(urgent=False)
+    await eventually(lambda: persistence.results == b"1")
     now.append(b"2")
-    keeper.save_results_soon(urgent=False)
+    persistence.save_results_soon(urgent=False)
     await asyncio.sleep(2 * module.URGENT_RESULTS_INTERVAL_S)
-    assert keeper.results == b"1"
+    assert persistence.results == b"1"
     now.append(b"3")
-    keeper.save_results_soon(urgent=True)
-    await eventually(lambda: keeper.results == b"3")
+    persistence.save_results_soon(urgent=True)
+    await eventually(lambda: persistence.results == b"3")
     running.cancel()
 
 
 @pytest.mark.parametrize(
     ("number", "kind"), [(errno.ENOSPC, DiskFullError), (errno.EDQUOT, DiskFullError), (errno.EIO, StorageError)]
 )
-def test_a_file_that_cannot_be_written_stays_as_it_was(
+def test_failed_write_leaves_the_file_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, kind: type[Exception]
 ) -> None:
     path = tmp_path / "file"
@@ -113,20 +113,20 @@ def test_a_file_that_cannot_be_written_stays_as_it_was(
     assert path.read_bytes() == b"old"
 
 
-def test_an_end_that_comes_with_the_first_result_of_a_check_is_noticed(
+def test_cancellation_that_coincides_with_an_urgent_result_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The agent would wait for ever for the task that writes results."""
+    """The agent's shutdown would wait forever for the task that saves results."""
     monkeypatch.setattr(module, "URGENT_RESULTS_INTERVAL_S", 0)
 
     async def run() -> None:
-        keeper = started(tmp_path)
+        persistence = started(tmp_path)
         saved: list[bytes] = []
-        task = asyncio.create_task(keeper.run(lambda: saved.append(b"") or b"{}"))
-        keeper.save_results_soon(urgent=False)
+        task = asyncio.create_task(persistence.run(lambda: saved.append(b"") or b"{}"))
+        persistence.save_results_soon(urgent=False)
         await eventually(lambda: bool(saved) and (tmp_path / module.RESULTS_FILE).exists())
-        await asyncio.sleep(0.05)  # now it waits for a first result
-        keeper.save_results_soon(urgent=True)
+        await asyncio.sleep(0.05)  # let the task wait for an urgent result
+        persistence.save_results_soon(urgent=True)
         task.cancel()
         async with asyncio.timeout(10):
             await asyncio.wait((task,))

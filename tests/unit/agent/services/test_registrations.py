@@ -1,4 +1,4 @@
-"""What may be registered, by requests and by files, and how it is kept on disk."""
+"""Registration of services and checks by requests, files and containers, and its format on disk."""
 
 import msgspec
 import pytest
@@ -39,8 +39,8 @@ def in_file(file: str, service: ServiceDefinition, *checks: CheckSpec) -> FileCo
 
 
 def loaded(known: Registrations, *contents: FileContent) -> Registrations:
-    changed, faults = apply_files(known, contents)
-    assert not faults
+    changed, errors = apply_files(known, contents)
+    assert not errors
     return changed
 
 
@@ -53,23 +53,22 @@ def test_checks_get_ids_and_names() -> None:
     assert known.checks["service:web"].spec.name == "Service 'web' check"
 
 
-def test_a_request_may_say_what_a_file_may(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the rows of the fields, as a new one would have them."""
+def test_request_is_validated_by_the_same_field_table_as_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidError, match="weight_passing = 0: must be a whole number from 1 to 65535"):
         register(NO_REGISTRATIONS, ServiceDefinition("web", "web", weight_passing=0), [])
     short = Setting(
         help="who looks after it",
         default="",
-        form=Format("a short text", lambda text: "too long" if text[9:] else None),
+        form=Format("a short string", lambda text: "too long" if text[9:] else None),
     )
     table = (*SERVICE, Field("owner", str, short, "Owner", is_extension=True))
     monkeypatch.setattr(registrations, "SERVICE", table)
     assert register(NO_REGISTRATIONS, WEB, [], later={"owner": "anna"}).services["web"].later == {"owner": "anna"}
-    with pytest.raises(InvalidError, match=r"owner = 'aaa.*: must be a short text \(too long\)"):
+    with pytest.raises(InvalidError, match=r"owner = 'aaa.*: must be a short string \(too long\)"):
         register(NO_REGISTRATIONS, WEB, [], later={"owner": "a" * 200})
 
 
-def test_a_new_registration_replaces_the_checks_unless_they_are_kept() -> None:
+def test_new_registration_replaces_the_checks_unless_they_are_kept() -> None:
     known = add_check(register(NO_REGISTRATIONS, WEB, [TCP]), CheckSpec(id="more", name="more", tcp="h:1"), "web")
     assert set(register(known, WEB, [TTL]).checks) == {"service:web"}
     kept = register(known, WEB, [TTL], keep_checks=True)
@@ -77,14 +76,14 @@ def test_a_new_registration_replaces_the_checks_unless_they_are_kept() -> None:
     assert kept.checks["service:web"].spec.ttl_ms
 
 
-def test_a_check_id_of_another_service_is_refused_or_moves() -> None:
+def test_check_id_of_another_service_conflicts_or_moves() -> None:
     known = register(NO_REGISTRATIONS, WEB, [CheckSpec(id="c", tcp="h:1")])
     with pytest.raises(ConflictError, match="check id c is in use by service web"):
         register(known, DB, [CheckSpec(id="c", tcp="h:1")])
     assert register(known, DB, [CheckSpec(id="c", tcp="h:1")], as_consul=True).checks["c"].service_id == "db"
 
 
-def test_what_leaves_with_a_service() -> None:
+def test_deregistration_removes_checks_and_maintenance() -> None:
     known = set_maintenance(register(register(NO_REGISTRATIONS, WEB, [TCP]), DB, [TCP]), "web", "moving")
     left = deregister(known, "web")
     assert (set(left.services), set(left.checks), left.maintenance) == ({"db"}, {"service:db"}, {})
@@ -126,7 +125,7 @@ def test_maintenance_keeps_its_first_reason() -> None:
         CheckSpec(tcp="h:1", notes="x" * 9_000),
     ],
 )
-def test_checks_that_cannot_be_run(check: CheckSpec) -> None:
+def test_invalid_check_is_refused(check: CheckSpec) -> None:
     with pytest.raises(InvalidError, match="check 1 of service web"):
         register(NO_REGISTRATIONS, WEB, [check])
 
@@ -138,7 +137,7 @@ def test_checks_that_cannot_be_run(check: CheckSpec) -> None:
         ServiceDefinition("x", ""),
         ServiceDefinition("x", "x", port=70_000),
         ServiceDefinition("a\nb", "x"),
-        # What the catalog would refuse, or nobody could connect to:
+        # The catalog would refuse these, or no client could connect to them.
         ServiceDefinition("x", "x", tags=tuple(map(str, range(600)))),
         ServiceDefinition("x", "x", address="0.0.0.0"),
         ServiceDefinition("x", "x", address="[::]"),
@@ -146,7 +145,7 @@ def test_checks_that_cannot_be_run(check: CheckSpec) -> None:
         ServiceDefinition("x", "x", tagged_addresses={"wan": ("http://10.0.0.2", 80)}),
     ],
 )
-def test_services_that_cannot_be_registered(service: ServiceDefinition) -> None:
+def test_invalid_service_is_refused(service: ServiceDefinition) -> None:
     with pytest.raises(InvalidError, match="can't be registered"):
         register(NO_REGISTRATIONS, service)
 
@@ -154,7 +153,7 @@ def test_services_that_cannot_be_registered(service: ServiceDefinition) -> None:
 # --- files ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_file_wins_over_a_request_and_what_it_drops_is_gone() -> None:
+def test_file_overrides_a_request_permanently() -> None:
     by_hand = register(NO_REGISTRATIONS, WEB, [TCP])
     known = loaded(by_hand, in_file("a.toml", msgspec.structs.replace(WEB, port=81)))
     assert known.services["web"].definition.port == 81
@@ -163,38 +162,38 @@ def test_a_file_wins_over_a_request_and_what_it_drops_is_gone() -> None:
         register(known, WEB)
     with pytest.raises(ConflictError, match=r"configuration file a\.toml"):
         deregister(known, "web")
-    assert not from_bytes(to_bytes(known)).services, "what the file took over would come back without it"
+    assert not from_bytes(to_bytes(known)).services, "the replaced service would return once the file is gone"
     assert loaded(known) == NO_REGISTRATIONS
 
 
-def test_over_http_what_a_file_defines_is_changed_until_the_next_reload() -> None:
-    """Programs for Consul register themselves, whatever stands in files, and would not start if that failed."""
+def test_http_request_overrides_a_file_until_the_next_reload() -> None:
+    """Programs for Consul register themselves regardless of files, and would not start if that failed."""
     file = in_file("a.json", WEB, CheckSpec(id="c", name="c", tcp="h:1"))
     known = loaded(NO_REGISTRATIONS, file)
     other = CheckSpec(id="c", name="other", ttl_ms=1000)
     changed = register(known, msgspec.structs.replace(WEB, port=81), [other], as_consul=True)
     assert (changed.services["web"].definition.port, changed.checks["c"].spec.name) == (81, "other")
     assert from_bytes(to_bytes(changed)) == changed, "a restart without the file"
-    by_itself = add_check(known, other, "web")
-    assert by_itself.checks["c"].spec.name == "other"
-    for one in (
+    standalone = add_check(known, other, "web")
+    assert standalone.checks["c"].spec.name == "other"
+    for state in (
         changed,
         from_bytes(to_bytes(changed)),
-        by_itself,
+        standalone,
         remove_check(known, "c"),
         remove_service(known, "web"),
     ):
-        assert loaded(one, file) == known
+        assert loaded(state, file) == known
 
 
-def test_a_files_check_of_the_host_wins_over_a_request_too() -> None:
+def test_node_check_in_a_file_overrides_a_request() -> None:
     file = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="disk", name="disk", tcp="h:1"), file="c.json"),))
     known = loaded(NO_REGISTRATIONS, file)
     assert loaded(add_check(NO_REGISTRATIONS, CheckSpec(id="disk", name="mine", ttl_ms=1000)), file) == known
 
 
 @pytest.mark.parametrize("target", [{"http": "localhost/health"}, {"http": "http://h/", "method": "get"}, {"tcp": "h"}])
-def test_consul_takes_checks_that_cannot_succeed(target: dict[str, str]) -> None:
+def test_consul_registration_accepts_checks_that_cannot_pass(target: dict[str, str]) -> None:
     check = CheckSpec(**target)
     assert set(register(NO_REGISTRATIONS, WEB, [check], as_consul=True).checks) == {"service:web"}
     assert set(add_check(NO_REGISTRATIONS, msgspec.structs.replace(check, id="c", name="c")).checks) == {"c"}
@@ -211,36 +210,36 @@ def test_checks_and_maintenance_added_to_a_files_service_outlive_reload_and_rest
     assert loaded(known) == NO_REGISTRATIONS
 
 
-def test_a_check_id_moves_between_services_of_files() -> None:
+def test_check_id_moves_between_services_of_files() -> None:
     named = CheckSpec(id="c", name="c", tcp="h:1")
     known = loaded(NO_REGISTRATIONS, in_file("a.toml", WEB, named), in_file("b.toml", DB))
     moved = loaded(known, in_file("a.toml", WEB), in_file("b.toml", DB, named))
     assert moved.checks["c"].service_id == "db"
 
 
-def test_one_wrong_file_is_named_and_keeps_what_it_said_before() -> None:
+def test_invalid_file_is_reported_and_keeps_its_previous_definitions() -> None:
     known = loaded(NO_REGISTRATIONS, in_file("a.toml", WEB, TCP), in_file("b.toml", DB))
     wrong = in_file("a.toml", msgspec.structs.replace(WEB, port=70_000))
-    changed, faults = apply_files(known, [wrong, in_file("b.toml", DB, TTL)])
-    assert list(faults) == ["a.toml"]
-    assert "port 70000" in faults["a.toml"]
+    changed, errors = apply_files(known, [wrong, in_file("b.toml", DB, TTL)])
+    assert list(errors) == ["a.toml"]
+    assert "port 70000" in errors["a.toml"]
     assert set(changed.checks) == {"service:web", "service:db"}
     assert changed.services["web"] == known.services["web"]
     unreadable, _ = apply_files(known, [in_file("b.toml", DB)], ["a.toml"])
     assert unreadable == known
 
 
-def test_two_files_with_one_service() -> None:
-    changed, faults = apply_files(NO_REGISTRATIONS, [in_file("a.toml", WEB), in_file("b.toml", WEB)])
+def test_service_in_two_files_is_taken_from_the_first() -> None:
+    changed, errors = apply_files(NO_REGISTRATIONS, [in_file("a.toml", WEB), in_file("b.toml", WEB)])
     assert changed.services["web"].file == "a.toml"
-    assert faults == {"b.toml": "service web is defined in a.toml too"}
+    assert errors == {"b.toml": "service web is defined in a.toml too"}
 
 
 def test_check_in_a_file_may_belong_to_a_service_defined_separately() -> None:
     checks = FileContent("c.json", checks=(LocalCheck(CheckSpec(id="c", name="c", tcp="h:1"), "web"),))
     assert loaded(register(NO_REGISTRATIONS, WEB), checks).checks["c"].service_id == "web"
-    changed, faults = apply_files(NO_REGISTRATIONS, [checks])
-    assert faults == {"c.json": "check c belongs to service web, which is not registered"}
+    changed, errors = apply_files(NO_REGISTRATIONS, [checks])
+    assert errors == {"c.json": "check c belongs to service web, which is not registered"}
     assert not changed.checks
 
 
@@ -252,11 +251,11 @@ def in_container(name: str, *checks: CheckSpec, port: int = 80) -> ServiceWithCh
     return with_named_checks(ServiceWithChecks(definition, checks, container=name))
 
 
-def test_services_of_containers_follow_them() -> None:
+def test_services_follow_their_containers() -> None:
     web, db = in_container("web", TCP), in_container("db")
     own = register(NO_REGISTRATIONS, WEB, [TTL])
-    known, faults = apply_containers(own, [web, db])
-    assert not faults
+    known, errors = apply_containers(own, [web, db])
+    assert not errors
     assert set(known.services) == {"web", "container:web", "container:db"}
     assert set(known.checks) == {"service:web", "service:container:web"}
     assert apply_containers(known, [web, db])[0] is known
@@ -270,7 +269,7 @@ def test_services_of_containers_follow_them() -> None:
     assert apply_containers(kept, [])[0] == set_maintenance(own, "web", "new disk")
 
 
-def test_a_container_gets_only_what_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_is_refused_on_an_id_conflict_or_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     web = in_container("web", msgspec.structs.replace(TCP, id="mine"))
     known = register(NO_REGISTRATIONS, WEB, [msgspec.structs.replace(TTL, id="mine")])
     assert apply_containers(known, [web]) == (known, {"web": "check id mine is in use by service web"})
@@ -289,7 +288,7 @@ def test_a_container_gets_only_what_is_free(monkeypatch: pytest.MonkeyPatch) -> 
 # --- on disk ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_registered_by_requests_outlives_a_restart() -> None:
+def test_registrations_by_request_survive_a_restart() -> None:
     known = add_check(
         register(NO_REGISTRATIONS, WEB, [TCP, TTL], token="secret", later={"new": ("a",)}),
         CheckSpec(id="disk", name="disk", ttl_ms=1000),
@@ -298,7 +297,7 @@ def test_what_was_registered_by_requests_outlives_a_restart() -> None:
     assert from_bytes(to_bytes(known)) == known
 
 
-def test_what_version_0_1_wrote_is_read() -> None:
+def test_registrations_of_version_0_1_are_read() -> None:
     saved = b"""{"version": 1, "services": [{"definition": ["web", "web", [], "", 80], "checks":
         [["service:web", "home", "http://127.0.0.1/", "GET", {}, "", false, "", 0, 10000, 10000, 0, 0, "critical", ""]]}]}"""
     known = from_bytes(saved)
@@ -307,6 +306,6 @@ def test_what_version_0_1_wrote_is_read() -> None:
 
 
 @pytest.mark.parametrize(("saved", "complaint"), [(b"{", "can't be read"), (b'{"version": 99}', "newer version")])
-def test_what_cannot_be_read_is_refused(saved: bytes, complaint: str) -> None:
+def test_unreadable_or_newer_registrations_are_refused(saved: bytes, complaint: str) -> None:
     with pytest.raises(StorageError, match=complaint):
         from_bytes(saved)

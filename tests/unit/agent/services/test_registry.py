@@ -1,4 +1,4 @@
-"""How checks stand: results, restarts, and changed registrations."""
+"""The registry's check results across restarts and changes, and the registrar's logging and reaping."""
 
 import asyncio
 import logging
@@ -11,7 +11,7 @@ import pytest
 from coordd.errors import InvalidError, NotFoundError, StorageError
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
-from coordd_agent.services import registrar as of_registrar
+from coordd_agent.services import registrar as registrar_module
 from coordd_agent.services.persistence import Persistence
 from coordd_agent.services.registrar import MAX_LINES, CriticalServices, Registrar
 from coordd_agent.services.registrations import (
@@ -34,8 +34,8 @@ TCP = CheckSpec(tcp="127.0.0.1:80")
 TTL = CheckSpec(ttl_ms=60_000)
 
 
-def test_a_known_result_stays_until_the_next_one() -> None:
-    """Also when the check was changed: a healthy service must not leave DNS because somebody changed an interval."""
+def test_result_survives_a_change_of_its_check() -> None:
+    """A healthy service must not leave DNS because its check's interval was edited."""
     registry = Registry()
     put_service(registry, WEB, [TCP, TTL])
     registry.report("service:web", "passing", "fine")
@@ -48,15 +48,15 @@ def test_a_known_result_stays_until_the_next_one() -> None:
 
 
 def test_changes_are_reported_once() -> None:
-    told: list[frozenset[str]] = []
+    notified: list[frozenset[str]] = []
     saved: list[bool] = []
-    registry = Registry(told.append, saved.append)
+    registry = Registry(notified.append, saved.append)
     put_service(registry, WEB, [TCP])
     registry.report("service:web", "passing", "fine")
     registry.report("service:web", "passing", "fine")
     registry.report("service:web", "passing", "another text")
     registry.report("gone", "passing", "fine")
-    assert told == [frozenset(), frozenset({"service:web"}), frozenset({"service:web"})]
+    assert notified == [frozenset(), frozenset({"service:web"}), frozenset({"service:web"})]
     assert saved == [True], "outputs change at each run, and only the status matters after a restart"
     registry.report("service:web", "critical", "")
     assert saved == [True, False], "the first result is saved at once"
@@ -90,7 +90,7 @@ def test_results_outlive_a_restart() -> None:
     assert late.checks["service:web:2"].status == "critical"
 
 
-def test_reports_that_version_0_1_wrote_are_read() -> None:
+def test_ttl_reports_of_version_0_1_are_read() -> None:
     registry = Registry()
     saved = b'{"version": 1, "reports": {"service:web": {"status": "passing", "output": "", "expires_at": 9.0}}}'
     registry.restore_results(saved, wall_now=1.0)
@@ -98,7 +98,7 @@ def test_reports_that_version_0_1_wrote_are_read() -> None:
     assert registry.checks["service:web"].status == "passing"
 
 
-def test_reports_only_for_ttl_checks() -> None:
+def test_ttl_report_requires_a_ttl_check() -> None:
     registry = Registry()
     put_service(registry, WEB, [TCP])
     with pytest.raises(InvalidError, match="not a TTL check"):
@@ -116,9 +116,9 @@ def test_reports_only_for_ttl_checks() -> None:
         (CheckSpec(script=("docker", "ps")), ("script", "10000ms", "10000ms")),
     ],
 )
-def test_a_check_is_described_as_in_consul(spec: CheckSpec, shown: tuple[str, str, str]) -> None:
-    one = catalog_check("c", CheckState(spec, "", "passing"))
-    assert (one.type, one.interval, one.timeout) == shown
+def test_catalog_check_has_consuls_type_and_durations(spec: CheckSpec, shown: tuple[str, str, str]) -> None:
+    check = catalog_check("c", CheckState(spec, "", "passing"))
+    assert (check.type, check.interval, check.timeout) == shown
 
 
 def test_maintenance_is_a_critical_check_in_the_catalog() -> None:
@@ -126,7 +126,7 @@ def test_maintenance_is_a_critical_check_in_the_catalog() -> None:
     known = register(registry.registered, WEB)
     registry.adopt(set_maintenance(set_maintenance(known, "web", "moving"), "", "rebuilt"))
     checks = registry.catalog_checks()
-    assert {(one.id, one.service_id, one.status, one.notes) for one in checks.values()} == {
+    assert {(check.id, check.service_id, check.status, check.notes) for check in checks.values()} == {
         ("_service_maintenance:web", "web", "critical", "moving"),
         ("_node_maintenance", "", "critical", "rebuilt"),
     }
@@ -134,14 +134,14 @@ def test_maintenance_is_a_critical_check_in_the_catalog() -> None:
     assert not registry.catalog_checks()
 
 
-def test_what_cannot_be_read_is_refused() -> None:
+def test_unreadable_or_newer_results_are_refused() -> None:
     with pytest.raises(StorageError, match="can't be read"):
         Registry().restore_results(b"{", 0.0)
     with pytest.raises(StorageError, match="newer version"):
         Registry().restore_results(b'{"version": 99}', 0.0)
 
 
-# --- changes of what is registered: what the log says of them ---
+# --- log messages ---
 
 
 def many(known: Registrations) -> Registrations:
@@ -158,24 +158,24 @@ async def test_each_change_of_a_service_is_logged_in_one_line(tmp_path: Path, ca
         async with asyncio.timeout(60):
             for change in (web, web, partial(deregister, service_id="web"), many):
                 await registrar.change(change)
-    told = [record.getMessage() for record in caplog.records]
-    assert told[:3] == ["service web registered", "service web deregistered", "service s0 registered"]
-    assert told[-1] == "5 more services registered or deregistered"
-    assert len(told) == 2 + MAX_LINES + 1
+    messages = [record.getMessage() for record in caplog.records]
+    assert messages[:3] == ["service web registered", "service web deregistered", "service s0 registered"]
+    assert messages[-1] == "5 more services registered or deregistered"
+    assert len(messages) == 2 + MAX_LINES + 1
 
 
-async def test_a_wrong_file_is_named_at_each_reload(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_file_is_logged_at_each_reload(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "web.toml").touch()
     registrar = Registrar(Registry(), Persistence(tmp_path / "data"), tmp_path, Files([], {}))
     async with running(registrar.run()):
         for _ in range(2):
             await registrar.reload()
-    told = [record.getMessage() for record in caplog.records]
-    assert len(told) == 2
-    assert all(f"{tmp_path / 'web.toml'}: is empty" in line for line in told)
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == 2
+    assert all(f"{tmp_path / 'web.toml'}: is empty" in line for line in messages)
 
 
-# --- services that stay critical are deregistered, if one of their checks says so ---
+# --- deregistration of critical services ---
 
 
 MINUTE = 60_000
@@ -192,7 +192,7 @@ class Changes:
 
 
 def watched(*limits_ms: int) -> tuple[Registry, CriticalServices]:
-    """Service s0 with a check that has the first limit, and so on; all passing."""
+    """Register a passing service s0, s1, … for each deregistration timeout."""
     registry = Registry()
     services = CriticalServices(registry, Changes(registry))
     for number, limit in enumerate(limits_ms):
@@ -206,12 +206,12 @@ def report(registry: Registry, services: CriticalServices, name: str, status: An
     services.changed({f"service:{name}"}, now)
 
 
-def test_only_what_is_critical_for_long_enough_is_due() -> None:
+def test_service_is_due_after_its_critical_timeout() -> None:
     registry, services = watched(2 * MINUTE, 0, 1)
     for name in ("s0", "s1", "s2"):
         report(registry, services, name, "critical", 1000.0)
     assert services.due(1059.9) == {}
-    assert services.due(1060.0) == {"s2": "service:s2"}, "a minute is the least"
+    assert services.due(1060.0) == {"s2": "service:s2"}, "the minimum is one minute"
     assert services.due(1120.0) == {"s0": "service:s0", "s2": "service:s2"}
 
 
@@ -226,8 +226,8 @@ def test_success_restarts_the_timer() -> None:
 
 
 async def test_service_is_deregistered_even_if_a_file_defines_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(of_registrar, "MIN_CRITICAL_S", 0.05)
-    monkeypatch.setattr(of_registrar, "REAP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(registrar_module, "MIN_CRITICAL_S", 0.05)
+    monkeypatch.setattr(registrar_module, "REAP_INTERVAL_S", 0.01)
     registry, services = watched(1, 0)
     check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=1)
     file = FileContent("x.toml", (ServiceWithChecks(ServiceDefinition("db", "db"), (check,)),))

@@ -1,4 +1,4 @@
-"""Folders of service files: our own tables, and the definitions that teams have for Consul."""
+"""Service definition files in TOML, and in Consul's JSON and HCL."""
 
 import json
 from pathlib import Path
@@ -11,12 +11,12 @@ from coordd_agent.services.services_files import read_files
 
 
 def load(directory: Path, **files: str) -> tuple[Registrations, dict[str, str]]:
-    """Registered, and faults by the file's name. `web_json`: the content of `web.json`."""
+    """Write and load files, such as `web.json` for `web_json`. Return the registrations, and the errors by file name."""
     for name, text in files.items():
         (directory / ".".join(name.rsplit("_", 1))).write_text(text)
     read = read_files(directory)
     known, refused = apply_files(NO_REGISTRATIONS, read.contents, read.errors)
-    return known, {Path(file).name: fault for file, fault in {**read.errors, **refused}.items()}
+    return known, {Path(file).name: error for file, error in {**read.errors, **refused}.items()}
 
 
 JSON = """{
@@ -73,30 +73,30 @@ service {
 
 
 def camel(document: object) -> object:
-    """With Consul's other spelling of each field."""
+    """Return the document with its field names in CamelCase."""
     if isinstance(document, list):
-        return [camel(one) for one in document]
+        return [camel(value) for value in document]
     if not isinstance(document, dict):
         return document
     short = {"id": "ID", "http": "HTTP", "tls_skip_verify": "TLSSkipVerify"}
     keep = {"meta", "header", "tagged_addresses"}
     return {
-        short.get(name, "".join(part.capitalize() for part in name.split("_"))): one if name in keep else camel(one)
-        for name, one in document.items()
+        short.get(name, "".join(part.capitalize() for part in name.split("_"))): value if name in keep else camel(value)
+        for name, value in document.items()
     }
 
 
-def test_every_spelling_means_the_same(tmp_path: Path) -> None:
-    found = []
+def test_json_hcl_and_camel_case_are_equivalent(tmp_path: Path) -> None:
+    results = []
     for number, files in enumerate(
         ({"a_json": JSON}, {"a_hcl": HCL}, {"a_json": json.dumps(camel(json.loads(JSON)))}, {"a_hcl": JSON})
     ):
         directory = tmp_path / str(number)
         directory.mkdir()
-        known, faults = load(directory, **files)
-        assert not faults
-        found.append((known.services["redis-1"].definition, {key: one.spec for key, one in known.checks.items()}))
-    service, checks = found[0]
+        known, errors = load(directory, **files)
+        assert not errors
+        results.append((known.services["redis-1"].definition, {key: item.spec for key, item in known.checks.items()}))
+    service, checks = results[0]
     assert (service.name, service.port, service.tags, service.meta) == ("redis", 8000, ("primary",), {"version": "4"})
     assert (service.weight_passing, service.enable_tag_override) == (5, True)
     assert service.tagged_addresses["wan"] == ("198.18.0.53", 80)
@@ -117,19 +117,19 @@ def test_every_spelling_means_the_same(tmp_path: Path) -> None:
         deregister_critical_service_after_ms=5_400_000,
         follow_redirects=checks["api"].follow_redirects,
     )
-    assert all(one == found[0] for one in found)
+    assert all(item == results[0] for item in results)
 
 
 def test_lists_and_standalone_checks(tmp_path: Path) -> None:
-    known, faults = load(
+    known, errors = load(
         tmp_path,
         services_json='{"services": [{"name": "a"}, {"name": "b", "check": {"tcp": "localhost:1", "interval": "5s"}}]}',
         checks_json='{"checks": [{"name": "disk", "ttl": "1m"}, {"id": "d", "name": "deep", "service_id": "a", "ttl": "1m"}]}',
         check_hcl='check = {\n  id = "mem"\n  name = "memory"\n  ttl = "30s"\n}',
     )
-    assert not faults
+    assert not errors
     assert set(known.services) == {"a", "b"}
-    assert {key: one.service_id for key, one in known.checks.items()} == {
+    assert {key: check.service_id for key, check in known.checks.items()} == {
         "service:b": "b",
         "disk": "",
         "d": "a",
@@ -137,25 +137,25 @@ def test_lists_and_standalone_checks(tmp_path: Path) -> None:
     }
 
 
-def test_files_differ_from_requests_as_in_consul(tmp_path: Path) -> None:
-    known, faults = load(
+def test_file_defaults_and_check_order_match_consul(tmp_path: Path) -> None:
+    known, errors = load(
         tmp_path,
         a_json='{"service": {"name": "a", "check": {"name": "alone", "ttl": "1m"}, "checks": [{"name": "listed", "ttl": "1m"}]}}',
         b_hcl='service {\n  name = "b"\n  weights { warning = 0 }\n}',
         c_json='{"service": {"name": "c", "Weights": {"Passing": 5}}}',
         d_json='{"service": {"name": "d", "tagged_addresses": {"lan_ipv4": {"address": "::1"}}}}',
     )
-    assert [one.spec.name for one in known.checks.values()] == ["listed", "alone"]
+    assert [item.spec.name for item in known.checks.values()] == ["listed", "alone"]
     weights = {
-        key: (one.definition.weight_passing, one.definition.weight_warning) for key, one in known.services.items()
+        key: (item.definition.weight_passing, item.definition.weight_warning) for key, item in known.services.items()
     }
     assert weights == {"a": (1, 1), "b": (1, 0), "c": (5, 1)}
-    assert faults == {"d.json": 'service: Service tagged address "lan_ipv4" must be a valid ipv4 address'}
+    assert errors == {"d.json": 'service: Service tagged address "lan_ipv4" must be a valid ipv4 address'}
 
 
 def test_list_with_one_value_is_read_as_that_value(tmp_path: Path) -> None:
-    """Programs that make JSON of HCL write objects so, and Consul's documentation has such examples."""
-    known, faults = load(
+    """Converters from HCL to JSON write objects this way, and Consul's documentation has such examples."""
+    known, errors = load(
         tmp_path,
         a_json="""{"service": [{"id": "redis", "name": ["redis"], "port": [80], "tags": ["primary"], "weights": [{"passing": 5}],
           "meta": [{"custom": "value"}], "tagged_addresses": [{"lan": [{"address": "10.0.0.5", "port": 8000}]}],
@@ -163,22 +163,22 @@ def test_list_with_one_value_is_read_as_that_value(tmp_path: Path) -> None:
           "check": [{"http": "http://h/", "interval": "10s", "header": [{"X-A": ["b"]}]}]}]}""",
         twice_hcl='service {\n  name = "b"\n  meta { a = "1" }\n  meta { b = "2" }\n}',
     )
-    assert list(faults) == ["twice.hcl"]
+    assert list(errors) == ["twice.hcl"]
     redis = known.services["redis"].definition
     assert (redis.name, redis.port, redis.tags, redis.weight_passing) == ("redis", 80, ("primary",), 5)
     assert (redis.meta, redis.tagged_addresses["lan"]) == ({"custom": "value"}, ("10.0.0.5", 8000))
     assert known.checks["service:redis"].spec.headers["X-A"] == "b"
 
 
-def test_a_hosts_check_may_have_an_id_alone(tmp_path: Path) -> None:
-    known, faults = load(
+def test_node_check_needs_an_id_or_a_name(tmp_path: Path) -> None:
+    known, errors = load(
         tmp_path, a_hcl='check = {\n  id = "web-alias"\n  alias_service = "web"\n}', b_json='{"check": {"ttl": "1m"}}'
     )
     assert known.checks["web-alias"].spec.name == "web-alias"
-    assert faults == {"b.json": "check: Missing check name"}
+    assert errors == {"b.json": "check: Missing check name"}
 
 
-def test_what_is_given_twice_is_read_twice_or_named(tmp_path: Path) -> None:
+def test_repeated_service_and_check_blocks_are_all_read(tmp_path: Path) -> None:
     a, b = '{"name": "a", "check": {"ttl": "1m"}, "Check": {"ttl": "2m"}}', '{"name": "b"}'
     for number, (ending, text) in enumerate(
         [
@@ -191,8 +191,8 @@ def test_what_is_given_twice_is_read_twice_or_named(tmp_path: Path) -> None:
     ):
         directory = tmp_path / str(number)
         directory.mkdir()
-        known, faults = load(directory, **{f"x_{ending}": text})
-        assert (set(known.services), set(known.checks), faults) == ({"a", "b"}, {"service:a:1", "service:a:2"}, {})
+        known, errors = load(directory, **{f"x_{ending}": text})
+        assert (set(known.services), set(known.checks), errors) == ({"a", "b"}, {"service:a:1", "service:a:2"}, {})
 
 
 @pytest.mark.parametrize(
@@ -206,23 +206,23 @@ def test_what_is_given_twice_is_read_twice_or_named(tmp_path: Path) -> None:
         ('"weights": {"passing": 1, "Passing": 2}', "passing"),
     ],
 )
-def test_a_value_that_is_given_twice_is_named(tmp_path: Path, inside: str, name: str) -> None:
+def test_repeated_value_is_an_error(tmp_path: Path, inside: str, name: str) -> None:
     text = f'{{"service": {{"name": "a", {inside}}}}}'
-    known, faults = load(tmp_path, a_json=text, b_hcl=text, c_hcl=f"service = {text[12:-1]}")
+    known, errors = load(tmp_path, a_json=text, b_hcl=text, c_hcl=f"service = {text[12:-1]}")
     assert not known.services
-    assert set(faults) == {"a.json", "b.hcl", "c.hcl"}
-    assert all(fault.endswith(f"{name} is given twice") for fault in faults.values()), faults
+    assert set(errors) == {"a.json", "b.hcl", "c.hcl"}
+    assert all(error.endswith(f"{name} is given twice") for error in errors.values()), errors
 
 
-def test_a_check_of_a_consul_file_may_have_any_target(tmp_path: Path) -> None:
-    """There it is critical, and the service is registered all the same."""
-    known, faults = load(
+def test_consul_file_accepts_an_invalid_check_target(tmp_path: Path) -> None:
+    """As in Consul, the service is registered and its check is critical."""
+    known, errors = load(
         tmp_path,
         a_json='{"service": {"name": "a", "check": {"http": "localhost/health", "interval": "5s"}}}',
         b_toml='[[services]]\nname = "b"\n[[services.checks]]\nhttp = "localhost/health"',
     )
     assert set(known.services) == {"a"}
-    assert "must be a URL with http:// or https://" in faults["b.toml"]
+    assert "must be a URL with http:// or https://" in errors["b.toml"]
 
 
 @pytest.mark.parametrize(
@@ -233,21 +233,21 @@ def test_a_check_of_a_consul_file_may_have_any_target(tmp_path: Path) -> None:
         ("a_hcl", 'service {\n name = "a"\n port = 8080.0\n check { ttl = 30.0 }\n}'),
     ],
 )
-def test_numbers_are_read_as_they_are_meant(tmp_path: Path, file: str, text: str) -> None:
-    known, faults = load(tmp_path, **{file: text})
-    assert not faults
+def test_floats_and_numeric_durations_are_accepted(tmp_path: Path, file: str, text: str) -> None:
+    known, errors = load(tmp_path, **{file: text})
+    assert not errors
     assert (known.services["a"].definition.port, known.checks["service:a"].spec.ttl_ms) == (8080, 30_000)
 
 
-def test_a_consul_agents_own_settings_are_passed_over(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A team copies its folder as it is."""
-    known, faults = load(
+def test_consul_agent_settings_are_ignored_and_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Teams copy their Consul configuration directory unchanged."""
+    known, errors = load(
         tmp_path,
         consul_hcl='datacenter = "dc1"\ndata_dir = "/opt/consul"\nretry_join = ["10.0.0.1"]\nports { http = 8500 }',
         web_hcl='service {\n  name = "web"\n  port = 80\n  connect { sidecar_service {} }\n}\nencrypt = "x"',
         db_json='{"services": [{"name": "db"}, {"name": "db-proxy", "kind": "connect-proxy", "port": 1, "proxy": {}}]}',
     )
-    assert not faults
+    assert not errors
     assert set(known.services) == {"web", "db"}
     assert "services[1] is passed over: there is no service mesh for a connect-proxy" in caplog.text
     assert "not read are data_dir, datacenter, ports, retry_join" in caplog.text
@@ -303,7 +303,7 @@ def test_a_consul_agents_own_settings_are_passed_over(tmp_path: Path, caplog: py
         ("a_hcl", "service {\n  name = \n}", "is not valid HCL: line 2"),
     ],
 )
-def test_what_is_wrong_is_named(tmp_path: Path, file: str, text: str, complaint: str) -> None:
-    known, faults = load(tmp_path, good_json='{"service": {"name": "good"}}', **{file: text})
+def test_invalid_file_is_reported_and_others_are_loaded(tmp_path: Path, file: str, text: str, complaint: str) -> None:
+    known, errors = load(tmp_path, good_json='{"service": {"name": "good"}}', **{file: text})
     assert set(known.services) == {"good"}
-    assert complaint in faults[file.replace("_", ".")]
+    assert complaint in errors[file.replace("_", ".")]

@@ -26,7 +26,7 @@ HOST = "127.0.0.1"
 
 
 class Agent:
-    """A configuration and the process that runs with it."""
+    """An agent's configuration file, and the process that runs with it."""
 
     first = ""
     """Python code that runs before the program."""
@@ -55,7 +55,7 @@ class Agent:
         return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
 
     def fail(self) -> tuple[int, str]:
-        """Exit code and last log line of a start that can't succeed."""
+        """Run an agent that must fail to start, and return its exit code and last log message."""
         done = fork_server.run("coordd-agent", self.options, timeout=TIMEOUT_S)
         return done.returncode, json.loads(done.stderr.splitlines()[-1])["event"]
 
@@ -72,7 +72,7 @@ class Agent:
             process.wait()
 
     def lines(self) -> list[dict[str, Any]]:
-        """Without one that is being written."""
+        """Return the complete lines of the log, decoded."""
         return [json.loads(line) for line in self.log.read_text().splitlines(keepends=True) if line.endswith("}\n")]
 
     def ask(self, body: Body | LocalBody) -> ReplyBody:
@@ -81,18 +81,18 @@ class Agent:
 
     def checks(self) -> dict[str, str]:
         reply = self.ask(ListLocalChecks())
-        return {one.check.id: one.check.status for one in reply.value.checks}
+        return {info.check.id: info.check.status for info in reply.value.checks}
 
     def services(self) -> set[str]:
         reply = self.ask(ListLocalServices())
-        return {one.service.id for one in reply.value.entries[0].services}
+        return {info.service.id for info in reply.value.entries[0].services}
 
     def metrics(self) -> dict[str, Any]:
         return self.ask(InfoRequest()).figures
 
 
 class Server:
-    """A cluster of one."""
+    """A single-server cluster."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -134,6 +134,7 @@ def an_agent(tmp_path: Path, name: str, server: Server, extra: str = "") -> Agen
 
 
 def bootstrap(server: Server) -> str:
+    """Bootstrap ACLs, and return the management token."""
     secret = "the-management-tokens-secret"
     with Client([(f"{HOST}:{server.client_port}", server.public_key)], timeout=60) as client:
         client.write(AclBootstrap("accessor", hashlib.sha256(secret.encode()).digest()))

@@ -1,1 +1,1 @@
-"""The age of the agent's views, and how they follow the cluster through faults."""
+"""Tests of the age of the agent's views, and of their recovery from faults."""

@@ -1,1 +1,1 @@
-"""Access control over HTTP."""
+"""Tests of Consul's ACL API."""

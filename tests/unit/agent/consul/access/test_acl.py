@@ -1,4 +1,4 @@
-"""Tokens, policies and roles over HTTP, as Consul's clients use them."""
+"""Consul's ACL endpoints, the enforcement of ACLs over HTTP, and the audit log."""
 
 import json
 
@@ -24,13 +24,13 @@ _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
 
 
-async def test_without_access_control_there_is_nothing_to_ask(served: Served) -> None:
+async def test_acl_endpoints_return_401_while_acls_are_disabled(served: Served) -> None:
     for method, path in (("GET", "tokens"), ("GET", "policies"), ("PUT", "bootstrap"), ("GET", "token/self")):
-        got = await served.ask(method, f"/v1/acl/{path}")
-        assert (got.status, got.text) == (401, "ACL support disabled")
+        response = await served.ask(method, f"/v1/acl/{path}")
+        assert (response.status, response.text) == (401, "ACL support disabled")
 
 
-async def test_bootstrap_works_once_and_says_how_to_do_it_again(guarded: Guarded) -> None:
+async def test_second_bootstrap_is_denied_with_the_reset_index(guarded: Guarded) -> None:
     again = await guarded.put("/v1/acl/bootstrap")
     assert again.status == 403
     assert "ACL bootstrap no longer allowed (reset index:" in again.text
@@ -39,7 +39,7 @@ async def test_bootstrap_works_once_and_says_how_to_do_it_again(guarded: Guarded
     assert own["Policies"] == [{"ID": "00000000-0000-0000-0000-000000000001", "Name": "global-management"}]
 
 
-async def test_a_policy_in_hcl_holds_and_is_shown_as_it_was_written(guarded: Guarded) -> None:
+async def test_hcl_policy_is_enforced_and_returned_verbatim(guarded: Guarded) -> None:
     guarded.cluster.world.done(KvPut("app/a", b"1"))
     policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "app"}])
@@ -91,28 +91,28 @@ async def test_a_policy_in_hcl_holds_and_is_shown_as_it_was_written(guarded: Gua
         ("token", {"Roles": [{}], "Policies": [{"Name": "no"}]}, 400, 'No such ACL policy with name "no"'),
     ],
 )
-async def test_what_is_wrong_is_said_in_consuls_words(
+async def test_invalid_acl_objects_get_consuls_errors(
     guarded: Guarded, path: str, body: object, status: int, text: str
 ) -> None:
-    got = await guarded.as_root("PUT", f"/v1/acl/{path}", body)
-    assert got.status == status
-    assert got.text.startswith(text)
+    response = await guarded.as_root("PUT", f"/v1/acl/{path}", body)
+    assert response.status == status
+    assert response.text.startswith(text)
 
 
-async def test_a_name_is_taken_and_an_id_is_wrong_in_the_words_of_each_request(guarded: Guarded) -> None:
+async def test_duplicate_names_and_invalid_ids_get_consuls_errors(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/role", Name="one")
     other = (await guarded.made("/v1/acl/role", Name="two"))["ID"]
     for path, text in (("role", 'A Role with Name "One"'), (f"role/{other}", 'A role with name "One"')):
-        got = await guarded.as_root("PUT", f"/v1/acl/{path}", {"Name": "One"})
-        assert (got.status, got.text) == (400, f"Invalid Role: {text} already exists")
+        response = await guarded.as_root("PUT", f"/v1/acl/{path}", {"Name": "One"})
+        assert (response.status, response.text) == (400, f"Invalid Role: {text} already exists")
     policy = (await guarded.made("/v1/acl/policy", Name="one"))["ID"]
-    got = await guarded.as_root("PUT", f"/v1/acl/policy/{policy}", {"Name": "global-management"})
-    assert got.text == 'Invalid Policy: A policy with name "global-management" already exists'
-    got = await guarded.as_root("DELETE", "/v1/acl/token/x")
-    assert (got.status, got.text) == (400, "Accessor ID is missing or an invalid UUID")
+    response = await guarded.as_root("PUT", f"/v1/acl/policy/{policy}", {"Name": "global-management"})
+    assert response.text == 'Invalid Policy: A policy with name "global-management" already exists'
+    response = await guarded.as_root("DELETE", "/v1/acl/token/x")
+    assert (response.status, response.text) == (400, "Accessor ID is missing or an invalid UUID")
 
 
-async def test_secrets_are_shown_to_management_alone_and_never_stored(guarded: Guarded) -> None:
+async def test_secrets_are_shown_only_to_management_and_never_stored(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/policy", Name="reader", Rules='acl = "read"')
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "reader"}])
     accessor, secret = token["AccessorID"], token["SecretID"]
@@ -121,25 +121,25 @@ async def test_secrets_are_shown_to_management_alone_and_never_stored(guarded: G
     seen = await guarded.get(f"/v1/acl/token/{other['AccessorID']}", **{"X-Consul-Token": secret})
     assert seen.json["SecretID"] == "<hidden>"
     listed = (await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": secret})).json
-    assert {one["SecretID"] for one in listed} == {"<hidden>"}
+    assert {row["SecretID"] for row in listed} == {"<hidden>"}
     assert (await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})).json["SecretID"] == secret
     stored = "\n".join(guarded.cluster.world.machine._connection.iterdump())
     assert guarded.root not in stored
     assert secret not in stored
 
 
-async def test_another_management_token_sees_secrets_too_but_not_those_that_only_have_a_hash(guarded: Guarded) -> None:
+async def test_second_management_token_sees_all_but_hash_only_secrets(guarded: Guarded) -> None:
     first = await guarded.made("/v1/acl/token")
     second = await guarded.made("/v1/acl/token", Policies=[{"Name": "global-management"}])
     guarded.cluster.world.done(AclPutToken("00000000-0000-0000-0000-0000000000aa", hash_of("old")))
     listed = await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": second["SecretID"]})
-    secrets = {one["AccessorID"]: one["SecretID"] for one in listed.json}
+    secrets = {row["AccessorID"]: row["SecretID"] for row in listed.json}
     assert secrets[first["AccessorID"]] == first["SecretID"]
     assert secrets["00000000-0000-0000-0000-0000000000aa"] == "<hidden>"
     assert (await guarded.get("/v1/kv/a", **{"X-Consul-Token": "<hidden>"})).status == 403
 
 
-async def test_a_token_is_changed_cloned_and_deleted(guarded: Guarded) -> None:
+async def test_token_is_changed_cloned_and_deleted(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
     token = await guarded.made("/v1/acl/token", Description="one", Policies=[{"Name": "app"}])
     path = f"/v1/acl/token/{token['AccessorID']}"
@@ -152,14 +152,14 @@ async def test_a_token_is_changed_cloned_and_deleted(guarded: Guarded) -> None:
     assert (await guarded.as_root("PUT", path, {"SecretID": guarded.root})).status == 400
     assert (await guarded.as_root("DELETE", path)).json is True
     gone = await guarded.as_root("GET", path)
-    assert (gone.status, gone.text) == (403, "ACL not found"), "as py-consul's tests want it"
+    assert (gone.status, gone.text) == (403, "ACL not found"), "py-consul's tests expect this"
     gone = await guarded.as_root("GET", "/v1/acl/policy/name/none")
     assert (gone.status, gone.text) == (404, "Requested policy does not exist: ACL not found")
     own = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
     assert (await guarded.as_root("DELETE", f"/v1/acl/token/{own}")).status == 400
 
 
-async def test_a_role_carries_policies_and_is_found_by_them(guarded: Guarded) -> None:
+async def test_roles_and_tokens_are_listed_by_their_links(guarded: Guarded) -> None:
     policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
     role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"ID": policy["ID"]}])
     token = await guarded.made("/v1/acl/token", Roles=[{"Name": "team"}])
@@ -171,7 +171,7 @@ async def test_a_role_carries_policies_and_is_found_by_them(guarded: Guarded) ->
     assert (await guarded.as_root("GET", f"/v1/acl/role/{role['ID']}")).status == 404
 
 
-async def test_a_service_that_may_not_be_seen_is_deregistered_like_one_that_does_not_exist(guarded: Guarded) -> None:
+async def test_hidden_service_deregisters_like_a_missing_one(guarded: Guarded) -> None:
     for service in ("web", "db"):
         await guarded.as_root(
             "PUT", "/v1/catalog/register", {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
@@ -179,13 +179,13 @@ async def test_a_service_that_may_not_be_seen_is_deregistered_like_one_that_does
     rules = 'service "web" { policy = "read" } node_prefix "" { policy = "read" }'
     await guarded.made("/v1/acl/policy", Name="web", Rules=rules)
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "web"}])
-    strings = {}
+    errors = {}
     for service in ("web", "db", "none"):
         body = {"Node": "n", "ServiceID": service}
-        got = await guarded.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
-        strings[service] = got.status, got.text.replace(service, "x")
-    assert strings["web"][0] == 403
-    assert strings["db"] == strings["none"] == (404, "Unknown service 'x'")
+        response = await guarded.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
+        errors[service] = response.status, response.text.replace(service, "x")
+    assert errors["web"][0] == 403
+    assert errors["db"] == errors["none"] == (404, "Unknown service 'x'")
 
 
 async def test_prepared_query_lends_its_token_only_for_its_own_service(guarded: Guarded) -> None:
@@ -206,11 +206,11 @@ async def test_prepared_query_lends_its_token_only_for_its_own_service(guarded: 
     ask = ServiceHealth("db", prepared=query)
     assert guarded.cluster.world.value(ask, Authorizer()) == Health(())
 
-    for service in ("web", "db"):  # whoever may not see the token must not lend it
+    for service in ("web", "db"):  # a caller that can't see the token must not lend it
         changed = {**definition, "Service": {"Service": service}, "Token": "<hidden>"}
-        got = await guarded.as_root("PUT", f"/v1/query/{query}", changed)
-        assert got.status == 500
-        assert got.text.startswith("Invalid prepared query: Bad Token '<hidden>'")
+        response = await guarded.as_root("PUT", f"/v1/query/{query}", changed)
+        assert response.status == 500
+        assert response.text.startswith("Invalid prepared query: Bad Token '<hidden>'")
     assert len((await guarded.get("/v1/query/lent/execute")).json["Nodes"]) == 1
     await guarded.as_root("DELETE", f"/v1/acl/token/{token['AccessorID']}")
     assert (await guarded.get("/v1/query/lent/execute")).json["Nodes"] == []
@@ -223,24 +223,24 @@ async def test_lending_a_token_requires_its_secret(guarded: Guarded) -> None:
     world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen"), secret_hash=hash_of("guess")))
 
 
-async def test_bodies_that_cannot_be_read(guarded: Guarded) -> None:
+async def test_truncated_json_body_gets_400(guarded: Guarded) -> None:
     for path in ("acl/login", "internal/acl/authorize"):
-        got = await guarded.as_root("POST", f"/v1/{path}", b"{")
-        assert (got.status, got.text) == (400, "Bad request: Failed to decode request body: unexpected EOF")
+        response = await guarded.as_root("POST", f"/v1/{path}", b"{")
+        assert (response.status, response.text) == (400, "Bad request: Failed to decode request body: unexpected EOF")
 
 
-async def test_too_many_requests_are_answered_429(guarded: Guarded) -> None:
+async def test_rate_limited_requests_get_429(guarded: Guarded) -> None:
     guarded.application._rates = RateLimiter(1, lambda token: False)
-    got = [await guarded.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
-    assert [one.status for one in got] == [200, 200, 429]
-    got = [await guarded.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]
-    assert [one.status for one in got] == [200, 200, 429], "the parameter is a way to show a token, too"
-    got = [await guarded.as_root("GET", "/v1/status/leader") for _ in range(9)]
-    assert [one.status for one in got] == [200] * 9, "the agent asks what an unknown token is before it refuses it"
+    replies = [await guarded.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
+    assert [reply.status for reply in replies] == [200, 200, 429]
+    replies = [await guarded.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]
+    assert [reply.status for reply in replies] == [200, 200, 429], "the limit applies to ?token too"
+    replies = [await guarded.as_root("GET", "/v1/status/leader") for _ in range(9)]
+    assert [reply.status for reply in replies] == [200] * 9, "a management token is exempt, even before it is cached"
 
 
-async def test_beyond_the_connections_only_management_is_answered(guarded: Guarded) -> None:
-    made = await guarded.made("/v1/acl/token")
+async def test_only_management_is_served_beyond_the_connection_limit(guarded: Guarded) -> None:
+    ordinary = await guarded.made("/v1/acl/token")
 
     async def status(token: str) -> tuple[int, bool]:
         headers = {"host": "127.0.0.1", "x-consul-token": token}
@@ -249,7 +249,7 @@ async def test_beyond_the_connections_only_management_is_answered(guarded: Guard
         assert not isinstance(reply, Reply)
         return (await reply).status, incoming.keep_alive
 
-    assert await status(made["SecretID"]) == (429, False)
+    assert await status(ordinary["SecretID"]) == (429, False)
     assert await status("") == (429, False)
     assert await status("wrong") == (429, False)
     assert await status(guarded.root) == (404, True)
@@ -266,10 +266,14 @@ async def test_renewing_a_session_without_ttl_requires_write_permission(guarded:
     assert (await guarded.ask("PUT", session, b"", {"X-Consul-Token": token["SecretID"]})).status == 403
 
 
-async def test_a_secret_that_no_token_has_is_not_found_by_the_leader(guarded: Guarded) -> None:
+async def test_unknown_secret_gets_acl_not_found_from_the_leader(guarded: Guarded) -> None:
     for secret in ("none", ""):
-        got = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})
-        assert (got.status, got.text, got.headers["x-consul-knownleader"]) == (403, "ACL not found", "true")
+        response = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})
+        assert (response.status, response.text, response.headers["x-consul-knownleader"]) == (
+            403,
+            "ACL not found",
+            "true",
+        )
     anonymous = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": "anonymous"})
     assert anonymous.json["Description"] == "Anonymous Token"
     changed = await guarded.as_root("PUT", f"/v1/acl/token/{anonymous.json['AccessorID']}", {"Description": "x"})
@@ -292,27 +296,27 @@ async def test_a_secret_that_no_token_has_is_not_found_by_the_leader(guarded: Gu
     ],
 )
 @pytest.mark.usefixtures("real_io")
-async def test_which_refusals_come_with_the_headers_of_a_read(
+async def test_known_leader_header_on_denials_matches_consul(
     guarded: Guarded, path: str, status: int, leader: str | None
 ) -> None:
-    got = await guarded.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "nobody's"})
-    assert (got.status, got.headers.get("x-consul-knownleader")) == (status, leader)
+    response = await guarded.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "unknown"})
+    assert (response.status, response.headers.get("x-consul-knownleader")) == (status, leader)
 
 
-async def test_what_does_not_exist_comes_without_them(guarded: Guarded) -> None:
+async def test_missing_acl_object_has_no_index_header(guarded: Guarded) -> None:
     for path in ("role/deadbeef-0000-0000-0000-00000000dead", "role/name/x", "auth-method/x"):
-        got = await guarded.as_root("GET", f"/v1/acl/{path}")
-        assert (got.status, got.text, got.headers.get("x-consul-index")) == (404, "", None)
+        response = await guarded.as_root("GET", f"/v1/acl/{path}")
+        assert (response.status, response.text, response.headers.get("x-consul-index")) == (404, "", None)
     assert (await guarded.as_root("GET", "/v1/acl/binding-rule/x")).status == 400
 
 
-async def test_coordinates_of_a_node_that_may_not_be_seen_are_refused(guarded: Guarded) -> None:
+async def test_coordinates_of_a_hidden_node_are_denied(guarded: Guarded) -> None:
     assert (await guarded.ask("GET", "/v1/coordinate/node/x")).status == 403
     assert (await guarded.as_root("GET", "/v1/coordinate/node/x")).status == 404
 
 
 def audited(served: Served) -> list[bytes]:
-    """The lines of the audit log, from now on."""
+    """Enable the audit log, and return the list that receives its lines."""
     lines: list[bytes] = []
     application = served.application
     audit = Audit(lines.append, application._authorizer, lambda: "", reads=False)
@@ -320,8 +324,8 @@ def audited(served: Served) -> list[bytes]:
     return lines
 
 
-async def test_changes_and_denials_over_http_are_written_down(guarded: Guarded) -> None:
-    answer, lines = guarded.application._authorizer, audited(guarded)
+async def test_audit_log_records_http_writes_and_denials(guarded: Guarded) -> None:
+    authorizer_of, lines = guarded.application._authorizer, audited(guarded)
     narrow = await guarded.made("/v1/acl/token")
     own = {"X-Consul-Token": narrow["SecretID"]}
     await guarded.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
@@ -330,11 +334,11 @@ async def test_changes_and_denials_over_http_are_written_down(guarded: Guarded) 
     await guarded.get("/v1/kv/a", **own)
     await guarded.get("/v1/agent/self", **own)
     await guarded.get("/v1/kv/a?token=wrong")
-    shown = b"".join(lines)
-    assert not any(text.encode() in shown for text in (guarded.root, narrow["SecretID"], "a value", "wrong", "cas"))
-    told = [tuple(json.loads(line).get(name) for name in ("accessor", "request", "outcome")) for line in lines[1:]]
-    root = (await answer(guarded.root)).accessor
-    assert told == [
+    log = b"".join(lines)
+    assert not any(text.encode() in log for text in (guarded.root, narrow["SecretID"], "a value", "wrong", "cas"))
+    records = [tuple(json.loads(line).get(name) for name in ("accessor", "request", "outcome")) for line in lines[1:]]
+    root = (await authorizer_of(guarded.root)).accessor
+    assert records == [
         (root, "PUT /v1/kv/a", "done"),
         (root, "PUT /v1/kv/a", "refused"),
         (narrow["AccessorID"], "GET /v1/kv/a", "denied"),
@@ -343,14 +347,14 @@ async def test_changes_and_denials_over_http_are_written_down(guarded: Guarded) 
     ]
 
 
-async def test_the_audit_log_has_what_is_asked_for_through_the_client_library_and_what_came_of_it(
+async def test_audit_log_records_native_requests_and_their_outcomes(
     guarded: Guarded,
 ) -> None:
-    answer, lines = guarded.application._authorizer, audited(guarded)
+    authorizer_of, lines = guarded.application._authorizer, audited(guarded)
     narrow = await guarded.made("/v1/acl/token")
     lines.clear()
     transaction = request_types.transact((Step(change=KvPut("b", b"a value")),)).body
-    asked: tuple[tuple[str, AnyBody], ...] = (
+    requests: tuple[tuple[str, AnyBody], ...] = (
         (guarded.root, request_types.write_body(KvPut("a", b"a value"))),
         (guarded.root, request_types.write_body(KvPut("a", b"a value", cas=1))),
         (guarded.root, Read(KvGet("a"))),
@@ -360,14 +364,16 @@ async def test_the_audit_log_has_what_is_asked_for_through_the_client_library_an
         (narrow["SecretID"], DeregisterService("web")),
         ("wrong", Read(KvGet("a"))),
     )
-    for token, body in asked:
+    for token, body in requests:
         frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
         assert (await guarded.ask("POST", "/v1/coordd/request", frame, {"X-Consul-Token": token})).status == 200
     assert not any(text in b"".join(lines) for text in (guarded.root.encode(), b"a value", b"wrong"))
-    told = [json.loads(line) for line in lines]
-    assert {one["request"] for one in told} == {"POST /v1/coordd/request"}
-    root, own = (await answer(guarded.root)).accessor, narrow["AccessorID"]
-    assert [(one["accessor"], one["asked"], one["about"].split()[0], one["outcome"]) for one in told] == [
+    records = [json.loads(line) for line in lines]
+    assert {record["request"] for record in records} == {"POST /v1/coordd/request"}
+    root, own = (await authorizer_of(guarded.root)).accessor, narrow["AccessorID"]
+    assert [
+        (record["accessor"], record["asked"], record["about"].split()[0], record["outcome"]) for record in records
+    ] == [
         (root, "KvPut", "key='a'", "done"),
         (root, "KvPut", "key='a'", "refused"),
         (own, "KvPut", "key='a'", "denied"),
@@ -381,8 +387,8 @@ async def test_the_audit_log_has_what_is_asked_for_through_the_client_library_an
 async def test_permission_error_precedes_validation_errors(guarded: Guarded) -> None:
     own = {"X-Consul-Token": (await guarded.made("/v1/acl/token"))["SecretID"]}
     for path in ("policy", "role", "token", "auth-method", "binding-rule"):
-        got = await guarded.ask("PUT", f"/v1/acl/{path}", b"{", own)
-        assert (got.status, "lacks permission 'acl:write'" in got.text) == (403, True), path
+        response = await guarded.ask("PUT", f"/v1/acl/{path}", b"{", own)
+        assert (response.status, "lacks permission 'acl:write'" in response.text) == (403, True), path
         assert (await guarded.as_root("PUT", f"/v1/acl/{path}", b"{")).status == 400
 
 
@@ -393,8 +399,8 @@ async def test_service_cannot_take_over_another_services_check_through_any_api(g
     ).status == 200
     own = await guarded.made("/v1/acl/token", ServiceIdentities=[{"ServiceName": "web"}])
     headers = {"X-Consul-Token": own["SecretID"]}
-    got = await guarded.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}, headers)
-    assert got.status == 403
+    response = await guarded.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}, headers)
+    assert response.status == 403
     body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(id="up", ttl_ms=1000),))
     frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
     reply = decode_reply((await guarded.ask("POST", "/v1/coordd/request", frame, headers)).body).body
@@ -402,38 +408,38 @@ async def test_service_cannot_take_over_another_services_check_through_any_api(g
     assert (reply.code, "service:write" in reply.text) == ("denied", True)
 
 
-async def test_a_denial_in_a_compressed_answer_is_in_the_audit_log(guarded: Guarded) -> None:
+async def test_audit_log_records_a_denial_in_a_compressed_response(guarded: Guarded) -> None:
     lines = audited(guarded)
     own = (await guarded.made("/v1/acl/token"))["SecretID"]
     steps = [{"KV": {"Verb": "check-index", "Key": f"key {number}", "Index": 1}} for number in range(64)]
     headers = {"X-Consul-Token": own, "Accept-Encoding": "gzip"}
     assert (await guarded.ask("PUT", "/v1/txn", steps, headers)).status == 409
-    told = json.loads(lines[-1])
-    assert told["outcome"] == "denied"
-    assert "lacks permission 'key:" in told["reason"]
+    record = json.loads(lines[-1])
+    assert record["outcome"] == "denied"
+    assert "lacks permission 'key:" in record["reason"]
 
 
-async def test_a_denied_transaction_says_in_a_header_what_is_missing(guarded: Guarded) -> None:
-    made = await guarded.made("/v1/acl/token")
+async def test_denied_transaction_names_the_missing_permission_in_a_header(guarded: Guarded) -> None:
+    token = await guarded.made("/v1/acl/token")
     steps = [{"KV": {"Verb": "check-index", "Key": "a", "Index": 1}}]
-    got = await guarded.ask("PUT", "/v1/txn", steps, {"X-Consul-Token": made["SecretID"]})
-    assert (got.status, got.json["Errors"]) == (409, [{"OpIndex": 0, "What": "Permission denied"}])
-    assert f"AccessorID '{made['AccessorID']}' lacks permission 'key:" in got.headers["x-coordd-reason"]
+    response = await guarded.ask("PUT", "/v1/txn", steps, {"X-Consul-Token": token["SecretID"]})
+    assert (response.status, response.json["Errors"]) == (409, [{"OpIndex": 0, "What": "Permission denied"}])
+    assert f"AccessorID '{token['AccessorID']}' lacks permission 'key:" in response.headers["x-coordd-reason"]
 
 
 async def test_filtered_header_is_sent_only_to_callers_with_a_token(guarded: Guarded) -> None:
     await guarded.made("/v1/event/fire/secret")
     token = (await guarded.made("/v1/acl/token"))["SecretID"]
     for path in ("/v1/event/list", "/v1/catalog/nodes", "/v1/catalog/services"):
-        for headers, told in (({}, None), ({"X-Consul-Token": token}, "true")):
-            got = await guarded.get(path, **headers)
-            assert got.headers.get("x-consul-results-filtered-by-acls") == told
-            assert not got.json
+        for headers, expected in (({}, None), ({"X-Consul-Token": token}, "true")):
+            response = await guarded.get(path, **headers)
+            assert response.headers.get("x-consul-results-filtered-by-acls") == expected
+            assert not response.json
 
 
-async def test_what_is_ruled_as_a_whole_has_no_name(guarded: Guarded) -> None:
-    got = await guarded.get("/v1/operator/raft/configuration")
-    assert got.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
+async def test_denial_for_a_global_resource_names_no_segment(guarded: Guarded) -> None:
+    response = await guarded.get("/v1/operator/raft/configuration")
+    assert response.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
 
 
 async def test_unnamed_query_is_visible_by_its_id(guarded: Guarded) -> None:

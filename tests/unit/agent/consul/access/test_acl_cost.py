@@ -26,8 +26,10 @@ async def test_other_objects_are_not_read(guarded: Guarded, monkeypatch: pytest.
             world.done(command)
     run_query, sizes = world.machine.query, []
 
-    def query(asked: Any, *args: Any) -> Any:
-        answer = run_query(replace(asked, matching=()) if is_old and hasattr(asked, "matching") else asked, *args)
+    def query(requested: Any, *args: Any) -> Any:
+        answer = run_query(
+            replace(requested, matching=()) if is_old and hasattr(requested, "matching") else requested, *args
+        )
         match answer.value:
             case Policies(rows) | Roles(rows) | Tokens(rows):
                 sizes.append(len(rows))

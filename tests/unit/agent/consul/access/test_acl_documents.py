@@ -1,4 +1,4 @@
-"""What /v1/acl answers about tokens, policies and roles, and how it takes them."""
+"""The JSON documents of tokens, policies and roles in /v1/acl."""
 
 from coordd.messages.query import ListTokens
 from tests.unit.agent.consul.served import Got, Guarded
@@ -22,21 +22,21 @@ async def test_acl_write_sees_other_secrets_only_while_it_has_the_permission(gua
 
 async def test_sealing_key_is_never_sealed_for_the_anonymous_token(guarded: Guarded) -> None:
     await guarded.made("/v1/acl/policy", Name="all", Rules='acl = "write"')
-    nobody = (await guarded.as_root("GET", "/v1/acl/tokens")).json[0]["AccessorID"]
-    await guarded.made(f"/v1/acl/token/{nobody}", Policies=[{"Name": "all"}])
+    anonymous = (await guarded.as_root("GET", "/v1/acl/tokens")).json[0]["AccessorID"]
+    await guarded.made(f"/v1/acl/token/{anonymous}", Policies=[{"Name": "all"}])
     tokens = guarded.cluster.world.value(ListTokens()).tokens
-    assert [bool(one.details.key) for one in tokens if one.accessor == "anonymous"] == [False]
-    assert any(one.details.key for one in tokens)
+    assert [bool(token.details.key) for token in tokens if token.accessor == "anonymous"] == [False]
+    assert any(token.details.key for token in tokens)
 
 
-async def test_authorize_endpoint_requests(guarded: Guarded) -> None:
+async def test_authorize_endpoint_evaluates_each_resource(guarded: Guarded) -> None:
     rules = 'operator = "write" service_prefix "" { policy = "write" } key_prefix "a/" { policy = "write" }'
     await guarded.made("/v1/acl/policy", Name="some", Rules=rules)
     token = await guarded.made("/v1/acl/token", Policies=[{"Name": "some"}])
 
     async def ask(resource: str, access: str, segment: str, secret: str = token["SecretID"]) -> Got:
-        asked = [{"Resource": resource, "Access": access, "Segment": segment}]
-        return await guarded.ask("POST", "/v1/internal/acl/authorize", asked, {"X-Consul-Token": secret})
+        body = [{"Resource": resource, "Access": access, "Segment": segment}]
+        return await guarded.ask("POST", "/v1/internal/acl/authorize", body, {"X-Consul-Token": secret})
 
     for resource, access, segment, allowed in (
         ("mesh", "WRITE", "", True),
@@ -55,8 +55,8 @@ async def test_authorize_endpoint_requests(guarded: Guarded) -> None:
         ("zone", "read", 'Invalid ACL resource requested: "zone"'),
         ("acl", "list", "Invalid access level for acl resource: list"),
     ):
-        got = await ask(resource, access, "")
-        assert (got.status, got.text) == (500, text)
+        response = await ask(resource, access, "")
+        assert (response.status, response.text) == (500, text)
 
 
 async def test_expanded_token_shows_all_sources_of_its_permissions(guarded: Guarded) -> None:
@@ -65,31 +65,31 @@ async def test_expanded_token_shows_all_sources_of_its_permissions(guarded: Guar
     role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"Name": "app"}], **identity)
     own = {"ServiceIdentities": [{"ServiceName": "web"}], "Policies": [{"Name": "app"}]}
     token = await guarded.made("/v1/acl/token", Roles=[{"Name": "team"}], **own)
-    got = (await guarded.as_root("GET", f"/v1/acl/token/{token['AccessorID']}?expanded")).json
-    assert {name: got[name] for name in token} == token
-    assert (got["ExpandedRoles"], len(role["NodeIdentities"])) == ([role], 1)
-    assert (got["AgentACLDefaultPolicy"], got["ResolvedByAgent"]) == ("deny", "here")
-    first, *synthetic = got["ExpandedPolicies"]
+    response = (await guarded.as_root("GET", f"/v1/acl/token/{token['AccessorID']}?expanded")).json
+    assert {name: response[name] for name in token} == token
+    assert (response["ExpandedRoles"], len(role["NodeIdentities"])) == ([role], 1)
+    assert (response["AgentACLDefaultPolicy"], response["ResolvedByAgent"]) == ("deny", "here")
+    first, *synthetic = response["ExpandedPolicies"]
     assert first == policy
-    assert [(one["Description"], one.get("Datacenters")) for one in synthetic] == [
+    assert [(row["Description"], row.get("Datacenters")) for row in synthetic] == [
         ('synthetic policy for service identity "web"', None),
         ('synthetic policy for node identity "n"', ["dc2"]),
     ]
     assert synthetic[1]["Rules"].startswith('node "n" {\n  policy = "write"\n}')
     management = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
-    got = (await guarded.as_root("GET", f"/v1/acl/token/{management}?expanded")).json
-    assert [one["Name"] for one in got["ExpandedPolicies"]] == ["global-management"]
+    response = (await guarded.as_root("GET", f"/v1/acl/token/{management}?expanded")).json
+    assert [row["Name"] for row in response["ExpandedPolicies"]] == ["global-management"]
 
 
-async def test_a_path_without_an_id_makes_a_new_one(guarded: Guarded) -> None:
+async def test_put_without_an_id_creates_an_object(guarded: Guarded) -> None:
     for kind, name in (("policy", "ID"), ("role", "ID"), ("token", "AccessorID")):
-        made = await guarded.made(f"/v1/acl/{kind}/", **({} if kind == "token" else {"Name": "new"}))
-        assert (await guarded.as_root("GET", f"/v1/acl/{kind}/{made[name]}")).json == made
+        created = await guarded.made(f"/v1/acl/{kind}/", **({} if kind == "token" else {"Name": "new"}))
+        assert (await guarded.as_root("GET", f"/v1/acl/{kind}/{created[name]}")).json == created
     given = {"AccessorID": "deadbeef-0000-0000-0000-00000000dead"}
     assert (await guarded.as_root("PUT", "/v1/acl/token/", given)).status == 400
 
 
-async def test_a_built_in_policy_may_be_sent_back_but_not_changed(guarded: Guarded) -> None:
+async def test_builtin_policy_accepts_only_an_unchanged_update(guarded: Guarded) -> None:
     policy = (await guarded.as_root("GET", "/v1/acl/policy/name/global-management")).json
     path = f"/v1/acl/policy/{policy['ID']}"
     assert await guarded.made(path, **policy) == policy
@@ -98,18 +98,18 @@ async def test_a_built_in_policy_may_be_sent_back_but_not_changed(guarded: Guard
         ({"Datacenters": ["dc1"]}, "Datacenters of"),
         ({"Description": "x"}, "Name or Description of"),
     ):
-        got = await guarded.as_root("PUT", path, policy | changed)
+        response = await guarded.as_root("PUT", path, policy | changed)
         text = f"Changing the {what} the builtin global-management policy is not permitted"
-        assert (got.status, got.text) == (400, text)
+        assert (response.status, response.text) == (400, text)
 
 
-async def test_the_first_form_of_access_control_is_gone(guarded: Guarded) -> None:
-    got = await guarded.as_root("PUT", "/v1/acl/create", {"Name": "x", "Type": "client"})
-    assert got.status == 410
-    assert got.text == "Endpoint /v1/acl/create for the legacy ACL system was removed in Consul 1.11."
+async def test_legacy_acl_endpoint_returns_410(guarded: Guarded) -> None:
+    response = await guarded.as_root("PUT", "/v1/acl/create", {"Name": "x", "Type": "client"})
+    assert response.status == 410
+    assert response.text == "Endpoint /v1/acl/create for the legacy ACL system was removed in Consul 1.11."
 
 
-async def test_names_of_policies_and_roles_are_the_same_in_either_case(guarded: Guarded) -> None:
+async def test_policy_and_role_names_are_case_insensitive(guarded: Guarded) -> None:
     for kind in ("policy", "role"):
         first = await guarded.made(f"/v1/acl/{kind}", Name="First")
         assert (await guarded.as_root("PUT", f"/v1/acl/{kind}", {"Name": "fIRST"})).status == 400
@@ -119,7 +119,7 @@ async def test_names_of_policies_and_roles_are_the_same_in_either_case(guarded: 
     assert token["Policies"][0]["Name"] == token["Roles"][0]["Name"] == "first"
 
 
-async def test_a_token_keeps_its_secret_its_end_and_its_place(guarded: Guarded) -> None:
+async def test_token_secret_expiry_and_locality_are_immutable(guarded: Guarded) -> None:
     token = await guarded.made("/v1/acl/token", ExpirationTTL="1h", Local=True)
     target = f"/v1/acl/token/{token['AccessorID']}"
     assert (await guarded.made(target, **token | {"Description": "sent back"}))["Description"] == "sent back"
@@ -137,17 +137,17 @@ async def test_a_token_keeps_its_secret_its_end_and_its_place(guarded: Guarded) 
 async def test_identities_of_one_service_are_merged(guarded: Guarded) -> None:
 
     async def merged(*datacenters: list[str]) -> object:
-        identities = [{"ServiceName": "web", "Datacenters": one} for one in datacenters]
+        identities = [{"ServiceName": "web", "Datacenters": names} for names in datacenters]
         return (await guarded.made("/v1/acl/token", ServiceIdentities=identities))["ServiceIdentities"]
 
     assert await merged(["b", "a"], ["a", "c"]) == [{"ServiceName": "web", "Datacenters": ["a", "b", "c"]}]
     assert await merged(["b"], [], ["a"]) == [{"ServiceName": "web"}]
 
 
-async def test_templated_policies_are_shown_filled_in_and_given(guarded: Guarded) -> None:
-    shown = (await guarded.as_root("GET", "/v1/acl/templated-policies")).json["builtin/node"]
-    assert shown["Template"].startswith('node "{{.Name}}" {\n  policy = "write"\n}')
-    assert (await guarded.as_root("GET", "/v1/acl/templated-policy/name/builtin/node")).json == shown
+async def test_templated_policies_are_listed_previewed_and_enforced(guarded: Guarded) -> None:
+    template = (await guarded.as_root("GET", "/v1/acl/templated-policies")).json["builtin/node"]
+    assert template["Template"].startswith('node "{{.Name}}" {\n  policy = "write"\n}')
+    assert (await guarded.as_root("GET", "/v1/acl/templated-policy/name/builtin/node")).json == template
     preview = "/v1/acl/templated-policy/preview/builtin/node"
     assert (await guarded.as_root("POST", preview, {"Name": "n"})).json["Rules"].startswith('node "n" {')
     assert (await guarded.as_root("POST", preview, {})).status == 400

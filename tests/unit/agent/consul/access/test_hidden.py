@@ -1,4 +1,7 @@
-"""What a token may not see looks like what does not exist, also to whoever asks for a change. Lists and reads: `tests/acl`."""
+"""To a write request, an object that the token may not read looks like a missing one.
+
+`tests/unit/access` checks the same for reads.
+"""
 
 import json
 import re
@@ -17,7 +20,7 @@ _KNOWN, _SECRET = "11111111-2222-3333-4444-555555555555", "secret"
 
 
 async def with_secrets(served: Guarded) -> tuple[Guarded, dict[str, str]]:
-    """A key, a node, a service and a check that the token must not know of, in the catalog and at the agent."""
+    """Create objects in the catalog and at the agent, and return the headers of a token that may not see them."""
     world = served.cluster.world
     world.done(KvPut("there", b"1"))
     world.done(Register(_SECRET, "10.0.0.8", _KNOWN))
@@ -45,24 +48,28 @@ async def with_secrets(served: Guarded) -> tuple[Guarded, dict[str, str]]:
         {"Check": {"Verb": "get", "Check": {"Node": "n", "CheckID": "there"}}},
         {"Check": {"Verb": "delete", "Check": {"Node": "n", "CheckID": "there"}}},
     ],
-    ids=lambda one: "-".join(map(str, (*one, *next(iter(one.values())).values()))) if isinstance(one, dict) else None,
+    ids=lambda op: "-".join(map(str, (*op, *next(iter(op.values())).values()))) if isinstance(op, dict) else None,
 )
 async def test_transaction_reveals_nothing_hidden(guarded: Guarded, operation: dict[str, Any], writes: bool) -> None:
     served, token = await with_secrets(guarded)
     served.cluster.world.done(Register("there", "10.0.0.7"))
     also = [{"KV": {"Verb": "set", "Key": "mine", "Value": ""}}] if writes else []
-    told = set()
+    responses = set()
     for name, known in (("there", _KNOWN), ("gone!", _KNOWN.replace("1", "2"))):
-        asked = json.loads(json.dumps([operation, *also]).replace("there", name).replace(_KNOWN, known))
-        got = await served.ask("PUT", "/v1/txn", asked, token)
-        headers = {key: value for key, value in got.headers.items() if key != "x-consul-index"}
-        told.add(re.sub(r'"(Create|Modify)Index":\d+', "", repr((got.status, headers, got.text)).replace(name, "it")))
-    assert len(told) == 1, told
-    assert _SECRET not in told.pop()
+        body = json.loads(json.dumps([operation, *also]).replace("there", name).replace(_KNOWN, known))
+        response = await served.ask("PUT", "/v1/txn", body, token)
+        headers = {key: value for key, value in response.headers.items() if key != "x-consul-index"}
+        responses.add(
+            re.sub(
+                r'"(Create|Modify)Index":\d+', "", repr((response.status, headers, response.text)).replace(name, "it")
+            )
+        )
+    assert len(responses) == 1, responses
+    assert _SECRET not in responses.pop()
 
 
-async def test_no_refusal_names_what_is_hidden(guarded: Guarded) -> None:
-    """What is there under an id keeps it, and who asks for that id is told no more."""
+async def test_denials_do_not_name_hidden_objects(guarded: Guarded) -> None:
+    """A write to the id of a hidden object fails, and reveals only that the id is taken."""
     served, token = await with_secrets(guarded)
     world = served.cluster.world
     world.done(CreateSession(_KNOWN, _SECRET, node_checks=()))
@@ -81,9 +88,9 @@ async def test_no_refusal_names_what_is_hidden(guarded: Guarded) -> None:
         ("PUT", f"/v1/query/{_KNOWN}", {"Name": "web", "Service": {"Service": "web"}}),
         ("DELETE", f"/v1/query/{_KNOWN}", b""),
     ):
-        got = await served.ask(method, path, body, token)
-        assert got.status in (403, 409), (path, got)
-        assert _SECRET not in repr(got), path
+        response = await served.ask(method, path, body, token)
+        assert response.status in (403, 409), (path, response)
+        assert _SECRET not in repr(response), path
     assert world.content() == before
 
 
@@ -101,15 +108,15 @@ async def test_agent_reveals_nothing_hidden_to_local_programs(
 ) -> None:
     served, token = await with_secrets(guarded)
     registered = served.agent.registry.registered
-    told = []
+    errors = []
     for name in ("there", "gone!"):
         try:
             await served.requests.ask(ask(name), token["X-Consul-Token"], 5.0)
         except RequestError as error:
-            told.append((error.code, error.text.replace(name, "it")))
-    assert _SECRET not in repr(told)
+            errors.append((error.code, error.text.replace(name, "it")))
+    assert _SECRET not in repr(errors)
     if isinstance(ask("x"), RegisterService):
-        assert [code for code, _ in told] == ["denied"]
+        assert [code for code, _ in errors] == ["denied"]
     else:
-        assert told[0] == told[1]
+        assert errors[0] == errors[1]
         assert served.agent.registry.registered == registered

@@ -47,13 +47,13 @@ async def ready(guarded: Guarded) -> Guarded:
     }
     await guarded.made("/v1/acl/auth-method", Name="sso", Type="jwt", MaxTokenTTL="1h", Config=config)
     await guarded.made("/v1/acl/policy", Name="team-web", Rules='key_prefix "app/" { policy = "read" }')
-    given = {
+    rule = {
         "AuthMethod": "sso",
         "BindType": "policy",
         "BindName": "team-${value.team}",
         "Selector": "dev in list.groups",
     }
-    await guarded.made("/v1/acl/binding-rule", **given)
+    await guarded.made("/v1/acl/binding-rule", **rule)
     return guarded
 
 
@@ -61,13 +61,13 @@ async def login(served: Guarded, token: str, method: str = "sso") -> Got:
     return await served.ask("POST", "/v1/acl/login", {"AuthMethod": method, "BearerToken": token})
 
 
-async def test_a_login_gives_what_its_rules_bind_until_its_time_is_over(ready: Guarded) -> None:
-    got = await login(ready, bearer())
-    assert got.status == 200, got
-    assert got.json["AuthMethod"] == "sso"
-    assert "ExpirationTime" in got.json
-    assert [policy["Name"] for policy in got.json["Policies"]] == ["team-web"]
-    own = {"X-Consul-Token": got.json["SecretID"]}
+async def test_login_grants_the_bound_policies_until_logout(ready: Guarded) -> None:
+    response = await login(ready, bearer())
+    assert response.status == 200, response
+    assert response.json["AuthMethod"] == "sso"
+    assert "ExpirationTime" in response.json
+    assert [policy["Name"] for policy in response.json["Policies"]] == ["team-web"]
+    own = {"X-Consul-Token": response.json["SecretID"]}
     assert (await ready.get("/v1/kv/app/a", **own)).status == 200
     assert (await ready.ask("POST", "/v1/acl/logout", headers=own)).json is True
     ready.application._authorizer.__self__.forget()  # type: ignore[attr-defined]
@@ -93,34 +93,34 @@ async def test_a_login_gives_what_its_rules_bind_until_its_time_is_over(ready: G
 )
 async def test_login_without_a_matching_rule_gets_no_token(ready: Guarded, token: str) -> None:
     before = ready.cluster.world.content()
-    got = await login(ready, token)
-    assert got.status == 403, got
-    assert got.text.startswith("Permission denied")
+    response = await login(ready, token)
+    assert response.status == 403, response
+    assert response.text.startswith("Permission denied")
     assert ready.cluster.world.content() == before
 
 
 @pytest.mark.parametrize("bound", [{}, {"BoundAudiences": []}, {"BoundAudiences": None}], ids=["unset", "none", "null"])
 @pytest.mark.parametrize("audience", ["other", ["other", "coordd"]])
-async def test_a_token_for_an_audience_needs_a_method_that_names_it(
+async def test_jwt_with_an_audience_requires_bound_audiences(
     ready: Guarded, bound: dict[str, Any], audience: object
 ) -> None:
-    """Or what was made to log in elsewhere would open this cluster too."""
+    """Otherwise a JWT that was issued for another system would log in to this cluster too."""
     config = {"JWTValidationPubKeys": [pem(OTHER), pem(KEY)], **bound}
     await ready.made("/v1/acl/auth-method", Name="open", Type="jwt", Config=config)
     await ready.made("/v1/acl/binding-rule", AuthMethod="open", BindType="service", BindName="web")
-    got = await login(ready, bearer(aud=audience), "open")
-    assert got.status == 403
-    assert "BoundAudiences" in got.text
+    response = await login(ready, bearer(aud=audience), "open")
+    assert response.status == 403
+    assert "BoundAudiences" in response.text
     assert (await login(ready, bearer(aud=None), "open")).status == 200
 
 
 async def native(served: Guarded, accessor: str, secret_hash: bytes) -> None:
-    """Log in as programs do that speak the native protocol."""
+    """Log in over the native protocol."""
     await served.cluster.agent_client.request(Login("sso", bearer().encode(), accessor, secret_hash, datacenter="dc1"))
 
 
-async def test_a_login_makes_a_new_token_and_changes_none(ready: Guarded) -> None:
-    """The command that makes a token changes one if it has no hash."""
+async def test_login_cannot_overwrite_an_existing_token(ready: Guarded) -> None:
+    """Without a hash, the command that creates a token would update an existing one."""
     world = ready.cluster.world
     root = (await ready.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
     token = (await ready.made("/v1/acl/token"))["AccessorID"]
@@ -148,7 +148,7 @@ async def test_key_of_another_algorithm_is_refused(ready: Guarded) -> None:
     assert (await login(ready, bearer(ec.generate_private_key(ec.SECP256R1()), "ES256"))).status == 403
 
 
-async def test_an_unknown_method_and_a_token_of_another_origin(ready: Guarded) -> None:
+async def test_unknown_auth_method_and_logout_without_login_are_denied(ready: Guarded) -> None:
     assert (await login(ready, bearer(), "none")).text == "ACL not found"
     assert (await ready.as_root("POST", "/v1/acl/logout")).status == 403
     assert (await ready.ask("POST", "/v1/acl/logout")).text == "ACL not found"
@@ -189,13 +189,15 @@ async def test_an_unknown_method_and_a_token_of_another_origin(ready: Guarded) -
         ),
     ],
 )
-async def test_wrong_methods_and_rules_are_refused(ready: Guarded, path: str, body: dict[str, Any], text: str) -> None:
-    got = await ready.as_root("PUT", f"/v1/acl/{path}", body)
-    assert got.status == 400
-    assert got.text.startswith(text)
+async def test_invalid_auth_methods_and_binding_rules_are_refused(
+    ready: Guarded, path: str, body: dict[str, Any], text: str
+) -> None:
+    response = await ready.as_root("PUT", f"/v1/acl/{path}", body)
+    assert response.status == 400
+    assert response.text.startswith(text)
 
 
-async def test_methods_and_rules_are_shown_changed_and_deleted(ready: Guarded) -> None:
+async def test_auth_methods_and_binding_rules_are_listed_updated_and_deleted(ready: Guarded) -> None:
     (method,) = (await ready.as_root("GET", "/v1/acl/auth-methods")).json
     assert (method["Name"], method["MaxTokenTTL"], "Config" in method) == ("sso", "1h0m0s", False)
     (rule,) = (await ready.as_root("GET", "/v1/acl/binding-rules?authmethod=sso")).json
@@ -207,12 +209,12 @@ async def test_methods_and_rules_are_shown_changed_and_deleted(ready: Guarded) -
     assert (await ready.as_root("GET", f"/v1/acl/token/{token}")).status == 403
 
 
-async def test_a_method_is_made_and_changed_under_either_path(ready: Guarded) -> None:
+async def test_auth_method_is_created_and_updated_under_either_path(ready: Guarded) -> None:
     config = {"JWTValidationPubKeys": [pem(OTHER)]}
-    made = await ready.made("/v1/acl/auth-method/other", Type="jwt", Config=config)
+    created = await ready.made("/v1/acl/auth-method/other", Type="jwt", Config=config)
     changed = await ready.made("/v1/acl/auth-method", Name="other", Description="changed", Config=config)
-    assert changed == {**made, "Description": "changed", "ModifyIndex": changed["ModifyIndex"]}
-    assert changed["ModifyIndex"] > made["ModifyIndex"]
+    assert changed == {**created, "Description": "changed", "ModifyIndex": changed["ModifyIndex"]}
+    assert changed["ModifyIndex"] > created["ModifyIndex"]
 
 
 def certificate(key: Any) -> str:
@@ -223,7 +225,7 @@ def certificate(key: Any) -> str:
 
 
 async def test_claims_are_mapped_as_in_consul(ready: Guarded) -> None:
-    """Also from within others, single ones to lists, and missing ones to nothing. The algorithm follows from the key."""
+    """This covers nested claims, scalars mapped to lists, and missing claims. The key determines the algorithm."""
     key = ec.generate_private_key(ec.SECP256R1())
     method = {
         "JWTValidationPubKeys": [pem(KEY), certificate(key)],
@@ -237,22 +239,22 @@ async def test_claims_are_mapped_as_in_consul(ready: Guarded) -> None:
     rule = {"AuthMethod": "sso", "BindType": "service", "BindName": "web-${value.org}-${value.level}"}
     await ready.made("/v1/acl/binding-rule", Selector=selector, **rule)
     claims = {"org": {"primary": "blue"}, "admin": True, "group": "dev", "level": 2.0}
-    got = await login(ready, bearer(key, "ES256", **claims))
-    assert got.status == 200, got
-    assert got.json["ServiceIdentities"] == [{"ServiceName": "web-blue-2"}]
+    response = await login(ready, bearer(key, "ES256", **claims))
+    assert response.status == 200, response
+    assert response.json["ServiceIdentities"] == [{"ServiceName": "web-blue-2"}]
     late = real_time() - 40
     assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 403
     await ready.made("/v1/acl/auth-method/sso", Config={**method, "ClockSkewLeeway": 90 * 10**9})
     assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 200
 
 
-async def test_settings_of_a_method_have_names_in_any_case(ready: Guarded) -> None:
-    """They are shown as they were given. One key needs no list, and null is as good as nothing."""
+async def test_auth_method_config_keys_are_case_insensitive(ready: Guarded) -> None:
+    """The config is returned verbatim. A single key needs no list, and null counts as unset."""
     config = {"JWTValidationPubkeys": pem(KEY), "claimmappings": {"team": "team"}, "ListClaimMappings": None}
     assert (await ready.made("/v1/acl/auth-method/any", Type="jwt", Config=config))["Config"] == config
     await ready.made("/v1/acl/binding-rule", AuthMethod="any", BindType="service", BindName="${value.team}")
-    got = await login(ready, bearer(aud=None), "any")
-    assert got.json["ServiceIdentities"] == [{"ServiceName": "web"}]
+    response = await login(ready, bearer(aud=None), "any")
+    assert response.json["ServiceIdentities"] == [{"ServiceName": "web"}]
     twice = {"JWTValidationPubKeys": [pem(KEY)], "JWTValidationPubkeys": [pem(OTHER)]}
-    got = await ready.as_root("PUT", "/v1/acl/auth-method/any", {"Config": twice})
-    assert (got.status, got.text[:43]) == (400, "Invalid Auth Method: 'JWTValidationPubkeys'")
+    response = await ready.as_root("PUT", "/v1/acl/auth-method/any", {"Config": twice})
+    assert (response.status, response.text[:43]) == (400, "Invalid Auth Method: 'JWTValidationPubkeys'")

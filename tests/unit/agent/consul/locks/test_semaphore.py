@@ -15,13 +15,13 @@ from tests.unit.agent.support.proxy import query_of
 FLAGS = 0xE0F69A2BAA414DE0
 
 
-def semaphore(served: Served, wait: float | None = None, places: int = 2) -> AsyncLock:
-    return AsyncLock(served.cluster.agent_client, LockSettings("pool", wait=wait, places=places))
+def semaphore(served: Served, wait: float | None = None, limit: int = 2) -> AsyncLock:
+    return AsyncLock(served.cluster.agent_client, LockSettings("pool", wait=wait, places=limit))
 
 
 async def holders(served: Served) -> list[str]:
-    got = await served.get("/v1/kv/pool/.lock?raw")
-    return list(json.loads(got.body)["Holders"]) if got.status == 200 else []
+    response = await served.get("/v1/kv/pool/.lock?raw")
+    return list(json.loads(response.body)["Holders"]) if response.status == 200 else []
 
 
 async def test_holders_are_bounded_by_the_limit(served: Served) -> None:
@@ -56,22 +56,22 @@ async def test_slots_of_consul_clients_count_until_their_session_ends(served: Se
             assert sorted(await holders(served)) == sorted([other.session, ours.session])
 
 
-async def test_a_name_is_used_in_one_way_at_a_time(served: Served) -> None:
+async def test_semaphore_conflicts_with_another_limit(served: Served) -> None:
     async with semaphore(served):
-        for places in (1, 3):
+        for limit in (1, 3):
             with pytest.raises(ConflictError):
-                await semaphore(served, wait=0, places=places).acquire()
+                await semaphore(served, wait=0, limit=limit).acquire()
 
 
 @pytest.mark.parametrize("restored", [False, True])
-async def test_a_holder_whose_keys_are_deleted_or_restored_gives_up(served: Served, restored: bool) -> None:
-    """Its session lives on, but somebody else can have the place."""
+async def test_holder_loses_its_slot_if_its_keys_are_deleted_or_restored(served: Served, restored: bool) -> None:
+    """The session is still valid, but another client could take the slot."""
     lock = semaphore(served)
     await lock.acquire()
-    list_of_places = await served.get("/v1/kv/pool/.lock?raw")
+    lock_key = await served.get("/v1/kv/pool/.lock?raw")
     await served.cluster.apply(KvDeleteTree("pool/"))
     if restored:
-        for key, value in ((lock.session, b""), (".lock", list_of_places.body)):
+        for key, value in ((lock.session, b""), (".lock", lock_key.body)):
             await served.cluster.apply(KvPut(f"pool/{key}", value, flags=FLAGS))
     await asyncio.wait_for(lock.lost.wait(), 30)
     with pytest.raises(LockLostError, match="deleted or replaced"):
@@ -91,7 +91,7 @@ async def test_holder_that_loses_read_permission_on_its_slot_is_notified(served:
 
 
 async def test_holder_keeps_its_slot_during_a_partition(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is in another datacenter. The session lives as long as it is renewed in time."""
+    """The semaphore may be in another datacenter. The session stays valid while renewals arrive in time."""
     monkeypatch.setattr("coordd.client.locks.PAUSE_SECONDS", 0.01)
     lock, faults = semaphore(served), [NoPathError("cut"), OutcomeUnknownError("no answer")]
     await lock.acquire()

@@ -1,4 +1,4 @@
-"""Sessions and the locks on keys, as Consul's clients use them."""
+"""Consul's session endpoints, and locks on keys."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.unit.agent.support.proxy import reject_commands_above
 SECOND = 10**9
 
 
-async def test_what_is_left_out_has_consuls_defaults(served: Served) -> None:
+async def test_session_has_consuls_defaults(served: Served) -> None:
     session = await served.session()
     (shown,) = (await served.get(f"/v1/session/info/{session}")).json
     assert shown | {"CreateIndex": 0, "ModifyIndex": 0} == {
@@ -38,7 +38,7 @@ async def test_what_is_left_out_has_consuls_defaults(served: Served) -> None:
         ({"LockDelay": 0}, 0),
     ],
 )
-async def test_a_lock_delay_is_text_or_a_number(served: Served, given: dict[str, object], shown: int) -> None:
+async def test_lock_delay_is_a_string_or_a_number(served: Served, given: dict[str, object], shown: int) -> None:
     session = await served.session(**given)
     assert (await served.get(f"/v1/session/info/{session}")).json[0]["LockDelay"] == shown
 
@@ -46,15 +46,15 @@ async def test_a_lock_delay_is_text_or_a_number(served: Served, given: dict[str,
 @pytest.mark.parametrize(
     ("given", "kept"), [("120s", ""), ("24h", "24h"), ("10.5s", "10.5s"), ("1m", "1m"), ("0s", "0s"), ("", "")]
 )
-async def test_a_ttl_is_shown_as_it_was_given(served: Served, given: str, kept: str) -> None:
-    """The state keeps the text only of those that are not written in seconds, as nearly all are."""
+async def test_ttl_is_returned_verbatim(served: Served, given: str, kept: str) -> None:
+    """The state stores the string only if it is not in whole seconds, which is rare."""
     session = await served.session(TTL=given)
-    (found,) = served.cluster.world.value(ListSessions()).sessions  # type: ignore[union-attr]
-    assert found.ttl == kept
+    (stored,) = served.cluster.world.value(ListSessions()).sessions  # type: ignore[union-attr]
+    assert stored.ttl == kept
     assert (await served.get(f"/v1/session/info/{session}")).json[0]["TTL"] == given
 
 
-async def test_servers_of_level_2_make_a_session_without_the_text_of_its_ttl(served: Served) -> None:
+async def test_level_2_servers_return_the_ttl_in_seconds(served: Served) -> None:
     """Agents may be upgraded before the servers."""
     served.cluster.proxy.on_request = reject_commands_above(2)
     session = await served.session(TTL="24h", Name="long")
@@ -62,10 +62,10 @@ async def test_servers_of_level_2_make_a_session_without_the_text_of_its_ttl(ser
     assert (shown["TTL"], shown["Name"]) == ("86400s", "long")
 
 
-async def test_a_command_that_no_version_reads_is_sent_once(served: Served) -> None:
+async def test_unreadable_command_is_not_retried(served: Served) -> None:
     served.cluster.proxy.on_request = reject_commands_above(0)
-    got = await served.put("/v1/session/create", {"TTL": "10s"})
-    assert (got.status, "unreadable command" in got.text) == (400, True)
+    response = await served.put("/v1/session/create", {"TTL": "10s"})
+    assert (response.status, "unreadable command" in response.text) == (400, True)
     assert len(served.cluster.proxy.bodies) == 1
 
 
@@ -83,7 +83,7 @@ async def test_a_command_that_no_version_reads_is_sent_once(served: Served) -> N
         ({"NodeChecks": None}, []),
     ],
 )
-async def test_a_session_names_its_checks(served: Served, given: dict[str, object], checks: list[str]) -> None:
+async def test_session_checks_combine_as_in_consul(served: Served, given: dict[str, object], checks: list[str]) -> None:
     served.cluster.world.done(Register("here", "10.0.0.1", checks=(CheckDefinition("own", "own", "passing"),)))
     session = await served.session(**given)
     assert (await served.get(f"/v1/session/info/{session}")).json[0]["NodeChecks"] == checks
@@ -95,81 +95,81 @@ async def test_a_session_names_its_checks(served: Served, given: dict[str, objec
         ({"TTL": "9s"}, 500, f"Invalid Session TTL '9000000000', must be between [{MIN_TTL_NS // SECOND}s=24h0m0s]"),
         ({"TTL": "25h"}, 500, "Invalid Session TTL '90000000000000'"),
         ({"Behavior": "x"}, 400, "Invalid Behavior setting 'x'"),
-        ({"Node": "nobody"}, 500, "Missing node registration"),
+        ({"Node": "unknown"}, 500, "Missing node registration"),
         ({"Node": "", "Behavior": "x"}, 400, "Must provide Node"),
         ({"NodeChecks": ["none"]}, 500, "Missing check 'none' registration"),
         ([], 400, "Request decode failed"),
     ],
 )
-async def test_what_can_not_be_created(served: Served, given: object, status: int, text: str) -> None:
-    got = await served.put("/v1/session/create", given)
-    assert got.status == status
-    assert got.text.startswith(text)
+async def test_invalid_session_is_refused(served: Served, given: object, status: int, text: str) -> None:
+    response = await served.put("/v1/session/create", given)
+    assert response.status == status
+    assert response.text.startswith(text)
 
 
-async def test_a_node_is_found_by_any_spelling_of_its_name(served: Served) -> None:
+async def test_session_node_name_is_case_insensitive(served: Served) -> None:
     session = await served.session(Node="HERE")
     assert (await served.get(f"/v1/session/info/{session}")).json[0]["Node"] == "here"
 
 
 @pytest.mark.parametrize("given", [{"NodeChecks": ["bad"]}, {"Checks": ["bad"], "NodeChecks": ["none"]}])
-async def test_a_critical_check_holds_no_session(served: Served, given: dict[str, object]) -> None:
-    """It is found first among those under the old name."""
+async def test_session_with_a_critical_check_is_refused(served: Served, given: dict[str, object]) -> None:
+    """The deprecated field `Checks` is validated before `NodeChecks`."""
     served.cluster.world.done(Register("here", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
-    got = await served.put("/v1/session/create", given)
-    assert (got.status, got.text) == (500, "Check 'bad' is in critical state")
+    response = await served.put("/v1/session/create", given)
+    assert (response.status, response.text) == (500, "Check 'bad' is in critical state")
 
 
-async def test_an_unknown_session(served: Served) -> None:
+async def test_unknown_session_gets_consuls_responses(served: Served) -> None:
     unknown = "11111111-0000-0000-0000-000000000000"
     assert (await served.get(f"/v1/session/info/{unknown}")).json == []
     assert (await served.put(f"/v1/session/destroy/{unknown}")).json is True
-    got = await served.put(f"/v1/session/renew/{unknown}")
-    assert (got.status, got.text) == (404, f"Session id '{unknown}' not found")
+    response = await served.put(f"/v1/session/renew/{unknown}")
+    assert (response.status, response.text) == (404, f"Session id '{unknown}' not found")
     assert (await served.put("/v1/session/renew/x")).status == 400
 
 
-async def test_a_key_is_locked_by_one_session_and_freed_with_it(served: Served) -> None:
-    one, other = await served.session(LockDelay=0), await served.session(LockDelay=0)
-    assert (await served.put(f"/v1/kv/a?acquire={one}", b"1")).json is True
+async def test_lock_is_exclusive_and_released_with_its_session(served: Served) -> None:
+    holder, other = await served.session(LockDelay=0), await served.session(LockDelay=0)
+    assert (await served.put(f"/v1/kv/a?acquire={holder}", b"1")).json is True
     assert (await served.put(f"/v1/kv/a?acquire={other}", b"2")).json is False
     assert (await served.put(f"/v1/kv/a?release={other}")).json is False
     (pair,) = (await served.get("/v1/kv/a")).json
-    assert (pair["Session"], pair["LockIndex"]) == (one, 1)
-    await served.put(f"/v1/session/destroy/{one}")
+    assert (pair["Session"], pair["LockIndex"]) == (holder, 1)
+    await served.put(f"/v1/session/destroy/{holder}")
     (pair,) = (await served.get("/v1/kv/a")).json
     assert "Session" not in pair
     assert (await served.put(f"/v1/kv/a?acquire={other}", b"2")).json is True
     assert (await served.get("/v1/kv/a")).json[0]["LockIndex"] == 2
 
 
-async def test_a_lost_lock_can_not_be_taken_before_its_delay(served: Served) -> None:
-    one, other = await served.session(LockDelay="1m"), await served.session()
-    assert (await served.put(f"/v1/kv/a?acquire={one}")).json is True
-    await served.cluster.apply(DestroySession(one))
+async def test_lock_delay_blocks_the_next_holder(served: Served) -> None:
+    holder, other = await served.session(LockDelay="1m"), await served.session()
+    assert (await served.put(f"/v1/kv/a?acquire={holder}")).json is True
+    await served.cluster.apply(DestroySession(holder))
     assert (await served.put(f"/v1/kv/a?acquire={other}")).json is False
 
 
-async def test_the_text_for_an_invalid_session_begins_as_patroni_expects(served: Served) -> None:
-    got = await served.put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
-    assert got.status == 500
-    assert got.text.startswith("invalid session")
+async def test_invalid_session_error_has_the_prefix_that_patroni_expects(served: Served) -> None:
+    response = await served.put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
+    assert response.status == 500
+    assert response.text.startswith("invalid session")
 
 
 async def test_session_id_must_be_a_uuid(served: Served) -> None:
-    got = await served.put("/v1/kv/a?acquire=x")
-    assert (got.status, got.text) == (500, "failed session lookup: index error: UUID must be 36 characters")
+    response = await served.put("/v1/kv/a?acquire=x")
+    assert (response.status, response.text) == (500, "failed session lookup: index error: UUID must be 36 characters")
 
 
-async def test_lists_are_of_all_nodes_or_one(served: Served) -> None:
+async def test_sessions_are_listed_for_all_nodes_or_one(served: Served) -> None:
     session = await served.session()
-    assert [one["ID"] for one in (await served.get("/v1/session/list")).json] == [session]
-    assert [one["ID"] for one in (await served.get("/v1/session/node/here")).json] == [session]
+    assert [row["ID"] for row in (await served.get("/v1/session/list")).json] == [session]
+    assert [row["ID"] for row in (await served.get("/v1/session/node/here")).json] == [session]
     assert (await served.get("/v1/session/node/other")).json == []
 
 
 @pytest.mark.parametrize(
-    ("identity", "fault"),
+    ("identity", "error"),
     [
         ("1" * 36, ""),
         ("1" * 35, "UUID must be 36 characters"),
@@ -178,6 +178,8 @@ async def test_lists_are_of_all_nodes_or_one(served: Served) -> None:
         ("1" * 35 + "x", "Invalid UUID: encoding/hex: invalid byte: U+0078 'x'"),
     ],
 )
-async def test_the_form_of_a_sessions_id(served: Served, identity: str, fault: str) -> None:
-    got = await served.get(f"/v1/session/info/{identity}")
-    assert (got.status, got.text) == ((400, f"failed session lookup: index error: {fault}") if fault else (200, "[]"))
+async def test_malformed_session_id_gets_consuls_error(served: Served, identity: str, error: str) -> None:
+    response = await served.get(f"/v1/session/info/{identity}")
+    assert (response.status, response.text) == (
+        (400, f"failed session lookup: index error: {error}") if error else (200, "[]")
+    )

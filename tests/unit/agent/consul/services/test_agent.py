@@ -1,4 +1,4 @@
-"""/v1/agent: registration in every shape, health, maintenance, members, and what operators do."""
+"""The endpoints below /v1/agent: registration, health, maintenance, members and administration."""
 
 import asyncio
 import hashlib
@@ -33,14 +33,14 @@ SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
 
 async def register_all(served: Served, *bodies: dict[str, Any]) -> None:
     for body in bodies:
-        got = await served.put("/v1/agent/service/register", body)
-        assert (got.status, got.body) == (200, b"")
+        response = await served.put("/v1/agent/service/register", body)
+        assert (response.status, response.body) == (200, b"")
 
 
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_is_shown_as_it_was_registered(served: Served) -> None:
+async def test_service_is_returned_as_registered(served: Served) -> None:
     await register_all(
         served,
         {
@@ -56,7 +56,7 @@ async def test_a_service_is_shown_as_it_was_registered(served: Served) -> None:
         },
     )
     own = {"Address": "10.0.0.9", "Port": 80}
-    shown = {
+    expected = {
         "ID": "web1",
         "Service": "web",
         "Tags": ["a"],
@@ -68,9 +68,9 @@ async def test_a_service_is_shown_as_it_was_registered(served: Served) -> None:
         "TaggedAddresses": {"lan_ipv4": own, "wan_ipv4": own, "lan": {"Address": "10.0.0.8", "Port": 1}},
         "Datacenter": "dc1",
     }
-    assert (await served.get(SERVICES)).json == {"web1": shown}
-    one = await served.get("/v1/agent/service/web1")
-    assert one.json == {**shown, "ContentHash": one.headers["x-consul-contenthash"]}
+    assert (await served.get(SERVICES)).json == {"web1": expected}
+    response = await served.get("/v1/agent/service/web1")
+    assert response.json == {**expected, "ContentHash": response.headers["x-consul-contenthash"]}
 
 
 @pytest.mark.parametrize(
@@ -97,24 +97,24 @@ async def test_a_service_is_shown_as_it_was_registered(served: Served) -> None:
         ),
     ],
 )
-async def test_wrong_registrations_are_refused_in_consuls_words(
-    served: Served, body: object, status: int, text: str
-) -> None:
-    got = await served.put("/v1/agent/service/register", body)
-    assert (got.status, got.text[: len(text)]) == (status, text)
+async def test_invalid_registrations_get_consuls_errors(served: Served, body: object, status: int, text: str) -> None:
+    response = await served.put("/v1/agent/service/register", body)
+    assert (response.status, response.text[: len(text)]) == (status, text)
     assert (await served.get(SERVICES)).json == {}
 
 
-async def test_a_tagged_address_must_be_of_the_family_in_its_name(served: Served) -> None:
+async def test_tagged_address_must_match_its_address_family(served: Served) -> None:
     for name, address, status in (("lan_ipv4", "::1", 500), ("wan_ipv4", "h", 500), ("lan_ipv6", "::1", 200)):
-        got = await served.put(
+        response = await served.put(
             "/v1/agent/service/register", {"Name": "x", "TaggedAddresses": {name: {"Address": address}}}
         )
-        assert got.status == status
-        assert got.text == (f'Service tagged address "{name}" must be a valid ipv4 address' if status == 500 else "")
+        assert response.status == status
+        assert response.text == (
+            f'Service tagged address "{name}" must be a valid ipv4 address' if status == 500 else ""
+        )
 
 
-async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced(served: Served) -> None:
+async def test_existing_checks_stay_without_replace_existing_checks(served: Served) -> None:
     await register_all(served, {"Name": "web", "Checks": [{"TTL": "1m"}, {"CheckID": "own", "TTL": "1m"}]})
     assert set((await served.get(CHECKS)).json) == {"service:web:1", "own"}
     await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "new", "TTL": "1m"}})
@@ -123,7 +123,7 @@ async def test_checks_of_a_service_stay_unless_they_are_to_be_replaced(served: S
     assert set((await served.get(CHECKS)).json) == {"service:web"}
 
 
-async def test_maintenance_ends_with_the_checks_that_are_replaced(served: Served) -> None:
+async def test_replace_existing_checks_ends_maintenance(served: Served) -> None:
     await register_all(served, {"Name": "web"}, {"Name": "db"})
     for name in ("web", "db"):
         await served.put(f"/v1/agent/service/maintenance/{name}?enable=true")
@@ -133,21 +133,21 @@ async def test_maintenance_ends_with_the_checks_that_are_replaced(served: Served
     assert set((await served.get(CHECKS)).json) == {"_service_maintenance:db"}
 
 
-async def test_a_check_that_moves_to_another_service_keeps_its_result(served: Served) -> None:
+async def test_check_that_moves_to_another_service_keeps_its_result(served: Served) -> None:
     await register_all(served, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}}, {"Name": "db"})
     await served.put("/v1/agent/check/warn/c?note=slow")
     await served.put("/v1/agent/check/register", {"ID": "c", "Name": "c", "TTL": "1m", "ServiceID": "db"})
-    (found,) = (await served.get(CHECKS)).json.values()
-    assert (found["ServiceID"], found["Status"], found["Output"]) == ("db", "warning", "slow")
+    (check,) = (await served.get(CHECKS)).json.values()
+    assert (check["ServiceID"], check["Status"], check["Output"]) == ("db", "warning", "slow")
 
 
-async def test_services_that_choose_the_same_id_have_a_check_each(served: Served) -> None:
+async def test_services_with_the_same_check_id_get_separate_checks(served: Served) -> None:
     check = {"Check": {"CheckID": "alive", "TTL": "1m"}}
     again = {"ID": "w2", "Name": "web", "Check": {"CheckID": "alive", "TTL": "1m", "Status": "warning"}}
     await register_all(served, {"Name": "web", "ID": "w1"} | check, again, {"Name": "db"} | check)
 
     async def shown() -> dict[str, tuple[str, str]]:
-        return {key: (one["ServiceID"], one["Status"]) for key, one in (await served.get(CHECKS)).json.items()}
+        return {key: (row["ServiceID"], row["Status"]) for key, row in (await served.get(CHECKS)).json.items()}
 
     each = {"alive": ("w1", "critical"), "alive:w2": ("w2", "warning"), "alive:db": ("db", "critical")}
     assert await shown() == each
@@ -169,33 +169,33 @@ async def test_instances_that_register_the_same_standalone_check_get_one_each(se
     await register_all(served, {"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
     for instance in ("w1", "w2", "w1", "w2"):
         await served.put("/v1/agent/check/register", {"Name": "alive", "TTL": "1m", "ServiceID": instance})
-    found = (await served.get(CHECKS)).json
-    assert {key: one["ServiceID"] for key, one in found.items()} == {"alive": "w1", "alive:w2": "w2"}
+    checks = (await served.get(CHECKS)).json
+    assert {key: check["ServiceID"] for key, check in checks.items()} == {"alive": "w1", "alive:w2": "w2"}
 
 
-async def test_a_service_takes_no_check_from_the_host(served: Served) -> None:
+async def test_service_cannot_take_over_a_node_check(served: Served) -> None:
     await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})
     await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "disk", "TTL": "1m"}})
-    found = (await served.get(CHECKS)).json
-    assert {key: one["ServiceID"] for key, one in found.items()} == {"disk": "", "disk:web": "web"}
+    checks = (await served.get(CHECKS)).json
+    assert {key: check["ServiceID"] for key, check in checks.items()} == {"disk": "", "disk:web": "web"}
 
 
-async def test_a_services_check_may_name_the_service_and_the_last_one_of_an_id_counts(served: Served) -> None:
+async def test_embedded_checks_ignore_service_id_and_the_last_duplicate_wins(served: Served) -> None:
     checks = [{"CheckID": "c", "TTL": "1m", "ServiceID": "any"}, {"CheckID": "c", "TTL": "2m", "Name": "last"}]
     await register_all(served, {"Name": "web", "Check": {"service_id": "web"}, "Checks": checks})
-    found = (await served.get(CHECKS)).json
-    assert {name: (one["Name"], one["ServiceID"]) for name, one in found.items()} == {"c": ("last", "web")}
+    registered = (await served.get(CHECKS)).json
+    assert {name: (check["Name"], check["ServiceID"]) for name, check in registered.items()} == {"c": ("last", "web")}
 
 
 async def test_invalid_port_number_counts_as_no_port(served: Served) -> None:
     tagged = {"a": {"Address": "h", "Port": -1}, "b": {"Address": "h", "Port": 1}}
     await register_all(served, {"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
-    shown = (await served.get(SERVICES)).json
-    assert {one["Port"] for one in shown.values()} == {0}
-    assert {name: one["Port"] for name, one in shown["a"]["TaggedAddresses"].items()} == {"a": 0, "b": 1}
+    services = (await served.get(SERVICES)).json
+    assert {row["Port"] for row in services.values()} == {0}
+    assert {name: row["Port"] for name, row in services["a"]["TaggedAddresses"].items()} == {"a": 0, "b": 1}
 
 
-async def test_lists_take_filters(served: Served) -> None:
+async def test_agent_lists_support_filters(served: Served) -> None:
     await register_all(served, {"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}, {"Name": "db"})
     assert set((await served.get(f"{SERVICES}?filter=Port+==+80")).json) == {"web"}
     assert set((await served.get(f"{CHECKS}?filter=ServiceName+==+db")).json) == set()
@@ -204,15 +204,15 @@ async def test_lists_take_filters(served: Served) -> None:
     assert (wrong.status, wrong.text[:46]) == (400, "Failed to create boolean expression evaluator:")
 
 
-async def test_removing_a_service(served: Served) -> None:
+async def test_service_is_deregistered_by_its_escaped_id(served: Served) -> None:
     await register_all(served, {"Name": "a b/ü"})
     assert (await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")).status == 200
-    got = await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")
-    assert (got.status, got.text[:18]) == (404, "Unknown service ID")
+    response = await served.put("/v1/agent/service/deregister/a%20b/%C3%BC")
+    assert (response.status, response.text[:18]) == (404, "Unknown service ID")
     assert (await served.put("/v1/agent/service/deregister/")).status == 404
 
 
-async def test_waiting_until_a_service_changes(served: Served) -> None:
+async def test_hash_blocking_query_wakes_when_its_service_changes(served: Served) -> None:
     await register_all(served, {"Name": "web"})
     first = (await served.get("/v1/agent/service/web")).json["ContentHash"]
     same = await served.get(f"/v1/agent/service/web?hash={first}&wait=10ms")
@@ -229,7 +229,7 @@ async def test_waiting_until_a_service_changes(served: Served) -> None:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_service_reports_for_its_ttl_check(served: Served) -> None:
+async def test_ttl_check_is_updated_over_http(served: Served) -> None:
     await register_all(served, {"Name": "web", "Check": {"TTL": "1m"}})
 
     async def state() -> tuple[str, str]:
@@ -250,7 +250,7 @@ async def test_a_service_reports_for_its_ttl_check(served: Served) -> None:
     assert (status, output) == ("critical", "x" * 4096 + " ... (captured 4096 of 100000 bytes)")
 
 
-async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_again(served: Served) -> None:
+async def test_check_keeps_its_status_when_registered_again(served: Served) -> None:
     await register_all(served, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m", "Status": "warning"}})
     again = {"Name": "c", "TTL": "2m", "Status": "passing"}
     await served.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}})
@@ -262,10 +262,10 @@ async def test_a_check_that_is_there_keeps_its_status_when_it_is_registered_agai
     assert (await served.get(CHECKS)).json["c"]["Status"] == "passing"
 
 
-async def test_only_ttl_checks_are_reported_for(served: Served) -> None:
+async def test_ttl_update_of_another_check_kind_fails(served: Served) -> None:
     await register_all(served, {"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}})
-    got = await served.put("/v1/agent/check/pass/service:web")
-    assert (got.status, got.text) == (500, 'CheckID "service:web" does not have associated TTL')
+    response = await served.put("/v1/agent/check/pass/service:web")
+    assert (response.status, response.text) == (500, 'CheckID "service:web" does not have associated TTL')
     assert (await served.put("/v1/agent/check/pass/none")).status == 404
 
 
@@ -274,8 +274,8 @@ async def test_standalone_checks(served: Served) -> None:
     assert (await served.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})).status == 200
     of_service = {"Name": "deep", "ID": "d", "service_id": "web", "TTL": "1m", "Status": "passing", "Notes": "n"}
     assert (await served.put("/v1/agent/check/register", of_service)).status == 200
-    shown = (await served.get(CHECKS)).json
-    assert {key: (one["ServiceName"], one["Status"]) for key, one in shown.items()} == {
+    checks = (await served.get(CHECKS)).json
+    assert {key: (row["ServiceName"], row["Status"]) for key, row in checks.items()} == {
         "disk": ("", "critical"),
         "d": ("web", "passing"),
     }
@@ -299,8 +299,8 @@ async def test_health_is_also_reported_by_http_status(served: Served) -> None:
     )
 
     async def health(target: str) -> tuple[int, str, str]:
-        got = await served.get(f"/v1/agent/health/service/{target}?format=text")
-        return got.status, got.headers["x-consul-reason"], got.text
+        response = await served.get(f"/v1/agent/health/service/{target}?format=text")
+        return response.status, response.headers["x-consul-reason"], response.text
 
     assert await health("id/w1") == (200, "passing", "passing")
     assert await health("id/w2") == (429, "warning", "warning")
@@ -310,7 +310,7 @@ async def test_health_is_also_reported_by_http_status(served: Served) -> None:
     await served.put("/v1/agent/service/maintenance/w1?enable=true")
     assert await health("name/web") == (503, "maintenance", "maintenance")
     instances = (await served.get("/v1/agent/health/service/name/web")).json
-    assert [(one["Service"]["ID"], one["AggregatedStatus"]) for one in instances] == [
+    assert [(row["Service"]["ID"], row["AggregatedStatus"]) for row in instances] == [
         ("w1", "maintenance"),
         ("w2", "warning"),
     ]
@@ -341,29 +341,29 @@ async def test_maintenance_is_a_check_with_its_reason(served: Served) -> None:
 
 
 async def test_agent_self_endpoint(served: Served) -> None:
-    told = (await served.get("/v1/agent/self")).json
-    assert (told["Config"]["NodeName"], told["Config"]["Datacenter"]) == ("here", "dc1")
-    tags = told["Member"]["Tags"]
+    info = (await served.get("/v1/agent/self")).json
+    assert (info["Config"]["NodeName"], info["Config"]["Datacenter"]) == ("here", "dc1")
+    tags = info["Member"]["Tags"]
     assert (tags["role"], tags["segment"], tags["vsn"], tags["acls"]) == ("consul", "", "2", "0")
-    assert tags["build"].split(":") == [told["Config"]["Version"], "coordd"]
-    settings = told["DebugConfig"]
+    assert tags["build"].split(":") == [info["Config"]["Version"], "coordd"]
+    settings = info["DebugConfig"]
     assert (settings["ConnectEnabled"], settings["EnableDebug"], settings["GRPCPort"]) == (False, False, -1)
     assert (settings["DNSPort"], settings["DNSAddrs"]) == (8600, ["tcp://127.0.0.1:8600", "udp://127.0.0.1:8600"])
-    assert told["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
-    assert (told["Coord"]["Error"], len(told["Coord"]["Vec"])) == (1.5, 8)
+    assert info["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
+    assert (info["Coord"]["Error"], len(info["Coord"]["Vec"])) == (1.5, 8)
     host = (await served.get("/v1/agent/host")).json
     assert host["Memory"]["total"] > 0
 
 
-async def test_without_servers_it_names_the_leader_it_knew(served: Served) -> None:
-    await served.get("/v1/agent/self")  # what the caller may do is known from now on
+async def test_agent_self_reports_the_last_known_leader_without_servers(served: Served) -> None:
+    await served.get("/v1/agent/self")  # caches the caller's permissions
     served.cluster.proxy.error = TimedOutError("no answer")
     assert (await served.get("/v1/agent/self")).json["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
 
 
-async def test_its_root_shows_that_it_is_here(served: Served) -> None:
-    got = await served.get("/")
-    assert (got.status, got.headers["location"]) == (301, "/ui/")
+async def test_root_path_redirects_to_the_ui_if_enabled(served: Served) -> None:
+    response = await served.get("/")
+    assert (response.status, response.headers["location"]) == (301, "/ui/")
     served.agent.ui_enabled = False
     assert (await served.get("/")).status == 200
 
@@ -374,17 +374,17 @@ async def test_members_are_agents_and_servers(served: Served) -> None:
     world.done(SetNodeStatus(world.term, (NodeStatus("gone", "critical", ""),)))
     world.done(Register("external", "10.0.0.3", checks=(CheckDefinition("c", "c"),)))
     members = (await served.get("/v1/agent/members")).json
-    assert [(one["Name"], one["Tags"]["role"], one["Status"]) for one in members] == [
+    assert [(member["Name"], member["Tags"]["role"], member["Status"]) for member in members] == [
         ("gone", "node", 4),
         ("here", "consul", 1),
     ]
-    assert [one["Name"] for one in (await served.get("/v1/agent/members?wan=1")).json] == ["here.dc1"]
+    assert [member["Name"] for member in (await served.get("/v1/agent/members?wan=1")).json] == ["here.dc1"]
     assert (await served.get("/v1/agent/members?wan")).json == (await served.get("/v1/agent/members?segment=_all")).json
     assert (await served.get("/v1/agent/members?segment=a")).status == 500
     assert (await served.get("/v1/agent/members?segment=a&wan=1")).status == 400
 
 
-async def test_only_a_failed_node_is_forced_to_leave(served: Served) -> None:
+async def test_force_leave_removes_only_a_failed_node(served: Served) -> None:
     world = served.cluster.world
     world.done(Register("gone", "10.0.0.2"))
     world.done(SetNodeStatus(world.term, (NodeStatus("gone", "critical", ""),)))
@@ -392,27 +392,27 @@ async def test_only_a_failed_node_is_forced_to_leave(served: Served) -> None:
     assert (none.status, none.text) == (500, "agent: No node found with name 'none'")
     for node in ("gone", "here"):
         assert (await served.put(f"/v1/agent/force-leave/{node}")).status == 200
-    assert [one["Name"] for one in (await served.get("/v1/agent/members")).json] == ["here"]
+    assert [member["Name"] for member in (await served.get("/v1/agent/members")).json] == ["here"]
 
 
 async def test_reload_leave_and_join(served: Served) -> None:
     assert (await served.put("/v1/agent/reload")).status == 200
-    served.agent.told.errors = "not reloaded: /etc/a.toml: it is empty"
+    served.agent.control.errors = "not reloaded: /etc/a.toml: it is empty"
     wrong = await served.put("/v1/agent/reload")
     assert (wrong.status, wrong.text) == (500, "not reloaded: /etc/a.toml: it is empty")
     assert (await served.put("/v1/agent/leave")).status == 200
-    assert served.agent.told.told == ["reload", "reload", "leave"]
+    assert served.agent.control.calls == ["reload", "reload", "leave"]
     assert (await served.put("/v1/agent/join/10.0.0.1:8301")).status == 200
     assert (await served.put("/v1/agent/join/10.0.0.77")).status == 500
 
 
-async def test_log_lines_come_as_a_stream(served: Served) -> None:
+async def test_monitor_streams_log_lines(served: Served) -> None:
     assert (await served.get("/v1/agent/monitor?loglevel=Bogus")).text == "Bad request: Unknown log level: Bogus"
     request = Incoming("GET", b"/v1/agent/monitor", b"loglevel=warn&logjson")
     reply = served.application.answer(request)
     assert not isinstance(reply, Reply)
     lines = cast(AsyncGenerator[bytes], (await reply).body)
-    assert await anext(lines) == b""  # the head of the reply goes out at once
+    assert await anext(lines) == b""  # the response headers are sent at once
     logging.getLogger("test").info("not this")
     logging.getLogger("test").warning("this", extra={"facts": {"port": 80}})
     line = await asyncio.wait_for(anext(lines), 30)
@@ -424,14 +424,14 @@ async def test_log_lines_come_as_a_stream(served: Served) -> None:
         "port": 80,
     }
     await lines.aclose()
-    served.agent.told.log.close()
+    served.agent.control.log.close()
 
 
-# --- rights -----------------------------------------------------------------------------------------------------------
+# --- permissions ---
 
 
 def with_permissions(served: Served, secret: str, rules: dict[str, Any]) -> dict[str, str]:
-    """Headers of a caller with these rules, once access control is on."""
+    """Enable ACLs, and return the headers of a token with these rules."""
     world = served.cluster.world
     if not world.machine.acl_enabled:
         world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
@@ -440,7 +440,7 @@ def with_permissions(served: Served, secret: str, rules: dict[str, Any]) -> dict
     return {"X-Consul-Token": secret}
 
 
-async def test_what_may_not_be_seen_is_unknown(served: Served) -> None:
+async def test_hidden_service_looks_like_a_missing_one(served: Served) -> None:
     await register_all(served, {"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write"}})
     for method, path in (
@@ -473,12 +473,12 @@ async def test_each_call_is_authorized_with_the_callers_token(served: Served) ->
         ("PUT", "/v1/agent/check/pass/service:db", {}, "service:write on db"),
         ("PUT", "/v1/agent/check/deregister/service:db", {}, "service:write on db"),
     ):
-        got = await served.ask(method, target, body, web)
-        assert (got.status, got.text) == (403, denial("web", right)), target
+        response = await served.ask(method, target, body, web)
+        assert (response.status, response.text) == (403, denial("web", right)), target
     web = with_permissions(served, "narrow", {"service": {"web": "write"}})
     for target, visible in ((SERVICES, {"web"}), (CHECKS, {"service:web"}), ("/v1/agent/members", set())):
-        got = await served.ask("GET", target, headers=web)
-        assert (set(got.json), got.headers["x-consul-results-filtered-by-acls"]) == (visible, "true")
+        response = await served.ask("GET", target, headers=web)
+        assert (set(response.json), response.headers["x-consul-results-filtered-by-acls"]) == (visible, "true")
         for others in ({}, {"X-Consul-Token": "root"}):
             assert "x-consul-results-filtered-by-acls" not in (await served.ask("GET", target, headers=others)).headers
     for name in ("db", "absent"):
@@ -487,7 +487,7 @@ async def test_each_call_is_authorized_with_the_callers_token(served: Served) ->
     assert (await served.ask("PUT", "/v1/agent/service/deregister/web", headers=web)).status == 200
 
 
-async def test_a_checks_id_is_its_owners(served: Served) -> None:
+async def test_check_id_of_another_service_is_protected(served: Served) -> None:
     await register_all(
         served,
         {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1m"}},
@@ -498,27 +498,28 @@ async def test_a_checks_id_is_its_owners(served: Served) -> None:
     web = with_permissions(served, "web", {"service": {"web": "write"}})
     for check in ("db-alive", "service:db2", "disk"):
         for checks in ({"Check": {"CheckID": check, "TTL": "1h"}}, {"Checks": [{"CheckID": check, "TTL": "1h"}]}):
-            got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", **checks}, web)
-            assert (got.status, got.text) == (403, denial("web", f"service:write on {check}")), "no hidden name"
+            response = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", **checks}, web)
+            assert (response.status, response.text) == (403, denial("web", f"service:write on {check}")), (
+                "no hidden name"
+            )
     assert (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json == before
     both = with_permissions(served, "both", {"service": {"web": "write", "db": "write"}})
     shared = {"Name": "web", "Check": {"CheckID": "db-alive", "TTL": "1h"}}
     assert (await served.ask("PUT", "/v1/agent/service/register", shared, both)).status == 200
     for caller, allowed in ((web, {"db-alive:web"}), (both, {"db-alive:web", "db-alive"})):
         assert (await served.ask("PUT", "/v1/agent/check/pass/db-alive", headers=caller)).status == 200
-        found = (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json
-        assert {key for key, one in found.items() if one["Status"] == "passing"} == allowed
+        before_removal = (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json
+        assert {key for key, row in before_removal.items() if row["Status"] == "passing"} == allowed
     assert (await served.ask("PUT", "/v1/agent/check/deregister/db-alive", headers=web)).status == 200
     left = (await served.ask("GET", CHECKS, headers={"X-Consul-Token": "root"})).json
-    assert found.keys() - left.keys() == {"db-alive:web"}
+    assert before_removal.keys() - left.keys() == {"db-alive:web"}
 
 
-async def test_a_check_whose_id_another_service_has_chosen(served: Served) -> None:
-    """Whoever may write one service keeps no other from its checks."""
+async def test_squatted_check_id_does_not_block_a_service(served: Served) -> None:
     await register_all(served, {"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
     web = with_permissions(served, "web", {"service": {"web": "write"}})
-    got = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
-    assert got.status == 200
+    response = await served.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
+    assert response.status == 200
     assert set((await served.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
 
 
@@ -560,18 +561,18 @@ async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_
 async def test_permissions_are_checked_against_the_state_when_the_change_applies(
     served: Served, path: str, body: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Other registrations may have come before, while this one waited for the disk. Without a path: over the local socket."""
+    """Other registrations may apply while this one waits for the disk. An empty path means the local socket."""
     await register_all(served, {"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
     web = with_permissions(served, "web", {"service": {"web": "write", "db": "read"}})
     registrar = served.agent.registrar
     change, registry = registrar.change, served.agent.registry
 
-    async def later(one: Change) -> None:
+    async def later(pending: Change) -> None:
         for name in ("new", "old"):
             check = CheckSpec(id=name, ttl_ms=60_000)
             await change(partial(register, definition=ServiceDefinition(name, "db"), specs=(check,)))
         theirs.append(registry.registered)
-        await change(one)
+        await change(pending)
 
     theirs: list[Registrations] = []
     monkeypatch.setattr(registrar, "change", later)
@@ -583,7 +584,7 @@ async def test_permissions_are_checked_against_the_state_when_the_change_applies
     assert [registry.registered] == theirs
 
 
-async def test_the_agents_own_token(served: Served) -> None:
+async def test_agent_token_update_requires_agent_write(served: Served) -> None:
     off = await served.put("/v1/agent/token/default", {"Token": "t"})
     assert (off.status, off.text) == (401, "ACL support disabled")
     served.agent.acl_enabled = True
@@ -591,10 +592,10 @@ async def test_the_agents_own_token(served: Served) -> None:
     assert (await served.ask("PUT", "/v1/agent/token/bogus", {"Token": "t"}, node)).status == 404
     assert (await served.ask("PUT", "/v1/agent/token/default", {"Token": "t"}, node)).status == 200
     assert (await served.put("/v1/agent/token/default", {"Token": "t"})).status == 403
-    assert served.agent.told.told == ["default token t"]
+    assert served.agent.control.calls == ["default token t"]
 
 
-async def test_the_catalog_has_it_when_the_answer_comes(served: Served) -> None:
+async def test_each_local_change_is_pushed_before_the_response(served: Served) -> None:
     steps = [
         ("service/register", {"Name": "web", "Check": {"TTL": "10s"}}),
         ("check/pass/service:web", None),

@@ -1,4 +1,4 @@
-"""/v1/catalog, /v1/health and /v1/coordinate over a real state."""
+"""The endpoints below /v1/catalog, /v1/health and /v1/coordinate."""
 
 import asyncio
 from typing import Any
@@ -36,7 +36,7 @@ SECOND = {"Node": "ext-2", "Address": "10.9.0.2", "Service": {"Service": "web", 
 
 
 @pytest.fixture
-async def filled(served: Served) -> Served:
+async def catalog(served: Served) -> Served:
     for body in (EXTERNAL, SECOND):
         assert (await served.put("/v1/catalog/register", body)).json is True
     return served
@@ -46,8 +46,8 @@ def without_indexes(document: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in document.items() if name not in ("CreateIndex", "ModifyIndex")}
 
 
-async def test_a_service_as_the_catalog_shows_it(filled: Served) -> None:
-    (first, second) = (await filled.get("/v1/catalog/service/WEB")).json
+async def test_catalog_service_has_consuls_fields(catalog: Served) -> None:
+    (first, second) = (await catalog.get("/v1/catalog/service/WEB")).json
     assert without_indexes(first) == {
         "ID": ID,
         "Node": "ext-1",
@@ -80,22 +80,22 @@ async def test_a_service_as_the_catalog_shows_it(filled: Served) -> None:
         ({"Weights": {"Passing": 70_000, "Warning": 5}, "Port": -1}, {"Passing": 1, "Warning": 1}),
     ],
 )
-async def test_impossible_weights_and_ports_of_an_external_service_are_passed_over(
+async def test_invalid_weights_and_ports_of_an_external_service_are_ignored(
     served: Served, given: dict[str, object], shown: dict[str, int]
 ) -> None:
     body = {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}}
     assert (await served.put("/v1/catalog/register", body)).json is True
-    (found,) = (await served.get("/v1/catalog/service/a")).json
-    assert (found["ServiceWeights"], found["ServicePort"]) == (shown, 0)
+    (instance,) = (await served.get("/v1/catalog/service/a")).json
+    assert (instance["ServiceWeights"], instance["ServicePort"]) == (shown, 0)
 
 
-async def test_an_impossible_port_of_a_tagged_address_is_passed_over(served: Served) -> None:
+async def test_invalid_port_of_a_tagged_address_is_ignored(served: Served) -> None:
     service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
     assert (
         await served.put("/v1/catalog/register", {"Node": "ext", "Address": "10.0.0.9", "Service": service})
     ).json is True
-    (found,) = (await served.get("/v1/catalog/service/a")).json
-    assert found["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
+    (instance,) = (await served.get("/v1/catalog/service/a")).json
+    assert instance["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
 
 
 @pytest.mark.parametrize(
@@ -108,40 +108,44 @@ async def test_an_impossible_port_of_a_tagged_address_is_passed_over(served: Ser
         (Location(zone="2", region="eu"), "?filter=Service.Locality.Region+==+eu", "cb"),
     ],
 )
-async def test_health_answers_put_near_instances_first(served: Served, here: Location, query: str, order: str) -> None:
+async def test_health_results_are_sorted_by_locality(served: Served, here: Location, query: str, order: str) -> None:
     served.agent.here = here
-    places: dict[str, dict[str, str]] = {
+    localities: dict[str, dict[str, str]] = {
         "a": {},
         "b": {"Region": "eu", "Zone": "1"},
         "c": {"Region": "eu", "Zone": "2"},
         "d": {"Region": "us", "Zone": "2"},
     }
-    for name, place in places.items():
-        body = {"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Locality": place}}
+    for name, locality in localities.items():
+        body = {"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Locality": locality}}
         assert (await served.put("/v1/catalog/register", body)).json is True
-    found = (await served.get(f"/v1/health/service/web{query}")).json
-    assert "".join(one["Node"]["Node"] for one in found) == order
+    entries = (await served.get(f"/v1/health/service/web{query}")).json
+    assert "".join(entry["Node"]["Node"] for entry in entries) == order
 
 
-async def test_a_node_may_have_a_place(served: Served) -> None:
-    place = {"Region": "eu", "Zone": "a"}
+async def test_node_locality_is_stored(served: Served) -> None:
+    locality = {"Region": "eu", "Zone": "a"}
     assert (
-        await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": place})
+        await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
     ).json is True
-    (found,) = (await served.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
-    assert found["Locality"] == place
+    (node,) = (await served.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
+    assert node["Locality"] == locality
     change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.9", "Locality": {"Region": "us"}}}}]
     assert (await served.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
 
 
-async def test_a_service_may_have_a_socket_and_a_place(served: Served) -> None:
-    place = {"Region": "eu", "Zone": "a"}
-    body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": place}}
+async def test_service_socket_path_and_locality_are_stored(served: Served) -> None:
+    locality = {"Region": "eu", "Zone": "a"}
+    body = {
+        "Node": "x",
+        "Address": "10.0.0.9",
+        "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": locality},
+    }
     assert (await served.put("/v1/catalog/register", body)).json is True
-    (found,) = (await served.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
-    assert (found["ServiceSocketPath"], found["ServiceLocality"]) == ("/run/a", place)
-    found = (await served.get("/v1/catalog/node/x")).json["Services"]["a"]
-    assert (found["SocketPath"], found["Locality"]) == ("/run/a", place)
+    (service,) = (await served.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
+    assert (service["ServiceSocketPath"], service["ServiceLocality"]) == ("/run/a", locality)
+    service = (await served.get("/v1/catalog/node/x")).json["Services"]["a"]
+    assert (service["SocketPath"], service["Locality"]) == ("/run/a", locality)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +161,7 @@ async def test_a_service_may_have_a_socket_and_a_place(served: Served) -> None:
         ({}, ""),
     ],
 )
-async def test_the_type_of_a_check_follows_from_its_definition(
+async def test_check_type_is_derived_from_its_definition(
     served: Served, definition: dict[str, object], kind: str
 ) -> None:
     for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
@@ -171,15 +175,15 @@ async def test_the_type_of_a_check_follows_from_its_definition(
 async def test_check_definition_may_have_unknown_fields(served: Served) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
     assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
-    (found,) = (await served.get("/v1/health/node/x")).json
-    assert found["Definition"] == {"TCP": "x:1"}
+    (stored,) = (await served.get("/v1/health/node/x")).json
+    assert stored["Definition"] == {"TCP": "x:1"}
 
 
-async def test_of_one_check_that_is_given_twice_the_last_counts(served: Served) -> None:
+async def test_last_duplicate_check_wins(served: Served) -> None:
     checks = [{"CheckID": "a", "Definition": {"TCP": "x:1"}}, {"CheckID": "a", "Status": "passing"}]
     assert (await served.put("/v1/catalog/register", {"Node": "n", "Address": "h", "Checks": checks})).status == 200
-    (found,) = (await served.get("/v1/health/node/n")).json
-    assert (found["Status"], found["Definition"]) == ("passing", {})
+    (check,) = (await served.get("/v1/health/node/n")).json
+    assert (check["Status"], check["Definition"]) == ("passing", {})
 
 
 async def test_long_output_is_truncated(served: Served) -> None:
@@ -188,12 +192,12 @@ async def test_long_output_is_truncated(served: Served) -> None:
     assert len((await served.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
 
 
-async def test_health_shows_the_nodes_checks_first(filled: Served) -> None:
-    entry = (await filled.get("/v1/health/service/web")).json[0]
+async def test_health_shows_the_nodes_checks_first(catalog: Served) -> None:
+    entry = (await catalog.get("/v1/health/service/web")).json[0]
     assert [check["CheckID"] for check in entry["Checks"]] == ["disk", "tcp"]
     assert entry["Checks"][1]["Definition"] == {"TCP": "x:80", "Interval": "1m30s"}
     assert entry["Service"]["Meta"] is None
-    assert "Port" not in (await filled.get("/v1/health/service/web")).json[1]["Service"]
+    assert "Port" not in (await catalog.get("/v1/health/service/web")).json[1]["Service"]
 
 
 @pytest.mark.parametrize(
@@ -203,31 +207,33 @@ async def test_health_shows_the_nodes_checks_first(filled: Served) -> None:
         ("?tag=V1&tag=blue", ["ext-1"]),
         ("?tag=v1&tag=v2", []),
         ("?tag=", []),
-        ("?peer=elsewhere", []),
+        ("?peer=other", []),
         ("?node-meta=rack:r1", ["ext-1"]),
         ("?node-meta=rack", []),
         ("?node-meta=", []),
         ("?filter=NodeMeta.rack+!=+r1", ["ext-2"]),
         ("?near=ext-2", ["ext-2", "ext-1"]),
-        ("?near=nobody", ["ext-1", "ext-2"]),
+        ("?near=unknown", ["ext-1", "ext-2"]),
     ],
 )
-async def test_which_instances_and_in_which_order(filled: Served, query: str, nodes: list[str]) -> None:
-    for node, place in (("ext-1", 9.0), ("ext-2", 0.1)):
-        coord = {"Vec": [place] * 8, "Error": 1.5, "Height": 0.001}
-        assert (await filled.put("/v1/coordinate/update", {"Node": node, "Coord": coord})).status == 200
-    assert [one["Node"] for one in (await filled.get(f"/v1/catalog/service/web{query}")).json] == nodes
+async def test_instances_are_filtered_and_sorted_by_parameters(catalog: Served, query: str, nodes: list[str]) -> None:
+    for node, position in (("ext-1", 9.0), ("ext-2", 0.1)):
+        coord = {"Vec": [position] * 8, "Error": 1.5, "Height": 0.001}
+        assert (await catalog.put("/v1/coordinate/update", {"Node": node, "Coord": coord})).status == 200
+    assert [row["Node"] for row in (await catalog.get(f"/v1/catalog/service/web{query}")).json] == nodes
     health = query.replace("NodeMeta", "Node.Meta")
-    assert [one["Node"]["Node"] for one in (await filled.get(f"/v1/health/service/web{health}")).json] == nodes
+    assert [row["Node"]["Node"] for row in (await catalog.get(f"/v1/health/service/web{health}")).json] == nodes
 
 
 @pytest.mark.parametrize("passing", ["passing", "passing=true", "passing=1"])
-async def test_only_passing(filled: Served, passing: str) -> None:
-    await filled.put("/v1/catalog/register", {**SECOND, "Check": {"CheckID": "c", "Status": "made up"}})
-    assert [one["Node"]["Node"] for one in (await filled.get(f"/v1/health/service/web?{passing}")).json] == ["ext-1"]
-    assert len((await filled.get("/v1/health/service/web?passing=false")).json) == 2
+async def test_passing_parameter_excludes_unhealthy_instances(catalog: Served, passing: str) -> None:
+    await catalog.put("/v1/catalog/register", {**SECOND, "Check": {"CheckID": "c", "Status": "made up"}})
+    assert [entry["Node"]["Node"] for entry in (await catalog.get(f"/v1/health/service/web?{passing}")).json] == [
+        "ext-1"
+    ]
+    assert len((await catalog.get("/v1/health/service/web?passing=false")).json) == 2
     for kind in ("service", "connect", "ingress"):
-        wrong = await filled.get(f"/v1/health/{kind}/web?passing=yes")
+        wrong = await catalog.get(f"/v1/health/{kind}/web?passing=yes")
         assert (wrong.status, wrong.text) == (400, "Invalid value for ?passing")
         assert wrong.headers["x-consul-knownleader"] == "true"
 
@@ -235,101 +241,101 @@ async def test_only_passing(filled: Served, passing: str) -> None:
 @pytest.mark.parametrize(
     ("status", "shown"), [("", "critical"), ("critical", "critical"), ("Passing", "warning"), ("up", "warning")]
 )
-async def test_an_instance_with_a_status_that_consul_does_not_define_is_left_out_for_passing_alone(
-    served: Served, status: str, shown: str
-) -> None:
+async def test_undefined_check_status_is_never_passing(served: Served, status: str, shown: str) -> None:
     check = {"Name": "c", "ServiceID": "web", "Status": status}
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "web"}, "Check": check}
     assert (await served.put("/v1/catalog/register", body)).status == 200
-    assert [one["Status"] for one in (await served.get("/v1/health/checks/web")).json] == [shown]
+    assert [row["Status"] for row in (await served.get("/v1/health/checks/web")).json] == [shown]
     assert (await served.get("/v1/health/service/web?passing")).json == []
 
 
-async def test_instances_in_an_order_come_from_no_stream(filled: Served) -> None:
+async def test_query_backend_header_is_streaming_only_for_unsorted_cached_reads(catalog: Served) -> None:
     for query, backend in (("", "blocking-query"), ("?cached", "streaming"), ("?cached&near=_agent", "blocking-query")):
-        got = await filled.get(f"/v1/health/service/web{query}")
-        assert got.headers["x-consul-query-backend"] == backend
+        response = await catalog.get(f"/v1/health/service/web{query}")
+        assert response.headers["x-consul-query-backend"] == backend
 
 
-async def test_one_node_by_name_or_id(filled: Served) -> None:
+async def test_node_is_found_by_name_id_or_id_prefix(catalog: Served) -> None:
     for name in ("ext-1", "EXT-1", ID, ID.upper(), ID[:8], ID[:13]):
-        found = (await filled.get(f"/v1/catalog/node/{name}")).json
-        assert (found["Node"]["Node"], list(found["Services"])) == ("ext-1", ["web-1"])
-    assert (await filled.get("/v1/catalog/node/ext-1?filter=Port+==+1")).json["Services"] == {}
-    assert (await filled.get("/v1/catalog/node-services/ext-1")).json["Services"][0]["ID"] == "web-1"
-    assert (await filled.get("/v1/catalog/node/nobody")).json is None
-    assert (await filled.get(f"/v1/catalog/node/{ID[:7]}")).json is None
-    assert (await filled.get("/v1/catalog/node-services/nobody")).json == {"Node": None, "Services": None}
+        entry = (await catalog.get(f"/v1/catalog/node/{name}")).json
+        assert (entry["Node"]["Node"], list(entry["Services"])) == ("ext-1", ["web-1"])
+    assert (await catalog.get("/v1/catalog/node/ext-1?filter=Port+==+1")).json["Services"] == {}
+    assert (await catalog.get("/v1/catalog/node-services/ext-1")).json["Services"][0]["ID"] == "web-1"
+    assert (await catalog.get("/v1/catalog/node/unknown")).json is None
+    assert (await catalog.get(f"/v1/catalog/node/{ID[:7]}")).json is None
+    assert (await catalog.get("/v1/catalog/node-services/unknown")).json == {"Node": None, "Services": None}
 
 
-async def test_a_node_without_services_has_no_list_of_them_unless_it_is_filtered(served: Served) -> None:
+async def test_node_without_services_has_null_services_unless_filtered(served: Served) -> None:
     assert (await served.put("/v1/catalog/register", {"Node": "bare", "Address": "10.0.0.9"})).json is True
     for query, services in (("", None), ("?filter=Port+==+1", [])):
-        found = (await served.get(f"/v1/catalog/node-services/bare{query}")).json
-        assert (found["Node"]["Node"], found["Services"]) == ("bare", services)
+        entry = (await served.get(f"/v1/catalog/node-services/bare{query}")).json
+        assert (entry["Node"]["Node"], entry["Services"]) == ("bare", services)
 
 
-async def test_ids_are_the_same_in_any_case_of_their_letters(filled: Served) -> None:
+async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> None:
 
     async def register(**body: object) -> None:
-        assert (await filled.put("/v1/catalog/register", {"Node": "EXT-1", "Address": "10.9.0.1", **body})).json is True
+        assert (
+            await catalog.put("/v1/catalog/register", {"Node": "EXT-1", "Address": "10.9.0.1", **body})
+        ).json is True
 
     async def ids(kind: str) -> list[str]:
         path, name = {"service": ("catalog/node-services", "ID"), "check": ("health/node", "CheckID")}[kind]
-        found = (await filled.get(f"/v1/{path}/ext-1")).json
-        return [one[name] for one in (found["Services"] or () if kind == "service" else found)]
+        result = (await catalog.get(f"/v1/{path}/ext-1")).json
+        return [row[name] for row in (result["Services"] or () if kind == "service" else result)]
 
     await register(Service={"ID": "WEB-1", "Service": "web", "Port": 81, "Connect": {"Native": True}})
     assert await ids("service") == ["web-1"]
-    (found,) = (await filled.get("/v1/catalog/connect/web")).json
-    assert (found["ServicePort"], found["ServiceConnect"]) == (81, {"Native": True})
+    (result,) = (await catalog.get("/v1/catalog/connect/web")).json
+    assert (result["ServicePort"], result["ServiceConnect"]) == (81, {"Native": True})
     await register(Check={"CheckID": "TCP", "ServiceID": "Web-1", "Status": "critical", "Definition": {"TCP": "y:80"}})
     assert await ids("check") == ["disk", "tcp"]
-    (found,) = (await filled.get("/v1/health/checks/web")).json
-    assert (found["ServiceID"], found["Status"], found["Definition"]) == ("web-1", "critical", {"TCP": "y:80"})
+    (result,) = (await catalog.get("/v1/health/checks/web")).json
+    assert (result["ServiceID"], result["Status"], result["Definition"]) == ("web-1", "critical", {"TCP": "y:80"})
     await register(Service={"Service": "DB"}, Check={"Name": "up", "ServiceID": "db"})
-    assert (await filled.get("/v1/health/checks/db")).json[0]["ServiceID"] == "DB"
+    assert (await catalog.get("/v1/health/checks/db")).json[0]["ServiceID"] == "DB"
     for kind, given, left in (("check", "TCP", ["disk", "up"]), ("service", "WEB-1", ["DB"])):
         body = {"Node": "Ext-1", f"{kind.capitalize()}ID": given}
-        assert (await filled.put("/v1/catalog/deregister", body)).json is True
+        assert (await catalog.put("/v1/catalog/deregister", body)).json is True
         assert await ids(kind) == left
 
 
-async def test_instances_on_a_node_are_in_the_order_of_their_ids_in_lower_case(served: Served) -> None:
+async def test_instances_of_a_node_are_sorted_by_lowercase_id(served: Served) -> None:
     for name in ("B", "c", "a"):
         body = {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}}
         assert (await served.put("/v1/catalog/register", body)).json is True
     ids = ["a", "B", "c"]
     assert list((await served.get("/v1/catalog/node/x")).json["Services"]) == ids
-    assert [one["ServiceID"] for one in (await served.get("/v1/catalog/service/web")).json] == ids
-    assert [one["Service"]["ID"] for one in (await served.get("/v1/health/service/web")).json] == ids
+    assert [row["ServiceID"] for row in (await served.get("/v1/catalog/service/web")).json] == ids
+    assert [row["Service"]["ID"] for row in (await served.get("/v1/health/service/web")).json] == ids
 
 
-async def test_a_part_of_an_id_means_one_node_or_none(filled: Served) -> None:
+async def test_ambiguous_node_id_prefix_matches_nothing(catalog: Served) -> None:
     for name, node_id in (("ext-3", f"{ID[:-1]}2"), (ID[:8], f"{'b' * 8}{ID[8:]}")):
-        assert (await filled.put("/v1/catalog/register", {"Node": name, "Address": "x", "ID": node_id})).status == 200
-    assert (await filled.get(f"/v1/catalog/node/{ID[:13]}")).json is None
-    assert (await filled.get(f"/v1/catalog/node/{ID[:8]}")).json["Node"]["Node"] == ID[:8]
+        assert (await catalog.put("/v1/catalog/register", {"Node": name, "Address": "x", "ID": node_id})).status == 200
+    assert (await catalog.get(f"/v1/catalog/node/{ID[:13]}")).json is None
+    assert (await catalog.get(f"/v1/catalog/node/{ID[:8]}")).json["Node"]["Node"] == ID[:8]
 
 
-async def test_names_are_in_order_whatever_their_case(filled: Served) -> None:
+async def test_nodes_are_sorted_case_insensitively(catalog: Served) -> None:
     body = {
         "Node": "Ext-3",
         "Address": "x",
         "Service": {"Service": "web"},
         "Check": {"CheckID": "c", "ServiceID": "web"},
     }
-    assert (await filled.put("/v1/catalog/register", body)).status == 200
+    assert (await catalog.put("/v1/catalog/register", body)).status == 200
     for path in ("catalog/nodes", "catalog/service/web"):
-        assert [one["Node"] for one in (await filled.get(f"/v1/{path}")).json][:3] == ["ext-1", "ext-2", "Ext-3"]
-    nodes = [one["Node"] for one in (await filled.get("/v1/health/state/any")).json]
+        assert [row["Node"] for row in (await catalog.get(f"/v1/{path}")).json][:3] == ["ext-1", "ext-2", "Ext-3"]
+    nodes = [row["Node"] for row in (await catalog.get("/v1/health/state/any")).json]
     assert nodes == sorted(nodes, key=str.lower)
 
 
-async def test_lists_of_checks(filled: Served) -> None:
+async def test_check_lists_are_filtered(catalog: Served) -> None:
 
     async def ids(target: str) -> list[str]:
-        return [one["CheckID"] for one in (await filled.get(target)).json]
+        return [check["CheckID"] for check in (await catalog.get(target)).json]
 
     assert await ids("/v1/health/node/ext-1") == ["disk", "tcp"]
     assert await ids("/v1/health/node/ext-1?node-meta=rack:r2") == ["disk", "tcp"]
@@ -342,41 +348,41 @@ async def test_lists_of_checks(filled: Served) -> None:
 
 
 @pytest.mark.parametrize("path", ["health/state/any", "health/checks/web"])
-async def test_blocking_query_wakes_for_a_new_node(filled: Served, path: str) -> None:
+async def test_blocking_query_wakes_for_a_new_node(catalog: Served, path: str) -> None:
     target = f"/v1/{path}?node-meta=rack:r1"
-    before = await filled.get(target)
-    waiting = asyncio.create_task(filled.get(f"{target}&index={before.index}&wait=1m"))
-    await eventually(lambda: len(filled.cluster.proxy.subscriptions) == 2)
+    before = await catalog.get(target)
+    waiting = asyncio.create_task(catalog.get(f"{target}&index={before.index}&wait=1m"))
+    await eventually(lambda: len(catalog.cluster.proxy.subscriptions) == 2)
     new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
-    assert (await filled.put("/v1/catalog/register", new)).json is True
+    assert (await catalog.put("/v1/catalog/register", new)).json is True
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
 
 
-async def test_the_servers_are_a_service(filled: Served) -> None:
-    """On a node that has an agent at the server's address, or else on one of their own."""
-    assert (await filled.get("/v1/catalog/services")).json == {"consul": [], "web": ["Blue", "v1", "v2"]}
-    assert (await filled.get("/v1/catalog/services?node-meta=rack:r1")).json == {"web": ["Blue", "v1"]}
-    assert (await filled.get("/v1/catalog/services?filter=v2+in+ServiceTags")).json == {"web": ["v2"]}
-    (entry,) = (await filled.get("/v1/catalog/service/consul")).json
+async def test_servers_appear_as_the_consul_service(catalog: Served) -> None:
+    """A server is listed on the node of the agent at its address, or else on a synthetic node."""
+    assert (await catalog.get("/v1/catalog/services")).json == {"consul": [], "web": ["Blue", "v1", "v2"]}
+    assert (await catalog.get("/v1/catalog/services?node-meta=rack:r1")).json == {"web": ["Blue", "v1"]}
+    assert (await catalog.get("/v1/catalog/services?filter=v2+in+ServiceTags")).json == {"web": ["v2"]}
+    (entry,) = (await catalog.get("/v1/catalog/service/consul")).json
     assert (entry["Node"], entry["Address"], entry["ServicePort"]) == ("here", "10.0.0.1", 8310)
     assert (entry["ServiceMeta"]["version"], entry["ServiceMeta"]["non_voter"]) == (CONSUL_VERSION, "false")
-    assert list((await filled.get("/v1/catalog/node/here")).json["Services"]) == ["consul"]
-    await filled.put("/v1/catalog/deregister", {"Node": "here"})
-    (entry,) = (await filled.get("/v1/health/service/consul")).json
-    await filled.ask("POST", "/v1/query", {"Name": "q", "Service": {"Service": "Consul"}})
-    assert (await filled.get("/v1/query/q/execute")).json["Nodes"] == [entry]
+    assert list((await catalog.get("/v1/catalog/node/here")).json["Services"]) == ["consul"]
+    await catalog.put("/v1/catalog/deregister", {"Node": "here"})
+    (entry,) = (await catalog.get("/v1/health/service/consul")).json
+    await catalog.ask("POST", "/v1/query", {"Name": "q", "Service": {"Service": "Consul"}})
+    assert (await catalog.get("/v1/query/q/execute")).json["Nodes"] == [entry]
     assert (entry["Node"]["Node"], entry["Checks"]) == ("here", [])
 
 
-async def test_each_spelling_of_a_name_has_its_own_tags(filled: Served) -> None:
-    await filled.put("/v1/catalog/register", {**SECOND, "Service": {"ID": "x", "Service": "Web", "Tags": ["v3"]}})
+async def test_each_spelling_of_a_service_name_has_its_own_tags(catalog: Served) -> None:
+    await catalog.put("/v1/catalog/register", {**SECOND, "Service": {"ID": "x", "Service": "Web", "Tags": ["v3"]}})
     for query in ("", "?filter=ServiceName+!=+consul"):
-        found = (await filled.get(f"/v1/catalog/services{query}")).json
-        assert {name: found.get(name) for name in ("Web", "web")} == {"Web": ["v3"], "web": ["Blue", "v1", "v2"]}
+        services = (await catalog.get(f"/v1/catalog/services{query}")).json
+        assert {name: services.get(name) for name in ("Web", "web")} == {"Web": ["v3"], "web": ["Blue", "v1", "v2"]}
 
 
-async def test_deregistration_distinguishes_missing_from_forbidden(filled: Served) -> None:
-    world = filled.cluster.world
+async def test_deregistration_distinguishes_missing_from_forbidden(catalog: Served) -> None:
+    world = catalog.cluster.world
     world.done(AclBootstrap("root", b"\2" * 32))
     world.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))
     world.done(AclPutToken("anonymous", b"", ("see",)))
@@ -386,24 +392,24 @@ async def test_deregistration_distinguishes_missing_from_forbidden(filled: Serve
         ({"CheckID": "x"}, 404, "Unknown check 'x'"),
         ({}, 403, "lacks permission 'node:write'"),
     ):
-        got = await filled.put("/v1/catalog/deregister", {"Node": "ext-1"} | what)
-        assert (got.status, text in got.text) == (status, True)
+        response = await catalog.put("/v1/catalog/deregister", {"Node": "ext-1"} | what)
+        assert (response.status, text in response.text) == (status, True)
 
 
-async def test_services_in_the_mesh(filled: Served) -> None:
+async def test_connect_endpoints_list_proxies(catalog: Served) -> None:
     config = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5}]}
     proxy = {"Service": "p", "Kind": "connect-proxy", "Port": 99, "Proxy": config}
-    await filled.put("/v1/catalog/register", {"Node": "ext-1", "SkipNodeUpdate": True, "Service": proxy})
-    (found,) = (await filled.get("/v1/catalog/connect/web")).json
-    assert (found["ServiceName"], found["ServiceKind"]) == ("p", "connect-proxy")
-    assert found["ServiceProxy"]["DestinationServiceName"] == "web"
-    assert len((await filled.get("/v1/health/connect/web")).json) == 1
+    await catalog.put("/v1/catalog/register", {"Node": "ext-1", "SkipNodeUpdate": True, "Service": proxy})
+    (instance,) = (await catalog.get("/v1/catalog/connect/web")).json
+    assert (instance["ServiceName"], instance["ServiceKind"]) == ("p", "connect-proxy")
+    assert instance["ServiceProxy"]["DestinationServiceName"] == "web"
+    assert len((await catalog.get("/v1/health/connect/web")).json) == 1
     for path, left in (
         ("catalog/connect/web?filter=ServiceProxy.Upstreams.LocalBindPort+==+5", 1),
         ("health/connect/web?filter=Service.Proxy.Upstreams+is+empty", 0),
     ):
-        assert len((await filled.get(f"/v1/{path}")).json) == left
-    assert (await filled.get("/v1/health/ingress/web")).json == []
+        assert len((await catalog.get(f"/v1/{path}")).json) == left
+    assert (await catalog.get("/v1/health/ingress/web")).json == []
 
 
 @pytest.mark.parametrize(
@@ -435,14 +441,14 @@ async def test_services_in_the_mesh(filled: Served) -> None:
         ),
     ],
 )
-async def test_registrations_that_are_refused(served: Served, body: object, text: str) -> None:
-    got = await served.put("/v1/catalog/register", body)
-    assert got.status >= 400
-    assert got.text == text
+async def test_invalid_catalog_registrations_get_consuls_errors(served: Served, body: object, text: str) -> None:
+    response = await served.put("/v1/catalog/register", body)
+    assert response.status >= 400
+    assert response.text == text
 
 
 @pytest.mark.parametrize(
-    ("service", "faults"),
+    ("service", "errors"),
     [
         (
             {"Kind": "connect-proxy"},
@@ -452,58 +458,60 @@ async def test_registrations_that_are_refused(served: Served, body: object, text
         ({"Kind": "mesh-gateway"}, ["Port must be non-zero for a mesh-gateway"]),
     ],
 )
-async def test_proxies_that_could_not_be_reached_are_refused(
-    served: Served, service: dict[str, Any], faults: list[str]
-) -> None:
+async def test_invalid_proxies_are_refused(served: Served, service: dict[str, Any], errors: list[str]) -> None:
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "p", **service}}
     first, *lines = (await served.put("/v1/catalog/register", body)).text.rstrip().split("\n")
-    assert first == f"{len(faults)} error{'s' * (len(faults) > 1)} occurred:"
-    assert all(fault in line for fault, line in zip(faults, lines, strict=True))
+    assert first == f"{len(errors)} error{'s' * (len(errors) > 1)} occurred:"
+    assert all(error in line for error, line in zip(errors, lines, strict=True))
 
 
-async def test_a_node_without_an_agent_may_get_another_id(filled: Served) -> None:
+async def test_node_without_an_agent_may_get_another_id(catalog: Served) -> None:
     other = {**EXTERNAL, "ID": ID.replace("1", "2")}
-    assert (await filled.put("/v1/catalog/register", other)).json is True
-    assert (await filled.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
-    world = filled.cluster.world
+    assert (await catalog.put("/v1/catalog/register", other)).json is True
+    assert (await catalog.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
+    world = catalog.cluster.world
     world.done(Register("here", "10.0.0.1", "id-1"))
     world.done(SetNodeStatus(world.term, (NodeStatus("here", "passing"),)))
-    got = await filled.put("/v1/catalog/register", {"Node": "here", "Address": "10.0.0.2", "ID": ID.replace("1", "3")})
-    assert (got.status, "is reserved by node id-1" in got.text) == (500, True)
+    response = await catalog.put(
+        "/v1/catalog/register", {"Node": "here", "Address": "10.0.0.2", "ID": ID.replace("1", "3")}
+    )
+    assert (response.status, "is reserved by node id-1" in response.text) == (500, True)
 
 
-async def test_removal(filled: Served) -> None:
-    assert (await filled.put("/v1/catalog/deregister", {})).text == "Must provide node"
-    for body in ({"Node": "ext-1", "ServiceID": "web-1"}, {"Node": "EXT-2"}, {"Node": "nobody"}):
-        assert (await filled.put("/v1/catalog/deregister?dc=only-the-body-counts", body)).json is True
-    assert (await filled.get("/v1/catalog/service/web")).json == []
-    assert [one["Node"] for one in (await filled.get("/v1/catalog/nodes")).json] == ["ext-1", "here"]
+async def test_deregister_removes_services_and_nodes(catalog: Served) -> None:
+    assert (await catalog.put("/v1/catalog/deregister", {})).text == "Must provide node"
+    for body in ({"Node": "ext-1", "ServiceID": "web-1"}, {"Node": "EXT-2"}, {"Node": "unknown"}):
+        assert (await catalog.put("/v1/catalog/deregister?dc=only-the-body-counts", body)).json is True
+    assert (await catalog.get("/v1/catalog/service/web")).json == []
+    assert [node["Node"] for node in (await catalog.get("/v1/catalog/nodes")).json] == ["ext-1", "here"]
 
 
-async def test_no_gateway_serves_anything(filled: Served) -> None:
-    got = await filled.get("/v1/catalog/gateway-services/web")
-    assert (got.status, got.body) == (200, b"null")
+async def test_gateway_services_are_empty(catalog: Served) -> None:
+    response = await catalog.get("/v1/catalog/gateway-services/web")
+    assert (response.status, response.body) == (200, b"null")
 
 
-async def test_coordinates(filled: Served) -> None:
+async def test_coordinates_are_updated_and_listed(catalog: Served) -> None:
     coord = {"Vec": [0.1] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 0.001}
-    assert (await filled.put("/v1/coordinate/update", {"Node": "ext-1", "Coord": coord})).body == b""
+    assert (await catalog.put("/v1/coordinate/update", {"Node": "ext-1", "Coord": coord})).body == b""
     shown = [{"Node": "ext-1", "Segment": "", "Coord": coord}]
     assert (
-        (await filled.get("/v1/coordinate/node/ext-1")).json == shown == (await filled.get("/v1/coordinate/nodes")).json
+        (await catalog.get("/v1/coordinate/node/ext-1")).json
+        == shown
+        == (await catalog.get("/v1/coordinate/nodes")).json
     )
-    assert (await filled.get("/v1/coordinate/nodes?segment=a")).json == []
-    assert (await filled.get("/v1/coordinate/node/ext-1?segment=a")).status == 404
+    assert (await catalog.get("/v1/coordinate/nodes?segment=a")).json == []
+    assert (await catalog.get("/v1/coordinate/node/ext-1?segment=a")).status == 404
     for unknown in ("ext-2", ""):
-        got = await filled.get(f"/v1/coordinate/node/{unknown}")
-        assert (got.status, got.body, "x-consul-index" in got.headers) == (404, b"", False)
-    (datacenter,) = (await filled.get("/v1/coordinate/datacenters")).json
-    assert [one["Node"] for one in datacenter["Coordinates"]] == ["here"]
-    assert "incompatible" in (await filled.put("/v1/coordinate/update", {"Node": "x", "Coord": {"Vec": [1]}})).text
+        response = await catalog.get(f"/v1/coordinate/node/{unknown}")
+        assert (response.status, response.body, "x-consul-index" in response.headers) == (404, b"", False)
+    (datacenter,) = (await catalog.get("/v1/coordinate/datacenters")).json
+    assert [row["Node"] for row in datacenter["Coordinates"]] == ["here"]
+    assert "incompatible" in (await catalog.put("/v1/coordinate/update", {"Node": "x", "Coord": {"Vec": [1]}})).text
 
 
 @pytest.mark.parametrize("how", ["", "&index=1&wait=10ms", "&cached", "&stale"])
-async def test_services_that_fit_are_none_where_there_are_none(served: Served, how: str) -> None:
-    got = await served.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
-    assert (got.status, got.json) == (200, {})
-    assert got.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")
+async def test_filtered_service_list_is_empty_without_matches(served: Served, how: str) -> None:
+    response = await served.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
+    assert (response.status, response.json) == (200, {})
+    assert response.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")

@@ -1,4 +1,4 @@
-"""Session checks, `peer=`, newer fields of services, and what Fabio and filtered lists wait for."""
+"""Features of Consul 1.21 (session checks, `peer=`, named ports), and blocking queries that Fabio relies on."""
 
 import asyncio
 import time

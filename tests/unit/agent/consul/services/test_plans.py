@@ -1,4 +1,4 @@
-"""Reads that come again and again: their replies are shared, and are what each client would have got alone."""
+"""Repeated reads share one reply, which equals what each client would get alone."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ async def test_concurrent_callers_share_one_read_and_its_reply(served: Served) -
     assert reads(served) == before + 1
 
 
-async def test_what_one_token_may_see_is_not_shown_to_another(served: Served) -> None:
+async def test_shared_reply_is_not_shown_to_another_token(served: Served) -> None:
     await served.cluster.apply(KvPut("a", b"secret"))
     await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
     for _ in range(3):
@@ -50,13 +50,13 @@ async def test_error_is_returned_each_time_until_its_cause_is_gone(served: Serve
     await served.get("/v1/kv/a")
     served.cluster.proxy.error = NoLeaderError("gone")
     for _ in range(2):
-        got = await served.get("/v1/kv/a")
-        assert (got.status, got.text) == (500, "No cluster leader")
+        response = await served.get("/v1/kv/a")
+        assert (response.status, response.text) == (500, "No cluster leader")
     served.cluster.proxy.error = None
     assert (await served.get("/v1/kv/a")).status == 404
 
 
-async def test_nothing_is_kept_for_long(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_plans_expire(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 0.01)
     for number in range(20):
         await served.get(f"/v1/kv/{number}")
@@ -64,9 +64,7 @@ async def test_nothing_is_kept_for_long(served: Served, monkeypatch: pytest.Monk
     assert not served.application._plans._plans
 
 
-async def test_the_reply_to_all_whom_a_change_wakes_is_written_once(
-    served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reply_is_encoded_once_for_all_woken_waiters(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
     index = served.cluster.world.index
     targets = [f"/v1/kv/a?index={index}&wait={wait}m" for wait in range(1, 31)] + [f"/v1/kv/a?raw&index={index}"]
@@ -76,13 +74,13 @@ async def test_the_reply_to_all_whom_a_change_wakes_is_written_once(
     write = replies.from_answer
     monkeypatch.setattr(replies, "from_answer", lambda *given, **named: written.append(given) or write(*given, **named))
     await served.cluster.apply(KvPut("a", b"2"))
-    got = await asyncio.gather(*waiting)
+    responses = await asyncio.gather(*waiting)
     assert len(written) == 2
-    assert [one.json[0]["Value"] for one in got[:-1]] == ["Mg=="] * 30
-    assert got[-1].body == b"2"
+    assert [response.json[0]["Value"] for response in responses[:-1]] == ["Mg=="] * 30
+    assert responses[-1].body == b"2"
 
 
-# --- requests that come again byte by byte -----------------------------------------------------------------------------
+# --- byte-identical requests ---
 
 
 READ = b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -90,16 +88,14 @@ READ = b"GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\n"
 
 @pytest.fixture(autouse=True)
 def parsed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """What went through the parser."""
+    """Return a list that receives the bytes that the HTTP parser gets."""
     seen: list[bytes] = []
     parse = Connection._parse
     monkeypatch.setattr(Connection, "_parse", lambda self, data: seen.append(data) or parse(self, data))
     return seen
 
 
-class Wire:
-    """One connection."""
-
+class RawConnection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
@@ -117,11 +113,11 @@ class Wire:
 
 
 @contextlib.asynccontextmanager
-async def wires(application: Application, count: int = 1) -> AsyncIterator[list[Wire]]:
+async def connections(application: Application, count: int = 1) -> AsyncIterator[list[RawConnection]]:
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     async with HttpServer(application, HttpSettings(), listener) as server:
-        opened = [Wire(*await asyncio.open_connection(*listener.getsockname()[:2])) for _ in range(count)]
+        opened = [RawConnection(*await asyncio.open_connection(*listener.getsockname()[:2])) for _ in range(count)]
         yield opened
         for wire in opened:
             wire.close()
@@ -129,8 +125,8 @@ async def wires(application: Application, count: int = 1) -> AsyncIterator[list[
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[bytes]) -> None:
-    async with wires(served.application, 2) as both:
+async def test_repeated_request_skips_the_parser_and_gets_current_data(served: Served, parsed: list[bytes]) -> None:
+    async with connections(served.application, 2) as both:
         for value in (b"1", b"2", b"3", b"4"):
             await served.cluster.apply(KvPut("a", value))
             for wire in both:
@@ -141,7 +137,7 @@ async def test_each_is_shown_what_is_there_now(served: Served, parsed: list[byte
 @pytest.mark.usefixtures("real_io")
 async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: Served, parsed: list[bytes]) -> None:
     await served.cluster.apply(KvPut("a", b"1"))
-    async with wires(served.application) as (wire,):
+    async with connections(served.application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
         assert parsed == [READ]
@@ -149,16 +145,16 @@ async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: S
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_another_default_token_counts_at_once(served: Served) -> None:
+async def test_default_token_change_applies_to_repeated_requests(served: Served) -> None:
     token = ["root"]
     await served.cluster.apply(KvPut("a", b"1"))
     await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
 
-    async def nobody(token: str) -> None:
+    async def never_called(token: str) -> None:
         raise AssertionError
 
-    application = Application(served.agent, served.requests, nobody, nobody, Routes(), lambda: token[0])  # type: ignore[arg-type]
-    async with wires(application) as (wire,):
+    application = Application(served.agent, served.requests, never_called, never_called, Routes(), lambda: token[0])  # type: ignore[arg-type]
+    async with connections(application) as (wire,):
         for _ in range(3):
             assert await wire.ask(READ) == (200, b"1")
         token[0] = ""
@@ -166,18 +162,16 @@ async def test_another_default_token_counts_at_once(served: Served) -> None:
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_a_long_one_is_not_remembered(
-    served: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_long_request_is_not_cached(served: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "MAX_CACHED_REQUEST_BYTES", len(READ) - 1)
-    async with wires(served.application) as (wire,):
+    async with connections(served.application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
     assert parsed == [READ] * 3
 
 
-class _Slow(asyncio.Transport):
-    """Takes one reply, and then nothing more until `read`."""
+class _StalledTransport(asyncio.Transport):
+    """Accepts one reply, and then pauses writing until `read`."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__()
@@ -201,13 +195,13 @@ class _Slow(asyncio.Transport):
         return False
 
 
-async def test_each_reply_that_is_not_read_yet_counts_for_itself(served: Served) -> None:
+async def test_each_unread_reply_counts_against_the_memory_quota(served: Served) -> None:
     memory, size = protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
     await served.cluster.apply(KvPut("a", bytes(size)))
-    first, second = (_Slow(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
+    first, second = (_StalledTransport(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
     for _ in range(3):
-        for one in (first, second):
-            await one.ask()
+        for transport in (first, second):
+            await transport.ask()
         assert len(memory) == 2 * size
         first.read()
         assert len(memory) == size

@@ -1,4 +1,4 @@
-"""Prepared queries in Consul's form: stored, shown, carried out."""
+"""Consul's prepared query endpoints."""
 
 import asyncio
 from typing import Any
@@ -11,7 +11,7 @@ from tests.unit.agent.consul.served import Got, Served
 
 @pytest.fixture
 def with_instances(served: Served) -> Served:
-    """One instance of `web` passes, one is in a warning state, one is critical."""
+    """Register a passing, a warning and a critical instance of `web`."""
     statuses: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
     for number, status in enumerate(statuses, start=1):
         service = ServiceDefinition(f"web{number}", "web", ("all", f"t{number}"), port=number)
@@ -25,12 +25,12 @@ async def post(served: Served, name: str = "q", **service: object) -> Got:
 
 
 async def ports(served: Served, name: str, options: str = "") -> list[int]:
-    got = await served.get(f"/v1/query/{name}/execute{options}")
-    assert got.status == 200, got
-    return sorted(entry["Service"]["Port"] for entry in got.json["Nodes"])
+    response = await served.get(f"/v1/query/{name}/execute{options}")
+    assert response.status == 200, response
+    return sorted(entry["Service"]["Port"] for entry in response.json["Nodes"])
 
 
-async def test_a_query_is_shown_as_it_was_stored(served: Served) -> None:
+async def test_query_is_returned_as_stored(served: Served) -> None:
     given: dict[str, Any] = {
         "Name": "q",
         "Service": {"Service": "web", "Tags": ["a", "!b"], "OnlyPassing": True, "NodeMeta": {"rack": "1"}},
@@ -49,19 +49,19 @@ async def test_a_query_is_shown_as_it_was_stored(served: Served) -> None:
     }
 
 
-async def test_without_access_control_any_token_will_do(served: Served) -> None:
-    got = await served.ask("POST", "/v1/query", {"Name": "q", "Token": "any", "Service": {"Service": "web"}})
-    assert got.status == 200, got
+async def test_query_token_is_not_validated_without_acls(served: Served) -> None:
+    response = await served.ask("POST", "/v1/query", {"Name": "q", "Token": "any", "Service": {"Service": "web"}})
+    assert response.status == 200, response
 
 
-async def test_it_is_replaced_and_deleted(served: Served) -> None:
+async def test_query_is_replaced_and_deleted(served: Served) -> None:
     path = f"/v1/query/{(await post(served)).json['ID']}"
     replaced = await served.put(path, {"Name": "q", "Service": {"Service": "db"}})
     assert (replaced.status, replaced.body) == (200, b"")
     assert (await served.get(path)).json[0]["Service"]["Service"] == "db"
     assert (await served.ask("DELETE", path)).status == 200
-    got = await served.get(path)
-    assert (got.status, got.text) == (404, "Query not found")
+    response = await served.get(path)
+    assert (response.status, response.text) == (404, "Query not found")
     assert "non-existent" in (await served.ask("DELETE", path)).text
 
 
@@ -70,14 +70,14 @@ async def test_blocking_query_wakes_on_deletion(served: Served) -> None:
     waiting = asyncio.create_task(served.get(f"{path}?index={(await served.get(path)).index}&wait=1m"))
     await asyncio.sleep(0)
     assert (await served.ask("DELETE", path)).status == 200
-    got = await asyncio.wait_for(waiting, 60)
-    assert (got.status, got.text) == (404, "Query not found")
+    response = await asyncio.wait_for(waiting, 60)
+    assert (response.status, response.text) == (404, "Query not found")
 
 
-async def test_it_is_carried_out_by_id_and_by_name(with_instances: Served) -> None:
+async def test_query_is_executed_by_id_and_by_name(with_instances: Served) -> None:
     query_id = (await post(with_instances)).json["ID"]
-    got = await with_instances.get("/v1/query/q/execute")
-    assert {name: got.json[name] for name in ("Service", "Datacenter", "Failovers", "DNS")} == {
+    response = await with_instances.get("/v1/query/q/execute")
+    assert {name: response.json[name] for name in ("Service", "Datacenter", "Failovers", "DNS")} == {
         "Service": "web",
         "Datacenter": "dc1",
         "Failovers": 0,
@@ -89,36 +89,35 @@ async def test_it_is_carried_out_by_id_and_by_name(with_instances: Served) -> No
     assert await ports(with_instances, "q", "?connect=true") == []
 
 
-async def test_what_is_on_the_very_node_comes_first(with_instances: Served) -> None:
-    """Also while nobody knows how far anything is."""
+async def test_instance_on_the_near_node_comes_first_without_coordinates(with_instances: Served) -> None:
     await post(with_instances, Near="N2")
     for near, port in [("", 2), ("?near=n1", 1)] * 8:
-        got = await with_instances.get(f"/v1/query/q/execute{near}")
-        assert got.json["Nodes"][0]["Service"]["Port"] == port
+        response = await with_instances.get(f"/v1/query/q/execute{near}")
+        assert response.json["Nodes"][0]["Service"]["Port"] == port
 
 
 async def test_forwarded_address_is_used_for_near(with_instances: Served) -> None:
     await post(with_instances)
     for _ in range(16):
-        got = await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.0.0.2, 10.0.0.9"})
-        assert got.json["Nodes"][0]["Service"]["Port"] == 2
+        response = await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.0.0.2, 10.0.0.9"})
+        assert response.json["Nodes"][0]["Service"]["Port"] == 2
     assert (await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.9.9.9"})).status == 200
 
 
 @pytest.mark.parametrize("what", ["execute", "explain"])
-async def test_it_does_not_wait_for_a_change(with_instances: Served, what: str) -> None:
-    """The query itself may have changed, and not only what it chooses."""
+async def test_execute_and_explain_do_not_block(with_instances: Served, what: str) -> None:
+    """A blocking query on the instances would miss a change of the prepared query itself."""
     await post(with_instances)
     async with asyncio.timeout(30):
         assert (await with_instances.get(f"/v1/query/q/{what}?index=1000&wait=60s")).index == 1
 
 
-async def test_a_name_may_have_slashes(with_instances: Served) -> None:
+async def test_query_name_may_contain_slashes(with_instances: Served) -> None:
     await post(with_instances, "a/b")
     assert await ports(with_instances, "a/b") == await ports(with_instances, "a%2Fb") == [1, 2]
 
 
-async def test_a_template_is_filled_in(with_instances: Served) -> None:
+async def test_template_is_rendered(with_instances: Served) -> None:
     template = {"Type": "name_prefix_match", "Regexp": "^geo-(.*)-(.*)$"}
     service = {"Service": "${match(1)}", "Tags": ["${match(2)}"]}
     given = {"Name": "geo-", "Template": template, "Service": service}
@@ -154,30 +153,30 @@ async def test_a_template_is_filled_in(with_instances: Served) -> None:
         ({"Name": "x", "Token": "<hidden>", "Service": {"Service": "web"}}, "Bad Token '<hidden>'"),
     ],
 )
-async def test_what_is_refused(served: Served, given: dict[str, Any], text: str) -> None:
+async def test_invalid_query_is_refused(served: Served, given: dict[str, Any], text: str) -> None:
     await post(served)
-    got = await served.ask("POST", "/v1/query", given)
-    assert got.status == 500
-    assert text in got.text
+    response = await served.ask("POST", "/v1/query", given)
+    assert response.status == 500
+    assert text in response.text
 
 
-async def test_two_templates_have_two_names(served: Served) -> None:
-    for name, fault in (
+async def test_template_names_are_unique(served: Served) -> None:
+    for name, error in (
         ("geo-", "name 'geo-' aliases an existing query name"),
         ("", "a query template with an empty name"),
     ):
         given = {"Name": name, "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
         assert (await served.ask("POST", "/v1/query", given)).status == 200
-        got = await served.ask("POST", "/v1/query", given)
-        assert (got.status, fault in got.text) == (500, True), got
+        response = await served.ask("POST", "/v1/query", given)
+        assert (response.status, error in response.text) == (500, True), response
 
 
-async def test_a_template_is_not_carried_out_by_its_id(served: Served) -> None:
+async def test_template_cannot_be_executed_by_id(served: Served) -> None:
     given = {"Name": "geo-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
     query_id = (await served.ask("POST", "/v1/query", given)).json["ID"]
     for what in ("execute", "explain"):
-        got = await served.get(f"/v1/query/{query_id}/{what}")
-        assert (got.status, got.headers.get("x-consul-knownleader")) == (500, "false")
+        response = await served.get(f"/v1/query/{query_id}/{what}")
+        assert (response.status, response.headers.get("x-consul-knownleader")) == (500, "false")
 
 
 async def test_body_is_validated_before_the_id(served: Served) -> None:
@@ -186,16 +185,15 @@ async def test_body_is_validated_before_the_id(served: Served) -> None:
 
 async def test_empty_body_is_not_a_definition(served: Served) -> None:
     query_id = (await post(served)).json["ID"]
-    got = await served.put(f"/v1/query/{query_id}")
-    assert (got.status, got.text) == (500, "Invalid prepared query: Must be bound to a session")
+    response = await served.put(f"/v1/query/{query_id}")
+    assert (response.status, response.text) == (500, "Invalid prepared query: Must be bound to a session")
 
 
 @pytest.mark.parametrize(("path", "methods"), [("q", "GET,PUT,DELETE"), ("q/execute", "GET"), ("q/explain", "GET")])
-async def test_the_allowed_methods_of_one_query(served: Served, path: str, methods: str) -> None:
-    """They name OPTIONS only if asked by it."""
-    refused, asked = [await served.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
+async def test_allow_header_lists_options_only_for_an_options_request(served: Served, path: str, methods: str) -> None:
+    refused, options = [await served.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
     assert (refused.status, refused.headers["allow"]) == (405, methods)
-    assert (asked.status, asked.headers["allow"], asked.json) == (200, f"OPTIONS,{methods}", {})
+    assert (options.status, options.headers["allow"], options.json) == (200, f"OPTIONS,{methods}", {})
 
 
 @pytest.mark.parametrize(
@@ -213,8 +211,8 @@ async def test_the_allowed_methods_of_one_query(served: Served, path: str, metho
         ),
     ],
 )
-async def test_reads_that_fail(served: Served, target: str, status: int, text: str) -> None:
+async def test_invalid_query_reads_get_consuls_errors(served: Served, target: str, status: int, text: str) -> None:
     await post(served)
-    got = await served.get(target)
-    assert got.status == status
-    assert text in got.text
+    response = await served.get(target)
+    assert response.status == status
+    assert text in response.text

@@ -1,4 +1,4 @@
-"""/v1/coordd/troubles: what is not well, and how much of it still works."""
+"""/v1/coordd/troubles lists unhealthy nodes and services, with their numbers of serving instances."""
 
 import asyncio
 import time
@@ -23,8 +23,8 @@ def check(status: str, service: str = "", id: str = "alive", notes: str = "") ->
 
 
 async def services(served: Served) -> dict[str, tuple[str, int, int]]:
-    found = (await served.get("/v1/coordd/troubles")).json["Services"]
-    return {one["Name"]: (one["Status"], one["Serving"], one["Instances"]) for one in found}
+    rows = (await served.get("/v1/coordd/troubles")).json["Services"]
+    return {row["Name"]: (row["Status"], row["Serving"], row["Instances"]) for row in rows}
 
 
 def ignore_troubles(request: Request) -> Request | None:
@@ -40,7 +40,7 @@ async def served(cluster: UnitCluster, request: pytest.FixtureRequest) -> Served
     return Served(cluster)
 
 
-async def test_a_service_is_down_only_if_none_of_its_instances_serves(served: Served) -> None:
+async def test_service_is_down_only_if_none_of_its_instances_serves(served: Served) -> None:
     await served.cluster.apply(on("n1", "web", check("critical", "web")))
     await served.cluster.apply(on("n1", "well", check("passing", "well")))
     assert await services(served) == {"web": ("critical", 0, 1)}
@@ -50,14 +50,14 @@ async def test_a_service_is_down_only_if_none_of_its_instances_serves(served: Se
     assert await services(served) == {"web": ("warning", 2, 2)}
 
 
-async def test_a_node_that_is_down_takes_its_instances_with_it_and_one_with_a_warning_does_not(served: Served) -> None:
+async def test_only_a_critical_node_fails_its_instances(served: Served) -> None:
     await served.cluster.apply(on("n1", "web", check("passing", "web")))
     await served.cluster.apply(on("n1", "", check("warning")))
-    found = (await served.get("/v1/coordd/troubles")).json
+    unhealthy = (await served.get("/v1/coordd/troubles")).json
     since = (
         time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time())) if served.cluster.proxy.on_request is None else ""
     )
-    assert found == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
+    assert unhealthy == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
     await served.cluster.apply(on("n1", "", check("critical")))
     assert await services(served) == {"web": ("critical", 0, 1)}
 
@@ -65,8 +65,8 @@ async def test_a_node_that_is_down_takes_its_instances_with_it_and_one_with_a_wa
 async def test_maintenance_is_reported_with_its_reason(served: Served) -> None:
     begun = CheckDefinition("_service_maintenance:web", "", "critical", "web", notes="new disks")
     await served.cluster.apply(on("n1", "web", begun, check("critical", "web")))
-    (one,) = (await served.get("/v1/coordd/troubles")).json["Services"]
-    assert (one["Status"], one["Reason"]) == ("maintenance", "new disks")
+    (service,) = (await served.get("/v1/coordd/troubles")).json["Services"]
+    assert (service["Status"], service["Reason"]) == ("maintenance", "new disks")
     await served.cluster.apply(on("n2", "web", check("passing", "web")))
     assert await services(served) == {"web": ("maintenance", 1, 2)}
     await served.cluster.apply(on("n3", "web", check("warning", "web")))
@@ -77,10 +77,10 @@ async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) 
     served = Served(cluster)
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
     await served.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
-    assert await services(served) == {one.name: ("critical", 0, 1) for one in many}
+    assert await services(served) == {service.name: ("critical", 0, 1) for service in many}
 
 
-async def test_older_servers_report_the_last_of_many_by_their_checks_only(
+async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_FALLBACK_READS", 1)
@@ -103,12 +103,14 @@ async def test_waiters_share_one_read_even_after_a_long_wait(
     await asyncio.sleep(0.2)
     served.cluster.proxy.requests.clear()
     await served.cluster.apply(on("n1", "web", check("warning", "web")))
-    answers = await asyncio.wait_for(asyncio.gather(*waiting), 60)
-    assert {one.json["Services"][0]["Status"] for one in answers} == {"warning"}
+    responses = await asyncio.wait_for(asyncio.gather(*waiting), 60)
+    assert {item.json["Services"][0]["Status"] for item in responses} == {"warning"}
     reads = [
-        one for one in served.cluster.proxy.bodies if isinstance(one, Read) and one.query == ListServices(troubles=True)
+        item
+        for item in served.cluster.proxy.bodies
+        if isinstance(item, Read) and item.query == ListServices(troubles=True)
     ]
-    assert len(reads) <= 2  # the second for those that came while the first was under way
+    assert len(reads) <= 2  # waiters that arrive during the first read share a second one
 
 
 @pytest.mark.parametrize(
@@ -116,7 +118,9 @@ async def test_waiters_share_one_read_even_after_a_long_wait(
     [(on("n1", "web", check("warning", "web")), ("warning", 1, 1)), (on("n2", "web"), ("warning", 1, 2))],
     ids=["of a check", "an instance without checks"],
 )
-async def test_it_waits_for_a_change(cluster: UnitCluster, change: Register, expected: tuple[str, int, int]) -> None:
+async def test_blocking_query_wakes_on_a_health_change(
+    cluster: UnitCluster, change: Register, expected: tuple[str, int, int]
+) -> None:
     served = Served(cluster)
     await served.cluster.apply(on("n1", "web", check("critical", "web")))
     index = (await served.get("/v1/coordd/troubles")).index
@@ -124,7 +128,7 @@ async def test_it_waits_for_a_change(cluster: UnitCluster, change: Register, exp
     await asyncio.sleep(0.01)
     assert not waiting.done()
     await served.cluster.apply(change)
-    got = await asyncio.wait_for(waiting, 60)
-    (one,) = got.json["Services"]
-    assert (one["Status"], one["Serving"], one["Instances"]) == expected
-    assert got.index > index
+    response = await asyncio.wait_for(waiting, 60)
+    (service,) = response.json["Services"]
+    assert (service["Status"], service["Serving"], service["Instances"]) == expected
+    assert response.index > index
