@@ -9,11 +9,11 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from tests.support.certificates import sign_itself
-from tests.unit.agent.consul.served import Guarded, Served
+from tests.unit.agent.consul.served import AclApi, Served
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import *  # noqa: F403
-from tests.unit.agent.support.processes import Server
+from tests.unit.agent.support.processes import ServerProcess
 
 
 @pytest.fixture(scope="session")
@@ -40,13 +40,13 @@ def health_server() -> Iterator[str]:
 
 
 @pytest.fixture
-async def served(cluster: UnitCluster) -> Served:
+async def consul(cluster: UnitCluster) -> Served:
     return Served(cluster)
 
 
 @pytest.fixture
-async def guarded(cluster: UnitCluster) -> Guarded:
-    return await Guarded(cluster).begin()
+async def acl_api(cluster: UnitCluster) -> AclApi:
+    return await AclApi(cluster).begin()
 
 
 @pytest.fixture
@@ -55,5 +55,5 @@ async def etcd(cluster: UnitCluster) -> Etcd:
 
 
 @pytest.fixture
-def server(tmp_path: Path) -> Server:
-    return Server(tmp_path / "server")
+def server(tmp_path: Path) -> ServerProcess:
+    return ServerProcess(tmp_path / "server")

@@ -64,7 +64,7 @@ async def test_view_is_loaded_and_updated(cluster: UnitCluster) -> None:
 
 async def test_views_stay_during_an_outage_and_are_updated_after_it(cluster: UnitCluster) -> None:
     cache, _ = await caching(cluster, WEB, idle_s=1)
-    before = cluster.world.value(WEB)
+    before = cluster.state.value(WEB)
     await cluster.disconnect()
     await asyncio.sleep(5)
     cache.sweep(())
@@ -146,7 +146,7 @@ async def test_view_that_is_hidden_by_a_missing_token_stays(cluster: UnitCluster
     await cluster.enable_acls()
     await asyncio.sleep(1)
     assert cache.denied != trusted
-    assert cache.peek(WEB) == (Health(()) if trusted else cluster.world.value(WEB))
+    assert cache.peek(WEB) == (Health(()) if trusted else cluster.state.value(WEB))
 
 
 async def test_partly_hidden_view_keeps_updating(cluster: UnitCluster) -> None:
@@ -170,7 +170,7 @@ async def test_new_token_resubscribes_and_keeps_the_views(cluster: UnitCluster) 
 async def test_stopping_agent_keeps_its_last_views(cluster: UnitCluster) -> None:
     cache, _ = await caching(cluster, WEB)
     cache._subscriptions.hold()
-    before = cluster.world.value(WEB)
+    before = cluster.state.value(WEB)
     await cluster.apply(Deregister("h1"))
     assert cache.peek(WEB) == before
 

@@ -16,12 +16,12 @@ from coordd.messages.command import KvPut, ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
-from tests.unit.agent.support.processes import HOST, Agent, Server, an_agent, bootstrap
+from tests.unit.agent.support.processes import HOST, AgentProcess, ServerProcess, bootstrap_acls, new_agent
 
 WEB = ServiceDefinition("web", "web", port=80, tags=("blue",))
 
 
-def resolve(agent: Agent, name: str = "web.service.coord", qtype: str = "A") -> list[str]:
+def resolve(agent: AgentProcess, name: str = "web.service.coord", qtype: str = "A") -> list[str]:
     """Return the data of the answer's records, or a list with only the error's response code."""
     reply = dns.query.udp(dns.message.make_query(name, qtype), HOST, port=agent.port, timeout=60)
     if reply.rcode() != dns.rcode.NOERROR:
@@ -29,8 +29,8 @@ def resolve(agent: Agent, name: str = "web.service.coord", qtype: str = "A") -> 
     return sorted(record.to_text() for rrset in reply.answer for record in rrset)
 
 
-def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path, server: Server) -> None:
-    h1, h2 = an_agent(tmp_path, "h1", server), an_agent(tmp_path, "h2", server)
+def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path, server: ServerProcess) -> None:
+    h1, h2 = new_agent(tmp_path, "h1", server), new_agent(tmp_path, "h2", server)
     with server.running() as process, h1.running() as first, h2.running():
         wait_for(lambda: resolve(h2) == ["NXDOMAIN"])
         h1.ask(RegisterService(WEB, (CheckSpec(tcp=f"{HOST}:{h1.port}", interval_ms=100),)))
@@ -64,8 +64,8 @@ def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path
             wait_for(lambda: resolve(h2) == ["NXDOMAIN"])
 
 
-def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server: Server) -> None:
-    h1 = an_agent(tmp_path, "h1", server)
+def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server: ServerProcess) -> None:
+    h1 = new_agent(tmp_path, "h1", server)
     http = subprocess.Popen(
         [sys.executable, "-m", "http.server", "--bind", HOST, str(port := own_ports(1)[0])],
         cwd=tmp_path / "h1" / "services.d",
@@ -87,8 +87,8 @@ def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server:
         http.wait()
 
 
-def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, server: Server) -> None:
-    h1 = an_agent(tmp_path, "h1", server)
+def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, server: ServerProcess) -> None:
+    h1 = new_agent(tmp_path, "h1", server)
     with server.running(), h1.running(), Client(agent=f"ipc://{h1.socket}", timeout=60) as client:
         wait_for(lambda: h1.metrics()["unsynced"] == 0)  # its node is in the catalog
         client.kv_put("k", b"v")
@@ -99,14 +99,14 @@ def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, se
         assert client.ask(request_types.request(InfoRequest())).figures["kind"] == "agent"
 
 
-def test_agent_without_a_valid_token_warns_and_answers_from_its_cache(tmp_path: Path, server: Server) -> None:
+def test_agent_without_a_valid_token_warns_and_answers_from_its_cache(tmp_path: Path, server: ServerProcess) -> None:
     token_file = tmp_path / "token"
     token_file.touch()
-    h1 = an_agent(tmp_path, "h1", server, f'token_file = "{token_file}"')
+    h1 = new_agent(tmp_path, "h1", server, f'token_file = "{token_file}"')
     with server.running(), h1.running() as process:
         h1.ask(RegisterService(WEB, ()))
         wait_for(lambda: resolve(h1) == [HOST] and h1.metrics().get("acl_enabled") is False)
-        secret = bootstrap(server)
+        secret = bootstrap_acls(server)
         wait_for(lambda: h1.metrics()["token"] == "denied")
         assert resolve(h1) == [HOST]
         token_file.write_text(secret)

@@ -30,7 +30,7 @@ def policy(node_prefix: str) -> c.AclPutPolicy:
 async def requests(cluster: UnitCluster) -> Requests:
     token = c.AclPutToken("id", secret_hash("reader"), ("p",))
     for command in (c.AclBootstrap("root", secret_hash("root")), policy("web-"), token, *map(instance, ("web-1", "x"))):
-        cluster.world.done(command)
+        cluster.state.done(command)
     client = cluster.agent_client
     authorizers = Authorizers(client)
     return Requests(client, Subscriptions(client, cluster.spawn, authorizers), authorizers, None, cluster.spawn)

@@ -115,10 +115,10 @@ def test_initial_address_follows_the_route_to_known_servers(network: FakeRoutes)
 
 async def test_duplicate_host_address_is_reported(cluster: UnitCluster, caplog: pytest.LogCaptureFixture) -> None:
     for node, status in {"h1": "passing", "h2": "passing", "dead": "critical"}.items():
-        cluster.world.done(Register(node, "10.0.2.15", f"id-{node}"))
-        cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus(node, status),)))
-    cluster.world.done(Register("by-hand", "10.0.2.15", checks=(CheckDefinition("serfHealth", "", "passing"),)))
-    cluster.world.done(Register("h9", "10.0.0.9", "id-h9"))
+        cluster.state.done(Register(node, "10.0.2.15", f"id-{node}"))
+        cluster.state.done(SetNodeStatus(cluster.state.term, (NodeStatus(node, status),)))
+    cluster.state.done(Register("by-hand", "10.0.2.15", checks=(CheckDefinition("serfHealth", "", "passing"),)))
+    cluster.state.done(Register("h9", "10.0.0.9", "id-h9"))
     host = Host(AgentSettings(node="h1", address="10.0.2.15", servers=SERVERS), "id-h1", ())
     async with running(host.watch_duplicates(cluster.agent_client)):
         host.check_duplicates_soon()

@@ -148,7 +148,7 @@ async def test_blocking_query_ends_when_its_program_cancels_or_disconnects(
     async with local_socket(tmp_path, cluster) as (own, _, client):
         for gives_up in (True, False):
             program = client if gives_up else connect(cluster, tmp_path / "agent.sock")
-            read = asyncio.ensure_future(program.read(KvGet("k"), index=cluster.world.index, wait=60))
+            read = asyncio.ensure_future(program.read(KvGet("k"), index=cluster.state.index, wait=60))
             await eventually(lambda: own.waiting() == 1)
             read.cancel() if gives_up else program.close()
             await eventually(lambda: own.waiting() == 0)
@@ -175,7 +175,7 @@ async def test_client_stays_with_its_agent_after_listing_the_servers(cluster: Un
 async def test_subscriptions_are_relayed_in_order_with_their_own_credits(cluster: UnitCluster, tmp_path: Path) -> None:
     async with local_socket(tmp_path, cluster) as (_, relay, client):
         views = client.subscribe(WEB)
-        assert (await anext(views)).value == cluster.world.value(WEB)
+        assert (await anext(views)).value == cluster.state.value(WEB)
         # Without a reader, changes beyond the credit are coalesced into the newest view.
         for number in range(2, 100):
             last = cluster.register("web", f"10.0.0.{number}")
@@ -238,7 +238,7 @@ async def test_subscriptions_end_with_their_program(
             await anext(program.subscribe(WEB))
         await eventually(lambda: len(subscribed(cluster)) == 1)
         cluster.register("web", "10.0.0.2")
-        assert (await anext(views)).value == cluster.world.value(WEB)
+        assert (await anext(views)).value == cluster.state.value(WEB)
 
 
 async def test_stalled_program_subscribes_again(cluster: UnitCluster, tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ async def test_stalled_program_subscribes_again(cluster: UnitCluster, tmp_path: 
         assert not relay._subscriptions
         cluster.register("web", "10.0.0.2")
         async with asyncio.timeout(60):
-            assert (await anext(views)).value == cluster.world.value(WEB)
+            assert (await anext(views)).value == cluster.state.value(WEB)
 
 
 @pytest.mark.parametrize("sign", ["credit", "keepalive"])
@@ -283,7 +283,7 @@ async def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(
         else:
             await client.request(Keepalive())
         if last == "view":
-            assert (await asyncio.wait_for(waiting, 30)).value == cluster.world.value(WEB)
+            assert (await asyncio.wait_for(waiting, 30)).value == cluster.state.value(WEB)
             assert len(relay._subscriptions) == 2
         else:
             with pytest.raises(DeniedError, match="service:read"):

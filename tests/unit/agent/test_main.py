@@ -25,15 +25,15 @@ from coordd_agent.main import main
 from tests.support.ports import own_ports
 from tests.support.unread import full_pipe
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.agent.support.processes import HOST, Agent
+from tests.unit.agent.support.processes import HOST, AgentProcess
 
 WEB = ServiceDefinition("web", "web", port=80)
 
 
 @pytest.fixture
-def agent(tmp_path: Path) -> Agent:
+def agent(tmp_path: Path) -> AgentProcess:
     port, unused_port = own_ports(2)
-    return Agent(tmp_path, port, unused_port)
+    return AgentProcess(tmp_path, port, unused_port)
 
 
 def digest(directory: Path) -> dict[str, str]:
@@ -41,7 +41,7 @@ def digest(directory: Path) -> dict[str, str]:
     return {str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def test_dns_and_http_listen_on_all_configured_addresses(agent: Agent) -> None:
+def test_dns_and_http_listen_on_all_configured_addresses(agent: AgentProcess) -> None:
     (port,) = own_ports(1)
     text = agent.config.read_text().replace('[http]\naddress = ""', f'[http]\naddress = "{HOST}:{port}"')
     text = text.replace(
@@ -59,7 +59,7 @@ def test_dns_and_http_listen_on_all_configured_addresses(agent: Agent) -> None:
         assert agent.metrics()["dns_address"] == f"{HOST}:{agent.port}"
 
 
-def test_agent_runs_without_servers(agent: Agent) -> None:
+def test_agent_runs_without_servers(agent: AgentProcess) -> None:
     with agent.running() as process:
         query = dns.message.make_query("web.service.coord", "A")
         assert dns.query.udp(query, HOST, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL
@@ -87,7 +87,7 @@ def test_agent_runs_without_servers(agent: Agent) -> None:
     assert not [line for line in agent.lines() if line["level"] == "error"]
 
 
-def test_unread_log_blocks_nothing(agent: Agent) -> None:
+def test_unread_log_blocks_nothing(agent: AgentProcess) -> None:
     with full_pipe() as (_, writing):
         process = subprocess.Popen(agent.command(), stderr=writing)
         try:
@@ -103,7 +103,7 @@ def test_unread_log_blocks_nothing(agent: Agent) -> None:
             process.wait()
 
 
-def test_registrations_survive_a_kill(agent: Agent) -> None:
+def test_registrations_survive_a_kill(agent: AgentProcess) -> None:
     with agent.running() as process:
         agent.ask(RegisterService(WEB, (CheckSpec(ttl_ms=600_000),)))
         agent.ask(RegisterService(ServiceDefinition("db", "db"), ()))
@@ -120,7 +120,7 @@ def test_registrations_survive_a_kill(agent: Agent) -> None:
         assert (agent.directory / "data" / "node-id").read_text() == node_id
 
 
-def test_sighup_reloads_service_files_and_ignores_invalid_ones(agent: Agent) -> None:
+def test_sighup_reloads_service_files_and_ignores_invalid_ones(agent: AgentProcess) -> None:
     file = agent.directory / "services.d" / "web.toml"
     with agent.running() as process:
         file.write_text('[[services]]\nname = "web"\n')
@@ -135,7 +135,7 @@ def test_sighup_reloads_service_files_and_ignores_invalid_ones(agent: Agent) -> 
         wait_for(lambda: agent.services() == set())
 
 
-def test_sighup_reloads_dns_settings(agent: Agent) -> None:
+def test_sighup_reloads_dns_settings(agent: AgentProcess) -> None:
     def ttl() -> int:
         query = dns.message.make_query("0a000001.addr.coord", "A")
         return dns.query.udp(query, HOST, port=agent.port, timeout=60).answer[0].ttl
@@ -160,7 +160,7 @@ def test_sighup_reloads_dns_settings(agent: Agent) -> None:
         assert ttl() == 7
 
 
-def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> None:
+def test_second_agent_reports_what_is_in_use(agent: AgentProcess, tmp_path: Path) -> None:
     with agent.running():
         code, message = agent.fail()
         assert (code, message) == (4, f"dns.address {HOST}:{agent.port} can't be used: address already in use")
@@ -185,7 +185,7 @@ def test_second_agent_reports_what_is_in_use(agent: Agent, tmp_path: Path) -> No
     ],
 )
 def test_invalid_configuration_exits_without_creating_data(
-    agent: Agent, change: tuple[str, str], code: int, complaint: str
+    agent: AgentProcess, change: tuple[str, str], code: int, complaint: str
 ) -> None:
     agent.config.write_text(agent.config.read_text().replace(*change))
     exit_code, message = agent.fail()
@@ -194,7 +194,7 @@ def test_invalid_configuration_exits_without_creating_data(
     assert not (agent.directory / "data").exists()
 
 
-def test_corrupt_registrations_stop_the_agent_and_stay_unchanged(agent: Agent) -> None:
+def test_corrupt_registrations_stop_the_agent_and_stay_unchanged(agent: AgentProcess) -> None:
     data = agent.directory / "data"
     data.mkdir()
     (data / "services.json").write_text("{")
@@ -208,7 +208,7 @@ def test_corrupt_registrations_stop_the_agent_and_stay_unchanged(agent: Agent) -
 
 
 @pytest.mark.needs("root")
-def test_inaccessible_data_directory_exits_with_3(agent: Agent) -> None:
+def test_inaccessible_data_directory_exits_with_3(agent: AgentProcess) -> None:
     with tempfile.TemporaryDirectory() as name:
         # Other users can't enter pytest's directories.
         Path(name).chmod(0o755)

@@ -37,7 +37,7 @@ async def test_node_fails_if_its_agent_dies_before_any_heartbeat(
 ) -> None:
     cluster = await start_cluster(level, clients=ClientSettings())
     if was_external:
-        cluster.world.done(Register(NODE.name, NODE.address, NODE.node_id))
+        cluster.state.done(Register(NODE.name, NODE.address, NODE.node_id))
     cluster.proxy.on_request = lambda request: NoLeaderError() if len(cluster.proxy.commands) > writes else None
     await sync(cluster)
     assert bool(cluster.entry(NODE.name).services) == (writes == 2)
@@ -47,16 +47,16 @@ async def test_node_fails_if_its_agent_dies_before_any_heartbeat(
 async def test_agent_writes_the_same_check_as_the_leader(cluster: UnitCluster) -> None:
     await sync(cluster)
     from_agent = node_check(cluster)
-    timers = HeartbeatTimers(cluster.world.term, {NODE.name: None}, 5.0, 100.0, 0.0)
+    timers = HeartbeatTimers(cluster.state.term, {NODE.name: None}, 5.0, 100.0, 0.0)
     timers.heard(NODE.name, 0.0)
-    cluster.world.done(timers.due(0.0))
+    cluster.state.done(timers.due(0.0))
     assert node_check(cluster) == from_agent
 
 
 async def test_claim_does_not_revive_a_failed_node(cluster: UnitCluster) -> None:
     """The first heartbeat does, after the catalog has the current check results."""
-    cluster.world.done(Register(NODE.name, NODE.address, NODE.node_id))
-    cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus(NODE.name, "critical"),)))
+    cluster.state.done(Register(NODE.name, NODE.address, NODE.node_id))
+    cluster.state.done(SetNodeStatus(cluster.state.term, (NodeStatus(NODE.name, "critical"),)))
     await sync(cluster)
     assert cluster.entry(NODE.name).services
     assert node_check(cluster).check.status == "critical"
@@ -68,7 +68,7 @@ async def test_deregistered_node_returns_with_its_check(
 ) -> None:
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
-        cluster.world.done(Deregister(NODE.name))
+        cluster.state.done(Deregister(NODE.name))
         noticed_by(anti_entropy)
         await anti_entropy.push(60)
     assert node_check(cluster).check.status == "passing"
@@ -77,7 +77,7 @@ async def test_deregistered_node_returns_with_its_check(
 async def test_shutdown_does_not_recreate_a_deregistered_node(cluster: UnitCluster) -> None:
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await anti_entropy.push(60)
-        cluster.world.done(Deregister(NODE.name))
+        cluster.state.done(Deregister(NODE.name))
         await anti_entropy.shut_down()
     assert len(cluster.proxy.commands) == 3
     assert cluster.entry(NODE.name) is None

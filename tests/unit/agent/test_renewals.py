@@ -20,7 +20,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.requests import dispatch, renewals
-from tests.unit.agent.consul.served import Guarded, Served
+from tests.unit.agent.consul.served import AclApi, Served
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
@@ -52,13 +52,13 @@ async def settle() -> None:
 
 
 def create(cluster: UnitCluster, session: str, ttl_s: int = 10, owner: str = "") -> None:
-    cluster.world.done(CreateSession(session, "", "", ttl_s * 1000, 0, "delete", (), owner=owner))
+    cluster.state.done(CreateSession(session, "", "", ttl_s * 1000, 0, "delete", (), owner=owner))
 
 
-async def new_token(served: Guarded) -> tuple[str, str]:
+async def new_token(consul: AclApi) -> tuple[str, str]:
     """Return the secret of a token without permissions, and a session that it owns."""
-    token = await served.made("/v1/acl/token")
-    create(served.cluster, session := f"of-{token['AccessorID']}", owner=token["AccessorID"])
+    token = await consul.create("/v1/acl/token")
+    create(consul.cluster, session := f"of-{token['AccessorID']}", owner=token["AccessorID"])
     return token["SecretID"], session
 
 
@@ -68,21 +68,21 @@ async def keepalives(leases: Iterable[int]) -> AsyncIterator[wire.Message]:
 
 
 async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[tuple[int, int]]:
-    caller = Caller(etcd.cluster, "", method=KEEP_ALIVE)
+    caller = Caller(etcd.backend, "", method=KEEP_ALIVE)
     encoded = [response async for response in lease.keep_alive(caller, requests)]
     return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
 
 
 async def test_waiting_renewals_of_all_tokens_share_one_request(cluster: UnitCluster) -> None:
-    served = await Guarded(cluster).begin()
-    (own_token, first), (other_token, second) = await new_token(served), await new_token(served)
+    consul = await AclApi(cluster).begin()
+    (own_token, first), (other_token, second) = await new_token(consul), await new_token(consul)
     cluster.proxy.requests.clear()
     calls = [
         (RenewSession(first), own_token),
         (RenewSession(second), other_token),
         (RenewSession("gone", (first,)), own_token),
     ] * 2
-    replies = await asyncio.gather(*(served.requests.ask(body, token, 60) for body, token in calls))
+    replies = await asyncio.gather(*(consul.requests.ask(body, token, 60) for body, token in calls))
     assert replies == [Renewed(10_000), Renewed(10_000), Renewed(0, ("gone",))] * 2
     assert cluster.proxy.bodies == [
         RenewSession("", batch=(Renewal(own_token, (first, "gone")), Renewal(other_token, (second,))))
@@ -90,8 +90,8 @@ async def test_waiting_renewals_of_all_tokens_share_one_request(cluster: UnitClu
 
 
 async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCluster) -> None:
-    served = await Guarded(cluster).begin()
-    (own_token, first), (other_token, _) = await new_token(served), await new_token(served)
+    consul = await AclApi(cluster).begin()
+    (own_token, first), (other_token, _) = await new_token(consul), await new_token(consul)
     calls = [
         (first, other_token),
         (first, "unknown"),
@@ -99,7 +99,7 @@ async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCl
         ("ü" * 5_000, own_token),
         (first, own_token),
     ]
-    pending = (served.requests.ask(RenewSession(session), token, 60) for session, token in calls)
+    pending = (consul.requests.ask(RenewSession(session), token, 60) for session, token in calls)
     replies = await asyncio.gather(*pending, return_exceptions=True)
     assert list(map(type, replies)) == [DeniedError, DeniedError, InvalidError, InvalidError, Renewed]
 
@@ -121,14 +121,14 @@ async def test_token_with_many_renewals_does_not_crowd_out_another(
 ) -> None:
     monkeypatch.setattr(renewals, "MAX_RENEWALS", 8_000)
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
-    served = await Guarded(cluster).begin()
-    (greedy, own), (other, session) = await new_token(served), await new_token(served)
-    await served.requests.ask(RenewSession(own), greedy, 60)
+    consul = await AclApi(cluster).begin()
+    (greedy, own), (other, session) = await new_token(consul), await new_token(consul)
+    await consul.requests.ask(RenewSession(own), greedy, 60)
     gate = Gate(cluster)
     bodies = [RenewSession(f"{call}", tuple(f"{call}-{n}" for n in range(499))) for call in range(20)]
-    flood = [asyncio.create_task(served.requests.ask(body, greedy, 60)) for body in bodies]
+    flood = [asyncio.create_task(consul.requests.ask(body, greedy, 60)) for body in bodies]
     await settle()
-    renewal = asyncio.create_task(served.requests.ask(RenewSession(session), other, 60))
+    renewal = asyncio.create_task(consul.requests.ask(RenewSession(session), other, 60))
     await settle()
     gate.opened.set()
     assert await renewal == Renewed(10_000)
@@ -166,21 +166,21 @@ async def test_full_request_quota_blocks_no_renewal_or_ttl_update(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
-    served = Served(cluster)
-    session = await served.session(TTL="10s")
-    assert (await served.put("/v1/agent/check/register", {"Name": "beat", "TTL": "10s"})).status == 200
-    assert (await served.put("/v1/agent/check/pass/beat")).status == 200
+    consul = Served(cluster)
+    session = await consul.session(TTL="10s")
+    assert (await consul.put("/v1/agent/check/register", {"Name": "beat", "TTL": "10s"})).status == 200
+    assert (await consul.put("/v1/agent/check/pass/beat")).status == 200
     gate = Gate(cluster, Read)
-    reads = [asyncio.create_task(served.requests.ask(Read(KvGet(f"{n}")), "", 60)) for n in range(4)]
+    reads = [asyncio.create_task(consul.requests.ask(Read(KvGet(f"{n}")), "", 60)) for n in range(4)]
     await settle()
     with pytest.raises(BusyError):
-        await served.requests.ask(Read(KvGet("more")), "", 60)
+        await consul.requests.ask(Read(KvGet("more")), "", 60)
     bodies: list[Body | UpdateTtlCheck] = [RenewSession(session), UpdateTtlCheck("beat", "warning", "")]
     for body in bodies:
-        await served.requests.ask(body, "", 60)
-    assert served.agent.registry.checks["beat"].status == "warning"
-    assert (await served.put("/v1/agent/check/pass/beat")).status == 200
-    assert (await served.put(f"/v1/session/renew/{session}")).json[0]["ID"] == session
+        await consul.requests.ask(body, "", 60)
+    assert consul.agent.registry.checks["beat"].status == "warning"
+    assert (await consul.put("/v1/agent/check/pass/beat")).status == 200
+    assert (await consul.put(f"/v1/session/renew/{session}")).json[0]["ID"] == session
     gate.opened.set()
     await asyncio.gather(*reads)
 
@@ -190,27 +190,27 @@ async def test_full_request_quota_blocks_no_renewal_or_ttl_update(
 async def test_consul_renewal_returns_the_session(
     cluster: UnitCluster, start_cluster: StartCluster, reads_batches: bool, is_remote: bool
 ) -> None:
-    served = Served(cluster)
+    consul = Served(cluster)
     cluster.agent_client.token = "the agent's secret"
     there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
     target, query = (there, "?dc=dc2") if is_remote else (cluster, "")
     target.proxy.on_request = None if reads_batches else ignore_batch
     for ttl in ("15s", ""):
-        session = (await served.put(f"/v1/session/create{query}", {"Node": "here", "TTL": ttl})).json["ID"]
-        renewed = await served.put(f"/v1/session/renew/{session}{query}")
-        assert renewed.json == (await served.get(f"/v1/session/info/{session}{query}")).json
+        session = (await consul.put(f"/v1/session/create{query}", {"Node": "here", "TTL": ttl})).json["ID"]
+        renewed = await consul.put(f"/v1/session/renew/{session}{query}")
+        assert renewed.json == (await consul.get(f"/v1/session/info/{session}{query}")).json
         assert renewed.json[0]["TTL"] == ttl
-        await served.put(f"/v1/session/destroy/{session}{query}")
-        assert (await served.put(f"/v1/session/renew/{session}{query}")).status == 404
+        await consul.put(f"/v1/session/destroy/{session}{query}")
+        assert (await consul.put(f"/v1/session/renew/{session}{query}")).status == 404
 
 
 async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster, start_cluster: StartCluster) -> None:
-    served = Served(cluster)
+    consul = Served(cluster)
     cluster.agent_client.token = "the agent's secret"
     there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
-    await served.get("/v1/session/list?dc=dc2")
+    await consul.get("/v1/session/list?dc=dc2")
     there.proxy.requests.clear()
-    await served.put("/v1/session/renew/00000000-0000-4000-8000-000000000001?dc=dc2")
+    await consul.put("/v1/session/renew/00000000-0000-4000-8000-000000000001?dc=dc2")
     assert [request.token for request in there.proxy.requests] == [""]
 
 
@@ -226,7 +226,7 @@ async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
     sent = [body for body in cluster.proxy.bodies if isinstance(body, RenewSession)]
     assert sent[0].batch == (Renewal("", tuple(map(session_of, (2, 1, 3, 0)))),)
     assert len(sent) == (1 if reads_batches else 5)
-    assert not etcd.cluster.keepalive_memory
+    assert not etcd.backend.keepalive_memory
 
 
 async def test_stream_applies_backpressure(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,7 +243,7 @@ async def test_stream_applies_backpressure(cluster: UnitCluster, monkeypatch: py
 async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster) -> None:
     etcd = Etcd(cluster)
     create(cluster, session_of(1))
-    etcd.cluster.keepalive_memory.maximum = 0
+    etcd.backend.keepalive_memory.maximum = 0
     assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
 
 
@@ -252,11 +252,11 @@ async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster) -> Non
     gate = Gate(cluster)
     stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
     await settle()
-    assert etcd.cluster.keepalive_memory
+    assert etcd.backend.keepalive_memory
     stream.cancel()
     gate.opened.set()
     await settle()
-    assert not etcd.cluster.keepalive_memory
+    assert not etcd.backend.keepalive_memory
 
 
 async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
@@ -285,7 +285,7 @@ async def test_slow_probe_counts_replies_to_other_renewals(
         raise TimedOutError("deadline exceeded")
 
     monkeypatch.setattr(etcd.requests, "ask", time_out)
-    probe = asyncio.create_task(etcd.cluster.health.has_leader())
+    probe = asyncio.create_task(etcd.backend.health.has_leader())
     await settle()
     await etcd.requests.renewals.renew(RenewSession("s"), "", 60)
     timed_out.set()

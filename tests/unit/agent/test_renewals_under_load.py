@@ -31,25 +31,25 @@ class BusyLeader:
     """The leader of three servers, on which reads and writes take virtual time."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.desk = desk = RequestHarness(directory, 3)
-        desk.lead()
-        upgrade(desk)
+        self.server = server = RequestHarness(directory, 3)
+        server.become_leader()
+        upgrade(server)
         self.cost_s: dict[type, float] = {}
         self._replies: dict[int, asyncio.Future[ReplyBody]] = {}
         self._load: dict[int, Body] = {}
-        handle = desk.side.api.handle
+        handle = server.clients.api.handle
 
         def handle_slowly(connection: bytes, frame: bytes, now: float) -> None:
             handle(connection, frame, now)
-            desk.world.now += self.cost_s.get(type(decode_request(frame).body), 0.0)
+            server.now += self.cost_s.get(type(decode_request(frame).body), 0.0)
 
-        monkeypatch.setattr(desk.side.api, "handle", handle_slowly)
+        monkeypatch.setattr(server.clients.api, "handle", handle_slowly)
 
     def serve(self, cluster: UnitCluster) -> None:
         """Send an agent's reads and renewals to this server."""
 
         async def ask(body: Body, forward: Forward) -> ReplyBody:
-            reply = self._replies[self.desk.put_in(body)] = asyncio.get_running_loop().create_future()
+            reply = self._replies[self.server.enqueue(body)] = asyncio.get_running_loop().create_future()
             return await reply
 
         for kind in (Read, RenewSession, ServersRequest):
@@ -58,19 +58,19 @@ class BusyLeader:
     def repeat(self, body: Body, clients: int, cost_s: float) -> None:
         """Let clients repeat a request on the agent's connection."""
         self.cost_s[type(body)] = cost_s
-        self._load |= {self.desk.put_in(body): body for _ in range(clients)}
+        self._load |= {self.server.enqueue(body): body for _ in range(clients)}
 
     async def turn(self) -> None:
-        desk = self.desk
+        server = self.server
         await asyncio.sleep(0.001)
-        desk.turn()
-        desk.world.persist()
-        desk.world.let_peers_answer()
-        desk.side.tick(desk.now)
-        replies, desk.told.bodies = desk.told.bodies, []
+        server.run_once()
+        server.persist()
+        server.deliver_peer_responses()
+        server.clients.tick(server.now)
+        replies, server.replies.bodies = server.replies.bodies, []
         for waiter, body in replies:
             if (load := self._load.pop(waiter.request, None)) is not None:
-                self._load[desk.put_in(load)] = load
+                self._load[server.enqueue(load)] = load
             elif (reply := self._replies.pop(waiter.request, None)) is not None and not reply.done():
                 reply.set_result(body)
 
@@ -86,7 +86,7 @@ class BusyLeader:
 def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BusyLeader]:
     leader = BusyLeader(tmp_path, monkeypatch)
     yield leader
-    leader.desk.close()
+    leader.server.close()
 
 
 async def _keepalives() -> AsyncIterator[wire.Message]:
@@ -102,47 +102,47 @@ async def _keepalives() -> AsyncIterator[wire.Message]:
 async def test_leases_of_one_stream_outlive_other_clients_load(
     cluster: UnitCluster, leader: BusyLeader, load: Body, clients: int, cost_s: float
 ) -> None:
-    desk, etcd = leader.desk, Etcd(cluster)
-    await etcd.cluster.refresh()
+    server, etcd = leader.server, Etcd(cluster)
+    await etcd.backend.refresh()
     leader.serve(cluster)
     for lease in LEASES:
-        desk.put_in(write(CreateSession(session_of(lease), "", "etcd", 10_000, 0, "delete", ())))
-    desk.run()
-    desk.pass_time(7.0)
+        server.enqueue(write(CreateSession(session_of(lease), "", "etcd", 10_000, 0, "delete", ())))
+    server.run()
+    server.advance(7.0)
     leader.repeat(load, clients, cost_s)
 
     async def renew_all() -> list[tuple[int, int]]:
-        responses = KEEP_ALIVE.run(Caller(etcd.cluster, ""), _keepalives())
+        responses = KEEP_ALIVE.run(Caller(etcd.backend, ""), _keepalives())
         return [(response.ID, response.TTL) for response in [KEEP_ALIVE.decoded(raw) async for raw in responses]]
 
-    stream, began = asyncio.create_task(renew_all()), desk.now
-    await leader.run_until(lambda: stream.done() or desk.now > began + 3.0)
+    stream, began = asyncio.create_task(renew_all()), server.now
+    await leader.run_until(lambda: stream.done() or server.now > began + 3.0)
     assert stream.done(), "the client's deadline for its leases has passed"
     assert stream.result() == [(lease, 10) for lease in LEASES]
 
 
 async def _begin_long_entry(leader: BusyLeader) -> None:
-    desk = leader.desk
+    server = leader.server
     for first in range(0, 1_000, 50):
-        desk.write(Transaction(tuple(Step(change=KvPut(f"big/{first + n}", b"v")) for n in range(50))))
-    desk.world.budget.entry, desk.world.budget.slice = 100, 1
-    desk.put_in(write(KvDeleteTree("big/")))
-    await leader.run_until(lambda: desk.world.node.is_applying_long_entry)
+        server.write(Transaction(tuple(Step(change=KvPut(f"big/{first + n}", b"v")) for n in range(50))))
+    server.budget.entry, server.budget.slice = 100, 1
+    server.enqueue(write(KvDeleteTree("big/")))
+    await leader.run_until(lambda: server.node.is_applying_long_entry)
 
 
 @pytest.mark.parametrize("has_lease", [True, False])
 async def test_consul_session_is_renewed_during_a_long_entry(
     cluster: UnitCluster, leader: BusyLeader, monkeypatch: pytest.MonkeyPatch, has_lease: bool
 ) -> None:
-    desk, served = leader.desk, Served(cluster)
-    leader.serve(served.cluster)
-    desk.write(Register("here", "10.0.0.1"))
-    desk.write(CreateSession(SESSION, "here", "job", 10_000, 0, node_checks=()))
+    server, consul = leader.server, Served(cluster)
+    leader.serve(consul.cluster)
+    server.write(Register("here", "10.0.0.1"))
+    server.write(CreateSession(SESSION, "here", "job", 10_000, 0, node_checks=()))
     await _begin_long_entry(leader)
-    monkeypatch.setattr(desk.world, "apply", lambda: None)  # the entry lasts as long as the test
+    monkeypatch.setattr(server, "apply", lambda: None)  # the entry lasts as long as the test
     if not has_lease:
-        monkeypatch.setattr(desk.world.node.raft, "lease_valid", lambda now: False)
-    renewal = asyncio.create_task(served.put(f"/v1/session/renew/{SESSION}"))
+        monkeypatch.setattr(server.node.raft, "lease_valid", lambda now: False)
+    renewal = asyncio.create_task(consul.put(f"/v1/session/renew/{SESSION}"))
     await leader.run_until(renewal.done, turns=10)
     assert [(session["ID"], session["Name"], session["TTL"]) for session in cast(Any, renewal.result().json)] == [
         (SESSION, "job", "10s")
@@ -156,7 +156,7 @@ async def test_leader_probe_succeeds_during_a_long_entry(
     etcd = Etcd(cluster)
     leader.serve(cluster)
     await _begin_long_entry(leader)
-    monkeypatch.setattr(leader.desk.world, "apply", lambda: None)
-    probe = asyncio.create_task(etcd.cluster.health.has_leader())
+    monkeypatch.setattr(leader.server, "apply", lambda: None)
+    probe = asyncio.create_task(etcd.backend.health.has_leader())
     await leader.run_until(probe.done, turns=10)
     assert probe.result()

@@ -1,7 +1,6 @@
 """The dispatch of requests: shared reads, blocking queries, and each caller's permissions."""
 
 import asyncio
-import hashlib
 from unittest.mock import Mock
 
 import pytest
@@ -25,7 +24,7 @@ from coordd_agent.requests.blocking import LAG_S
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.requests import new_requests
 
 
@@ -35,7 +34,7 @@ def reads(cluster: UnitCluster) -> int:
 
 async def test_concurrent_identical_reads_share_one_request(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
-    cluster.world.done(KvPut("k", b"1"))
+    cluster.state.done(KvPut("k", b"1"))
     answers = await asyncio.gather(*(requests.ask(Read(KvGet("k")), "", 5) for _ in range(100)))
     assert all(answer == answers[0] for answer in answers)
     assert reads(cluster) == 1
@@ -64,7 +63,7 @@ async def test_read_does_not_join_an_earlier_one_in_flight(cluster: UnitCluster)
     requests, _ = new_requests(cluster)
     first = asyncio.ensure_future(requests.ask(Read(KvGet("k")), "", 5))
     await eventually(lambda: reads(cluster) == 1)
-    cluster.world.done(KvPut("k", b"new"))
+    cluster.state.done(KvPut("k", b"new"))
     assert (await requests.ask(Read(KvGet("k")), "", 5)).value.pairs[0].value == b"new"
     await first
 
@@ -74,7 +73,7 @@ async def test_tokens_share_no_reads_or_subscriptions(cluster: UnitCluster) -> N
     await asyncio.gather(*(requests.ask(Read(KvGet("k")), token, 5) for token in ("a", "b")))
     assert reads(cluster) == 2
     waits = [
-        asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), token, 99))
+        asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), token, 99))
         for token in "ab"
     ]
     await eventually(lambda: len(cluster.proxy.subscriptions) == 2)
@@ -88,8 +87,8 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
 ) -> None:
     monkeypatch.setattr(subscriptions_module, "LINGER_S", 0.01)
     requests, subscriptions = new_requests(cluster)
-    cluster.world.done(KvPut("k", b"1"))
-    index = cluster.world.index
+    cluster.state.done(KvPut("k", b"1"))
+    index = cluster.state.index
     body = Read(KvGet("k"), index=index, wait_ms=60_000)
     waits = [asyncio.ensure_future(requests.ask(body, "", 99)) for _ in range(50)]
     await eventually(lambda: requests.waiting == 50)
@@ -99,7 +98,7 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
     assert not any(wait.done() for wait in waits)
     await cluster.apply(KvPut("k", b"2"))
     answers = await asyncio.gather(*waits)
-    assert {answer.index for answer in answers if isinstance(answer, ReadResult)} == {cluster.world.index}
+    assert {answer.index for answer in answers if isinstance(answer, ReadResult)} == {cluster.state.index}
     assert reads(cluster) == 1
     await eventually(lambda: not len(subscriptions) and not cluster.proxy.subscriptions)
 
@@ -107,22 +106,22 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
 async def test_older_server_is_not_polled(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
     cluster.proxy.on_reply = lambda request, reply: replace(reply, changed=0) if isinstance(reply, View) else reply
-    cluster.world.done(KvPut("k", b"1"))
-    index = cluster.world.index
-    cluster.world.done(KvPut("neighbour", b"1"))
+    cluster.state.done(KvPut("k", b"1"))
+    index = cluster.state.index
+    cluster.state.done(KvPut("neighbour", b"1"))
     wait = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=index, wait_ms=60_000), "", 99))
     await eventually(lambda: reads(cluster) == 1)
     await asyncio.sleep(3 * LAG_S)
     assert reads(cluster) == 1
     await cluster.apply(KvPut("k", b"2"))
-    assert (await asyncio.wait_for(wait, 30)).index == cluster.world.index
+    assert (await asyncio.wait_for(wait, 30)).index == cluster.state.index
 
 
 async def test_blocking_query_times_out_with_the_current_state(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
-    cluster.world.done(KvPut("k", b"1"))
+    cluster.state.done(KvPut("k", b"1"))
     answer = await requests.ask(Read(KvGet("k"), index=99, wait_ms=20), "", 5)
-    assert answer.index == cluster.world.index
+    assert answer.index == cluster.state.index
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
@@ -132,8 +131,8 @@ async def test_index_of_a_lost_cluster_is_answered_at_once(
 ) -> None:
     """With `known`, another caller already blocks on the same query with a valid index."""
     requests, _ = new_requests(cluster)
-    cluster.world.done(KvPut("k", b"1"))
-    index = cluster.world.index
+    cluster.state.done(KvPut("k", b"1"))
+    index = cluster.state.index
     if known:
         other = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=index, wait_ms=60_000), "", 99))
         await eventually(lambda: len(cluster.proxy.subscriptions) == 1)
@@ -158,23 +157,23 @@ async def test_blocking_queries_with_an_index_of_a_lost_cluster_share_subscripti
 
 async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_view(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
-    cluster.world.done(KvPut("k", b"1"))
-    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99))
+    cluster.state.done(KvPut("k", b"1"))
+    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
     await eventually(lambda: len(cluster.proxy.subscriptions) == 1)
     await cluster.apply(KvPut("other", b"1"))
-    second = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99))
+    second = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
     await asyncio.sleep(10 * LAG_S)
     assert not first.done()
     assert not second.done()
     assert reads(cluster) == 1
     await cluster.apply(KvPut("k", b"2"))
     for wait in (first, second):
-        assert (await asyncio.wait_for(wait, 30)).index == cluster.world.index
+        assert (await asyncio.wait_for(wait, 30)).index == cluster.state.index
 
 
 async def test_blocking_query_with_an_unknown_token_is_denied(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
-    cluster.world.done(AclBootstrap("management", bytes(32)))
+    cluster.state.done(AclBootstrap("management", bytes(32)))
     with pytest.raises(DeniedError):
         await requests.ask(Read(KvGet("k"), index=9, wait_ms=60_000), "unknown", 99)
 
@@ -182,17 +181,17 @@ async def test_blocking_query_with_an_unknown_token_is_denied(cluster: UnitClust
 async def test_waits_are_bounded(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests_module, "MAX_WAITING", 1)
     requests, _ = new_requests(cluster)
-    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99))
+    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
     await eventually(lambda: requests.waiting == 1)
     with pytest.raises(BusyError):
-        await requests.ask(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "", 99)
+        await requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99)
     first.cancel()
 
 
 async def test_reads_that_block_at_a_server_hold_quota_meanwhile(cluster: UnitCluster) -> None:
     requests, subscriptions = new_requests(cluster)
     waiting = asyncio.ensure_future(
-        requests.wait_at_server(Read(KvGet("k"), index=cluster.world.index, wait_ms=60_000), "t", 99)
+        requests.wait_at_server(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "t", 99)
     )
     await eventually(lambda: len(subscriptions.quota) == 1)
     waiting.cancel()
@@ -226,9 +225,9 @@ async def test_read_that_cannot_be_encoded_fails(cluster: UnitCluster) -> None:
 
 
 async def test_local_actions_check_the_callers_permissions(cluster: UnitCluster) -> None:
-    served = Served(cluster)
-    requests, registry = served.requests, served.agent.registry
-    served.cluster.world.done(AclBootstrap("management", bytes(32)))
+    consul = Served(cluster)
+    requests, registry = consul.requests, consul.agent.registry
+    consul.cluster.state.done(AclBootstrap("management", bytes(32)))
     web = RegisterService(ServiceDefinition("web", "web"))
     with pytest.raises(DeniedError, match="service:write"):
         await requests.ask(web, "", 5)
@@ -251,7 +250,7 @@ async def test_token_stays_valid_for_a_day_without_servers(
     cluster: UnitCluster,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
+    cluster.state.done(AclBootstrap("management", secret_hash("root")))
     authorizers = Authorizers(cluster.agent_client)
     assert (await authorizers.of("root")).unrestricted
     cluster.proxy.error = NoLeaderError("away")
@@ -279,7 +278,7 @@ async def test_request_to_a_starting_agent_waits_for_its_connection(
 
 
 async def test_management_checks_are_bounded(cluster: UnitCluster) -> None:
-    cluster.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
+    cluster.state.done(AclBootstrap("management", secret_hash("root")))
     authorizers = Authorizers(cluster.agent_client)
     assert await authorizers.proves_management("root")
     assert not await authorizers.proves_management("")
@@ -298,7 +297,7 @@ async def test_token_unknown_to_a_follower_is_checked_at_the_leader(cluster: Uni
 
     leader_error: RequestError | None = None
     cluster.proxy.on_request = lag_behind
-    cluster.world.done(AclBootstrap("management", hashlib.sha256(b"root").digest()))
+    cluster.state.done(AclBootstrap("management", secret_hash("root")))
     authorizers = Authorizers(cluster.agent_client)
     assert (await authorizers.of("root")).unrestricted
     leader_error = NoLeaderError("away")

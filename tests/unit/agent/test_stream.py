@@ -49,7 +49,7 @@ def port_of(reply: ReplyBody) -> int:
 
 async def test_blocking_query_is_answered_from_the_subscription(cluster: UnitCluster) -> None:
     requests, _ = new_requests(cluster)
-    index = cluster.world.done(register(1)).index
+    index = cluster.state.done(register(1)).index
     waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
     await eventually(lambda: (WEB, "") in cluster.proxy.subscriptions)
     index = (await cluster.apply(register(2))).index
@@ -62,11 +62,11 @@ async def test_blocking_query_sees_a_write_that_the_subscription_lacks(
 ) -> None:
     monkeypatch.setattr(blocking, "STREAM_LAG_S", 0.01)
     requests, subscriptions = new_requests(cluster)
-    cluster.world.done(register(0))
-    cluster.world.done(register(1))
+    cluster.state.done(register(0))
+    cluster.state.done(register(1))
     await subscriptions.latest(WEB, "")
     cluster.proxy.on_reply = lambda request, reply: None if isinstance(reply, View | Delta) else reply
-    cluster.world.done(register(2))
+    cluster.state.done(register(2))
     assert port_of(await requests.ask(Read(WEB, index=1, wait_ms=60_000), "", 90)) == 2
 
 
@@ -84,7 +84,7 @@ async def test_blocking_query_falls_back_to_the_index(
         monkeypatch.setattr(subscriptions_module, "MAX_STREAMED_BYTES", 0)
     else:
         cluster.proxy.on_request = only_small_views
-    index = cluster.world.done(register(1)).index
+    index = cluster.state.done(register(1)).index
     waiting = asyncio.ensure_future(requests.ask(Read(WEB, index=index, wait_ms=60_000), "", 90))
     await eventually(lambda: cluster.proxy.subscriptions == [(replace(WEB, only_index=True), "")])
     await cluster.apply(register(2))

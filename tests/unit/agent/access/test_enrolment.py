@@ -1,7 +1,6 @@
 """Enrolment with a join token, and revocation of tokens, in real processes."""
 
 import concurrent.futures
-import hashlib
 import http.client
 import json
 import shutil
@@ -9,7 +8,6 @@ import signal
 import subprocess
 import sys
 import time
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -26,7 +24,8 @@ from coordd.messages.local import RegisterService
 from coordd.messages.query import KvGet, KvList, ListNodes
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
-from tests.unit.agent.support.processes import HOST, Server, an_agent, bootstrap
+from tests.unit.agent.support.cluster import secret_hash
+from tests.unit.agent.support.processes import HOST, ServerProcess, bootstrap_acls, new_agent
 
 
 def nodes(client: Client) -> set[str]:
@@ -34,12 +33,12 @@ def nodes(client: Client) -> set[str]:
     return {info.node for info in result.nodes}
 
 
-def test_join_token_enrols_only_one_agent(tmp_path: Path, server: Server) -> None:
+def test_join_token_enrols_only_one_agent(tmp_path: Path, server: ServerProcess) -> None:
     join, management = tmp_path / "join", tmp_path / "management"
     line = f'join_token_file = "{join}"'
-    first, second = an_agent(tmp_path, "h1", server, line), an_agent(tmp_path, "h2", server, line)
+    first, second = new_agent(tmp_path, "h1", server, line), new_agent(tmp_path, "h2", server, line)
     with server.running():
-        root = bootstrap(server)
+        root = bootstrap_acls(server)
         management.touch(0o600)
         management.write_text(root)
         option = ["--server", f"{HOST}:{server.client_port}@{server.public_key}", "--token-file", str(management)]
@@ -69,18 +68,18 @@ NO_HEARTBEATS = (
 
 @pytest.mark.parametrize("first", ["", NO_HEARTBEATS], ids=["as usual", "killed before its first heartbeat"])
 def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
-    tmp_path: Path, server: Server, first: str
+    tmp_path: Path, server: ServerProcess, first: str
 ) -> None:
     join, settings = tmp_path / "join", server.directory / "server.toml"
-    agent = an_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
+    agent = new_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
     agent.first = first
     timeout = settings.read_text() + "[clients]\nheartbeat_interval_ms = 100\nheartbeat_timeout_ms = "
     settings.write_text(f"{timeout}600000")
     with server.running() as process:
-        root = bootstrap(server)
+        root = bootstrap_acls(server)
         seeds = [(f"{HOST}:{server.client_port}", server.public_key)]
         with Client(seeds, token=root, timeout=60) as client:
-            client.write(AclSetToken("join", sha256(b"secret-of-join").digest(), method=JOIN))
+            client.write(AclSetToken("join", secret_hash("secret-of-join"), method=JOIN))
             join.touch(0o600)
             join.write_text("secret-of-join")
             with agent.running():
@@ -96,9 +95,9 @@ def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
                 assert agent.metrics()["problem"] == ""
 
 
-def test_existing_agent_enrols_after_acls_are_enabled(tmp_path: Path, server: Server) -> None:
+def test_existing_agent_enrols_after_acls_are_enabled(tmp_path: Path, server: ServerProcess) -> None:
     join = tmp_path / "join"
-    agent = an_agent(tmp_path, "h1", server)
+    agent = new_agent(tmp_path, "h1", server)
     address = f"{HOST}:{server.client_port}"
     with server.running():
         with Client(
@@ -107,9 +106,9 @@ def test_existing_agent_enrols_after_acls_are_enabled(tmp_path: Path, server: Se
             wait_for(lambda: client.info(address).figures["feature_level"] == levels.SUPPORTED)
         with agent.running():
             wait_for(lambda: agent.metrics()["unsynced"] == 0)
-            root = bootstrap(server)
+            root = bootstrap_acls(server)
         with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
-            client.write(AclSetToken("join", sha256(b"secret-of-join").digest(), method=JOIN))
+            client.write(AclSetToken("join", secret_hash("secret-of-join"), method=JOIN))
         join.touch(0o600)
         join.write_text("secret-of-join")
         agent.config.write_text(f'join_token_file = "{join}"\n{agent.config.read_text()}')
@@ -146,21 +145,23 @@ def get(port: int, path: str, method: str = "GET") -> int:
         connection.close()
 
 
-def test_revoked_token_stops_working_everywhere_once_the_agent_is_notified(tmp_path: Path, server: Server) -> None:
+def test_revoked_token_stops_working_everywhere_once_the_agent_is_notified(
+    tmp_path: Path, server: ServerProcess
+) -> None:
     port = own_ports(1)[0]
-    agent = an_agent(tmp_path, "h1", server)
+    agent = new_agent(tmp_path, "h1", server)
     agent.first = KEPT_FOR_AN_HOUR
     agent.config.write_text(agent.config.read_text().replace('address = ""', f'address = "{HOST}:{port}"'))
     direct = [(f"{HOST}:{server.client_port}", server.public_key)]
     with server.running(), agent.running(), concurrent.futures.ThreadPoolExecutor() as pool:
-        root = bootstrap(server)
+        root = bootstrap_acls(server)
         with (
             Client(direct, token=root, timeout=60) as management,
             Client(direct, token=SECRET, timeout=60) as own,
             Client(agent=f"ipc://{agent.socket}", token=SECRET, timeout=60) as through_agent,
         ):
             management.write(AclPutPolicy("most", RULES))
-            management.write(AclPutToken("goes", hashlib.sha256(SECRET.encode()).digest(), ("most",)))
+            management.write(AclPutToken("goes", secret_hash(SECRET), ("most",)))
             own.kv_put("a", b"1")
             wait_for(lambda: get(port, "/v1/agent/services") == 200)
             wait_for(lambda: get(port, "/v1/kv/a") == 200)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from hashlib import sha256
 
 import pytest
 from msgspec.structs import replace
@@ -19,11 +18,11 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.invalidation import Invalidator
 from coordd_agent.access.tokens import OwnToken
 from tests.support.waiting import eventually
-from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 
 
 def token(name: str, *policies: str) -> AclPutToken:
-    return AclPutToken(name, sha256(name.encode()).digest(), policies)
+    return AclPutToken(name, secret_hash(name), policies)
 
 
 def ignore_query_fields(request: Request) -> Request | None:
@@ -39,9 +38,9 @@ class TokenComponents:
     def __init__(self, cluster: UnitCluster) -> None:
         self.cluster = cluster
         cluster.agent_client.token = "own"
-        self.cluster.world.done(AclBootstrap("root", sha256(b"root").digest()))
+        self.cluster.state.done(AclBootstrap("root", secret_hash("root")))
         for command in (AclPutPolicy("web", "{}"), token("own"), token("a", "web"), token("b")):
-            self.cluster.world.done(command)
+            self.cluster.state.done(command)
         self.authorizers = Authorizers(cluster.agent_client)
         self.own = OwnToken(cluster.agent_client, on_answer=lambda: None)
 

@@ -44,7 +44,6 @@ from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.listening import answering, listening
-from tests.unit.agent.skipped_time import run_without_waiting
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.registry import put_service
 from tests.unit.agent.support.tasks import running
@@ -88,7 +87,7 @@ def test_failure_never_improves_the_status() -> None:
     assert [thresholds.update(result) for result in ("passing", "critical")] == ["critical", "critical"]
 
 
-def start_times(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
+async def start_times(count: int, status: CheckStatus, *, soon: bool, within_s: float) -> list[float]:
     """Return the times at which `count` hourly checks run during the first `within_s` seconds."""
     begun: list[float] = []
     spec = CheckSpec(tcp="x:1", interval_ms=3_600_000)
@@ -97,27 +96,22 @@ def start_times(count: int, status: CheckStatus, *, soon: bool, within_s: float)
         begun.append(asyncio.get_running_loop().time())
         return Outcome("passing", "")
 
-    async def play() -> None:
-        async with running() as group:
-            for _ in range(count):
-                group.create_task(run_check("c", spec, status, note, lambda *one: None, soon=soon))
-            await asyncio.sleep(within_s)
-
-    run_without_waiting(play())
+    async with running(*(run_check("c", spec, status, note, lambda *_: None, soon=soon) for _ in range(count))):
+        await asyncio.sleep(within_s)
     return begun
 
 
-def test_checks_without_a_result_run_soon_with_jitter() -> None:
-    begun = start_times(200, "critical", soon=True, within_s=FIRST_RESULT_S + 0.1)
+async def test_checks_without_a_result_run_soon_with_jitter(virtual_time: None) -> None:
+    begun = await start_times(200, "critical", soon=True, within_s=FIRST_RESULT_S + 0.1)
     assert len(begun) >= 200
     assert max(sum(begin <= start < begin + 0.1 for start in begun) for begin in begun) < 40
 
 
-def test_known_result_is_kept_until_the_next_run() -> None:
-    assert len(start_times(50, "passing", soon=False, within_s=0.2)) <= 1
+async def test_known_result_is_kept_until_the_next_run(virtual_time: None) -> None:
+    assert len(await start_times(50, "passing", soon=False, within_s=0.2)) <= 1
 
 
-async def test_runs_do_not_overlap_and_a_timeout_is_critical() -> None:
+async def test_runs_do_not_overlap_and_a_timeout_is_critical(virtual_time: None) -> None:
     reports: Reports = []
     at_once = maximum = 0
 
@@ -138,7 +132,7 @@ async def test_runs_do_not_overlap_and_a_timeout_is_critical() -> None:
     assert reports[0] == ("c", "critical", "no answer within 40 ms")
 
 
-async def test_probe_exception_is_critical() -> None:
+async def test_probe_exception_is_critical(virtual_time: None) -> None:
     reports: Reports = []
 
     async def broken() -> Outcome:
@@ -157,21 +151,17 @@ def test_output_is_truncated_at_a_character_boundary() -> None:
     assert shorten("x" + text).encode().decode() == "x" + "é" * ((MAX_OUTPUT_BYTES - 1) // 2)
 
 
-def test_ttl_expires_unless_renewed() -> None:
+async def test_ttl_expires_unless_renewed(virtual_time: None) -> None:
     reports: Reports = []
     timer = TtlTimer("c", CheckSpec(ttl_ms=300), lambda *report: reports.append(report), None, lambda: "fine")
-
-    async def play() -> None:
-        async with running(timer.run()):
-            for _ in range(12):
-                timer.renew()
-                await asyncio.sleep(0.05)
-            assert not reports
-            await eventually(lambda: len(reports) == 1)
+    async with running(timer.run()):
+        for _ in range(12):
             timer.renew()
-            await eventually(lambda: len(reports) == 2)
-
-    run_without_waiting(play())
+            await asyncio.sleep(0.05)
+        assert not reports
+        await eventually(lambda: len(reports) == 1)
+        timer.renew()
+        await eventually(lambda: len(reports) == 2)
     assert reports[0] == ("c", "critical", "TTL expired (last output before timeout follows): fine")
 
 
@@ -298,7 +288,7 @@ async def test_alias_follows_the_worst_check_of_its_target() -> None:
 
 
 async def test_alias_of_another_node_follows_the_catalog(cluster: UnitCluster) -> None:
-    registry, world = Registry(), cluster.world
+    registry, state = Registry(), cluster.state
     other = CheckDefinition("c", "other", "critical", "other")
     own = CheckDefinition("d", "own", "warning", "db", "slow")
     put_service(
@@ -307,16 +297,16 @@ async def test_alias_of_another_node_follows_the_catalog(cluster: UnitCluster) -
         [CheckSpec(alias="db", alias_node="h2"), CheckSpec(alias_node="h2"), CheckSpec(alias="no", alias_node="h2")],
     )
     services = (ServiceDefinition("db", "db"), ServiceDefinition("other", "other"))
-    world.done(Register("h2", "10.0.0.2", services=services, checks=(other, own)))
-    world.done(SetNodeStatus(world.term, (NodeStatus("h2", "passing"),)))
+    state.done(Register("h2", "10.0.0.2", services=services, checks=(other, own)))
+    state.done(SetNodeStatus(state.term, (NodeStatus("h2", "passing"),)))
     async with running() as group:
         CheckRunner(registry, CheckSettings(), group.create_task, cluster.agent_client, "h1").reconcile(0.0)
         await eventually(lambda: alias(registry) == ("warning", 'Aliased check "own" failing: slow'))
         await eventually(lambda: alias(registry, "service:web:2") == ("passing", "All checks passing."))
         await eventually(lambda: alias(registry, "service:web:3")[1] == "Service no could not be found on node h2")
-        world.done(SetNodeStatus(world.term, (NodeStatus("h2", "critical", "Agent not live or unreachable"),)))
+        state.done(SetNodeStatus(state.term, (NodeStatus("h2", "critical", "Agent not live or unreachable"),)))
         for check_id in ("service:web", "service:web:2"):
             text = 'Aliased check "Serf Health Status" failing: Agent not live or unreachable'
             await eventually(lambda check_id=check_id, text=text: alias(registry, check_id) == ("critical", text))
-        world.done(Deregister("h2"))
+        state.done(Deregister("h2"))
         await eventually(lambda: alias(registry, "service:web:2") == ("critical", "There is no node h2"))

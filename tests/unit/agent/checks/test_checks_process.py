@@ -16,7 +16,7 @@ from tests.support import fork_server
 from tests.support.mounts import ask_names_at
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
-from tests.unit.agent.support.processes import HOST, Agent
+from tests.unit.agent.support.processes import HOST, AgentProcess
 
 NAME_SERVER = "127.0.53.1"
 """A loopback address that no other test uses."""
@@ -43,14 +43,14 @@ def web() -> Iterator[str]:
     server.server_close()
 
 
-def start(directory: Path, extra: str = "") -> Agent:
+def start(directory: Path, extra: str = "") -> AgentProcess:
     port, unused_port = own_ports(2)
-    return Agent(directory, port, unused_port, extra)
+    return AgentProcess(directory, port, unused_port, extra)
 
 
 @pytest.mark.needs("mounts")
 def test_unresponsive_name_server_delays_neither_other_checks_nor_shutdown(tmp_path: Path, web: str) -> None:
-    class WithOwnResolvConf(Agent):
+    class WithOwnResolvConf(AgentProcess):
         def start(self, log: int) -> "subprocess.Popen[bytes]":
             command = [*ask_names_at(NAME_SERVER, tmp_path / "resolv.conf"), *self.command()]
             with (tmp_path / "resolv.conf").open("a") as file:
@@ -105,6 +105,6 @@ def test_every_kind_of_check_is_registered_and_passes(tmp_path: Path, web: str, 
             wait_for(lambda: {key for key, status in agent.checks().items() if status == "passing"} == expected)
 
 
-def coordctl(agent: Agent, *arguments: str) -> None:
+def coordctl(agent: AgentProcess, *arguments: str) -> None:
     done = fork_server.run("coordctl", ["--agent", str(agent.socket), *arguments])
     assert done.returncode == 0, done.stderr

@@ -31,24 +31,15 @@ from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.datacenters import Datacenters as JoinedDatacenters
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.requests.local_requests import LocalRequests
-from coordd_agent.services.registrar import Change, Registrar
+from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings, SyncSettings
 from tests.correctness.sim.agents.http import Response as Got
 from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.registry import MemoryRegistrar
 
-__all__ = ["About", "Got", "Guarded", "Served"]
-
-
-class _Registrar:
-    """Takes each change at once, without a disk."""
-
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
-
-    async def change(self, change: Change) -> None:
-        self._registry.adopt(change(self._registry.registered))
+__all__ = ["About", "AclApi", "Got", "Served"]
 
 
 class _CountingAntiEntropy(AntiEntropy):
@@ -125,11 +116,11 @@ class About:
         node = LocalNode(self.node, self.address, self.node_id)
         runner = CheckRunner(self.registry, CheckSettings(), spawn, client, self.node)
         syncer = _CountingAntiEntropy(node, self.registry, client, SyncSettings(), AgentRun("run1"))
-        self.registrar = cast(Registrar, _Registrar(self.registry))
+        self.registrar = cast(Registrar, MemoryRegistrar(self.registry))
         syncer.was_claimed = True
         self.anti_entropy = syncer
         self.control: Any = _RecordingControl()
-        self.told = SimpleNamespace(told=self.control.calls)
+        self.told = SimpleNamespace(told=self.control.calls)  # old names
         self.local = LocalRequests(self.registry, self.registrar, runner, syncer, cast(Resolver, None), self.control)
 
 
@@ -161,9 +152,9 @@ class Served:
         )
 
     def _register_node(self) -> None:
-        world = self.cluster.world
-        world.done(Register("here", "10.0.0.1"))
-        world.done(SetNodeStatus(world.term, (NodeStatus("here", "passing", ""),)))
+        state = self.cluster.state
+        state.done(Register("here", "10.0.0.1"))
+        state.done(SetNodeStatus(state.term, (NodeStatus("here", "passing", ""),)))
 
     def state(self) -> object:
         """Return a value that changes if a request has an effect on the agent or any cluster."""
@@ -197,7 +188,7 @@ class Served:
         return str(response.json["ID"])
 
 
-class Guarded(Served):
+class AclApi(Served):
     """The HTTP API with ACLs enabled. `root` is the secret of the bootstrap token."""
 
     def __init__(self, cluster: UnitCluster) -> None:
@@ -205,7 +196,7 @@ class Guarded(Served):
         self.agent.acl_enabled = True
         self.root = ""
 
-    async def begin(self) -> "Guarded":
+    async def begin(self) -> "AclApi":
         token = (await self.put("/v1/acl/bootstrap")).json
         assert token["ID"] == token["SecretID"]
         self.root = token["SecretID"]
@@ -214,7 +205,7 @@ class Guarded(Served):
     async def as_root(self, method: str, target: str, body: object = b"") -> Got:
         return await self.ask(method, target, body, {"X-Consul-Token": self.root})
 
-    async def made(self, target: str, **fields: object) -> Any:
+    async def create(self, target: str, **fields: object) -> Any:
         response = await self.as_root("PUT", target, fields)
         assert response.status == 200, response
         return response.json

@@ -80,18 +80,18 @@ def test_headers_describe_the_oldest_read(hit: bool) -> None:
     }
 
 
-async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(served: Served) -> None:
+async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(consul: Served) -> None:
     node = {"Node": "n1", "Address": "10.0.0.2", "Check": {"CheckID": "up", "Name": "up", "Status": "warning"}}
-    assert (await served.put("/v1/catalog/register", node)).status == 200
+    assert (await consul.put("/v1/catalog/register", node)).status == 200
     target = "/v1/health/state/warning?cached&node-meta=rack:1"
-    before = await served.get(target)
-    waiting = asyncio.ensure_future(served.get(f"{target}&index={before.index}&wait=10m"))
-    assert (await served.put("/v1/catalog/register", node | {"NodeMeta": {"rack": "1"}})).status == 200
+    before = await consul.get(target)
+    waiting = asyncio.ensure_future(consul.get(f"{target}&index={before.index}&wait=10m"))
+    assert (await consul.put("/v1/catalog/register", node | {"NodeMeta": {"rack": "1"}})).status == 200
     after = await waiting
     assert (before.json, [check["Node"] for check in after.json]) == ([], ["n1"])
     assert (after.index > before.index, after.headers["x-cache"]) == (True, "HIT")
 
 
 @pytest.mark.parametrize("target", ["/v1/coordd/keys?cached", "/v1/coordd/timeline?cached"])
-async def test_key_names_and_the_timeline_are_cached(served: Served, target: str) -> None:
-    assert [(await served.get(target)).headers.get("x-cache") for _ in range(2)] == ["MISS", "HIT"]
+async def test_key_names_and_the_timeline_are_cached(consul: Served, target: str) -> None:
+    assert [(await consul.get(target)).headers.get("x-cache") for _ in range(2)] == ["MISS", "HIT"]

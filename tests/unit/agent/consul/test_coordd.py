@@ -42,32 +42,32 @@ from tests.unit.agent.consul.served import Served
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_servers_endpoint_has_health_and_metric_history(served: Served) -> None:
+async def test_servers_endpoint_has_health_and_metric_history(consul: Served) -> None:
     def answer(request: Request) -> ReplyBody | None:
         if isinstance(body := request.body, InfoRequest):
             return Info({"term": 7, "version": "1.2"}, history=(Sample(5_000, 9, 7, 1.04, 3),) * body.history)
         return None
 
-    served.cluster.proxy.on_request = answer
-    overview = (await served.get("/v1/coordd/servers")).json
+    consul.cluster.proxy.on_request = answer
+    overview = (await consul.get("/v1/coordd/servers")).json
     assert overview["Servers"][0]["Healthy"]
     assert overview["Servers"][0]["Version"] == "1.2"
     assert overview["History"] == [{"AgeMs": 5000, "LastIndex": 9, "Term": 7, "WriteP50Ms": 1.0, "WriteP99Ms": 3}]
     busy = BusyError("the leader has just been elected")
-    served.cluster.proxy.on_request = lambda request: (
+    consul.cluster.proxy.on_request = lambda request: (
         busy if isinstance(request.body, HealthRequest) else answer(request)
     )
-    (server,) = (await served.get("/v1/coordd/servers")).json["Servers"]
+    (server,) = (await consul.get("/v1/coordd/servers")).json["Servers"]
     assert "Healthy" not in server, "a new leader does not know yet"
 
 
 async def test_each_server_is_queried_directly_without_a_leader(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    consul: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     servers = [
         ServerInfo(make_server_id(name, "0" * 32), "", name, "", True, False) for name in ("alpha", "beta", "gamma")
     ]
-    monkeypatch.setattr(served.agent, "servers", servers)
+    monkeypatch.setattr(consul.agent, "servers", servers)
 
     async def ask(body: object, token: str, budget_s: float, server: str = "") -> object:
         if isinstance(body, ServersRequest):
@@ -76,8 +76,8 @@ async def test_each_server_is_queried_directly_without_a_leader(
             return Info({"last_index": 9})
         raise NoLeaderError("it does not answer")
 
-    monkeypatch.setattr(served.requests, "ask", ask)
-    overview = (await served.get("/v1/coordd/servers")).json
+    monkeypatch.setattr(consul.requests, "ask", ask)
+    overview = (await consul.get("/v1/coordd/servers")).json
     assert [(row["Name"], row["Healthy"], row.get("Match")) for row in overview["Servers"]] == [
         ("alpha", False, None),
         ("beta", True, 9),
@@ -89,90 +89,90 @@ async def test_each_server_is_queried_directly_without_a_leader(
     ]
 
 
-async def test_agent_version_does_not_appear_in_consul_documents(served: Served) -> None:
+async def test_agent_version_does_not_appear_in_consul_documents(consul: Served) -> None:
     fields = LaterFields("node", "", {"agent_version": "1.2", "zone": "a"})
-    await served.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
-    await served.cluster.apply(Register("external", "10.0.0.2"))
-    assert (await served.get("/v1/coordd/agents")).json == [{"Name": "h1", "Version": "1.2"}]
-    (node,) = [row for row in (await served.get("/v1/catalog/nodes")).json if row["Node"] == "h1"]
+    await consul.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
+    await consul.cluster.apply(Register("external", "10.0.0.2"))
+    assert (await consul.get("/v1/coordd/agents")).json == [{"Name": "h1", "Version": "1.2"}]
+    (node,) = [row for row in (await consul.get("/v1/catalog/nodes")).json if row["Node"] == "h1"]
     assert node["Locality"] == {"Zone": "a"}
     assert "1.2" not in str(node)
 
 
-async def test_key_listing_is_paged_and_skips_nested_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_listing_is_paged_and_skips_nested_keys(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 80)
     many = [f"big/{number:03}" for number in range(200)]
     for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
-        await served.cluster.apply(KvPut(key, b""))
-    sent = len(served.cluster.proxy.bodies)
-    listing = await served.get("/v1/coordd/keys")
+        await consul.cluster.apply(KvPut(key, b""))
+    sent = len(consul.cluster.proxy.bodies)
+    listing = await consul.get("/v1/coordd/keys")
     assert listing.json == {"Keys": ["a", "big/", "big0", "small/", "ü"], "More": False}
-    assert len(served.cluster.proxy.bodies) - sent == 2
-    assert (await served.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
-    assert (await served.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
-    assert (await served.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}
-    assert (await served.get("/v1/coordd/keys?limit=x")).status == 400
+    assert len(consul.cluster.proxy.bodies) - sent == 2
+    assert (await consul.get("/v1/coordd/keys?prefix=big/&limit=2")).json == {"Keys": many[:2], "More": True}
+    assert (await consul.get("/v1/coordd/keys?prefix=big/&limit=90")).json == {"Keys": many[:90], "More": True}
+    assert (await consul.get("/v1/coordd/keys?prefix=big/19")).json == {"Keys": many[-10:], "More": False}
+    assert (await consul.get("/v1/coordd/keys?limit=x")).status == 400
 
     index = int(listing.headers["x-consul-index"])
-    waiting = asyncio.create_task(served.get(f"/v1/coordd/keys?index={index}&wait=10m"))
+    waiting = asyncio.create_task(consul.get(f"/v1/coordd/keys?index={index}&wait=10m"))
     await asyncio.sleep(0.01)
-    await served.cluster.apply(KvPut("new", b""))
+    await consul.cluster.apply(KvPut("new", b""))
     assert "new" in (await waiting).json["Keys"]
 
 
-async def test_key_search_stops_after_a_page_limit(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_search_stops_after_a_page_limit(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     for number in range(12):
-        await served.cluster.apply(KvPut(f"a/{number:02}", b""))
+        await consul.cluster.apply(KvPut(f"a/{number:02}", b""))
     for key in ("b/Limits/1", "b/Limits/2", "c/limit"):
-        await served.cluster.apply(KvPut(key, b""))
-    result = (await served.get("/v1/coordd/keys?containing=limit")).json
+        await consul.cluster.apply(KvPut(key, b""))
+    result = (await consul.get("/v1/coordd/keys?containing=limit")).json
     assert result == {"Keys": ["b/Limits/", "c/limit"], "More": False, "Unsearched": False}
-    assert (await served.get("/v1/coordd/keys?containing=limit&limit=1")).json["More"]
-    assert (await served.get("/v1/coordd/keys?containing=limit&prefix=c/l")).json["Keys"] == []
+    assert (await consul.get("/v1/coordd/keys?containing=limit&limit=1")).json["More"]
+    assert (await consul.get("/v1/coordd/keys?containing=limit&prefix=c/l")).json["Keys"] == []
 
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 4)
-    result = (await served.get("/v1/coordd/keys?containing=limit")).json
+    result = (await consul.get("/v1/coordd/keys?containing=limit")).json
     assert result == {"Keys": [], "More": False, "Unsearched": True}
 
 
 async def test_prefix_is_counted_and_deleted_except_for_later_writes(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    consul: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
     for number in range(7):
-        await served.cluster.apply(KvPut(f"a/{number}", b""))
-    counted = await served.get("/v1/coordd/keys/count?prefix=a/")
+        await consul.cluster.apply(KvPut(f"a/{number}", b""))
+    counted = await consul.get("/v1/coordd/keys/count?prefix=a/")
     assert counted.json == {"Count": 7, "More": False}
-    await served.cluster.apply(KvPut("a/0", b"changed"))
-    await served.cluster.apply(KvPut("a/new", b""))
-    deleted = await served.ask("DELETE", f"/v1/kv/a/?recurse&until={counted.headers['x-consul-index']}")
+    await consul.cluster.apply(KvPut("a/0", b"changed"))
+    await consul.cluster.apply(KvPut("a/new", b""))
+    deleted = await consul.ask("DELETE", f"/v1/kv/a/?recurse&until={counted.headers['x-consul-index']}")
     assert deleted.json is True
-    assert (await served.get("/v1/kv/a/?keys")).json == ["a/0", "a/new"]
-    assert (await served.ask("DELETE", "/v1/kv/a/?recurse&until=x")).status == 400
+    assert (await consul.get("/v1/kv/a/?keys")).json == ["a/0", "a/new"]
+    assert (await consul.ask("DELETE", "/v1/kv/a/?recurse&until=x")).status == 400
 
     for number in range(9):
-        await served.cluster.apply(KvPut(f"b/{number}", b""))
-    await served.cluster.apply(KvPut("b/more", b""))
-    assert (await served.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
+        await consul.cluster.apply(KvPut(f"b/{number}", b""))
+    await consul.cluster.apply(KvPut("b/more", b""))
+    assert (await consul.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
 
 
-async def test_key_search_on_an_older_server_returns_501(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_search_on_an_older_server_returns_501(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
         return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
 
-    await served.cluster.apply(KvPut("a/b", b""))
+    await consul.cluster.apply(KvPut("a/b", b""))
     monkeypatch.setattr(
         "coordd.state.queries.views", SimpleNamespace(**vars(views) | {"folded_keys": of_earlier_version})
     )
-    answer = await served.get("/v1/coordd/keys?containing=limit")
+    answer = await consul.get("/v1/coordd/keys?containing=limit")
     assert answer.status == 501
 
 
-async def test_web_ui_gets_the_dashboard_url(served: Served) -> None:
-    settings = (await served.get("/ui/settings.json")).json
-    assert settings == {"Datacenter": "dc1", "DashboardURL": served.agent.dashboard_url}
+async def test_web_ui_gets_the_dashboard_url(consul: Served) -> None:
+    settings = (await consul.get("/ui/settings.json")).json
+    assert settings == {"Datacenter": "dc1", "DashboardURL": consul.agent.dashboard_url}
 
 
 async def test_web_ui_preloads_all_its_modules() -> None:
@@ -184,17 +184,17 @@ async def test_web_ui_preloads_all_its_modules() -> None:
 # --- checks ------------------------------------------------------------------------------------------------------------
 
 
-async def test_checks_report_when_their_status_changed(served: Served) -> None:
+async def test_checks_report_when_their_status_changed(consul: Served) -> None:
     http = CheckDefinition("http", "HTTP", "critical", "web")
     for command in (
         Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(http,)),
         Register("n2", "10.0.0.2"),
-        SetNodeStatus(served.cluster.world.term, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))),
+        SetNodeStatus(consul.cluster.state.term, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))),
     ):
-        await served.cluster.apply(command)
+        await consul.cluster.apply(command)
 
     async def checks(query: str = "") -> list[tuple[str, str]]:
-        all_rows = (await served.get(f"/v1/coordd/checks{query}")).json
+        all_rows = (await consul.get(f"/v1/coordd/checks{query}")).json
         rows = [row for row in all_rows if row["Node"] != "here"]
         assert all(row["Since"].startswith("20") for row in rows)
         return [(row["Node"], row["CheckID"]) for row in rows]
@@ -204,15 +204,15 @@ async def test_checks_report_when_their_status_changed(served: Served) -> None:
     assert await checks("?node=N2") == [("n2", "serfHealth")]
     assert await checks("?status=critical") == [("n1", "http")]
     assert await checks("?service=web&status=passing") == [("n1", "serfHealth")]
-    (trouble,) = (await served.get("/v1/coordd/troubles")).json["Services"]
+    (trouble,) = (await consul.get("/v1/coordd/troubles")).json["Services"]
     assert trouble["Since"].startswith("20")
-    assert "Since" not in (await served.get("/v1/health/node/n1")).text
+    assert "Since" not in (await consul.get("/v1/health/node/n1")).text
 
 
 # --- locks -------------------------------------------------------------------------------------------------------------
 
 
-async def hold_locks(served: Served) -> None:
+async def hold_locks(consul: Served) -> None:
     for command in (
         Register("n1", "10.0.0.1"),
         CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()),
@@ -220,12 +220,12 @@ async def hold_locks(served: Served) -> None:
         KvPut("app/leader", b"", acquire="consul"),
         LockAcquire("job", "ours"),
     ):
-        await served.cluster.apply(command)
+        await consul.cluster.apply(command)
 
 
-async def test_lock_list_includes_consul_key_locks(served: Served) -> None:
-    await hold_locks(served)
-    job, key = (await served.get("/v1/coordd/locks")).json
+async def test_lock_list_includes_consul_key_locks(consul: Served) -> None:
+    await hold_locks(consul)
+    job, key = (await consul.get("/v1/coordd/locks")).json
     assert job.pop("Token") > 0
     assert job == {
         **{"Name": "job", "Key": False, "Holder": "ours", "HolderName": "job (h2)", "HolderNode": "", "Waiters": []}
@@ -236,31 +236,31 @@ async def test_lock_list_includes_consul_key_locks(served: Served) -> None:
     }
 
 
-async def test_forced_release_of_either_lock_kind_requires_a_reason(served: Served) -> None:
-    await hold_locks(served)
+async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: Served) -> None:
+    await hold_locks(consul)
     for body in ({"Name": "job"}, {"Name": "app/leader", "Key": True}):
         path = "/v1/coordd/locks/release"
-        assert (await served.ask("PUT", path, json.dumps(body).encode())).status == 400  # without a reason
-        response = await served.ask("PUT", path, json.dumps(body | {"Reason": "its host is down"}).encode())
+        assert (await consul.ask("PUT", path, json.dumps(body).encode())).status == 400  # without a reason
+        response = await consul.ask("PUT", path, json.dumps(body | {"Reason": "its host is down"}).encode())
         assert (response.status, response.json) == (200, True)
-        assert (await served.ask("PUT", path, json.dumps(body | {"Reason": "again"}).encode())).json is False
-    result = served.cluster.world.value(ListLocks(keys=True))
+        assert (await consul.ask("PUT", path, json.dumps(body | {"Reason": "again"}).encode())).json is False
+    result = consul.cluster.state.value(ListLocks(keys=True))
     assert [lock.name for lock in result.locks if lock.holder] == []  # type: ignore[union-attr]
 
 
 # --- the timeline ------------------------------------------------------------------------------------------------------
 
 
-async def _report(served: Served, status: CheckStatus) -> None:
+async def _report(consul: Served, status: CheckStatus) -> None:
     check = CheckDefinition("http", "HTTP", status, "web1", "refused")
     services = (ServiceDefinition("web1", "web"),)
-    await served.cluster.apply(Register("n1", "10.0.0.1", services=services, checks=(check,)))
+    await consul.cluster.apply(Register("n1", "10.0.0.1", services=services, checks=(check,)))
 
 
-async def test_timeline_is_filtered_paged_and_blocking(served: Served) -> None:
+async def test_timeline_is_filtered_paged_and_blocking(consul: Served) -> None:
     for status in ("passing", "critical", "passing"):
-        await _report(served, status)  # type: ignore[arg-type]
-    timeline = (await served.get("/v1/coordd/timeline?service=web&last=10m")).json
+        await _report(consul, status)  # type: ignore[arg-type]
+    timeline = (await consul.get("/v1/coordd/timeline?service=web&last=10m")).json
     assert [(row["Kind"], row["What"]) for row in timeline["Rows"]] == [
         *(("check", "passing"), ("check", "critical"), ("service", "registered"), ("node", "joined"))
     ]
@@ -272,23 +272,23 @@ async def test_timeline_is_filtered_paged_and_blocking(served: Served) -> None:
     }
     assert timeline["Next"] == ""
 
-    first = await served.get("/v1/coordd/timeline?node=n1&limit=3")
+    first = await consul.get("/v1/coordd/timeline?node=n1&limit=3")
     assert len(first.json["Rows"]) == 3
-    second = (await served.get(f"/v1/coordd/timeline?node=n1&after={first.json['Next'].replace(' ', '+')}")).json
-    assert [*first.json["Rows"], *second["Rows"]] == (await served.get("/v1/coordd/timeline?node=n1")).json["Rows"]
+    second = (await consul.get(f"/v1/coordd/timeline?node=n1&after={first.json['Next'].replace(' ', '+')}")).json
+    assert [*first.json["Rows"], *second["Rows"]] == (await consul.get("/v1/coordd/timeline?node=n1")).json["Rows"]
     await asyncio.sleep(0.002)
-    assert (await served.get("/v1/coordd/timeline?last=1ms")).json == {"Rows": [], "Next": ""}
+    assert (await consul.get("/v1/coordd/timeline?last=1ms")).json == {"Rows": [], "Next": ""}
 
     index = first.headers["x-consul-index"]
-    waiting = asyncio.create_task(served.get(f"/v1/coordd/timeline?limit=1&index={index}&wait=10m"))
+    waiting = asyncio.create_task(consul.get(f"/v1/coordd/timeline?limit=1&index={index}&wait=10m"))
     await asyncio.sleep(0.01)
-    await _report(served, "warning")
+    await _report(consul, "warning")
     assert (await waiting).json["Rows"][0]["What"] == "warning"
 
 
 @pytest.mark.parametrize("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
-async def test_invalid_timeline_parameters_are_refused(served: Served, wrong: str) -> None:
-    response = await served.get(f"/v1/coordd/timeline?{wrong}")
+async def test_invalid_timeline_parameters_are_refused(consul: Served, wrong: str) -> None:
+    response = await consul.get(f"/v1/coordd/timeline?{wrong}")
     assert response.status == (500 if wrong.startswith("key") else 400)
     assert response.text
 
@@ -296,29 +296,29 @@ async def test_invalid_timeline_parameters_are_refused(served: Served, wrong: st
 # --- readiness ---------------------------------------------------------------------------------------------------------
 
 
-async def test_agent_is_ready_once_its_node_is_registered(served: Served) -> None:
+async def test_agent_is_ready_once_its_node_is_registered(consul: Served) -> None:
     """An agent that the cluster rejects also responds, so an open port does not imply readiness."""
-    served.agent.anti_entropy.was_claimed = False
-    assert (await served.get("/v1/coordd/ready")).status == 503
-    await served.agent.anti_entropy._round()
-    assert (await served.get("/v1/coordd/ready")).json == "ready"
-    served.agent.anti_entropy.node_unknown()
-    assert (await served.get("/v1/coordd/ready")).status == 200, "the agent still serves DNS"
+    consul.agent.anti_entropy.was_claimed = False
+    assert (await consul.get("/v1/coordd/ready")).status == 503
+    await consul.agent.anti_entropy._round()
+    assert (await consul.get("/v1/coordd/ready")).json == "ready"
+    consul.agent.anti_entropy.node_unknown()
+    assert (await consul.get("/v1/coordd/ready")).status == 200, "the agent still serves DNS"
 
 
-async def test_previously_registered_agent_is_ready_without_servers(served: Served) -> None:
-    served.agent.anti_entropy.was_claimed, served.agent.anti_entropy.was_claimed_before = False, True
-    assert (await served.get("/v1/coordd/ready")).status == 503, "a reachable server must confirm the registration"
-    await served.cluster.disconnect()
-    assert (await served.get("/v1/coordd/ready")).status == 200
+async def test_previously_registered_agent_is_ready_without_servers(consul: Served) -> None:
+    consul.agent.anti_entropy.was_claimed, consul.agent.anti_entropy.was_claimed_before = False, True
+    assert (await consul.get("/v1/coordd/ready")).status == 503, "a reachable server must confirm the registration"
+    await consul.cluster.disconnect()
+    assert (await consul.get("/v1/coordd/ready")).status == 200
 
 
 # --- keys --------------------------------------------------------------------------------------------------------------
 
 
 async def test_prefix_of_any_size_is_deleted(start_cluster: StartCluster) -> None:
-    served = Served(await start_cluster(state_limits=Limits(rows_for_one_command=2)))
+    consul = Served(await start_cluster(state_limits=Limits(rows_for_one_command=2)))
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
-        served.cluster.world.done(KvPut(key, b""))
-    assert (await served.ask("DELETE", "/v1/kv/a/?recurse")).json is True
-    assert (await served.get("/v1/kv/?keys")).json == ["b"]
+        consul.cluster.state.done(KvPut(key, b""))
+    assert (await consul.ask("DELETE", "/v1/kv/a/?recurse")).json is True
+    assert (await consul.get("/v1/kv/?keys")).json == ["b"]

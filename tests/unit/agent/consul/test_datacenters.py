@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import hashlib
 
 import pytest
 
@@ -21,7 +20,7 @@ from coordd_agent.requests import blocking
 from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
 
@@ -30,8 +29,8 @@ from tests.unit.agent.support.gateway import Gateway
 async def dc2(start_cluster: StartCluster) -> UnitCluster:
     """Start a remote datacenter with the service `web` on node `far`."""
     dc2 = await start_cluster()
-    dc2.world.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
-    dc2.world.done(SetNodeStatus(dc2.world.term, (NodeStatus("far", "passing", ""),)))
+    dc2.state.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web", port=80),)))
+    dc2.state.done(SetNodeStatus(dc2.state.term, (NodeStatus("far", "passing", ""),)))
     return dc2
 
 
@@ -42,57 +41,57 @@ async def gateway(cluster: UnitCluster, dc2: UnitCluster) -> Gateway:
     return gateway
 
 
-async def test_catalog_is_read_in_the_remote_datacenter(served: Served) -> None:
-    assert (await served.get("/v1/catalog/datacenters")).json == ["dc1", "dc2"]
-    assert (await served.get("/v1/health/service/web")).json == []
+async def test_catalog_is_read_in_the_remote_datacenter(consul: Served) -> None:
+    assert (await consul.get("/v1/catalog/datacenters")).json == ["dc1", "dc2"]
+    assert (await consul.get("/v1/health/service/web")).json == []
     for name in ("dc", "datacenter"):
-        (entry,) = (await served.get(f"/v1/health/service/web?{name}=dc2")).json
+        (entry,) = (await consul.get(f"/v1/health/service/web?{name}=dc2")).json
         assert (entry["Node"]["Node"], entry["Node"]["Datacenter"]) == ("far", "dc2")
-    (entry,) = (await served.get("/v1/catalog/nodes?dc=dc2")).json
+    (entry,) = (await consul.get("/v1/catalog/nodes?dc=dc2")).json
     assert (entry["Node"], entry["Datacenter"]) == ("far", "dc2")
 
 
-async def test_keys_are_written_and_read_in_the_remote_datacenter(served: Served) -> None:
-    assert (await served.put("/v1/kv/a?dc=dc2", b"1")).json is True
-    assert (await served.get("/v1/kv/a")).status == 404
-    assert (await served.get("/v1/kv/a?dc=dc2&raw")).body == b"1"
-    session = await served.put("/v1/session/create?dc=dc2", {"Node": "far"})
-    assert (await served.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
+async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: Served) -> None:
+    assert (await consul.put("/v1/kv/a?dc=dc2", b"1")).json is True
+    assert (await consul.get("/v1/kv/a")).status == 404
+    assert (await consul.get("/v1/kv/a?dc=dc2&raw")).body == b"1"
+    session = await consul.put("/v1/session/create?dc=dc2", {"Node": "far"})
+    assert (await consul.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
 
-async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitCluster, served: Served) -> None:
+async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitCluster, consul: Served) -> None:
     await dc2.apply(KvPut("a", b"1"))
-    before = await served.get("/v1/kv/a?dc=dc2")
-    waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&index={before.index}&wait=1m"))
-    await served.cluster.apply(KvPut("a", b"here"))
+    before = await consul.get("/v1/kv/a?dc=dc2")
+    waiting = asyncio.ensure_future(consul.get(f"/v1/kv/a?dc=dc2&index={before.index}&wait=1m"))
+    await consul.cluster.apply(KvPut("a", b"here"))
     await eventually(lambda: any(getattr(body, "index", 0) == before.index for body in dc2.proxy.bodies))
     assert not waiting.done()
     await dc2.apply(KvPut("a", b"2"))
     assert (await waiting).index > before.index
 
 
-async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway, served: Served) -> None:
-    assert (await served.get("/v1/kv/a?dc=dc2")).status == 404
+async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway, consul: Served) -> None:
+    assert (await consul.get("/v1/kv/a?dc=dc2")).status == 404
     gateway.partitioned.add("dc2")
     for target in ("/v1/kv/a?dc=dc2", "/v1/health/service/web?dc=dc2", "/v1/catalog/nodes?dc=dc3"):
-        response = await served.get(target)
+        response = await consul.get(target)
         assert (response.status, response.text) == (500, "No path to datacenter")
-    assert (await served.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
+    assert (await consul.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
 
 
-async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, served: Served) -> None:
+async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, consul: Served) -> None:
     secret = "root"
-    dc2.world.done(AclBootstrap("root", hashlib.sha256(secret.encode()).digest()))
+    dc2.state.done(AclBootstrap("root", secret_hash(secret)))
     await dc2.apply(KvPut("a", b"1"))
-    assert (await served.get("/v1/kv/a?dc=dc2")).status in (403, 404)
-    assert (await served.get("/v1/kv/a?dc=dc2&raw", **{"X-Consul-Token": secret})).body == b"1"
-    assert (await served.get("/v1/acl/tokens?dc=dc2", **{"X-Consul-Token": secret})).status == 200
-    assert (await served.get("/v1/acl/tokens")).status == 401
+    assert (await consul.get("/v1/kv/a?dc=dc2")).status in (403, 404)
+    assert (await consul.get("/v1/kv/a?dc=dc2&raw", **{"X-Consul-Token": secret})).body == b"1"
+    assert (await consul.get("/v1/acl/tokens?dc=dc2", **{"X-Consul-Token": secret})).status == 200
+    assert (await consul.get("/v1/acl/tokens")).status == 401
 
 
-async def test_agent_endpoints_ignore_dc(served: Served) -> None:
-    assert (await served.get("/v1/agent/self?dc=dc2")).json["Config"]["Datacenter"] == "dc1"
-    assert (await served.get("/v1/kv/a?dc=dc1")).status == 404
+async def test_agent_endpoints_ignore_dc(consul: Served) -> None:
+    assert (await consul.get("/v1/agent/self?dc=dc2")).json["Config"]["Datacenter"] == "dc1"
+    assert (await consul.get("/v1/kv/a?dc=dc1")).status == 404
 
 
 @pytest.mark.parametrize(
@@ -108,7 +107,7 @@ async def test_agent_endpoints_ignore_dc(served: Served) -> None:
 async def test_prepared_query_fails_over(
     gateway: Gateway,
     start_cluster: StartCluster,
-    served: Served,
+    consul: Served,
     failover: dict[str, object],
     nodes: list[str],
     datacenter: str,
@@ -116,61 +115,61 @@ async def test_prepared_query_fails_over(
 ) -> None:
     gateway.remotes["dc3"] = await start_cluster()
     service = {"Service": "web", "Failover": failover}
-    assert (await served.ask("POST", "/v1/query", {"Name": "q", "Service": service})).status == 200
-    result = (await served.get("/v1/query/q/execute")).json
+    assert (await consul.ask("POST", "/v1/query", {"Name": "q", "Service": service})).status == 200
+    result = (await consul.get("/v1/query/q/execute")).json
     assert [entry["Node"]["Node"] for entry in result["Nodes"]] == nodes
     assert (result["Datacenter"], result["Failovers"]) == (datacenter, failovers)
 
 
-async def test_prepared_query_lends_its_token_during_failover(served: Served) -> None:
-    served.cluster.world.done(AclStart("root", hashlib.sha256(b"root").digest()))
-    served.agent.acl_enabled = True
+async def test_prepared_query_lends_its_token_during_failover(consul: Served) -> None:
+    consul.cluster.state.done(AclStart("root", secret_hash("root")))
+    consul.agent.acl_enabled = True
     service = {"Service": "web", "Failover": {"NearestN": 1}}
     for name, lent in (("lends", {"Token": "root"}), ("plain", {})):
         query = {"Name": name, "Service": service, **lent}
-        assert (await served.ask("POST", "/v1/query", query, {"X-Consul-Token": "root"})).status == 200
+        assert (await consul.ask("POST", "/v1/query", query, {"X-Consul-Token": "root"})).status == 200
     for name, nodes in (("lends", ["far"]), ("plain", [])):
-        result = (await served.get(f"/v1/query/{name}/execute")).json
+        result = (await consul.get(f"/v1/query/{name}/execute")).json
         assert [entry["Node"]["Node"] for entry in result["Nodes"]] == nodes
 
 
-async def test_prepared_query_prefers_local_instances(served: Served) -> None:
-    await served.cluster.apply(Register("here", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+async def test_prepared_query_prefers_local_instances(consul: Served) -> None:
+    await consul.cluster.apply(Register("here", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     service = {"Service": "web", "Failover": {"Datacenters": ["dc2"]}}
-    await served.ask("POST", "/v1/query", {"Name": "q", "Service": service})
-    result = (await served.get("/v1/query/q/execute")).json
+    await consul.ask("POST", "/v1/query", {"Name": "q", "Service": service})
+    result = (await consul.get("/v1/query/q/execute")).json
     assert ([entry["Node"]["Node"] for entry in result["Nodes"]], result["Failovers"]) == (["here"], 0)
 
 
-async def test_registration_goes_to_the_datacenter_in_its_body(served: Served) -> None:
+async def test_registration_goes_to_the_datacenter_in_its_body(consul: Served) -> None:
     node = {"Node": "n1", "Address": "10.2.0.9", "Datacenter": "dc2"}
-    assert (await served.put("/v1/catalog/register", node)).json is True
-    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes")).json] == ["here"]
-    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far", "n1"]
+    assert (await consul.put("/v1/catalog/register", node)).json is True
+    assert [row["Node"] for row in (await consul.get("/v1/catalog/nodes")).json] == ["here"]
+    assert [row["Node"] for row in (await consul.get("/v1/catalog/nodes?dc=dc2")).json] == ["far", "n1"]
     coordinate = {"Node": "n1", "Datacenter": "dc2", "Coord": {"Vec": [0.0] * 8}}
-    assert (await served.put("/v1/coordinate/update", coordinate)).status == 200
-    assert (await served.put("/v1/catalog/deregister", node)).json is True
-    assert [row["Node"] for row in (await served.get("/v1/catalog/nodes?dc=dc2")).json] == ["far"]
-    assert (await served.put("/v1/catalog/register", {**node, "Datacenter": "dc9"})).text == "No path to datacenter"
+    assert (await consul.put("/v1/coordinate/update", coordinate)).status == 200
+    assert (await consul.put("/v1/catalog/deregister", node)).json is True
+    assert [row["Node"] for row in (await consul.get("/v1/catalog/nodes?dc=dc2")).json] == ["far"]
+    assert (await consul.put("/v1/catalog/register", {**node, "Datacenter": "dc9"})).text == "No path to datacenter"
 
 
-async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, served: Served) -> None:
-    async with contextlib.aclosing(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness())) as views:
+async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, consul: Served) -> None:
+    async with contextlib.aclosing(follow(consul.cluster.agent_client, JoinedServers("dc2"), "", Freshness())) as views:
         assert (await anext(views)).value == (await dc2.agent_client.request(ServersRequest())).servers
     gateway.partitioned.add("dc2")
     with pytest.raises(NoPathError):  # the cache retries, and keeps its view
-        await anext(follow(served.cluster.agent_client, JoinedServers("dc2"), "", Freshness()))
+        await anext(follow(consul.cluster.agent_client, JoinedServers("dc2"), "", Freshness()))
 
 
 async def test_web_ui_gets_joined_datacenters_and_mirrors(
-    gateway: Gateway, start_cluster: StartCluster, served: Served
+    gateway: Gateway, start_cluster: StartCluster, consul: Served
 ) -> None:
     assert (await Served(await start_cluster()).get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
     servers = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
-    served.cluster.world.done(JoinDatacenter("dc2", "c2", servers, known_as="dc1"))
+    consul.cluster.state.done(JoinDatacenter("dc2", "c2", servers, known_as="dc1"))
     for prefix in ("app/", "secret/"):
-        served.cluster.world.done(FollowKeys(prefix, "dc2"))
-    overview = (await served.get("/v1/coordd/datacenters?stale")).json
+        consul.cluster.state.done(FollowKeys(prefix, "dc2"))
+    overview = (await consul.get("/v1/coordd/datacenters?stale")).json
     assert overview["Datacenters"] == [
         {"Name": "dc2", "Reached": True, "Fault": "", "RoundTripMs": None, "ContactMs": -1, "Group": False}
     ]
@@ -178,59 +177,59 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(
         ("app/", "copying", False),
         ("secret/", "copying", False),
     ]
-    served.cluster.world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
-    served.cluster.world.done(AclSetPolicy("reads", "reads", '{"key_prefix": {"app/": "read"}}'))
+    consul.cluster.state.done(AclBootstrap("root", secret_hash("root")))
+    consul.cluster.state.done(AclSetPolicy("reads", "reads", '{"key_prefix": {"app/": "read"}}'))
     grants = Grants(policies=("reads",))
-    served.cluster.world.done(AclSetToken("reader", hashlib.sha256(b"reader").digest(), grants=grants))
-    overview = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": "reader"})).json
+    consul.cluster.state.done(AclSetToken("reader", secret_hash("reader"), grants=grants))
+    overview = (await consul.get("/v1/coordd/datacenters", **{"X-Consul-Token": "reader"})).json
     assert [mirror["Prefix"] for mirror in overview["Copies"]] == ["app/"], "the token may read no other"
 
     gateway.partitioned.add("dc2")
     for token, fault in (("reader", ""), ("root", "192.0.2.1 is silent")):
-        overview = (await served.get("/v1/coordd/datacenters", **{"X-Consul-Token": token})).json
+        overview = (await consul.get("/v1/coordd/datacenters", **{"X-Consul-Token": token})).json
         assert (overview["Datacenters"][0]["Reached"], overview["Datacenters"][0]["Fault"]) == (False, fault)
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
 async def test_remote_datacenter_authorizes_nothing_on_this_host(
-    dc2: UnitCluster, served: Served, has_access_control: bool
+    dc2: UnitCluster, consul: Served, has_access_control: bool
 ) -> None:
     """Neither its tokens nor its disabled ACLs give access to this agent."""
     if has_access_control:
-        dc2.world.done(AclBootstrap("root", hashlib.sha256(b"theirs").digest()))
-    await served.put("/v1/agent/service/register", {"Name": "db"})
-    served.cluster.world.done(AclBootstrap("root", hashlib.sha256(b"ours").digest()))
-    served.agent.acl_enabled = True
-    before = served.agent.registry.registered
+        dc2.state.done(AclBootstrap("root", secret_hash("theirs")))
+    await consul.put("/v1/agent/service/register", {"Name": "db"})
+    consul.cluster.state.done(AclBootstrap("root", secret_hash("ours")))
+    consul.agent.acl_enabled = True
+    before = consul.agent.registry.registered
     for body in (*permission_matrix.OF_AGENT, RegisterService(ServiceDefinition("db", "db")), SetMaintenance("")):
         frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 1_000, body))
-        response = await served.ask("POST", "/v1/coordd/request?dc=dc2", frame, {"X-Consul-Token": "theirs"})
+        response = await consul.ask("POST", "/v1/coordd/request?dc=dc2", frame, {"X-Consul-Token": "theirs"})
         assert isinstance(reply := decode_reply(response.body).body, Error), body
         assert "the agent's own host" in reply.text
     for endpoint in ENDPOINTS:
         if endpoint.path.startswith("/v1/agent/") and endpoint.access.resource:
-            response = await served.ask(
+            response = await consul.ask(
                 endpoint.method, f"{permission_matrix.target(endpoint)}?dc=dc2", b"", {"X-Consul-Token": "theirs"}
             )
             assert response.status == 403, endpoint.path
-    assert served.agent.registry.registered == before
-    assert served.agent.control.calls == []
+    assert consul.agent.registry.registered == before
+    assert consul.agent.control.calls == []
 
 
 async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
-    dc2: UnitCluster, served: Served, monkeypatch: pytest.MonkeyPatch
+    dc2: UnitCluster, consul: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blocking, "LAG_S", 0.0)
     await dc2.apply(KvPut("a", b"1"))
     await dc2.apply(KvPut("b", b"1"))
-    index = (await served.get("/v1/kv/b?dc=dc2")).index
-    waiting = asyncio.ensure_future(served.get(f"/v1/kv/a?dc=dc2&raw&index={index}&wait=1m"))
+    index = (await consul.get("/v1/kv/b?dc=dc2")).index
+    waiting = asyncio.ensure_future(consul.get(f"/v1/kv/a?dc=dc2&raw&index={index}&wait=1m"))
     await asyncio.sleep(1)
     await dc2.apply(KvPut("a", b"2"))
     assert (await waiting).body == b"2"
 
 
-async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: UnitCluster, served: Served) -> None:
+async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: UnitCluster, consul: Served) -> None:
     await dc2.apply(KvPut("a", b"1"))
-    response = await asyncio.wait_for(served.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
+    response = await asyncio.wait_for(consul.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
     assert response.body == b"1"

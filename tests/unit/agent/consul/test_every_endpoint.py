@@ -24,7 +24,7 @@ GENERAL = ("filter", "near", "node-meta", "dc", "pretty", "stale", "consistent",
 )
 @given(rng=st.randoms(use_true_random=False), strings=st.lists(STRINGS, min_size=8, max_size=8))
 def test_random_requests_cause_no_internal_error(rng: random.Random, strings: list[str]) -> None:
-    async def ask_all(served: Served) -> None:
+    async def ask_all(consul: Served) -> None:
         for endpoint in rng.sample(ENDPOINTS, len(ENDPOINTS)):
             if endpoint.path in ENDLESS:
                 continue
@@ -38,9 +38,9 @@ def test_random_requests_cause_no_internal_error(rng: random.Random, strings: li
             target = f"{path}?{urlencode(given, errors='replace')}"
             before = INTERNAL_ERRORS.count
             async with asyncio.timeout(60):
-                response = await served.ask(endpoint.method, target, body_for(endpoint, rng))
+                response = await consul.ask(endpoint.method, target, body_for(endpoint, rng))
             assert INTERNAL_ERRORS.count == before, (endpoint.method, target[:300], response.text[:300])
-        assert (await served.get("/v1/agent/self")).status == 200
+        assert (await consul.get("/v1/agent/self")).status == 200
 
     async def main() -> None:
         async with UnitCluster() as cluster:

@@ -150,12 +150,12 @@ def test_any_string_is_compiled_or_refused(expression: str) -> None:
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/agent/services", "/v1/catalog/services"])
 @pytest.mark.usefixtures("real_io")
 async def test_slow_filter_does_not_block_other_requests(
-    served: Served, path: str, monkeypatch: pytest.MonkeyPatch
+    consul: Served, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A long filter runs in a thread, with a limit on its CPU time."""
     threads = set[int]()
-    await served.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))
-    await served.cluster.apply(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+    await consul.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))
+    await consul.cluster.apply(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     name = "Service" if path.startswith("/v1/agent") else "Node"
     expression = quote(" or ".join([f"{name} == web"] * 200 + [f"{name} != x"]))
 
@@ -164,10 +164,10 @@ async def test_slow_filter_does_not_block_other_requests(
         return 0.0
 
     monkeypatch.setattr(filtering.time, "thread_time", thread_time)
-    response = await served.get(f"{path}?filter={expression}")
+    response = await consul.get(f"{path}?filter={expression}")
     assert (response.status, bool(response.json)) == (200, True)
     assert threads
     assert threading.get_ident() not in threads
     monkeypatch.setattr(filtering.time, "thread_time", itertools.count(0, 2).__next__)
-    response = await served.get(f"{path}?filter={expression}")
+    response = await consul.get(f"{path}?filter={expression}")
     assert (response.status, "takes too long" in response.text) == (400, True)

@@ -24,12 +24,12 @@ SAMPLES = {
 }
 
 
-async def test_agent_metrics(served: Served) -> None:
+async def test_agent_metrics(consul: Served) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
-        response = await served.get(path)
+        response = await consul.get(path)
         assert response.headers["content-type"].startswith("text/plain; version=")
         assert samples(response.text) == SAMPLES
-    shown = (await served.get("/v1/agent/metrics")).json
+    shown = (await consul.get("/v1/agent/metrics")).json
     assert {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}} in shown["Gauges"]
     assert shown["Counters"][0]["Name"] == "coordd.agent.dns_built"
 
@@ -44,14 +44,14 @@ async def test_agent_metrics(served: Served) -> None:
         (";;,,", "application/json"),
     ],
 )
-async def test_accept_header_selects_the_prometheus_format(served: Served, accept: str, kind: str) -> None:
-    response = await served.get("/v1/agent/metrics", accept=accept)
+async def test_accept_header_selects_the_prometheus_format(consul: Served, accept: str, kind: str) -> None:
+    response = await consul.get("/v1/agent/metrics", accept=accept)
     assert response.headers["content-type"].startswith(kind)
 
 
-async def test_metrics_stream_repeats(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_stream_repeats(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "STREAM_S", 0.001)
-    reply = served.application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
+    reply = consul.application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
     assert not isinstance(reply, Reply)
     async with contextlib.aclosing(cast(AsyncGenerator[bytes], (await reply).body)) as summaries:
         for _ in range(2):
@@ -85,44 +85,44 @@ async def test_metric_names_use_base_units_and_keep_their_old_names() -> None:
     }
 
 
-async def test_server_metrics(served: Served) -> None:
-    values = samples((await served.get("/metrics/servers")).text)
+async def test_server_metrics(consul: Served) -> None:
+    values = samples((await consul.get("/metrics/servers")).text)
     assert (values["coordd_term", (("name", "here"),)], values["coordd_up", (("name", "here"),)]) == (
-        served.cluster.world.term,
+        consul.cluster.state.term,
         1.0,
     )
 
 
-async def test_unresponsive_server_does_not_delay_metrics(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_server_does_not_delay_metrics(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SERVER_S", 0.01)
-    served.cluster.server.pause()
-    assert samples((await served.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
+    consul.cluster.server.pause()
+    assert samples((await consul.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
 
 
-async def test_missing_permission_is_not_reported_as_servers_down(served: Served) -> None:
-    await served.cluster.enable_acls()
-    assert (await served.get("/metrics/servers")).status == 403
+async def test_missing_permission_is_not_reported_as_servers_down(consul: Served) -> None:
+    await consul.cluster.enable_acls()
+    assert (await consul.get("/metrics/servers")).status == 403
 
 
-async def test_http_sd_lists_targets_with_consul_labels(served: Served) -> None:
+async def test_http_sd_lists_targets_with_consul_labels(consul: Served) -> None:
     web = {"Service": "web", "Port": 80, "Tags": ["a", "b"], "Meta": {"path-x": "/m"}}
     node = {"Node": "n1", "Address": "2001:db8::1", "NodeMeta": {"rack": "1"}}
-    await served.put("/v1/catalog/register", {**node, "Service": web, "Check": {"CheckID": "c", "Status": "warning"}})
-    await served.put("/v1/catalog/register", {**node, "Service": {"Service": "portless"}})
-    (target,) = (await served.get("/v1/coordd/http_sd")).json
+    await consul.put("/v1/catalog/register", {**node, "Service": web, "Check": {"CheckID": "c", "Status": "warning"}})
+    await consul.put("/v1/catalog/register", {**node, "Service": {"Service": "portless"}})
+    (target,) = (await consul.get("/v1/coordd/http_sd")).json
     assert target["targets"] == ["[2001:db8::1]:80"]
     labels = target["labels"]
     assert all(isinstance(value, str) for value in labels.values())
     assert labels["__meta_consul_tags"] == ",a,b,"
     assert labels["__meta_consul_health"] == "warning"
     assert labels["__meta_consul_service_metadata_path_x"] == "/m"
-    await served.put("/v1/catalog/register", {**node, "Service": {"Service": "web", "Port": 80}})
-    await served.put(
+    await consul.put("/v1/catalog/register", {**node, "Service": {"Service": "web", "Port": 80}})
+    await consul.put(
         "/v1/catalog/register",
         {**node, "Check": {"CheckID": "_service_maintenance:web", "ServiceID": "web", "Status": "critical"}},
     )
-    (target,) = (await served.get("/v1/coordd/http_sd")).json
+    (target,) = (await consul.get("/v1/coordd/http_sd")).json
     assert target["labels"]["__meta_consul_tags"] == ",,"
     assert target["labels"]["__meta_consul_health"] == "maintenance"
     for query, count in (("service=web", 1), ("service=db", 0), ("tag=c", 0), ("node-meta=rack:1", 1)):
-        assert len((await served.get(f"/v1/coordd/http_sd?{query}")).json) == count
+        assert len((await consul.get(f"/v1/coordd/http_sd?{query}")).json) == count

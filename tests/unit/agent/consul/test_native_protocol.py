@@ -34,20 +34,20 @@ T = TypeVar("T")
 
 
 @pytest_asyncio.fixture
-async def served(real_io: None, cluster: UnitCluster) -> AsyncIterator[tuple[Served, HttpClient]]:
-    served, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
+async def consul(real_io: None, cluster: UnitCluster) -> AsyncIterator[tuple[Served, HttpClient]]:
+    consul, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
-    async with HttpServer(served.application, HttpSettings(), listener) as server:
+    async with HttpServer(consul.application, HttpSettings(), listener) as server:
         with HttpClient(server.address, timeout=30) as client:
-            yield served, client
+            yield consul, client
 
 
 async def on_thread(work: Callable[[], T]) -> T:
     return await asyncio.wait_for(asyncio.to_thread(work), 60)
 
 
-async def test_keys_and_locks(served: tuple[Served, HttpClient]) -> None:
-    _, client = served
+async def test_keys_and_locks(consul: tuple[Served, HttpClient]) -> None:
+    _, client = consul
 
     def work() -> None:
         assert client.kv_put("a", b"1").ok
@@ -62,8 +62,8 @@ async def test_keys_and_locks(served: tuple[Served, HttpClient]) -> None:
     await on_thread(work)
 
 
-async def test_refused_fenced_write_marks_the_lock_as_lost(served: tuple[Served, HttpClient]) -> None:
-    _, client = served
+async def test_refused_fenced_write_marks_the_lock_as_lost(consul: tuple[Served, HttpClient]) -> None:
+    _, client = consul
 
     def work() -> None:
         lock = client.lock("job", ttl=600)
@@ -78,8 +78,8 @@ async def test_refused_fenced_write_marks_the_lock_as_lost(served: tuple[Served,
     await on_thread(work)
 
 
-async def test_subscription_delivers_views_despite_callback_errors(served: tuple[Served, HttpClient]) -> None:
-    _, client = served
+async def test_subscription_delivers_views_despite_callback_errors(consul: tuple[Served, HttpClient]) -> None:
+    _, client = consul
     seen: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
 
     def show(view: View | CoorddError) -> None:
@@ -100,9 +100,9 @@ async def test_subscription_delivers_views_despite_callback_errors(served: tuple
     await on_thread(work)
 
 
-async def test_requests_are_authorized_with_the_clients_token(served: tuple[Served, HttpClient]) -> None:
-    consul, client = served
-    consul.cluster.world.done(AclBootstrap("root", bytes(32)))
+async def test_requests_are_authorized_with_the_clients_token(consul: tuple[Served, HttpClient]) -> None:
+    consul, client = consul
+    consul.cluster.state.done(AclBootstrap("root", bytes(32)))
     for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
         with pytest.raises(DeniedError):
             await on_thread(work)
@@ -119,19 +119,19 @@ async def test_requests_are_authorized_with_the_clients_token(served: tuple[Serv
 async def test_checks_that_reveal_host_details_need_a_setting(
     cluster: UnitCluster, check: CheckSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    served = Served(cluster)
+    consul = Served(cluster)
     body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(ttl_ms=1000), check))
     frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
 
     async def register() -> ReplyBody:
-        return decode_reply((await served.ask("POST", "/v1/coordd/request", frame)).body).body
+        return decode_reply((await consul.ask("POST", "/v1/coordd/request", frame)).body).body
 
     refused = await register()
     assert isinstance(refused, Error)
     assert (refused.code, "checks.about_host_over_http" in refused.text) == ("denied", True)
-    assert not served.agent.registry.checks
+    assert not consul.agent.registry.checks
     for settings in (CheckSettings(about_host_over_http=True), CheckSettings(scripts="all")):
-        monkeypatch.setattr(served.agent.local.runner, "_settings", settings)
+        monkeypatch.setattr(consul.agent.local.runner, "_settings", settings)
         assert isinstance(await register(), Ok)
 
 
@@ -147,8 +147,8 @@ async def test_check_kind_must_declare_about_host() -> None:
         Kind("new", KINDS[0].target, "", "")  # type: ignore[call-arg]
 
 
-async def test_subscribe_request_is_refused_over_http(served: tuple[Served, HttpClient]) -> None:
-    _, client = served
+async def test_subscribe_request_is_refused_over_http(consul: tuple[Served, HttpClient]) -> None:
+    _, client = consul
     with pytest.raises(TransportError, match="Subscribe"):
         await on_thread(lambda: client.ask(request_types.request(Subscribe(1, KvGet("a")))))
 
@@ -181,10 +181,10 @@ async def test_mutual_tls(real_io: None, cluster: UnitCluster, tmp_path: Path) -
         address="", cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate
     )
     certificates = {"cert_file": own.certificate, "key_file": own.key}
-    served, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
+    consul, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     address = f"https://127.0.0.1:{listener.getsockname()[1]}"
-    async with HttpServer(served.application, HttpSettings(), listener, Certificates(settings).context):
+    async with HttpServer(consul.application, HttpSettings(), listener, Certificates(settings).context):
         for tls in (
             Tls(authority.certificate, **certificates, server_name="h1.example"),
             Tls(ca_dir=tmp_path / "authorities", **certificates, server_name="h1.example"),

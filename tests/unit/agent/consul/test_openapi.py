@@ -59,8 +59,8 @@ async def test_request_bodies_match_their_declared_schemas(
             assert shapes[:1] == [endpoint.takes] * (with_body or bool(shapes)), endpoint.path
 
 
-async def test_openapi_document_has_unique_operation_ids_and_schemas(served: Served) -> None:
-    document = (await served.get("/v1/openapi.json")).json
+async def test_openapi_document_has_unique_operation_ids_and_schemas(consul: Served) -> None:
+    document = (await consul.get("/v1/openapi.json")).json
     assert document["openapi"].startswith("3.1")
     operations = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}
     assert operations == {(endpoint.method, endpoint.path.replace("*}", "}")) for endpoint in ENDPOINTS}

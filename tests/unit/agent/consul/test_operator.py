@@ -14,9 +14,9 @@ SETTINGS = "/v1/operator/autopilot/configuration"
 PEER = "/v1/operator/raft/peer"
 
 
-async def test_raft_configuration_removal_and_transfer(served: Served) -> None:
-    response = await served.get("/v1/operator/raft/configuration")
-    server = served.cluster.server.id
+async def test_raft_configuration_removal_and_transfer(consul: Served) -> None:
+    response = await consul.get("/v1/operator/raft/configuration")
+    server = consul.cluster.server.id
     assert response.json == {
         "Servers": [
             {
@@ -26,24 +26,24 @@ async def test_raft_configuration_removal_and_transfer(served: Served) -> None:
                 "Leader": True,
                 "ProtocolVersion": "3",
                 "Voter": True,
-                "LastIndex": served.cluster.world.index,
+                "LastIndex": consul.cluster.state.index,
             }
         ],
         "Index": 0,
     }
-    served.cluster.proxy.on_reply = accept_membership_changes
-    assert (await served.ask("DELETE", f"{PEER}?address=10.0.0.1:8310")).status == 200
-    assert (await served.ask("POST", f"/v1/operator/raft/transfer-leader?id={quote(server)}")).json == {"Success": True}
-    assert served.cluster.proxy.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
+    consul.cluster.proxy.on_reply = accept_membership_changes
+    assert (await consul.ask("DELETE", f"{PEER}?address=10.0.0.1:8310")).status == 200
+    assert (await consul.ask("POST", f"/v1/operator/raft/transfer-leader?id={quote(server)}")).json == {"Success": True}
+    assert consul.cluster.proxy.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
 
 
-async def test_health_sets_the_status_code(served: Served) -> None:
+async def test_health_sets_the_status_code(consul: Served) -> None:
     def fail_server(request: Request, reply: ReplyBody) -> ReplyBody:
         if not isinstance(reply, ClusterHealth):
             return reply
         return replace(reply, healthy=False, servers=(replace(reply.servers[0], healthy=False, contact_ms=5),))
 
-    response = await served.get("/v1/operator/autopilot/health")
+    response = await consul.get("/v1/operator/autopilot/health")
     (server,) = response.json["Servers"]
     assert (response.status, response.json["Healthy"], server["SerfStatus"], server["LastContact"]) == (
         200,
@@ -51,42 +51,42 @@ async def test_health_sets_the_status_code(served: Served) -> None:
         "alive",
         "0s",
     )
-    served.cluster.proxy.on_reply = fail_server
-    response = await served.get("/v1/operator/autopilot/health")
+    consul.cluster.proxy.on_reply = fail_server
+    response = await consul.get("/v1/operator/autopilot/health")
     assert (response.status, response.json["Servers"][0]["SerfStatus"], response.json["Servers"][0]["LastContact"]) == (
         429,
         "failed",
         "5ms",
     )
-    state = (await served.get("/v1/operator/autopilot/state")).json
+    state = (await consul.get("/v1/operator/autopilot/state")).json
     assert state["Voters"] == [state["Leader"]] == list(state["Servers"])
-    shown = (await served.get("/v1/agent/self")).json["Config"]["Version"]
+    shown = (await consul.get("/v1/agent/self")).json["Config"]["Version"]
     assert server["Version"] == state["Servers"][server["ID"]]["Version"] == shown != ""
 
 
-async def test_autopilot_configuration_supports_cas(served: Served) -> None:
-    assert (await served.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
+async def test_autopilot_configuration_supports_cas(consul: Served) -> None:
+    assert (await consul.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
     given = {"CleanupDeadServers": False, "LastContactThreshold": "1m", "serverstabilizationtime": 5 * 10**9}
-    assert (await served.put(f"{SETTINGS}?cas=7", given)).json is False
-    assert (await served.put(f"{SETTINGS}?cas=0", given)).json is True
-    shown = (await served.get(SETTINGS)).json
+    assert (await consul.put(f"{SETTINGS}?cas=7", given)).json is False
+    assert (await consul.put(f"{SETTINGS}?cas=0", given)).json is True
+    shown = (await consul.get(SETTINGS)).json
     assert shown["CleanupDeadServers"] is False
     assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("1m0s", "5s")
-    assert (await served.put(f"{SETTINGS}?cas={shown['ModifyIndex']}", {})).json is True
-    assert (await served.get(SETTINGS)).json["CleanupDeadServers"] is True
+    assert (await consul.put(f"{SETTINGS}?cas={shown['ModifyIndex']}", {})).json is True
+    assert (await consul.get(SETTINGS)).json["CleanupDeadServers"] is True
 
 
-async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(served: Served) -> None:
-    assert (await served.get(SETTINGS)).json["Admit"] is False
-    assert (await served.put(SETTINGS, {"Admit": True})).json is True
-    assert (await served.put(SETTINGS, {"MinQuorum": 3})).json is True
-    assert (await served.get(SETTINGS)).json["Admit"] is True
+async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(consul: Served) -> None:
+    assert (await consul.get(SETTINGS)).json["Admit"] is False
+    assert (await consul.put(SETTINGS, {"Admit": True})).json is True
+    assert (await consul.put(SETTINGS, {"MinQuorum": 3})).json is True
+    assert (await consul.get(SETTINGS)).json["Admit"] is True
 
 
-async def test_usage_counts_nodes_services_and_instances(served: Served) -> None:
+async def test_usage_counts_nodes_services_and_instances(consul: Served) -> None:
     web = ServiceDefinition("web1", "web"), ServiceDefinition("web2", "Web")
-    served.cluster.world.done(Register("here", "10.0.0.1", services=web))
-    usage = (await served.get("/v1/operator/usage")).json["Usage"]["dc1"]
+    consul.cluster.state.done(Register("here", "10.0.0.1", services=web))
+    usage = (await consul.get("/v1/operator/usage")).json["Usage"]["dc1"]
     assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 1, 2)
 
 
@@ -116,33 +116,33 @@ async def test_usage_counts_nodes_services_and_instances(served: Served) -> None
     ],
 )
 async def test_invalid_operator_requests_get_consuls_errors(
-    served: Served, method: str, target: str, body: bytes, status: int, text: str
+    consul: Served, method: str, target: str, body: bytes, status: int, text: str
 ) -> None:
-    response = await served.ask(method, target, body)
+    response = await consul.ask(method, target, body)
     assert response.status == status
     assert text in response.text
 
 
-async def test_default_autopilot_configuration_has_an_index_for_cas(served: Served) -> None:
-    first = (await served.get(SETTINGS)).json
+async def test_default_autopilot_configuration_has_an_index_for_cas(consul: Served) -> None:
+    first = (await consul.get(SETTINGS)).json
     assert (first["CreateIndex"], first["ModifyIndex"]) == (1, 1)
-    assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 9})).json is True
-    assert (await served.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 8})).json is False
+    assert (await consul.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 9})).json is True
+    assert (await consul.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 8})).json is False
 
 
 # --- snapshots ---
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_snapshot_is_saved_and_restored(served: Served) -> None:
-    served.cluster.world.done(KvPut("a", b"1"))
-    saved = await served.get("/v1/snapshot")
+async def test_snapshot_is_saved_and_restored(consul: Served) -> None:
+    consul.cluster.state.done(KvPut("a", b"1"))
+    saved = await consul.get("/v1/snapshot")
     assert (saved.status, saved.headers["content-type"], saved.body[:2]) == (200, "application/x-gzip", b"\x1f\x8b")
-    assert saved.index == served.cluster.world.index
-    served.cluster.world.done(KvPut("a", b"2"))
-    restored = await served.put("/v1/snapshot", saved.body)
+    assert saved.index == consul.cluster.state.index
+    consul.cluster.state.done(KvPut("a", b"2"))
+    restored = await consul.put("/v1/snapshot", saved.body)
     assert (restored.status, restored.body) == (200, b"")
-    assert (await served.get("/v1/kv/a?raw")).body == b"1"
+    assert (await consul.get("/v1/kv/a?raw")).body == b"1"
 
 
 @pytest.mark.parametrize(
@@ -154,17 +154,17 @@ async def test_snapshot_is_saved_and_restored(served: Served) -> None:
     ],
 )
 @pytest.mark.usefixtures("real_io")
-async def test_invalid_snapshot_is_refused(served: Served, target: str, body: bytes, text: str) -> None:
-    applied = served.cluster.world.index
-    response = await served.put(target, body)
+async def test_invalid_snapshot_is_refused(consul: Served, target: str, body: bytes, text: str) -> None:
+    applied = consul.cluster.state.index
+    response = await consul.put(target, body)
     assert (response.status, response.text) == (500, text)
-    assert served.cluster.world.index == applied
+    assert consul.cluster.state.index == applied
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_corrupt_snapshot_changes_nothing(served: Served) -> None:
-    saved = bytearray((await served.get("/v1/snapshot")).body)
+async def test_corrupt_snapshot_changes_nothing(consul: Served) -> None:
+    saved = bytearray((await consul.get("/v1/snapshot")).body)
     saved[len(saved) // 2] ^= 1
-    applied = served.cluster.world.index
-    assert (await served.put("/v1/snapshot", bytes(saved))).status == 500
-    assert served.cluster.world.index == applied
+    applied = consul.cluster.state.index
+    assert (await consul.put("/v1/snapshot", bytes(saved))).status == 500
+    assert consul.cluster.state.index == applied

@@ -12,71 +12,71 @@ NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/.
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("way", ["/v1/kv/{}?", "/v1/kv/?key={}&"])
-async def test_key_with_unusual_segments_is_addressed_exactly(served: Served, name: str, way: str) -> None:
+async def test_key_with_unusual_segments_is_addressed_exactly(consul: Served, name: str, way: str) -> None:
     for other in {*NAMES, "a", "b"} - {name}:
-        served.cluster.world.done(KvPut(other, b"other"))
+        consul.cluster.state.done(KvPut(other, b"other"))
     target = way.format(quote(name, safe="").replace(".", "%2E"))
-    assert (await served.get(f"{target}raw")).status == 404
-    assert (await served.put(f"{target}flags=7", b"1")).json is True
-    assert (await served.get(target)).json[0]["Key"] == name
-    assert (await served.get(f"{target}raw")).body == b"1"
-    assert (await served.ask("DELETE", f"{target}cas=1")).json is False
-    assert (await served.ask("DELETE", target)).json is True
-    assert (await served.get(target)).status == 404
-    left = (await served.get("/v1/kv/?recurse")).json
+    assert (await consul.get(f"{target}raw")).status == 404
+    assert (await consul.put(f"{target}flags=7", b"1")).json is True
+    assert (await consul.get(target)).json[0]["Key"] == name
+    assert (await consul.get(f"{target}raw")).body == b"1"
+    assert (await consul.ask("DELETE", f"{target}cas=1")).json is False
+    assert (await consul.ask("DELETE", target)).json is True
+    assert (await consul.get(target)).status == 404
+    left = (await consul.get("/v1/kv/?recurse")).json
     assert {pair["Key"] for pair in left} == {*NAMES, "a", "b"} - {name}
     assert {pair["Value"] for pair in left} == {"b3RoZXI="}
 
 
-async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(served: Served) -> None:
+async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(consul: Served) -> None:
     for key in ("%FF%FEx", "%80", "%EF%BF%BD"):
-        assert (await served.put(f"/v1/kv/{key}", key.encode())).json is True
-        assert (await served.get(f"/v1/kv/?key={key}&raw")).body == key.encode()
-    for name in (await served.get("/v1/coordd/keys")).json["Keys"]:
-        assert (await served.ask("DELETE", f"/v1/kv/?key={quote(name, safe='')}")).json is True
-    assert (await served.get("/v1/kv/?keys")).json == []
+        assert (await consul.put(f"/v1/kv/{key}", key.encode())).json is True
+        assert (await consul.get(f"/v1/kv/?key={key}&raw")).body == key.encode()
+    for name in (await consul.get("/v1/coordd/keys")).json["Keys"]:
+        assert (await consul.ask("DELETE", f"/v1/kv/?key={quote(name, safe='')}")).json is True
+    assert (await consul.get("/v1/kv/?keys")).json == []
 
 
-async def test_path_with_empty_segments_redirects_unless_its_key_exists(served: Served) -> None:
-    response = await served.put("/v1/kv/a//b?flags=7", b"1")
+async def test_path_with_empty_segments_redirects_unless_its_key_exists(consul: Served) -> None:
+    response = await consul.put("/v1/kv/a//b?flags=7", b"1")
     assert (response.status, response.headers["location"]) == (307, "/v1/kv/a/b?flags=7"), (
         "a client sends the body again"
     )
-    assert (await served.get("/v1/kv/?keys")).json == []
-    response = await served.get("/v1/kv//a/./b?raw")
+    assert (await consul.get("/v1/kv/?keys")).json == []
+    response = await consul.get("/v1/kv//a/./b?raw")
     assert (response.status, response.headers["location"]) == (301, "/v1/kv/a/b?raw")
-    served.cluster.world.done(KvPut("a//b", b"this"))
-    served.cluster.world.done(KvPut("a/b", b"other"))
-    assert (await served.get("/v1/kv/a//b?raw")).body == b"this"
-    assert (await served.put("/v1/kv/a//b", b"new")).json is True
-    assert (await served.get("/v1/kv/a%2F%2Fb?raw")).body == b"new"
-    assert (await served.get("/v1/kv/a//?keys")).json == ["a//b"]
-    assert (await served.ask("DELETE", "/v1/kv/a//?recurse")).json is True
-    assert (await served.get("/v1/kv/a/b?raw")).body == b"other"
+    consul.cluster.state.done(KvPut("a//b", b"this"))
+    consul.cluster.state.done(KvPut("a/b", b"other"))
+    assert (await consul.get("/v1/kv/a//b?raw")).body == b"this"
+    assert (await consul.put("/v1/kv/a//b", b"new")).json is True
+    assert (await consul.get("/v1/kv/a%2F%2Fb?raw")).body == b"new"
+    assert (await consul.get("/v1/kv/a//?keys")).json == ["a//b"]
+    assert (await consul.ask("DELETE", "/v1/kv/a//?recurse")).json is True
+    assert (await consul.get("/v1/kv/a/b?raw")).body == b"other"
 
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("safe", ["", "/"])
-async def test_service_with_any_id_can_be_deregistered(served: Served, name: str, safe: str) -> None:
+async def test_service_with_any_id_can_be_deregistered(consul: Served, name: str, safe: str) -> None:
     for service_id in (name, "a", "x"):
         check = {"CheckID": f"check {service_id}", "TTL": "1h"}
         assert (
-            await served.put("/v1/agent/service/register", {"ID": service_id, "Name": "web", "Check": check})
+            await consul.put("/v1/agent/service/register", {"ID": service_id, "Name": "web", "Check": check})
         ).status == 200
     written = quote(name, safe=safe)
-    assert (await served.put(f"/v1/agent/service/maintenance/{written}?enable=true")).status == 200
-    assert (await served.put(f"/v1/agent/service/deregister/{written}")).status == 200
-    assert set((await served.get("/v1/agent/services")).json) == {"a", "x"}
+    assert (await consul.put(f"/v1/agent/service/maintenance/{written}?enable=true")).status == 200
+    assert (await consul.put(f"/v1/agent/service/deregister/{written}")).status == 200
+    assert set((await consul.get("/v1/agent/services")).json) == {"a", "x"}
 
 
-async def test_check_id_in_a_path_is_not_normalized(served: Served) -> None:
+async def test_check_id_in_a_path_is_not_normalized(consul: Served) -> None:
     for check in ("/a", "a"):
-        await served.put("/v1/agent/check/register", {"ID": check, "Name": "n", "TTL": "1h"})
-    assert (await served.put("/v1/agent/check/pass//a")).status == 200
-    checks = (await served.get("/v1/agent/checks")).json
+        await consul.put("/v1/agent/check/register", {"ID": check, "Name": "n", "TTL": "1h"})
+    assert (await consul.put("/v1/agent/check/pass//a")).status == 200
+    checks = (await consul.get("/v1/agent/checks")).json
     assert {check_id: checks[check_id]["Status"] for check_id in checks} == {"/a": "passing", "a": "critical"}
-    assert (await served.put("/v1/agent/check/deregister//a")).status == 200
-    assert set((await served.get("/v1/agent/checks")).json) == {"a"}
+    assert (await consul.put("/v1/agent/check/deregister//a")).status == 200
+    assert set((await consul.get("/v1/agent/checks")).json) == {"a"}
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ async def test_check_id_in_a_path_is_not_normalized(served: Served) -> None:
         ("/v1/kv", "/v1/kv/"),
     ],
 )
-async def test_endpoint_path_is_normalized_by_a_redirect(served: Served, path: str, moved: str) -> None:
+async def test_endpoint_path_is_normalized_by_a_redirect(consul: Served, path: str, moved: str) -> None:
     for method, status in (("GET", 301), ("PUT", 307), ("DELETE", 307)):
-        response = await served.ask(method, path)
+        response = await consul.ask(method, path)
         assert (response.status, response.headers["location"]) == (status, moved)

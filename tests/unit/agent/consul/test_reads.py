@@ -20,12 +20,12 @@ from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Got, Served
 
 
-def ask(served: Served, target: str) -> "asyncio.Task[Got]":
-    return asyncio.ensure_future(served.get(target))
+def ask(consul: Served, target: str) -> "asyncio.Task[Got]":
+    return asyncio.ensure_future(consul.get(target))
 
 
-async def settled(served: Served, count: int = 1) -> None:
-    await eventually(lambda: len(served.cluster.proxy.subscriptions) == count)
+async def settled(consul: Served, count: int = 1) -> None:
+    await eventually(lambda: len(consul.cluster.proxy.subscriptions) == count)
     for _ in range(10):
         await asyncio.sleep(0)
 
@@ -41,51 +41,51 @@ async def settled(served: Served, count: int = 1) -> None:
     ],
 )
 async def test_change_wakes_only_its_own_waiters(
-    served: Served, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
+    consul: Served, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
 ) -> None:
     if first is not None:
-        await served.cluster.apply(first)
-    before = await served.get(target)
+        await consul.cluster.apply(first)
+    before = await consul.get(target)
     joint = "&" if "?" in target else "?"
-    waiting = ask(served, f"{target}{joint}index={before.index}&wait=1m")
-    await settled(served)
-    await served.cluster.apply(neighbour)
+    waiting = ask(consul, f"{target}{joint}index={before.index}&wait=1m")
+    await settled(consul)
+    await consul.cluster.apply(neighbour)
     for _ in range(10):
         await asyncio.sleep(0)
     assert not waiting.done()
-    await served.cluster.apply(own)
+    await consul.cluster.apply(own)
     after = await asyncio.wait_for(waiting, 30)
-    assert after.index == served.cluster.world.index > before.index
+    assert after.index == consul.cluster.state.index > before.index
 
 
-async def test_identical_write_wakes_no_waiter(served: Served) -> None:
-    await served.cluster.apply(KvPut("a", b"1"))
-    waiting = ask(served, f"/v1/kv/a?index={served.cluster.world.index}&wait=1m")
-    await settled(served)
-    await served.cluster.apply(KvPut("a", b"1"))
+async def test_identical_write_wakes_no_waiter(consul: Served) -> None:
+    await consul.cluster.apply(KvPut("a", b"1"))
+    waiting = ask(consul, f"/v1/kv/a?index={consul.cluster.state.index}&wait=1m")
+    await settled(consul)
+    await consul.cluster.apply(KvPut("a", b"1"))
     for _ in range(10):
         await asyncio.sleep(0)
     assert not waiting.done()
     waiting.cancel()
 
 
-async def test_blocking_query_times_out_with_the_real_index(served: Served) -> None:
-    await served.cluster.apply(KvPut("a", b"1"))
-    response = await asyncio.wait_for(served.get("/v1/kv/a?index=99999&wait=10ms"), 30)
-    assert response.index == served.cluster.world.index
+async def test_blocking_query_times_out_with_the_real_index(consul: Served) -> None:
+    await consul.cluster.apply(KvPut("a", b"1"))
+    response = await asyncio.wait_for(consul.get("/v1/kv/a?index=99999&wait=10ms"), 30)
+    assert response.index == consul.cluster.state.index
 
 
-async def test_wait_is_capped_and_jittered(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_is_capped_and_jittered(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     reads: list[Read] = []
-    ask_really = served.requests.ask
+    ask_really = consul.requests.ask
 
     async def note(body: Read, token: str, budget_s: float) -> object:
         reads.append(body)
         return await ask_really(Read(body.query), token, budget_s)
 
-    monkeypatch.setattr(served.requests, "ask", note)
+    monkeypatch.setattr(consul.requests, "ask", note)
     for wait in ("0s", "1s", *["99h"] * 5):
-        await served.get(f"/v1/kv/a?index=5&wait={wait}")
+        await consul.get(f"/v1/kv/a?index=5&wait={wait}")
     longest = [body.wait_ms for body in reads]
     assert all(600_000 <= wait <= 600_000 * (1 + caller_module.JITTER) for wait in longest[2:])
     assert len(set(longest[2:])) > 1
@@ -94,8 +94,8 @@ async def test_wait_is_capped_and_jittered(served: Served, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
-async def test_index_is_never_0(served: Served, target: str) -> None:
-    assert (await served.get(target)).index >= 1
+async def test_index_is_never_0(consul: Served, target: str) -> None:
+    assert (await consul.get(target)).index >= 1
 
 
 @pytest.mark.parametrize(
@@ -103,16 +103,16 @@ async def test_index_is_never_0(served: Served, target: str) -> None:
     [("", "default", "leader"), ("stale", "stale", "stale"), ("consistent", "consistent", "consistent")],
 )
 async def test_consistency_mode_is_forwarded_and_reported(
-    served: Served, parameters: str, consistency: str, shown: str
+    consul: Served, parameters: str, consistency: str, shown: str
 ) -> None:
-    response = await served.get(f"/v1/kv/a?{parameters}")
+    response = await consul.get(f"/v1/kv/a?{parameters}")
     assert response.headers["x-consul-effective-consistency"] == shown
-    assert [body.consistency for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]
+    assert [body.consistency for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]
 
 
-async def test_max_stale_is_forwarded(served: Served) -> None:
-    await served.get("/v1/kv/a?max_stale=1500ms")
-    assert [body.max_stale_ms for body in served.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
+async def test_max_stale_is_forwarded(consul: Served) -> None:
+    await consul.get("/v1/kv/a?max_stale=1500ms")
+    assert [body.max_stale_ms for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
 
 
 @pytest.mark.parametrize(
@@ -130,79 +130,79 @@ async def test_max_stale_is_forwarded(served: Served) -> None:
     ],
 )
 async def test_invalid_parameters_get_consuls_errors(
-    served: Served, target: str, headers: dict[str, str], text: str
+    consul: Served, target: str, headers: dict[str, str], text: str
 ) -> None:
-    response = await served.get(target, **headers)
+    response = await consul.get(target, **headers)
     assert (response.status, response.text) == (400, text)
 
 
-async def test_negative_wait_and_64_bit_index_are_accepted(served: Served) -> None:
+async def test_negative_wait_and_64_bit_index_are_accepted(consul: Served) -> None:
     for parameters in ("wait=-1s&max_stale=-1s", f"index={(1 << 64) - 1}&wait=1ms"):
-        assert (await served.get(f"/v1/catalog/nodes?{parameters}")).status == 200
+        assert (await consul.get(f"/v1/catalog/nodes?{parameters}")).status == 200
 
 
-async def test_namespace_is_refused_on_namespaced_endpoints(served: Served) -> None:
-    assert (await served.get("/v1/kv/a")).status == 404
+async def test_namespace_is_refused_on_namespaced_endpoints(consul: Served) -> None:
+    assert (await consul.get("/v1/kv/a")).status == 404
     for target, headers in (("/v1/kv/a?ns=team", {}), ("/v1/kv/a", {"X-Consul-Namespace": "team"})):
-        response = await served.get(target, **headers)
+        response = await consul.get(target, **headers)
         assert (response.status, response.text[-45:]) == (400, " - Namespaces are a Consul Enterprise feature")
-    assert (await served.get("/v1/catalog/gateway-services/x?ns=team")).status == 400
+    assert (await consul.get("/v1/catalog/gateway-services/x?ns=team")).status == 400
     for path in ("/v1/catalog/register", "/v1/catalog/deregister"):
-        assert (await served.put(f"{path}?ns=team", {"Node": "x", "Address": "1"})).status == 400
-    assert (await served.get("/v1/kv/a?ns=")).status == 404
-    assert (await served.get("/v1/catalog/nodes?ns=team")).status == 200
+        assert (await consul.put(f"{path}?ns=team", {"Node": "x", "Address": "1"})).status == 400
+    assert (await consul.get("/v1/kv/a?ns=")).status == 404
+    assert (await consul.get("/v1/catalog/nodes?ns=team")).status == 200
 
 
-async def test_conflicting_flags_are_listed_in_order(served: Served) -> None:
-    response = await served.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
+async def test_conflicting_flags_are_listed_in_order(consul: Served) -> None:
+    response = await consul.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
     assert (response.status, response.text) == (400, "Conflicting flags: acquire=s&cas=1&flags=2")
 
 
-async def test_cached_read_works_without_servers(served: Served) -> None:
+async def test_cached_read_works_without_servers(consul: Served) -> None:
     services = "/v1/catalog/service/web"
-    first, second = await served.get(f"{services}?cached"), await served.get(f"{services}?cached")
+    first, second = await consul.get(f"{services}?cached"), await consul.get(f"{services}?cached")
     assert [response.headers["x-cache"] for response in (first, second)] == ["MISS", "HIT"]
     assert (first.headers.get("age"), second.headers["age"]) == (None, "0")
     assert first.json == second.json
-    assert not served.cluster.proxy.bodies
-    await served.cluster.disconnect()
-    assert (await served.get(f"{services}?cached")).json == first.json
-    assert (await served.get(services)).status == 500
+    assert not consul.cluster.proxy.bodies
+    await consul.cluster.disconnect()
+    assert (await consul.get(f"{services}?cached")).json == first.json
+    assert (await consul.get(services)).status == 500
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/?keys", "/v1/session/list", "/v1/session/node/here"])
-async def test_keys_and_sessions_are_never_cached(served: Served, target: str) -> None:
+async def test_keys_and_sessions_are_never_cached(consul: Served, target: str) -> None:
     for _ in range(2):
-        response = await served.get(target + ("&" if "?" in target else "?") + "cached")
+        response = await consul.get(target + ("&" if "?" in target else "?") + "cached")
         assert "x-cache" not in response.headers
-    assert len(served.cluster.proxy.bodies) == 2
+    assert len(consul.cluster.proxy.bodies) == 2
 
 
 @pytest.mark.parametrize("other", [{"Cache-Control": "must-revalidate"}, {"X-Consul-Token": "another"}])
-async def test_cache_misses_for_another_token_or_must_revalidate(served: Served, other: dict[str, str]) -> None:
-    await served.get("/v1/catalog/services?cached")
-    assert (await served.get("/v1/catalog/services?cached", **other)).headers["x-cache"] == "MISS"
+async def test_cache_misses_for_another_token_or_must_revalidate(consul: Served, other: dict[str, str]) -> None:
+    await consul.get("/v1/catalog/services?cached")
+    assert (await consul.get("/v1/catalog/services?cached", **other)).headers["x-cache"] == "MISS"
 
 
-async def test_response_supports_pretty_and_gzip(served: Served) -> None:
+async def test_response_supports_pretty_and_gzip(consul: Served) -> None:
     for number in range(50):
-        served.cluster.world.done(KvPut(f"k{number}", b"value"))
-    plain = await served.get("/v1/kv/?recurse")
-    pretty = await served.get("/v1/kv/?recurse&pretty")
-    packed = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": "gzip, br"})
+        consul.cluster.state.done(KvPut(f"k{number}", b"value"))
+    plain = await consul.get("/v1/kv/?recurse")
+    pretty = await consul.get("/v1/kv/?recurse&pretty")
+    packed = await consul.get("/v1/kv/?recurse", **{"Accept-Encoding": "gzip, br"})
     assert pretty.text == json.dumps(plain.json, indent=4) + "\n"
     assert packed.headers["content-encoding"] == "gzip"
     assert gzip.decompress(packed.body) == plain.body
     for refused in ("gzip;q=0", "br, gzip; q=0.0, deflate", "gzipped"):
-        response = await served.get("/v1/kv/?recurse", **{"Accept-Encoding": refused})
+        response = await consul.get("/v1/kv/?recurse", **{"Accept-Encoding": refused})
         assert "content-encoding" not in response.headers
 
 
-async def test_path_reports_its_allowed_methods(served: Served) -> None:
-    response = await served.ask("OPTIONS", "/v1/kv/a")
+async def test_path_reports_its_allowed_methods(consul: Served) -> None:
+    response = await consul.ask("OPTIONS", "/v1/kv/a")
     assert (response.status, response.headers["allow"], response.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
-    assert (await served.ask("OPTIONS", "/v1/query/x/execute")).json == {}
-    response = await served.ask("POST", "/v1/kv/a")
+    assert (await consul.ask("OPTIONS", "/v1/query/x/execute")).json == {}
+    response = await consul.ask("POST", "/v1/kv/a")
     assert (response.status, response.headers["allow"], response.text) == (
         405,
         "OPTIONS,GET,PUT,DELETE",
@@ -211,7 +211,7 @@ async def test_path_reports_its_allowed_methods(served: Served) -> None:
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_filter_parser_is_loaded_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_filter_parser_is_loaded_in_a_thread(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """Loading takes 0.1 s, and would block DNS on the same event loop."""
     threads = []
 
@@ -221,7 +221,7 @@ async def test_filter_parser_is_loaded_in_a_thread(served: Served, monkeypatch: 
 
     monkeypatch.setattr(expressions, "_parser", cache(parser))
     for _ in range(2):
-        assert (await served.get("/v1/catalog/nodes?filter=Node==a")).status == 200
+        assert (await consul.get("/v1/catalog/nodes?filter=Node==a")).status == 200
     assert len(threads) == 1
     assert threads[0] is not threading.main_thread()
 
@@ -241,14 +241,14 @@ SESSION_ID = "11111111-0000-0000-0000-000000000000"
         ("wait=x&index=x", "Invalid Cache-Control header."),
     ],
 )
-async def test_first_error_is_reported(served: Served, parameters: str, text: str) -> None:
-    response = await served.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
+async def test_first_error_is_reported(consul: Served, parameters: str, text: str) -> None:
+    response = await consul.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
     assert (response.status, response.text) == (400, text)
 
 
 @pytest.mark.parametrize("age", ["0", "0s", "-5s"])
-async def test_missing_max_age_does_not_allow_a_stale_answer(served: Served, age: str) -> None:
-    response = await served.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
+async def test_missing_max_age_does_not_allow_a_stale_answer(consul: Served, age: str) -> None:
+    response = await consul.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
     assert response.headers["x-consul-effective-consistency"] == "consistent"
 
 
@@ -263,8 +263,8 @@ async def test_missing_max_age_does_not_allow_a_stale_answer(served: Served, age
         (f"max-age={1 << 63}", 400),
     ],
 )
-async def test_cache_control_header_is_validated(served: Served, header: str, status: int) -> None:
-    assert (await served.get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
+async def test_cache_control_header_is_validated(consul: Served, header: str, status: int) -> None:
+    assert (await consul.get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
 
 
 @pytest.mark.parametrize(
@@ -281,13 +281,13 @@ async def test_token_sources_have_consuls_precedence(query: str, headers: dict[s
     assert Incoming("GET", b"/", query.encode(), headers).token == token
 
 
-async def test_first_value_of_a_repeated_parameter_wins_even_if_empty(served: Served) -> None:
-    assert (await served.get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
+async def test_first_value_of_a_repeated_parameter_wins_even_if_empty(consul: Served) -> None:
+    assert (await consul.get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
 
 
-async def test_query_string_that_cannot_be_decoded_is_refused(served: Served) -> None:
+async def test_query_string_that_cannot_be_decoded_is_refused(consul: Served) -> None:
     for method in ("GET", "OPTIONS", "DELETE"):
-        response = await served.ask(method, "/v1/catalog/nodes?filter=%zz")
+        response = await consul.ask(method, "/v1/catalog/nodes?filter=%zz")
         assert (response.status, response.body) == (500, b"")
 
 
@@ -303,30 +303,30 @@ async def test_query_string_that_cannot_be_decoded_is_refused(served: Served) ->
         ("GET", "/v1/operator/autopilot/health"),
     ],
 )
-async def test_writes_and_status_endpoints_validate_query_options(served: Served, method: str, path: str) -> None:
+async def test_writes_and_status_endpoints_validate_query_options(consul: Served, method: str, path: str) -> None:
     for parameters, status, text in (
         ("index=x", 400, "Invalid index"),
         ("stale&consistent", 400, BOTH),
         ("dc=unknown", 500, "No path to datacenter"),
     ):
-        response = await served.ask(method, f"{path}?{parameters}")
+        response = await consul.ask(method, f"{path}?{parameters}")
         assert (response.status, response.text) == (status, text)
         assert "x-consul-knownleader" not in response.headers
 
 
 @pytest.mark.parametrize("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
-async def test_local_endpoints_ignore_dc_and_index(served: Served, path: str) -> None:
-    assert (await served.get(f"{path}?dc=unknown&index=x")).status == 200
+async def test_local_endpoints_ignore_dc_and_index(consul: Served, path: str) -> None:
+    assert (await consul.get(f"{path}?dc=unknown&index=x")).status == 200
 
 
-async def test_datacenters_are_listed_despite_invalid_parameters(served: Served) -> None:
-    response = await served.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
+async def test_datacenters_are_listed_despite_invalid_parameters(consul: Served) -> None:
+    response = await consul.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
     assert (response.status, response.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
-    assert (await served.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'
+    assert (await consul.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'
 
 
-async def test_agent_service_endpoint_validates_only_blocking_parameters(served: Served) -> None:
-    assert (await served.put("/v1/agent/service/register", {"Name": "web"})).status == 200
-    assert (await served.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
-    assert (await served.get("/v1/agent/service/web?index=x")).text == "Invalid index"
-    assert (await served.get("/v1/agent/service/web?stale&consistent")).status == 200
+async def test_agent_service_endpoint_validates_only_blocking_parameters(consul: Served) -> None:
+    assert (await consul.put("/v1/agent/service/register", {"Name": "web"})).status == 200
+    assert (await consul.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
+    assert (await consul.get("/v1/agent/service/web?index=x")).text == "Invalid index"
+    assert (await consul.get("/v1/agent/service/web?stale&consistent")).status == 200

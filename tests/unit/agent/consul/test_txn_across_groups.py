@@ -14,7 +14,7 @@ COMMITTED = 900
 """The root's index of the commit. The group's indexes are lower, and prove nothing."""
 
 
-def lose_response(served: Served, value_in_group: bytes) -> None:
+def lose_response(consul: Served, value_in_group: bytes) -> None:
     def answer(request: Request) -> ReplyBody | None:
         if not isinstance(body := request.body, Read):
             return Written(Done(COMMITTED)) if isinstance(command_of(request), Transaction) else None
@@ -23,19 +23,19 @@ def lose_response(served: Served, value_in_group: bytes) -> None:
         pairs = KvPair("root", b"1", 0, COMMITTED, COMMITTED, 0, 1), KvPair("m/a", value_in_group, 0, 7, 7, 0, 1)
         return ReadResult(COMMITTED, Transacted(COMMITTED, (), tuple(enumerate(pairs))))
 
-    served.cluster.proxy.on_request = answer
+    consul.cluster.proxy.on_request = answer
 
 
-async def test_keys_that_still_have_their_values_are_returned(served: Served) -> None:
-    lose_response(served, b"1")
-    response = await txn(served, kv("set", "root", "1"), kv("set", "m/a", "1"))
+async def test_keys_that_still_have_their_values_are_returned(consul: Served) -> None:
+    lose_response(consul, b"1")
+    response = await txn(consul, kv("set", "root", "1"), kv("set", "m/a", "1"))
     shown = [(row["KV"]["Key"], row["KV"]["ModifyIndex"], row["KV"]["Value"]) for row in response.json["Results"]]
     assert shown == [("root", COMMITTED, None), ("m/a", 7, None)]
 
 
 @pytest.mark.parametrize("verb", ["set", "get"])
-async def test_later_value_is_not_passed_off_as_the_result(served: Served, verb: str) -> None:
-    lose_response(served, b"later")
-    response = await txn(served, kv("set", "root", "1"), kv(verb, "m/a", "1"))
+async def test_later_value_is_not_passed_off_as_the_result(consul: Served, verb: str) -> None:
+    lose_response(consul, b"later")
+    response = await txn(consul, kv("set", "root", "1"), kv(verb, "m/a", "1"))
     assert response.status == 500
     assert "took effect" in response.text

@@ -12,7 +12,7 @@ from tests.unit.agent.consul.txn_operations import kv, node, service, txn
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
+def lose_response(consul: Served, *meanwhile: Command) -> list[Transacted]:
     """Answer the next transaction as servers answer its retry, after applying other commands.
     Return a list that receives the lost result."""
     lost: list[Transacted] = []
@@ -22,10 +22,10 @@ def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
             return reply
         lost.append(reply.result)
         for command in meanwhile:
-            served.cluster.world.run(command)
+            consul.cluster.state.run(command)
         return Written(without_details(reply.result))
 
-    served.cluster.proxy.on_reply = deduplicated
+    consul.cluster.proxy.on_reply = deduplicated
     return lost
 
 
@@ -43,22 +43,22 @@ def lose_response(served: Served, *meanwhile: Command) -> list[Transacted]:
     ],
 )
 async def test_committed_transaction_returns_the_results_that_were_lost(
-    start_cluster: StartCluster, served: Served, operations: list[Any], meanwhile: tuple[Command, ...]
+    start_cluster: StartCluster, consul: Served, operations: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
     undisturbed = Served(await start_cluster())
-    for agent in (served, undisturbed):
+    for agent in (consul, undisturbed):
         await agent.cluster.agent_client.kv_put("a", b"1")
         await agent.cluster.apply(KvPut("b", b"1"))
     expected = await txn(undisturbed, *operations)
-    lost = lose_response(served, *meanwhile)
-    response = await txn(served, *operations)
+    lost = lose_response(consul, *meanwhile)
+    response = await txn(consul, *operations)
     assert lost
     assert (response.status, response.json) == (200, expected.json)
 
 
-async def test_failed_transaction_is_retried_to_report_its_errors(served: Served) -> None:
-    lose_response(served)
-    response = await txn(served, kv("cas", "a", "1", Index=9))
+async def test_failed_transaction_is_retried_to_report_its_errors(consul: Served) -> None:
+    lose_response(consul)
+    response = await txn(consul, kv("cas", "a", "1", Index=9))
     assert (response.status, response.json["Errors"]) == (
         409,
         [{"OpIndex": 0, "What": 'failed to set key "a", index is stale'}],
@@ -69,10 +69,10 @@ async def test_failed_transaction_is_retried_to_report_its_errors(served: Served
     ("later", "meanwhile"), [([], (KvPut("b", b"2"),)), ([], (KvDelete("b"),)), ([kv("delete", "b")], ())]
 )
 async def test_value_that_has_changed_since_is_not_passed_off_as_the_result(
-    served: Served, later: list[Any], meanwhile: tuple[Command, ...]
+    consul: Served, later: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
-    await served.cluster.apply(KvPut("b", b"1"))
-    lose_response(served, *meanwhile)
-    response = await txn(served, kv("set", "a", "1"), kv("get", "b"), *later)
+    await consul.cluster.apply(KvPut("b", b"1"))
+    lose_response(consul, *meanwhile)
+    response = await txn(consul, kv("set", "a", "1"), kv("get", "b"), *later)
     assert response.status == 500
     assert "took effect" in response.text

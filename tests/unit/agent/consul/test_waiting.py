@@ -56,23 +56,23 @@ WRITES: tuple[tuple[str, str, object], ...] = (
 
 
 @pytest.mark.parametrize("read", READS)
-async def test_blocking_query_sees_every_change(served: Served, read: str) -> None:
-    await served.put("/v1/catalog/register", WEB)
+async def test_blocking_query_sees_every_change(consul: Served, read: str) -> None:
+    await consul.put("/v1/catalog/register", WEB)
     ids = {
-        "session": await served.session(Node="n1", NodeChecks=[], LockDelay="0s"),
-        "query": (await served.ask("POST", "/v1/query", QUERY)).json["ID"],
+        "session": await consul.session(Node="n1", NodeChecks=[], LockDelay="0s"),
+        "query": (await consul.ask("POST", "/v1/query", QUERY)).json["ID"],
     }
     target = f"/v1/{read.format(**ids)}"
     heard = 0
     for method, path, body in WRITES:
-        before = await served.get(target)
+        before = await consul.get(target)
         if "x-consul-index" not in before.headers:
             break  # it was deleted
         joint = "&" if "?" in target else "?"
-        waiting = asyncio.create_task(served.get(f"{target}{joint}index={before.index}&wait=1m"))
+        waiting = asyncio.create_task(consul.get(f"{target}{joint}index={before.index}&wait=1m"))
         await asyncio.sleep(0)
-        assert (await served.ask(method, f"/v1/{path.format(**ids)}", body)).status == 200, path
-        now = await served.get(target)
+        assert (await consul.ask(method, f"/v1/{path.format(**ids)}", body)).status == 200, path
+        now = await consul.get(target)
         if _told(now) != _told(before):
             assert _told(await asyncio.wait_for(waiting, 5)) == _told(now), path
             heard += 1

@@ -20,5 +20,5 @@ def service(verb: str, **given: object) -> dict[str, Any]:
     return {"Service": {"Verb": verb, "Node": "n1", "Service": {"ID": "s1", "Service": "web", **given}}}
 
 
-async def txn(served: Served, *operations: object) -> Got:
-    return await served.put("/v1/txn", operations)
+async def txn(consul: Served, *operations: object) -> Got:
+    return await consul.put("/v1/txn", operations)

@@ -14,8 +14,8 @@ import dns.rcode
 
 from coordd.messages.command import ServiceDefinition
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import HOST
 
 PAGE = (Path(__file__).parents[4] / "docs" / "dns.md").read_text(encoding="utf-8")

@@ -13,8 +13,8 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings, ServiceTtl
-from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.unit.agent.dns.client import DnsClient, strings
 
 SOA = "coord. 0 IN SOA ns.coord. hostmaster.coord. "
 
@@ -56,8 +56,8 @@ def catalog() -> HandmadeCatalog:
 
 
 @pytest.fixture
-def asker(catalog: HandmadeCatalog) -> Asker:
-    return Asker(catalog)
+def client(catalog: HandmadeCatalog) -> DnsClient:
+    return DnsClient(catalog)
 
 
 def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
@@ -74,8 +74,8 @@ def is_no_such_name(reply: dns.message.Message, domain: str = "coord") -> bool:
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-def test_service_lookup_omits_critical_instances(asker: Asker) -> None:
-    reply = asker.ask("web.service.coord")
+def test_service_lookup_omits_critical_instances(client: DnsClient) -> None:
+    reply = client.query("web.service.coord")
     assert strings(reply.answer) == ["web.service.coord. 0 IN A 10.0.0.1", "web.service.coord. 0 IN A 10.9.9.9"]
     assert reply.flags & dns.flags.AA
     assert reply.flags & dns.flags.RD
@@ -134,8 +134,8 @@ ANSWERS: dict[tuple[str, str], tuple[list[str], list[str]]] = {
 
 
 @pytest.mark.parametrize(("name", "qtype"), ANSWERS)
-def test_answer_and_additional_records_match_consul(asker: Asker, name: str, qtype: str) -> None:
-    reply = asker.ask(name, qtype)
+def test_answer_and_additional_records_match_consul(client: DnsClient, name: str, qtype: str) -> None:
+    reply = client.query(name, qtype)
 
     def short(section: list[dns.rrset.RRset]) -> list[str]:
         lines = [line.replace(" 0 IN ", " ") for line in strings(section)]
@@ -149,23 +149,23 @@ def test_records_use_the_domain_case_of_the_question() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("H1", "10.0.0.1", {"k": "v"}), ServiceDefinition("w", "w", port=1), "passing")
     catalog.server_list = (server("S1", "10.7.0.1"),)
-    asker = Asker(catalog)
-    srv = asker.ask("w.service.CoOrD", "SRV")
+    client = DnsClient(catalog)
+    srv = client.query("w.service.CoOrD", "SRV")
     assert strings(srv.answer) == ["w.service.CoOrD. 0 IN SRV 1 1 1 H1.node.dc1.CoOrD."]
     assert strings(srv.additional)[0] == "H1.node.dc1.CoOrD. 0 IN A 10.0.0.1"
-    assert strings(asker.ask("CoOrD", "NS").answer) == ["CoOrD. 0 IN NS s1.node.dc1.coord."]
-    assert strings(asker.ask("x.CoOrD").authority)[0].startswith(SOA)
+    assert strings(client.query("CoOrD", "NS").answer) == ["CoOrD. 0 IN NS s1.node.dc1.coord."]
+    assert strings(client.query("x.CoOrD").authority)[0].startswith(SOA)
 
 
-def test_srv_targets_resolve(asker: Asker) -> None:
-    for rrset in asker.ask("web.service.coord", "SRV").answer:
+def test_srv_targets_resolve(client: DnsClient) -> None:
+    for rrset in client.query("web.service.coord", "SRV").answer:
         for record in rrset:
-            assert asker.ask(record.target.to_text()).answer
+            assert client.query(record.target.to_text()).answer
 
 
 @pytest.mark.parametrize("name", ["_web._tcp.coord", "_web._tcp.dc1.coord", "web.service.coord"])
-def test_srv_may_leave_out_the_word_service(asker: Asker, name: str) -> None:
-    assert len(asker.ask(name, "SRV").answer[0]) == 2
+def test_srv_may_leave_out_the_word_service(client: DnsClient, name: str) -> None:
+    assert len(client.query(name, "SRV").answer[0]) == 2
 
 
 @pytest.mark.parametrize(
@@ -190,8 +190,8 @@ def test_srv_may_leave_out_the_word_service(asker: Asker, name: str) -> None:
         ("x.query.coord", "A"),
     ],
 )
-def test_unknown_names_get_nxdomain(asker: Asker, name: str, qtype: str) -> None:
-    assert is_no_such_name(asker.ask(name, qtype))
+def test_unknown_names_get_nxdomain(client: DnsClient, name: str, qtype: str) -> None:
+    assert is_no_such_name(client.query(name, qtype))
 
 
 INNER_NAMES = [
@@ -209,42 +209,42 @@ INNER_NAMES = [
 
 @pytest.mark.parametrize("name", INNER_NAMES)
 def test_empty_non_terminals_get_nodata_except_under_consul(catalog: HandmadeCatalog, name: str) -> None:
-    reply = Asker(catalog).ask(name)
+    reply = DnsClient(catalog).query(name)
     assert (reply.rcode(), reply.answer, len(reply.authority)) == (dns.rcode.NOERROR, [], 1)
     under_consul = name.replace("coord", "consul")
-    assert is_no_such_name(Asker(catalog).ask(under_consul), "consul")
-    assert Asker(catalog, DnsSettings(nxdomain_above_names=())).ask(under_consul).rcode() == dns.rcode.NOERROR
+    assert is_no_such_name(DnsClient(catalog).query(under_consul), "consul")
+    assert DnsClient(catalog, DnsSettings(nxdomain_above_names=())).query(under_consul).rcode() == dns.rcode.NOERROR
 
 
-def test_soa_matches_the_queried_domain(asker: Asker) -> None:
-    assert is_no_such_name(asker.ask("nothing.service.consul"), "consul")
+def test_soa_matches_the_queried_domain(client: DnsClient) -> None:
+    assert is_no_such_name(client.query("nothing.service.consul"), "consul")
 
 
 @pytest.mark.parametrize("qtype", ["MX", "CNAME", "PTR", "HTTPS"])
-def test_unsupported_record_type_gets_nodata(asker: Asker, qtype: str) -> None:
-    reply = asker.ask("web.service.coord", qtype)
+def test_unsupported_record_type_gets_nodata(client: DnsClient, qtype: str) -> None:
+    reply = client.query("web.service.coord", qtype)
     assert reply.rcode() == dns.rcode.NOERROR
     assert not reply.answer
     assert strings(reply.authority)[0].startswith(SOA)
 
 
-def test_missing_address_family_gets_nodata(asker: Asker) -> None:
-    reply = asker.ask("web.service.coord", "AAAA")
+def test_missing_address_family_gets_nodata(client: DnsClient) -> None:
+    reply = client.query("web.service.coord", "AAAA")
     assert (reply.rcode(), reply.answer) == (dns.rcode.NOERROR, [])
     assert strings(reply.authority)[0].startswith(SOA)
-    assert strings(asker.ask("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
+    assert strings(client.query("six.service.coord", "AAAA").answer) == ["six.service.coord. 0 IN AAAA fd00::3"]
 
 
 @pytest.mark.parametrize("qtype", ["ANY", "TXT"])
-def test_any_and_txt_queries_for_a_service_return_addresses(asker: Asker, qtype: str) -> None:
-    assert len(asker.ask("web.service.coord", qtype).answer[0]) == 2
+def test_any_and_txt_queries_for_a_service_return_addresses(client: DnsClient, qtype: str) -> None:
+    assert len(client.query("web.service.coord", qtype).answer[0]) == 2
 
 
 def test_srv_target_for_a_tagged_node_address_is_an_addr_name() -> None:
     catalog = HandmadeCatalog()
     both = node("both", "10.0.0.1", tagged={"lan_ipv4": "10.0.0.1", "lan_ipv6": "fd00::1"})
     catalog.add(both, ServiceDefinition("a", "a", port=80), "passing")
-    srv = Asker(catalog).ask("a.service.coord", "SRV")
+    srv = DnsClient(catalog).query("a.service.coord", "SRV")
     target = f"{'fd00' + '0' * 27 + '1'}.addr.dc1.coord."
     assert strings(srv.answer) == [f"a.service.coord. 0 IN SRV 1 1 80 {target}"]
     assert strings(srv.additional) == [f"{target} 0 IN AAAA fd00::1"]
@@ -256,11 +256,11 @@ def test_tagged_ipv4_address_replaces_a_host_name() -> None:
     own = ServiceDefinition("b", "b", port=80, address="b.example.com", tagged_addresses={"lan_ipv4": ("10.0.0.8", 1)})
     catalog.add(far, ServiceDefinition("a", "a", port=80), "passing")
     catalog.add(far, own, "passing")
-    asker = Asker(catalog)
-    assert strings(asker.ask("far.node.coord", "ANY").answer) == ["far.node.coord. 0 IN A 10.0.0.7"]
-    assert strings(asker.ask("b.service.coord", "ANY").answer) == ["b.service.coord. 0 IN A 10.0.0.8"]
+    client = DnsClient(catalog)
+    assert strings(client.query("far.node.coord", "ANY").answer) == ["far.node.coord. 0 IN A 10.0.0.7"]
+    assert strings(client.query("b.service.coord", "ANY").answer) == ["b.service.coord. 0 IN A 10.0.0.8"]
     for name, target in (("a", "0a000007"), ("b", "0a000008")):
-        srv = asker.ask(f"{name}.service.coord", "SRV")
+        srv = client.query(f"{name}.service.coord", "SRV")
         assert strings(srv.answer) == [f"{name}.service.coord. 0 IN SRV 1 1 80 {target}.addr.dc1.coord."]
 
 
@@ -270,18 +270,18 @@ def test_invalid_host_address_has_no_records() -> None:
     for name, address in (("a", "http://10.0.0.2"), ("b", "10.0.0.3")):
         service = ServiceDefinition(name, "web", port=80, address=address)
         catalog.add(node(name, f"{name} is not a host"), service, "passing")
-    asker = Asker(catalog)
-    assert strings(asker.ask("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
-    assert len(asker.ask("web.service.coord", "SRV").answer) == 1
-    assert not asker.ask("a.node.coord", "A").answer
+    client = DnsClient(catalog)
+    assert strings(client.query("web.service.coord", "A").answer) == ["web.service.coord. 0 IN A 10.0.0.3"]
+    assert len(client.query("web.service.coord", "SRV").answer) == 1
+    assert not client.query("a.node.coord", "A").answer
 
 
 def test_ipv4_mapped_address_gets_an_a_record() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("h1", "::ffff:10.0.0.1"), ServiceDefinition("a", "a", port=80), "passing")
-    asker = Asker(catalog)
-    assert strings(asker.ask("a.service.coord").answer) == ["a.service.coord. 0 IN A 10.0.0.1"]
-    assert asker.ask("1.0.0.10.in-addr.arpa", "PTR").answer
+    client = DnsClient(catalog)
+    assert strings(client.query("a.service.coord").answer) == ["a.service.coord. 0 IN A 10.0.0.1"]
+    assert client.query("1.0.0.10.in-addr.arpa", "PTR").answer
 
 
 def test_wan_addresses_setting_selects_wan_addresses() -> None:
@@ -290,9 +290,9 @@ def test_wan_addresses_setting_selects_wan_addresses() -> None:
     own = {"wan": ("192.0.2.9", 8080), "lan_ipv4": ("10.0.0.9", 80)}
     catalog.add(h1, ServiceDefinition("a", "a", port=80), "passing")
     catalog.add(h1, ServiceDefinition("b", "b", port=80, address="10.0.0.9", tagged_addresses=own), "passing")
-    inside, outside = Asker(catalog), Asker(catalog, DnsSettings(wan_addresses=True))
+    inside, outside = DnsClient(catalog), DnsClient(catalog, DnsSettings(wan_addresses=True))
 
-    def addresses(asker: Asker) -> list[str]:
+    def addresses(client: DnsClient) -> list[str]:
         questions = [
             ("h1.node", "A"),
             ("h1.node", "AAAA"),
@@ -301,27 +301,29 @@ def test_wan_addresses_setting_selects_wan_addresses() -> None:
             ("b.service", "A"),
         ]
         return [
-            line.split()[-1] for name, qtype in questions for line in strings(asker.ask(f"{name}.coord", qtype).answer)
+            line.split()[-1]
+            for name, qtype in questions
+            for line in strings(client.query(f"{name}.coord", qtype).answer)
         ]
 
     assert addresses(inside) == ["10.0.0.1", "10.0.0.1", "10.0.0.9"]
     assert addresses(outside) == ["192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "192.0.2.9"]
-    srv = outside.ask("b.service.coord", "SRV")
+    srv = outside.query("b.service.coord", "SRV")
     assert strings(srv.answer) == ["b.service.coord. 0 IN SRV 1 1 8080 c0000209.addr.dc1.coord."]
 
 
 def test_srv_target_is_the_host_name_of_its_node(catalog: HandmadeCatalog) -> None:
     catalog.add(node("far", "far.example.com"), ServiceDefinition("far", "far", port=7), "passing")
     catalog.add(node("alias", "h1.node.coord"), ServiceDefinition("near", "near", port=8), "passing")
-    asker = Asker(catalog)
-    far, near = (asker.ask(f"{name}.service.coord", "SRV") for name in ("far", "near"))
+    client = DnsClient(catalog)
+    far, near = (client.query(f"{name}.service.coord", "SRV") for name in ("far", "near"))
     assert strings(far.answer) == ["far.service.coord. 0 IN SRV 1 1 7 far.example.com."]
     assert not far.additional
     assert strings(near.answer) == ["near.service.coord. 0 IN SRV 1 1 8 h1.node.coord."]
     assert strings(near.additional) == ["h1.node.coord. 0 IN A 10.0.0.1"]
     # A node lookup includes the metadata of the CNAME's target. A service lookup does not.
-    assert len(asker.ask("alias.node.coord").answer) == 3
-    assert len(asker.ask("near.service.coord").answer) == 2
+    assert len(client.query("alias.node.coord").answer) == 3
+    assert len(client.query("near.service.coord").answer) == 2
 
 
 def test_cname_target_prefers_the_queried_address_family(catalog: HandmadeCatalog) -> None:
@@ -329,14 +331,14 @@ def test_cname_target_prefers_the_queried_address_family(catalog: HandmadeCatalo
     catalog.add_node(node("both", "10.0.0.9", tagged=both))
     catalog.add_node(node("alias", "both.node.coord"))
     catalog.add_node(node("digits", f"{'fd00' + '0' * 27 + '1'}.addr.coord"))
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
 
     for name, qtype, address in (
         ("alias", "A", "both.node.coord. 0 IN A 10.0.0.9"),
         ("alias", "AAAA", "both.node.coord. 0 IN AAAA fd00::9"),
         ("digits", "A", f"{'fd00' + '0' * 27 + '1'}.addr.coord. 0 IN AAAA fd00::1"),
     ):
-        assert address in strings(asker.ask(f"{name}.node.coord", qtype).answer)
+        assert address in strings(client.query(f"{name}.node.coord", qtype).answer)
 
 
 def test_srv_target_of_a_dual_stack_service_is_its_ipv6_address(catalog: HandmadeCatalog) -> None:
@@ -344,67 +346,67 @@ def test_srv_target_of_a_dual_stack_service_is_its_ipv6_address(catalog: Handmad
     tagged = {"lan_ipv4": ("10.5.5.5", 2), "lan_ipv6": ("fd00::5", 1)}
     definition = ServiceDefinition("main6", "main6", port=1, address="fd00::5", tagged_addresses=tagged)
     catalog.add(node("h1", "10.0.0.1"), definition, "passing")
-    reply = Asker(catalog).ask("main6.service.coord", "SRV")
+    reply = DnsClient(catalog).query("main6.service.coord", "SRV")
     assert strings(reply.additional) == [f"fd00{'0' * 27}5.addr.dc1.coord. 0 IN AAAA fd00::5"]
 
 
 def test_cname_target_falls_back_to_the_other_address_family(catalog: HandmadeCatalog) -> None:
     catalog.add_node(node("half", "half.example.com", tagged={"lan_ipv4": "10.0.0.9"}))
     catalog.add_node(node("alias", "half.node.coord"))
-    answer = strings(Asker(catalog).ask("alias.node.coord", "AAAA").answer)
+    answer = strings(DnsClient(catalog).query("alias.node.coord", "AAAA").answer)
     assert answer == ["alias.node.coord. 0 IN CNAME half.node.coord.", "half.node.coord. 0 IN A 10.0.0.9"]
 
 
 def test_cname_to_a_service_shuffles_its_instances(catalog: HandmadeCatalog) -> None:
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("www", "www", address="web.service.coord"), "passing")
-    asker = Asker(catalog)
-    assert len({asker.ask("www.service.coord").answer[1][0].address for _ in range(100)}) == 2
+    client = DnsClient(catalog)
+    assert len({client.query("www.service.coord").answer[1][0].address for _ in range(100)}) == 2
 
 
 def test_cname_to_a_prepared_query_is_followed(catalog: HandmadeCatalog) -> None:
     catalog.prepared = {"best.web": PreparedQuery("web", only_passing=True, ttl="7s")}
     catalog.add(node("far", "best.web.query.coord"), ServiceDefinition("far", "far", port=5), "passing")
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     address = "best.web.query.coord. 0 IN A 10.0.0.1"
     for name in ("far.service.coord", "far.node.coord"):
-        assert strings(asker.ask(name).answer) == [address, f"{name}. 0 IN CNAME best.web.query.coord."]
-    assert strings(asker.ask("far.service.coord", "SRV").additional) == [address]
+        assert strings(client.query(name).answer) == [address, f"{name}. 0 IN CNAME best.web.query.coord."]
+    assert strings(client.query("far.service.coord", "SRV").additional) == [address]
 
 
 def test_self_referencing_service_gets_its_node_address(catalog: HandmadeCatalog) -> None:
     far = node("far", "far.example.com", tagged={"lan_ipv4": "10.0.0.9"})
     catalog.add(far, ServiceDefinition("own", "own", port=7, address="own.service.coord"), "passing")
-    assert strings(Asker(catalog).ask("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
+    assert strings(DnsClient(catalog).query("own.service.coord").answer) == ["own.service.coord. 0 IN A 10.0.0.9"]
 
 
 def test_cname_chain_is_followed_three_times(catalog: HandmadeCatalog) -> None:
     for number in range(9):
         catalog.add_node(node(f"x{number}", f"x{number + 1}.node.coord"))
-    reply = Asker(catalog).ask("x0.node.coord")
+    reply = DnsClient(catalog).query("x0.node.coord")
     assert [str(alias[0]) for alias in reply.answer] == [f"x{number}.node.coord." for number in range(1, 5)]
 
 
 def test_cname_loop_terminates(catalog: HandmadeCatalog) -> None:
     for name, other in (("x", "y"), ("y", "x")):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name, address=f"{other}.service.coord"), "passing")
-    assert len(Asker(catalog).ask("x.service.coord").answer) == 2
+    assert len(DnsClient(catalog).query("x.service.coord").answer) == 2
 
 
 def test_only_passing_omits_warning_instances(catalog: HandmadeCatalog) -> None:
-    asker = Asker(catalog, DnsSettings(only_passing=True))
-    assert strings(asker.ask("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
+    client = DnsClient(catalog, DnsSettings(only_passing=True))
+    assert strings(client.query("web.service.coord").answer) == ["web.service.coord. 0 IN A 10.0.0.1"]
 
 
 def test_service_ttl_uses_the_longest_matching_pattern(catalog: HandmadeCatalog) -> None:
     names = [("*", 1), ("we*", 2), ("w*", 3), ("web", 4), ("six*", 6)]
     settings = DnsSettings(node_ttl_s=9, service_ttl=tuple(ServiceTtl(name=name, ttl_s=ttl) for name, ttl in names))
-    asker = Asker(catalog, settings)
-    assert asker.ask("web.service.coord").answer[0].ttl == 4
-    assert asker.ask("six.service.coord", "AAAA").answer[0].ttl == 6
-    srv = asker.ask("web.service.coord", "SRV")
+    client = DnsClient(catalog, settings)
+    assert client.query("web.service.coord").answer[0].ttl == 4
+    assert client.query("six.service.coord", "AAAA").answer[0].ttl == 6
+    srv = client.query("web.service.coord", "SRV")
     assert {rrset.ttl for rrset in (*srv.answer, *srv.additional)} == {4}
-    assert asker.ask("dual.service.coord").answer[0].ttl == 1
-    assert asker.ask("h1.node.coord").answer[0].ttl == 9
+    assert client.query("dual.service.coord").answer[0].ttl == 1
+    assert client.query("h1.node.coord").answer[0].ttl == 9
     assert settings.service_ttl_of("wet") == 2
 
 
@@ -412,12 +414,12 @@ def test_duplicate_addresses_and_ports_are_removed() -> None:
     catalog = HandmadeCatalog()
     for port in (1, 2, 2):
         catalog.add(node("h1", "10.0.0.1", {"k": "v"}), ServiceDefinition(f"w{port}", "w", port=port), "passing")
-    asker = Asker(catalog)
-    assert len(asker.ask("w.service.coord").answer[0]) == 1
-    assert len(asker.ask("w.service.coord", "SRV").answer[0]) == 2
+    client = DnsClient(catalog)
+    assert len(client.query("w.service.coord").answer[0]) == 1
+    assert len(client.query("w.service.coord", "SRV").answer[0]) == 2
     # The additional section is not deduplicated; dnspython folds equal records, so count them as they are sent.
     query = dns.message.make_query("w.service.coord", "SRV").to_wire()
-    wire = asker.wire(query)
+    wire = client.wire(query)
     assert int.from_bytes(wire[10:12], "big") == 4
 
 
@@ -426,16 +428,16 @@ def test_record_limit_does_not_count_cnames() -> None:
     for number in range(1, 4):
         catalog.add(node(f"h{number}", f"10.0.0.{number}"), ServiceDefinition("w", "w", port=1), "passing")
     catalog.add(node("far", "w.service.coord"), ServiceDefinition("far", "far", port=1), "passing")
-    asker = Asker(catalog, DnsSettings(a_record_limit=2))
-    assert len(asker.ask("w.service.coord", tcp=True).answer[0]) == 2
-    assert len(asker.ask("w.service.coord", "SRV", tcp=True).answer[0]) == 3
-    assert [len(rrset) for rrset in asker.ask("far.service.coord", tcp=True).answer] == [1, 2]
+    client = DnsClient(catalog, DnsSettings(a_record_limit=2))
+    assert len(client.query("w.service.coord", tcp=True).answer[0]) == 2
+    assert len(client.query("w.service.coord", "SRV", tcp=True).answer[0]) == 3
+    assert [len(rrset) for rrset in client.query("far.service.coord", tcp=True).answer] == [1, 2]
 
 
 def test_names_that_are_invalid_in_dns_are_omitted() -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("bad..node", "10.0.0.1"), ServiceDefinition("w", "w", port=1), "passing")
-    reply = Asker(catalog).ask("w.service.coord", "SRV")
+    reply = DnsClient(catalog).query("w.service.coord", "SRV")
     assert strings(reply.answer) == ["w.service.coord. 0 IN SRV 1 1 1 0a000001.addr.dc1.coord."]
 
 
@@ -445,15 +447,15 @@ def test_prepared_queries(catalog: HandmadeCatalog) -> None:
         "any": PreparedQuery("web"),
         "sick": PreparedQuery("down"),
     }
-    asker = Asker(catalog, DnsSettings(service_ttl=(ServiceTtl(name="web", ttl_s=4),)))
-    assert strings(asker.ask("best.WEB.query.coord").answer) == ["best.WEB.query.coord. 7 IN A 10.0.0.1"]
-    assert len(asker.ask("_any._tcp.query.dc1.coord", "SRV").answer[0]) == 2
-    assert len(asker.ask("_best.web._tcp.query.coord", "SRV").answer[0]) == 1
-    assert is_no_such_name(asker.ask("_any._udp.query.coord", "SRV"))
-    assert asker.ask("any.query.coord").answer[0].ttl == 4
-    assert asker.ask("any.query.coord", "AAAA").rcode() == dns.rcode.NOERROR
-    assert is_no_such_name(asker.ask("sick.query.coord"))
-    assert is_no_such_name(asker.ask("none.query.coord"))
+    client = DnsClient(catalog, DnsSettings(service_ttl=(ServiceTtl(name="web", ttl_s=4),)))
+    assert strings(client.query("best.WEB.query.coord").answer) == ["best.WEB.query.coord. 7 IN A 10.0.0.1"]
+    assert len(client.query("_any._tcp.query.dc1.coord", "SRV").answer[0]) == 2
+    assert len(client.query("_best.web._tcp.query.coord", "SRV").answer[0]) == 1
+    assert is_no_such_name(client.query("_any._udp.query.coord", "SRV"))
+    assert client.query("any.query.coord").answer[0].ttl == 4
+    assert client.query("any.query.coord", "AAAA").rcode() == dns.rcode.NOERROR
+    assert is_no_such_name(client.query("sick.query.coord"))
+    assert is_no_such_name(client.query("none.query.coord"))
 
 
 # --- nodes, addresses, reverse names, the zone ------------------------------------------------------------------------
@@ -462,42 +464,42 @@ def test_prepared_queries(catalog: HandmadeCatalog) -> None:
 def test_node_is_found_by_id_or_id_prefix(catalog: HandmadeCatalog) -> None:
     node_id = "deadbeef-0000-0000-0000-000000000001"
     catalog.add_node(msgspec.structs.replace(node("known", "10.0.0.7"), node_id=node_id))
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     for name in (node_id, node_id[:8], node_id[:13]):
-        assert strings(asker.ask(f"{name}.node.coord").answer) == [f"{name}.node.coord. 0 IN A 10.0.0.7"]
-    assert asker.ask(f"{node_id[:7]}.node.coord").rcode() == dns.rcode.NXDOMAIN
+        assert strings(client.query(f"{name}.node.coord").answer) == [f"{name}.node.coord. 0 IN A 10.0.0.7"]
+    assert client.query(f"{node_id[:7]}.node.coord").rcode() == dns.rcode.NXDOMAIN
 
 
 def test_node_meta_txt_can_be_disabled(catalog: HandmadeCatalog) -> None:
-    asker = Asker(catalog, DnsSettings(node_meta_txt=False))
-    assert not asker.ask("h1.node.coord").additional
-    assert not [line for line in strings(asker.ask("web.service.coord", "SRV").additional) if " TXT " in line]
-    assert len(asker.ask("h1.node.coord", "ANY").answer) == 2
+    client = DnsClient(catalog, DnsSettings(node_meta_txt=False))
+    assert not client.query("h1.node.coord").additional
+    assert not [line for line in strings(client.query("web.service.coord", "SRV").additional) if " TXT " in line]
+    assert len(client.query("h1.node.coord", "ANY").answer) == 2
 
 
 @pytest.mark.parametrize(
     ("name", "qtype"), [("h1.node.coord", "AAAA"), ("unknown.node.coord", "MX"), ("h1.node.coord", "SRV")]
 )
-def test_node_nodata_response_has_no_soa(asker: Asker, name: str, qtype: str) -> None:
-    reply = asker.ask(name, qtype)
+def test_node_nodata_response_has_no_soa(client: DnsClient, name: str, qtype: str) -> None:
+    reply = client.query(name, qtype)
     assert (reply.rcode(), reply.answer, reply.authority) == (dns.rcode.NOERROR, [], [])
 
 
-def test_addr_names_encode_addresses(asker: Asker) -> None:
-    assert strings(asker.ask("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
-    wrong = asker.ask("0a000001.addr.anything.coord", "AAAA")
+def test_addr_names_encode_addresses(client: DnsClient) -> None:
+    assert strings(client.query("0A000001.ADDR.coord").answer) == ["0a000001.addr.coord. 0 IN A 10.0.0.1"]
+    wrong = client.query("0a000001.addr.anything.coord", "AAAA")
     assert (wrong.answer, wrong.authority) == ([], [])
     assert strings(wrong.additional) == ["0a000001.addr.anything.coord. 0 IN A 10.0.0.1"]
     six = "fd00" + "0" * 27 + "1"
-    assert strings(asker.ask(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
-    short = asker.ask("0a00.addr.coord")
+    assert strings(client.query(f"{six}.addr.dc1.coord", "AAAA").answer) == [f"{six}.addr.dc1.coord. 0 IN AAAA fd00::1"]
+    short = client.query("0a00.addr.coord")
     assert (short.rcode(), short.answer, short.authority) == (dns.rcode.NOERROR, [], [])
 
 
-def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
+def test_reverse_names_have_a_ptr_record_for_every_type(client: DnsClient) -> None:
     name = "1.0.0.10.in-addr.arpa"
     for qtype in ("A", "ANY", "TXT", "SOA"):
-        reply = asker.ask(name, qtype)
+        reply = client.query(name, qtype)
         assert strings(reply.answer) == [f"{name}. 0 IN PTR h1.node.dc1.coord."]
         assert bool(reply.authority) == (qtype == "SOA")
 
@@ -505,67 +507,67 @@ def test_reverse_names_have_a_ptr_record_for_every_type(asker: Asker) -> None:
 @pytest.mark.parametrize(
     "name", ["4.3.2.1.in-addr.arpa", "x.in-addr.arpa", "999.1.1.1.in-addr.arpa", "1.ip6.arpa", "arpa"]
 )
-def test_unknown_reverse_name_gets_nxdomain(asker: Asker, name: str) -> None:
-    assert is_no_such_name(asker.ask(name, "PTR"))
+def test_unknown_reverse_name_gets_nxdomain(client: DnsClient, name: str) -> None:
+    assert is_no_such_name(client.query(name, "PTR"))
 
 
-def test_zone_has_soa_and_ns_records(asker: Asker) -> None:
-    soa = asker.ask("whatever.service.coord", "SOA")
+def test_zone_has_soa_and_ns_records(client: DnsClient) -> None:
+    soa = client.query("whatever.service.coord", "SOA")
     assert strings(soa.answer)[0].startswith(SOA)
     assert len(soa.authority[0]) == 3
-    ns = asker.ask("coord", "NS")
+    ns = client.query("coord", "NS")
     targets = {record.target.to_text() for record in ns.answer[0]}
     assert len(targets) == 3
     assert targets == {rrset.name.to_text() for rrset in ns.additional}
-    assert strings(asker.ask("s1.node.dc1.coord").answer) == ["s1.node.dc1.coord. 0 IN A 10.7.0.1"]
+    assert strings(client.query("s1.node.dc1.coord").answer) == ["s1.node.dc1.coord. 0 IN A 10.7.0.1"]
 
 
 @pytest.mark.parametrize("name", ["service.coord", "web.service.coord", "dc1.coord", "service.consul"])
-def test_no_ns_records_below_the_zone_apex(asker: Asker, name: str) -> None:
+def test_no_ns_records_below_the_zone_apex(client: DnsClient, name: str) -> None:
     """BIND uses QNAME minimisation, and treats the zone's NS records at these names as an error."""
-    ns = asker.ask(name, "NS")
+    ns = client.query(name, "NS")
     assert (ns.rcode(), ns.answer, len(ns.authority)) == (dns.rcode.NOERROR, [], 1)
 
 
 def test_servers_are_the_consul_service_unless_it_is_registered(catalog: HandmadeCatalog) -> None:
-    asker = Asker(catalog)
-    assert len(asker.ask("consul.service.coord", tcp=True).answer[0]) == 4
-    srv = strings(asker.ask("consul.service.coord", "SRV").answer)
+    client = DnsClient(catalog)
+    assert len(client.query("consul.service.coord", tcp=True).answer[0]) == 4
+    srv = strings(client.query("consul.service.coord", "SRV").answer)
     assert {line.split()[6] for line in srv} == {"8310"}
     catalog.add_node(node("s1", "10.7.0.1", {"rack": "r7"}))
     assert 's1.node.dc1.coord. 0 IN TXT "rack=r7"' in strings(
-        Asker(catalog).ask("consul.service.coord", "SRV", tcp=True).additional
+        DnsClient(catalog).query("consul.service.coord", "SRV", tcp=True).additional
     )
     catalog.prepared = {"servers": PreparedQuery("Consul", node_meta={"rack": "r7"})}
-    assert strings(Asker(catalog).ask("servers.query.coord").answer) == ["servers.query.coord. 0 IN A 10.7.0.1"]
+    assert strings(DnsClient(catalog).query("servers.query.coord").answer) == ["servers.query.coord. 0 IN A 10.7.0.1"]
     catalog.prepared = {
         "voters": PreparedQuery("consul", service_meta={"non_voter": "false"}),
         "learners": PreparedQuery("consul", service_meta={"non_voter": "true"}),
     }
-    assert len(Asker(catalog).ask("voters.query.coord", tcp=True).answer[0]) == 4
-    assert not Asker(catalog).ask("learners.query.coord").answer
+    assert len(DnsClient(catalog).query("voters.query.coord", tcp=True).answer[0]) == 4
+    assert not DnsClient(catalog).query("learners.query.coord").answer
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("consul", "consul", port=8300), "passing")
-    assert strings(Asker(catalog).ask("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.1"]
+    assert strings(DnsClient(catalog).query("consul.service.coord").answer) == ["consul.service.coord. 0 IN A 10.0.0.1"]
 
 
-def test_other_domains_are_refused(asker: Asker) -> None:
-    reply = asker.ask("example.com", size=1232)
+def test_other_domains_are_refused(client: DnsClient) -> None:
+    reply = client.query("example.com", size=1232)
     assert (reply.rcode(), reply.flags & dns.flags.AA, reply.edns) == (dns.rcode.REFUSED, 0, -1)
     assert reply.flags & dns.flags.RD
 
 
-def test_zone_transfer_is_not_implemented(asker: Asker) -> None:
+def test_zone_transfer_is_not_implemented(client: DnsClient) -> None:
     query = bytearray(dns.message.make_query("coord", "A").to_wire())
     query[-3] = 252
-    wire = asker.wire(bytes(query))
+    wire = client.wire(bytes(query))
     assert wire[3] & 15 == dns.rcode.NOTIMP
     assert wire[2] & 4, "AA"
 
 
 def test_alt_domain_may_be_below_the_domain(catalog: HandmadeCatalog) -> None:
-    asker = Asker(catalog, DnsSettings(domain="consul", alt_domain="test.consul"))
-    assert asker.ask("web.service.test.consul").answer
-    srv = asker.ask("web.service.test.consul", "SRV")
+    client = DnsClient(catalog, DnsSettings(domain="consul", alt_domain="test.consul"))
+    assert client.query("web.service.test.consul").answer
+    srv = client.query("web.service.test.consul", "SRV")
     assert any(line.endswith("h1.node.dc1.test.consul.") for line in strings(srv.answer))
 
 
@@ -575,7 +577,7 @@ def test_alt_domain_may_be_below_the_domain(catalog: HandmadeCatalog) -> None:
 def test_cache_miss_reports_the_missing_view(catalog: HandmadeCatalog) -> None:
     catalog.unknown.add(ServiceHealth("web"))
     packet = dns.message.make_query("WEB.service.coord", "A").to_wire()
-    waiting = Asker(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1")
+    waiting = DnsClient(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1")
     assert waiting.missing == {ServiceHealth("web")}
 
 
@@ -584,7 +586,7 @@ def test_impossible_names_need_no_view(catalog: HandmadeCatalog, name: str) -> N
     packet = dns.message.make_query(name, "A").to_wire()
     views_used: list[object] = []
     catalog.peek = lambda query: views_used.append(query)
-    assert isinstance(Asker(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1"), bytes)
+    assert isinstance(DnsClient(catalog).resolver.reply(packet, Transport.UDP, "127.0.0.1"), bytes)
     assert not views_used
 
 
@@ -592,24 +594,24 @@ def test_impossible_names_need_no_view(catalog: HandmadeCatalog, name: str) -> N
 def test_internal_error_gets_servfail_and_is_not_cached(
     catalog: HandmadeCatalog, tcp: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     peek = catalog.peek
     catalog.peek = lambda query: 1 / 0
-    assert asker.ask("web.service.coord", tcp=tcp).rcode() == dns.rcode.SERVFAIL
-    assert asker.resolver.counters.failed == 1
+    assert client.query("web.service.coord", tcp=tcp).rcode() == dns.rcode.SERVFAIL
+    assert client.resolver.counters.failed == 1
     assert "question not answered" in caplog.text
     catalog.peek = peek
-    assert asker.ask("web.service.coord", tcp=tcp).answer
+    assert client.query("web.service.coord", tcp=tcp).answer
 
 
 @pytest.mark.parametrize("tcp", [False, True])
 def test_unencodable_response_gets_servfail_and_is_not_cached(tcp: bool) -> None:
     catalog = HandmadeCatalog()
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("w", "w", port=70_000), "passing")
-    asker = Asker(catalog)
-    assert [asker.ask("w.service.coord", "SRV", tcp=tcp).rcode() for _ in range(2)] == [dns.rcode.SERVFAIL] * 2
-    assert asker.resolver.counters.failed == 2
-    assert not len(asker.resolver.packed[Transport.TCP if tcp else Transport.LOOPBACK])
+    client = DnsClient(catalog)
+    assert [client.query("w.service.coord", "SRV", tcp=tcp).rcode() for _ in range(2)] == [dns.rcode.SERVFAIL] * 2
+    assert client.resolver.counters.failed == 2
+    assert not len(client.resolver.packed[Transport.TCP if tcp else Transport.LOOPBACK])
 
 
 @pytest.mark.parametrize(("status", "weight"), [("passing", 5), ("warning", 0)])
@@ -617,4 +619,4 @@ def test_srv_weight_depends_on_status(status: CheckStatus, weight: int) -> None:
     catalog = HandmadeCatalog()
     service = ServiceDefinition("w", "w", port=1, weight_passing=5, weight_warning=0)
     catalog.add(node("h1", "10.0.0.1"), service, "passing", status)
-    assert strings(Asker(catalog).ask("w.service.coord", "SRV").answer)[0].split()[5] == str(weight)
+    assert strings(DnsClient(catalog).query("w.service.coord", "SRV").answer)[0].split()[5] == str(weight)

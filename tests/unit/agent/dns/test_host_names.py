@@ -9,8 +9,8 @@ from coordd.messages.command import ServiceDefinition
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, node
+from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import answer, name_server
 
 

@@ -12,8 +12,8 @@ from coordd.messages.query import Query, ServiceHealth
 from coordd_agent.dns.packet_cache import VARIANTS, PacketCache
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import Asker
 from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.unit.agent.dns.client import DnsClient
 
 
 def check_invariants(packed: PacketCache) -> None:
@@ -27,14 +27,14 @@ def check_invariants(packed: PacketCache) -> None:
 def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 16)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", math.inf)
-    asker = Asker(large(30))
+    client = DnsClient(large(30))
     seen: Counter[str] = Counter()
     for _ in range(1_500):
-        reply = asker.ask("big.service.coord")
+        reply = client.query("big.service.coord")
         assert len(reply.answer[0]) == 3
         seen.update(record.address for record in reply.answer[0])
     assert len(seen) == 30
-    assert asker.resolver.counters.built == 2, "the cached response is served while variants are added"
+    assert client.resolver.counters.built == 2, "the cached response is served while variants are added"
     # Each address is expected 150 times. A variant is used about 16 * 8 times, so the variance is high.
     assert min(seen.values()) > 25
 
@@ -42,8 +42,8 @@ def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_variant_generation_is_limited_by_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 1)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", 1e-9)
-    asker = Asker(large(30))
-    seen = {asker.ask("big.service.coord").to_text().partition("ANSWER")[2] for _ in range(1_000)}
+    client = DnsClient(large(30))
+    seen = {client.query("big.service.coord").to_text().partition("ANSWER")[2] for _ in range(1_000)}
     assert 2 < len(seen) <= VARIANTS + 1
 
 
@@ -60,45 +60,45 @@ def test_changed_view_invalidates_only_its_responses() -> None:
     catalog = HandmadeCatalog()
     for name in ("one", "other"):
         catalog.add(node("h1", "10.0.0.1"), ServiceDefinition(name, name), "passing")
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     for name in ("one", "other", "ONE"):
-        asker.ask(f"{name}.service.coord")
-        asker.ask(f"{name}.service.coord", tcp=True)
-    assert [*map(len, asker.resolver.packed.values())] == [3, 0, 3]
+        client.query(f"{name}.service.coord")
+        client.query(f"{name}.service.coord", tcp=True)
+    assert [*map(len, client.resolver.packed.values())] == [3, 0, 3]
     catalog.remove("one")
-    asker.resolver.view_changed(ServiceHealth("one"))
-    assert [*map(len, asker.resolver.packed.values())] == [1, 0, 1]
-    assert asker.ask("one.service.coord").rcode() == dns.rcode.NXDOMAIN
-    check_invariants(asker.resolver.packed[Transport.LOOPBACK])
+    client.resolver.view_changed(ServiceHealth("one"))
+    assert [*map(len, client.resolver.packed.values())] == [1, 0, 1]
+    assert client.query("one.service.coord").rcode() == dns.rcode.NXDOMAIN
+    check_invariants(client.resolver.packed[Transport.LOOPBACK])
 
 
 def test_cache_hit_counts_as_a_use_of_its_views() -> None:
     catalog = large(30)
     catalog.add(node("h1", "10.0.0.1"), ServiceDefinition("other", "other"), "passing")
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     for _ in range(20):
-        asker.ask("big.service.coord")
-        asker.ask("other.service.coord")
-    assert asker.resolver.used_queries() == {ServiceHealth("big"), ServiceHealth("other")}
-    assert asker.resolver.used_queries() == set()
-    built = asker.resolver.counters.built
-    asker.ask("other.service.coord")
-    assert asker.resolver.counters.built == built, "the response was cached"
-    assert asker.resolver.used_queries() == {ServiceHealth("other")}
+        client.query("big.service.coord")
+        client.query("other.service.coord")
+    assert client.resolver.used_queries() == {ServiceHealth("big"), ServiceHealth("other")}
+    assert client.resolver.used_queries() == set()
+    built = client.resolver.counters.built
+    client.query("other.service.coord")
+    assert client.resolver.counters.built == built, "the response was cached"
+    assert client.resolver.used_queries() == {ServiceHealth("other")}
 
 
 def test_cache_key_includes_size_and_case_but_not_id_or_options() -> None:
-    asker = Asker(large(1))
-    built = asker.resolver.counters
+    client = DnsClient(large(1))
+    built = client.resolver.counters
     for cookie in range(20):
-        asker.ask(
+        client.query(
             "big.service.coord",
             size=1232,
             options=(dns.edns.GenericOption(dns.edns.OptionType.COOKIE, bytes([cookie] * 8)),),
         )
     assert built.built == 1
-    asker.ask("big.service.coord", size=4096)
-    asker.ask("Big.service.coord", size=4096)
+    client.query("big.service.coord", size=4096)
+    client.query("Big.service.coord", size=4096)
     assert built.built == 3
 
 
@@ -122,14 +122,14 @@ def test_entries_and_bytes_are_bounded_under_random_use() -> None:
 
 
 def test_full_cache_admits_a_name_only_on_its_second_query() -> None:
-    asker = Asker(HandmadeCatalog(), DnsSettings(packet_cache_entries=20))
-    kept = asker.resolver.packed[Transport.LOOPBACK]
-    asker.ask("x.service.coord")
+    client = DnsClient(HandmadeCatalog(), DnsSettings(packet_cache_entries=20))
+    kept = client.resolver.packed[Transport.LOOPBACK]
+    client.query("x.service.coord")
     for number in range(200):
-        asker.ask(f"x{number}.service.coord")
+        client.query(f"x{number}.service.coord")
     assert len(kept) == 0, "each name was queried once"
     for number in range(200):
         for _ in range(2):
-            asker.ask(f"x{number}.service.coord")
+            client.query(f"x{number}.service.coord")
     assert len(kept) == 20
     assert len(kept._seen_once) <= 20

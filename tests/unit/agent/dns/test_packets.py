@@ -12,40 +12,40 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.unit.agent.dns.client import DnsClient, strings
 
 
-def count(asker: Asker, qtype: str = "A", **how: object) -> int:
-    answer = asker.ask("big.service.consul", qtype, **how).answer
+def count(client: DnsClient, qtype: str = "A", **how: object) -> int:
+    answer = client.query("big.service.consul", qtype, **how).answer
     return sum(len(rrset) for rrset in answer)
 
 
 @pytest.mark.parametrize(("size", "records"), [(0, 3), (1, 3), (512, 3), (513, 29), (4096, 30)])
 def test_udp_payload_size_limits_the_records(size: int, records: int) -> None:
-    assert count(Asker(large(30)), size=size) == records
+    assert count(DnsClient(large(30)), size=size) == records
 
 
 def test_udp_answer_limit_is_a_setting() -> None:
-    assert count(Asker(large(30), DnsSettings(udp_answer_limit=8))) == 8
+    assert count(DnsClient(large(30), DnsSettings(udp_answer_limit=8))) == 8
 
 
 def test_address_record_limit_applies_to_all_but_srv() -> None:
-    asker = Asker(large(30), DnsSettings(a_record_limit=5))
-    assert [count(asker, tcp=True), count(asker, size=4096), count(asker, "SRV", tcp=True)] == [5, 5, 30]
+    client = DnsClient(large(30), DnsSettings(a_record_limit=5))
+    assert [count(client, tcp=True), count(client, size=4096), count(client, "SRV", tcp=True)] == [5, 5, 30]
 
 
 def test_cname_chain_always_ends_with_an_address() -> None:
     catalog = large(30)
     for name, other in (("one", "two"), ("two", "three"), ("three", "big")):
         catalog.add(node(name, f"{other}.service.coord"), ServiceDefinition(name, name), "passing")
-    records = strings(Asker(catalog).ask("one.service.coord").answer)
+    records = strings(DnsClient(catalog).query("one.service.coord").answer)
     assert [line.split()[3] for line in records] == ["A", "CNAME", "CNAME", "CNAME"]
 
 
 def test_large_targets_lose_answers_at_512_bytes() -> None:
     # The size is measured without compression, so that the response also fits if a forwarder decompresses it.
-    reply = Asker(large(30, "fd00", {"some": "metadata"})).ask("big.service.coord", "SRV")
+    reply = DnsClient(large(30, "fd00", {"some": "metadata"})).query("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 2
     targets = {record.target for record in reply.answer[0]}
     assert {rrset.name for rrset in reply.additional if rrset.rdtype == 28} == targets
@@ -55,7 +55,7 @@ def test_without_compression_names_are_written_in_full() -> None:
     wire = dns.message.make_query("big.service.coord", "SRV").to_wire()
     sizes = {}
     for compression in (True, False):
-        reply = Asker(large(3), DnsSettings(compression=compression)).wire(wire)
+        reply = DnsClient(large(3), DnsSettings(compression=compression)).wire(wire)
         assert len(dns.message.from_wire(reply).answer[0]) == 3
         sizes[compression] = len(reply)
         assert reply.count(b"\5coord") == (4 if compression else 10)
@@ -63,7 +63,7 @@ def test_without_compression_names_are_written_in_full() -> None:
 
 
 def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
-    reply = Asker(large(3, meta={"key": "v" * 30})).ask("big.service.coord", "SRV")
+    reply = DnsClient(large(3, meta={"key": "v" * 30})).query("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 3
     assert sum(len(rrset) for rrset in reply.additional) == 6
 
@@ -71,45 +71,45 @@ def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
 @pytest.mark.parametrize("size", range(512, 3000, 37))
 @pytest.mark.parametrize("qtype", ["A", "SRV", "ANY"])
 def test_response_never_exceeds_the_requested_size(size: int, qtype: str) -> None:
-    asker = Asker(large(100, meta={"key": "v" * 60}))
+    client = DnsClient(large(100, meta={"key": "v" * 60}))
     query = dns.message.make_query("big.service.coord", qtype, use_edns=0, payload=size)
-    assert len(asker.wire(query.to_wire())) <= size
+    assert len(client.wire(query.to_wire())) <= size
 
 
 @pytest.mark.parametrize(("size", "kept", "txt_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])
 def test_partial_answer_has_only_address_records_as_additional(size: int, kept: int, txt_kept: int) -> None:
-    reply = Asker(large(10, meta={"a": "b", "c": "d"})).ask("big.service.coord", "SRV", size=size)
+    reply = DnsClient(large(10, meta={"a": "b", "c": "d"})).query("big.service.coord", "SRV", size=size)
     kinds = [rrset.rdtype for rrset in reply.additional for _ in rrset]
     assert len(reply.answer[0]) == kinds.count(1) == kept
     assert kinds.count(16) == txt_kept
 
 
 def test_last_answer_is_kept_at_the_cost_of_additional_records() -> None:
-    asker = Asker(large(1, meta={f"k{number}": "v" * 200 for number in range(5)}))
-    reply = asker.ask("big.service.coord", "SRV")
+    client = DnsClient(large(1, meta={f"k{number}": "v" * 200 for number in range(5)}))
+    reply = client.query("big.service.coord", "SRV")
     assert len(reply.answer[0]) == 1
     assert [rrset.rdtype for rrset in reply.additional] == [1]
 
 
 def test_tcp_response_holds_thousands_of_records() -> None:
-    asker = Asker(large(5000))
-    assert 4_000 <= len(asker.ask("big.service.coord", tcp=True).answer[0]) <= 4096
-    assert len(asker.ask("big.service.coord", "SRV", tcp=True).answer[0]) > 500
+    client = DnsClient(large(5000))
+    assert 4_000 <= len(client.query("big.service.coord", tcp=True).answer[0]) <= 4096
+    assert len(client.query("big.service.coord", "SRV", tcp=True).answer[0]) > 500
 
 
 def test_tc_flag_needs_enable_truncate() -> None:
-    assert not Asker(large(30)).ask("big.service.coord").flags & dns.flags.TC
-    asker = Asker(large(30), DnsSettings(enable_truncate=True))
-    assert asker.ask("big.service.coord").flags & dns.flags.TC
-    assert not asker.ask("big.service.coord", size=4096).flags & dns.flags.TC
-    assert not asker.ask("big.service.coord", tcp=True).flags & dns.flags.TC
+    assert not DnsClient(large(30)).query("big.service.coord").flags & dns.flags.TC
+    client = DnsClient(large(30), DnsSettings(enable_truncate=True))
+    assert client.query("big.service.coord").flags & dns.flags.TC
+    assert not client.query("big.service.coord", size=4096).flags & dns.flags.TC
+    assert not client.query("big.service.coord", tcp=True).flags & dns.flags.TC
 
 
 def test_edns_is_echoed() -> None:
-    asker = Asker(large(1))
-    assert asker.ask("big.service.coord").edns == -1
+    client = DnsClient(large(1))
+    assert client.query("big.service.coord").edns == -1
     for size in (100, 1232):
-        reply = asker.ask("big.service.coord", size=size)
+        reply = client.query("big.service.coord", size=size)
         assert (reply.edns, reply.payload, list(reply.options)) == (0, size, [])
 
 
@@ -121,30 +121,30 @@ def test_client_subnet_is_echoed_with_its_scope(name: str, scope: int) -> None:
     catalog = large(1)
     catalog.prepared["big"] = PreparedQuery("big")
     subnet = dns.edns.ECSOption("10.1.2.0", 24)
-    echoed = Asker(catalog).ask(f"{name}.coord", size=1232, options=(subnet,)).options[0]
+    echoed = DnsClient(catalog).query(f"{name}.coord", size=1232, options=(subnet,)).options[0]
     assert (echoed.address, echoed.srclen, echoed.scopelen) == ("10.1.2.0", 24, scope)
 
 
 def test_udp_responses_to_other_hosts_avoid_fragmentation() -> None:
-    def size(asker: Asker, *, far: bool) -> int:
-        return len(asker.ask("big.service.coord", "SRV", size=4096, far=far).answer[0])
+    def size(client: DnsClient, *, far: bool) -> int:
+        return len(client.query("big.service.coord", "SRV", size=4096, far=far).answer[0])
 
-    asker = Asker(large(40))
-    assert size(asker, far=False) == 40
-    assert 15 < size(asker, far=True) < 25
-    assert size(Asker(large(40), DnsSettings(udp_max_bytes=65_467)), far=True) == 40
+    client = DnsClient(large(40))
+    assert size(client, far=False) == 40
+    assert 15 < size(client, far=True) < 25
+    assert size(DnsClient(large(40), DnsSettings(udp_max_bytes=65_467)), far=True) == 40
 
 
 @pytest.mark.parametrize("size", [0, 512, 1232])
 def test_oversized_txt_response_sets_tc(size: int) -> None:
     catalog = HandmadeCatalog()
     catalog.add_node(node("h1", "10.0.0.1", {"long": "w" * 520, "longer": "w" * 1240}))
-    asker = Asker(catalog)
+    client = DnsClient(catalog)
     query = dns.message.make_query("h1.node.coord", "TXT", use_edns=0 if size else -1, payload=size)
-    wire = asker.wire(query.to_wire())
+    wire = client.wire(query.to_wire())
     assert len(wire) <= max(512, size)
     assert dns.message.from_wire(wire).flags & dns.flags.TC
-    assert len(asker.ask("h1.node.coord", "TXT", tcp=True).answer[0]) == 2
+    assert len(client.query("h1.node.coord", "TXT", tcp=True).answer[0]) == 2
 
 
 def test_response_time_grows_about_linearly_with_size() -> None:
@@ -154,9 +154,9 @@ def test_response_time_grows_about_linearly_with_size() -> None:
         """Return the lowest CPU time of three runs, in seconds."""
         took = []
         for _ in range(3):
-            asker = Asker(large(instances, "fd00", {"some": "metadata"}))
+            client = DnsClient(large(instances, "fd00", {"some": "metadata"}))
             began = time.thread_time()
-            reply = asker.resolver.reply(packet, Transport.TCP, "127.0.0.1")
+            reply = client.resolver.reply(packet, Transport.TCP, "127.0.0.1")
             took.append(time.thread_time() - began)
             assert int.from_bytes(reply[6:8], "big") > instances / 3
         return min(took)
@@ -170,7 +170,8 @@ def test_node_meta_is_encoded_as_rfc_1464_txt() -> None:
     meta = {"rfc1035-00": "v=spf1 -all", "a=b`c": "x`y=z", " k ": "1", "long": "w" * 600}
     catalog.add_node(node("h1", "10.0.0.1", meta))
     lines = [
-        line.partition(" TXT ")[2] for line in strings(Asker(catalog).ask("h1.node.coord", "TXT", tcp=True).answer)
+        line.partition(" TXT ")[2]
+        for line in strings(DnsClient(catalog).query("h1.node.coord", "TXT", tcp=True).answer)
     ]
     assert '"v=spf1 -all"' in lines
     assert '"a`=b``c=x``y=z"' in lines

@@ -25,8 +25,8 @@ from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Views
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.asking import Asker, strings
 from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.unit.agent.dns.client import DnsClient, strings
 from tests.unit.state.harness import StateHarness
 
 
@@ -40,28 +40,28 @@ def web(*instances: tuple[str, CheckStatus], zones: str = "") -> HandmadeCatalog
     return catalog
 
 
-def hosts(asker: Asker, name: str = "web.service.coord") -> str:
+def hosts(client: DnsClient, name: str = "web.service.coord") -> str:
     """Return the last digit of each address in the response, sorted."""
-    return "".join(line[-1] for line in strings(asker.ask(name).answer))
+    return "".join(line[-1] for line in strings(client.query(name).answer))
 
 
 def test_several_tags_must_all_match() -> None:
     catalog = web(("v1 primary", "passing"), ("v1", "passing"), ("v2 primary", "passing"), ("a.b", "passing"))
-    asker = Asker(catalog)
-    assert hosts(asker, "v1.primary.web.service.coord") == hosts(asker, "primary.v1.web.service.coord") == "1"
-    assert hosts(asker, "a.b.web.service.coord") == "4"  # a tag with a dot wins over two tags
-    assert not hosts(asker, "v1.v2.web.service.coord")
-    assert not hosts(Asker(catalog, DnsSettings(several_tags=False)), "v1.primary.web.service.coord")
+    client = DnsClient(catalog)
+    assert hosts(client, "v1.primary.web.service.coord") == hosts(client, "primary.v1.web.service.coord") == "1"
+    assert hosts(client, "a.b.web.service.coord") == "4"  # a tag with a dot wins over two tags
+    assert not hosts(client, "v1.v2.web.service.coord")
+    assert not hosts(DnsClient(catalog, DnsSettings(several_tags=False)), "v1.primary.web.service.coord")
 
 
 def test_local_zone_comes_first() -> None:
     catalog = web(*[("", "passing")] * 6, zones="ababab")
-    asker = Asker(catalog, here=Location(zone="b"))
+    client = DnsClient(catalog, here=Location(zone="b"))
     for _ in range(20):
-        assert hosts(asker) == "246"  # three of six fit
-    ordered = Asker(catalog, here=Location(zone="b")).ask("web.service.coord", tcp=True)
+        assert hosts(client) == "246"  # three of six fit
+    ordered = DnsClient(catalog, here=Location(zone="b")).query("web.service.coord", tcp=True)
     assert {record.address[-1] for record in list(ordered.answer[0])[:3]} == set("246")
-    seen = {hosts(Asker(catalog, seed=seed)) for seed in range(20)}
+    seen = {hosts(DnsClient(catalog, seed=seed)) for seed in range(20)}
     assert len(seen) > 5  # without a zone any three
 
 
@@ -73,7 +73,7 @@ def test_local_region_comes_after_the_local_zone() -> None:
         service = ServiceDefinition(f"web{number}", "web", port=80)
         catalog.add(node(f"h{number}", f"10.0.0.{number}"), service, "passing", **locality)
     for seed in range(10):
-        reply = Asker(catalog, here=Location(zone="2", region="eu"), seed=seed).ask("web.service.coord", tcp=True)
+        reply = DnsClient(catalog, here=Location(zone="2", region="eu"), seed=seed).query("web.service.coord", tcp=True)
         order = [record.address[-1] for record in list(reply.answer[0])]
         assert (set(order[:2]), set(order[2:4]), set(order[4:])) == ({"4", "6"}, {"2", "5"}, {"1", "3"})
 
@@ -95,7 +95,7 @@ def test_prepared_query_sorts_by_distance(near: str, subnet: str, order: str) ->
     # h1 to h3 are on a line, at 0, 1.4 and 3. h4 has no coordinate.
     catalog.coordinates = {f"h{number}": Coordinate((at, *[0.0] * 7)) for number, at in ((1, 0.0), (2, 1.4), (3, 3.0))}
     options = [dns.edns.ECSOption.from_text(subnet)] if subnet else []
-    reply = Asker(catalog, here=Location("h2")).ask("q.query.coord", size=1232, options=tuple(options))
+    reply = DnsClient(catalog, here=Location("h2")).query("q.query.coord", size=1232, options=tuple(options))
     assert "".join(record.address[-1] for record in reply.answer[0]).startswith(order)
 
 
@@ -104,7 +104,7 @@ def test_near_ip_uses_the_client_address(transport: Transport) -> None:
     catalog = web(*[("", "passing")] * 3)
     catalog.prepared["q"] = PreparedQuery("web", near="_ip")
     catalog.coordinates = {f"h{number}": Coordinate((float(number), *[0.0] * 7)) for number in (1, 2, 3)}
-    resolver = Asker(catalog, here=Location("h1")).resolver
+    resolver = DnsClient(catalog, here=Location("h1")).resolver
     packet = dns.message.make_query("q.query.coord", "A").to_wire()
 
     def first(client: str) -> str:
@@ -122,19 +122,19 @@ def test_near_ip_uses_the_client_address(transport: Transport) -> None:
 def test_min_answered_percent_overrides_failing_checks(statuses: str, floor: int, answered: str) -> None:
     words: dict[str, CheckStatus] = {"p": "passing", "c": "critical"}
     catalog = web(*[("", words[letter]) for letter in statuses])
-    assert hosts(Asker(catalog, DnsSettings(min_answered_percent=floor, udp_answer_limit=8))) == answered
+    assert hosts(DnsClient(catalog, DnsSettings(min_answered_percent=floor, udp_answer_limit=8))) == answered
 
 
 def test_min_answered_percent_does_not_override_maintenance() -> None:
     catalog = web(("", "critical"), ("", "critical"))
     service = ServiceDefinition("web3", "web", port=80)
     catalog.add(node("h3", "10.0.0.3"), service, "critical", check_id="_service_maintenance:web3")
-    assert hosts(Asker(catalog, DnsSettings(min_answered_percent=50))) == "12"
+    assert hosts(DnsClient(catalog, DnsSettings(min_answered_percent=50))) == "12"
 
 
 def test_selection_gives_a_reason_for_each_excluded_instance() -> None:
     catalog = web(("v1", "passing"), ("v2", "passing"), ("v1", "critical"), ("v1", "warning"))
-    known = Views(catalog, Asker(catalog).resolver._conversions).service("web")
+    known = Views(catalog, DnsClient(catalog).resolver._conversions).service("web")
     assert known is not None
     verdicts = select(known, "v1", DnsSettings(only_passing=True))
     assert [verdict.reason for verdict in verdicts] == [
@@ -148,8 +148,8 @@ def test_selection_gives_a_reason_for_each_excluded_instance() -> None:
 # --- traces ---
 
 
-def trace(asker: Asker, name: str = "web.service.coord", qtype: str = "A") -> DnsTrace:
-    return asyncio.run(asker.resolver.trace(dns.message.make_query(name, qtype).to_wire()))
+def trace(client: DnsClient, name: str = "web.service.coord", qtype: str = "A") -> DnsTrace:
+    return asyncio.run(client.resolver.trace(dns.message.make_query(name, qtype).to_wire()))
 
 
 @pytest.fixture
@@ -174,7 +174,7 @@ def reasons(result: DnsTrace) -> dict[str, str]:
 
 
 def test_trace_explains_each_instance(catalog: HandmadeCatalog) -> None:
-    result = trace(Asker(catalog), "v1.web.service.coord")
+    result = trace(DnsClient(catalog), "v1.web.service.coord")
     by_id = reasons(result)
     twins = {by_id.pop("a"), by_id.pop("b")}
     assert twins < {"", "has the same address as a on h1", "has the same address as b on h1"}
@@ -189,20 +189,20 @@ def test_trace_explains_each_instance(catalog: HandmadeCatalog) -> None:
 
 
 def test_trace_explains_records_that_do_not_fit() -> None:
-    by_id = reasons(trace(Asker(large(5)), "big.service.coord"))
+    by_id = reasons(trace(DnsClient(large(5)), "big.service.coord"))
     assert sorted(by_id.values()) == ["", "", "", *["3 of 5 records fit into 512 bytes; they are drawn each time"] * 2]
-    limited = reasons(trace(Asker(large(3), DnsSettings(a_record_limit=2)), "big.service.coord"))
+    limited = reasons(trace(DnsClient(large(3), DnsSettings(a_record_limit=2)), "big.service.coord"))
     assert sorted(limited.values()) == ["", "", "an answer has at most 2 records; they are drawn each time"]
 
 
 def test_trace_waits_for_a_missing_view(catalog: HandmadeCatalog) -> None:
     catalog.unknown.add(ServiceHealth("web"))
-    assert len(trace(Asker(catalog)).instances) == 6
+    assert len(trace(DnsClient(catalog)).instances) == 6
 
 
 def test_trace_explains_a_prepared_query(catalog: HandmadeCatalog) -> None:
     catalog.prepared["q"] = PreparedQuery("web", tags=("v1",), ignore_checks=("c0",))
-    result = trace(Asker(catalog), "q.query.coord", "SRV")
+    result = trace(DnsClient(catalog), "q.query.coord", "SRV")
     assert result.service == "web"
     by_id = reasons(result)
     assert by_id.pop("d") == "has other tags than the query wants"
@@ -212,10 +212,10 @@ def test_trace_explains_a_prepared_query(catalog: HandmadeCatalog) -> None:
 
 
 def test_trace_of_a_node_name_has_no_instances(catalog: HandmadeCatalog) -> None:
-    result = trace(Asker(catalog), "unknown.node.coord")
+    result = trace(DnsClient(catalog), "unknown.node.coord")
     assert (result.service, result.rcode, result.age_ms, result.instances) == ("", "NXDOMAIN", -1, ())
     with pytest.raises(InvalidError, match="not a valid DNS query"):
-        asyncio.run(Asker(catalog).resolver.trace(b"no question"))
+        asyncio.run(DnsClient(catalog).resolver.trace(b"no question"))
 
 
 # --- docs/dns.md ---
@@ -244,14 +244,14 @@ def test_documented_settings_restore_consuls_behaviour() -> None:
 
     def seen(settings: DnsSettings) -> list[bool]:
         meta = {"zone": "near"}
-        asker = Asker(catalog, settings, here=Location("h1", meta.get(settings.zone_key, "")))
-        several_tags = asker.ask("v1.primary.web.service.coord")
-        firsts = {asker.ask("web.service.coord", tcp=True).answer[0][0].address for _ in range(5)}
+        client = DnsClient(catalog, settings, here=Location("h1", meta.get(settings.zone_key, "")))
+        several_tags = client.query("v1.primary.web.service.coord")
+        firsts = {client.query("web.service.coord", tcp=True).answer[0][0].address for _ in range(5)}
         return [
-            asker.ask("service.coord").rcode() == dns.rcode.NXDOMAIN,
+            client.query("service.coord").rcode() == dns.rcode.NXDOMAIN,
             several_tags.rcode() == dns.rcode.NXDOMAIN,
             firsts != {"10.0.0.1"},
-            len(asker.ask("web.service.coord", size=4096, far=True).answer[0]) == 200,
+            len(client.query("web.service.coord", size=4096, far=True).answer[0]) == 200,
             Recursors(settings).allows("192.0.2.1"),
         ]
 
@@ -262,10 +262,10 @@ def test_documented_settings_restore_consuls_behaviour() -> None:
 # --- filters of prepared queries ---
 
 
-def register(world: StateHarness, number: int, status: CheckStatus) -> None:
+def register(state: StateHarness, number: int, status: CheckStatus) -> None:
     service = ServiceDefinition(f"web{number}", "web", ("all", f"T{number}"), meta={"k": str(number)})
     check = CheckDefinition(f"c{number}", "check", status, f"web{number}")
-    world.done(
+    state.done(
         Register(f"n{number}", f"10.0.0.{number}", meta={"rack": f"r{number}"}, services=(service,), checks=(check,))
     )
 
@@ -273,12 +273,12 @@ def register(world: StateHarness, number: int, status: CheckStatus) -> None:
 @pytest.fixture
 def health() -> Health:
     """Return a passing, a warning and a critical instance."""
-    world = StateHarness()
+    state = StateHarness()
     statuses: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
     for number, status in enumerate(statuses, start=1):
-        register(world, number, status)
-    result = world.value(instances_query(PreparedQueryInfo("id", PreparedQuery("web"), 1, 1)))
-    world.close()
+        register(state, number, status)
+    result = state.value(instances_query(PreparedQueryInfo("id", PreparedQuery("web"), 1, 1)))
+    state.close()
     assert isinstance(result, Health)
     return result
 

@@ -65,7 +65,7 @@ class EchoGateway:
         return Reply(413)
 
 
-class Client:
+class GrpcClient:
     """An `h2` client, and the transport of the agent's HTTP/2 connection."""
 
     def __init__(self, user: str = "", more: Iterable[Method] = ()) -> None:
@@ -77,14 +77,14 @@ class Client:
             Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
         ]
         methods += [method._replace(name=f"t/{method.name.partition('/')[2]}") for method in more]
-        cluster = self.cluster = Backend(
+        self.backend = Backend(
             cast(Any, None),
             cast(Any, NoAuthorizers()),
             default_token=lambda: "default",
             token_of=lambda user: {"ann": "that of ann"}.get(user, ""),
         )
         self.gateway = EchoGateway()
-        calls = Calls(cluster, {method.name: method for method in methods}, self.gateway)
+        calls = Calls(self.backend, {method.name: method for method in methods}, self.gateway)
         self.server = Http2(calls.begin, idle_s=60)
         self.events: list[Event] = []
         self.sent = 0

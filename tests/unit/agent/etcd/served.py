@@ -39,21 +39,22 @@ async def merged(response: Message | Chunk) -> Message:
 
 
 class Etcd:
-    """An agent. `cluster` is its `Backend`, and `simulated` the real cluster behind that."""
+    """The etcd API of one agent."""
 
-    def __init__(self, simulated: UnitCluster, replicas: Replicas | None = None) -> None:
-        self.simulated, self.world, self.proxy = simulated, simulated.world, simulated.proxy
-        self.apply = simulated.apply
-        self.world.done(SetHistory(first_use=True))
-        client, spawn = simulated.agent_client, simulated.spawn
+    def __init__(self, cluster: UnitCluster, replicas: Replicas | None = None) -> None:
+        self.cluster, self.state, self.proxy = cluster, cluster.state, cluster.proxy
+        self.simulated, self.world = cluster, self.state  # old names
+        self.apply = cluster.apply
+        self.state.done(SetHistory(first_use=True))
+        client, spawn = cluster.agent_client, cluster.spawn
         authorizers = Authorizers(client)
         self.requests = Requests(client, Subscriptions(client, spawn), authorizers, cast(Any, None), spawn, replicas)
-        self.cluster = Backend(self.requests, authorizers, replicas=replicas)
+        self.backend = Backend(self.requests, authorizers, replicas=replicas)
 
     async def call(self, name: str, token: str = "", /, **fields: Any) -> Message:
         """Call a method, and return its response, or the first one of a stream."""
         method = _METHODS[name]
-        caller, request = Caller(self.cluster, token), message_class(method.request)(**fields)
+        caller, request = Caller(self.backend, token), message_class(method.request)(**fields)
         if not method.is_stream:
             return await merged(method.decoded(await method.answer(caller, request)))
         try:
@@ -77,7 +78,7 @@ class Etcd:
 
 async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
     gateway = JsonGateway(
-        etcd.cluster, {path: method for method in METHODS for path in method.path.split()}, CrossOriginGuard(())
+        etcd.backend, {path: method for method in METHODS for path in method.path.split()}, CrossOriginGuard(())
     )
     return await await_reply(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
 

@@ -56,7 +56,7 @@ async def test_interrupted_auth_enable_never_locks_out_root(
         await etcd.call("AuthEnable", root)
         root = await etcd.login("root", "r")
         assert list((await etcd.call("UserList", root)).users) == ["root"]
-        tokens = await Caller(etcd.cluster, root).read(ListTokens(), Tokens)
+        tokens = await Caller(etcd.backend, root).read(ListTokens(), Tokens)
         assert [token.description for token in tokens.tokens] == ["root"], "nothing is left of the first call"
         if not interrupted:
             assert step > 1
@@ -85,9 +85,9 @@ async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd
     """This holds even if the new password equals that of a duplicate."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
-        etcd.world.done(AclSetToken(accessor, secret, "ann", method=USER))
+        etcd.state.done(AclSetToken(accessor, secret, "ann", method=USER))
     await etcd.call("UserChangePassword", name="ann", password="old")
-    tokens = await Caller(etcd.cluster, "").read(ListTokens(), Tokens)
+    tokens = await Caller(etcd.backend, "").read(ListTokens(), Tokens)
     assert [token.accessor for token in tokens.tokens] == ["second"]
 
 
@@ -113,9 +113,9 @@ async def test_passwords_survive_a_restore_into_another_cluster(start_cluster: S
     old, new = Etcd(await start_cluster()), Etcd(await start_cluster())
     await old.root()
     await old.call("AuthEnable")
-    old.world.machine.commit()
-    export = export_of(old.world.machine)
-    restore(new.world, export.info, iter(export.next, b""))
+    old.state.machine.commit()
+    export = export_of(old.state.machine)
+    restore(new.state, export.info, iter(export.next, b""))
     await new.login("root", "r")
 
 

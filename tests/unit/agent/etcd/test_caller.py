@@ -54,7 +54,7 @@ def answer_changes(etcd: Etcd, results: Iterator[CommandResult]) -> None:
 async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: Etcd) -> None:
     """For a retried write, the servers report only that it took effect."""
     answer_changes(etcd, itertools.repeat(Done(7)))
-    caller = Caller(etcd.cluster, "")
+    caller = Caller(etcd.backend, "")
     assert await caller.change(Put("a", b"1")) == KvOutcome(7, 7, PutDone())
     update = Choice((Compare("a", "modify", "=", 5),), (Put("a", b"1"),), (ReadRange("a"),))
     assert await caller.change(update) == KvOutcome(7, 7, TxnResult(True, (PutDone(),)))
@@ -75,7 +75,7 @@ async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd:
     """Kubernetes' API server would otherwise return 500 after a leader failure."""
     outcome = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
     answer_changes(etcd, iter([Done(7, ok=False), outcome, Done(9, ok=False)]))
-    caller = Caller(etcd.cluster, "")
+    caller = Caller(etcd.backend, "")
     compare = (Compare("a", "modify", "=", 5),)
     assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == outcome
     with pytest.raises(OutcomeUnknownError, match="found that its comparisons fail"):
@@ -84,8 +84,8 @@ async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd:
 
 async def test_first_response_of_an_agent_has_the_current_revision(etcd: Etcd) -> None:
     """Clients start to watch after the revision in the response to a lease grant."""
-    revision = etcd.world.run(KvChange(Put("a", b""))).index
-    assert (await Caller(etcd.cluster, "").header()).revision == revision
+    revision = etcd.state.run(KvChange(Put("a", b""))).index
+    assert (await Caller(etcd.backend, "").header()).revision == revision
 
 
 async def test_invalid_tokens_share_one_memory_quota(etcd: Etcd) -> None:
@@ -96,7 +96,7 @@ async def test_invalid_tokens_share_one_memory_quota(etcd: Etcd) -> None:
     with pytest.raises(EtcdError):
         await etcd.call("Range", "invented", key=b"a")
     invented, another, root = (
-        etcd.cluster.hold(secret, "10.0.0.1")._caller for secret in ("invented", "another", token)
+        etcd.backend.hold(secret, "10.0.0.1")._caller for secret in ("invented", "another", token)
     )
     assert invented == another == ((UNAUTHENTICATED, ""), (OF_HOST, "10.0.0.1"))
     assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}

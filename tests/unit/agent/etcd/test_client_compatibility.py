@@ -31,7 +31,7 @@ def uncached_health(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def get(etcd: Etcd, target: str) -> tuple[int, bytes]:
     path, _, query = target.encode().partition(b"?")
-    probes = Probes(etcd.cluster, JsonGateway(etcd.cluster, {}, CrossOriginGuard(())))
+    probes = Probes(etcd.backend, JsonGateway(etcd.backend, {}, CrossOriginGuard(())))
     reply = await await_reply(probes.answer(Incoming("GET", path, query)))
     return reply.status, cast(bytes, reply.body)
 
@@ -50,7 +50,7 @@ async def test_authenticate_ignores_an_attached_invalid_token(etcd: Etcd) -> Non
 
 async def test_authenticate_ignores_an_invalid_default_token(etcd: Etcd) -> None:
     token = await enable_auth(etcd)
-    etcd.cluster.default_token = lambda: "deleted"
+    etcd.backend.default_token = lambda: "deleted"
     assert await etcd.login("root", "r") == token
 
 
@@ -114,7 +114,7 @@ async def test_individual_probes(etcd: Etcd, target: str, without_leader: int, w
     assert await get(etcd, target) == (200, b"ok\n")
     etcd.proxy.error = NoLeaderError("no quorum")
     assert (await get(etcd, target))[0] == without_leader
-    etcd.cluster.connected = lambda: False
+    etcd.backend.connected = lambda: False
     assert (await get(etcd, target))[0] == without_servers
 
 
@@ -137,7 +137,7 @@ async def test_grpc_health_watch_sends_the_status_and_stays_open(etcd: Etcd, ser
         yield wire.HealthCheckRequest(service=service)
 
     (watch,) = [method for method in METHODS if method.name == "grpc.health.v1.Health/Watch"]
-    async with aclosing(watch.run(Caller(etcd.cluster, ""), requests())) as responses:
+    async with aclosing(watch.run(Caller(etcd.backend, ""), requests())) as responses:
         assert (await anext(responses)).SerializeToString() == response
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(responses), 0.01)
@@ -163,8 +163,8 @@ async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: Etcd) -> 
 
 async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: Etcd) -> None:
     root = await enable_auth(etcd)
-    etcd.world.done(AclPutPolicy("operator", '{"operator": "read"}'))
-    etcd.world.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))
+    etcd.state.done(AclPutPolicy("operator", '{"operator": "read"}'))
+    etcd.state.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))
     revision = (await etcd.call("Put", root, key=b"a")).header.revision
     assert (await etcd.call("HashKV", "operator")).hash == (await etcd.call("Hash", "operator")).hash
     with pytest.raises(EtcdError, match="permission denied"):

@@ -29,9 +29,9 @@ OWN = EtcdEndpoint("http://10.0.0.1:2379")
 
 def agent_at(cluster: UnitCluster, own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> Etcd:
     etcd = Etcd(cluster)
-    etcd.cluster.endpoints.own = lambda: own
+    etcd.backend.endpoints.own = lambda: own
     for node, fields in nodes.items():
-        etcd.world.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
+        etcd.state.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
     return etcd
 
 
@@ -40,14 +40,14 @@ def advertised(url: str, transport: str = "plain", *, is_loopback: bool = False)
 
 
 async def listed(etcd: Etcd, token: str = "", client: str = "10.0.0.200") -> list[str]:
-    response = await MEMBER_LIST.answer(Caller(etcd.cluster, token, address=client), wire.MemberListRequest())
+    response = await MEMBER_LIST.answer(Caller(etcd.backend, token, address=client), wire.MemberListRequest())
     return [url for member in response.members for url in member.clientURLs]
 
 
 async def enable_auth_for_agent(etcd: Etcd) -> str:
     """Enable access control, give the agent a token, and return that of a user without permissions."""
     root = await enable_auth(etcd)
-    etcd.cluster.endpoints._agent_token = lambda: root
+    etcd.backend.endpoints._agent_token = lambda: root
     await etcd.call("UserAdd", root, name="ann", password="a")
     return await etcd.login("ann", "a")
 
@@ -139,8 +139,8 @@ async def test_member_list_does_not_shrink_while_servers_are_unreachable(cluster
 
 def starting(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "_MIN_RETRY_S", 0)
-    etcd.cluster.health.is_starting = True
-    etcd.cluster.prepared.clear()
+    etcd.backend.health.is_starting = True
+    etcd.backend.prepared.clear()
 
 
 async def attempts(etcd: Etcd, count: int) -> None:
@@ -153,11 +153,11 @@ async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch
     enrolling = [True, True, False]
 
     def is_enrolling() -> bool:
-        assert (etcd.proxy.bodies, etcd.cluster.health.is_starting) == ([], True)
+        assert (etcd.proxy.bodies, etcd.backend.health.is_starting) == ([], True)
         return enrolling.pop(0)
 
-    await history.enable_history(etcd.cluster, is_enrolling)
-    assert (enrolling, len(etcd.proxy.bodies), etcd.cluster.health.is_starting) == ([], 1, False)
+    await history.enable_history(etcd.backend, is_enrolling)
+    assert (enrolling, len(etcd.proxy.bodies), etcd.backend.health.is_starting) == ([], 1, False)
 
 
 @pytest.mark.parametrize(("error", "is_starting"), [(ConflictError("level 1"), True), (DeniedError("no token"), False)])
@@ -166,9 +166,9 @@ async def test_readiness_after_a_refusal(
 ) -> None:
     starting(etcd, monkeypatch)
     etcd.proxy.error = error
-    task = asyncio.create_task(history.enable_history(etcd.cluster, lambda: False))
+    task = asyncio.create_task(history.enable_history(etcd.backend, lambda: False))
     await attempts(etcd, 2)
-    assert etcd.cluster.health.is_starting == is_starting
+    assert etcd.backend.health.is_starting == is_starting
     etcd.proxy.error = None
     await task
-    assert (etcd.cluster.health.is_starting, etcd.cluster.prepared.is_set()) == (False, True)
+    assert (etcd.backend.health.is_starting, etcd.backend.prepared.is_set()) == (False, True)

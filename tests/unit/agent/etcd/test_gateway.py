@@ -11,7 +11,7 @@ async def test_rate_limited_client_is_refused_before_the_request_is_read(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 400
-    monkeypatch.setattr(etcd.cluster.rates, "allow", lambda *_: False)
+    monkeypatch.setattr(etcd.backend.rates, "allow", lambda *_: False)
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 429
 
 

@@ -23,15 +23,15 @@ from coordd_agent.etcd.connection.stream import HIGH_WATER_BYTES
 from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
-from tests.unit.agent.etcd.grpc_client import Client, framed
+from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 
 
 @pytest.fixture
-async def client() -> Client:
-    return Client()
+async def client() -> GrpcClient:
+    return GrpcClient()
 
 
-async def test_call_uses_its_token_or_the_default(client: Client) -> None:
+async def test_call_uses_its_token_or_the_default(client: GrpcClient) -> None:
     with_token = client.call("echo", wire.PutRequest(value=b"1"), token="secret")
     without_token = client.call("echo", wire.PutRequest(value=b"2"))
     await client.wait(lambda: client.status(with_token) and client.status(without_token))
@@ -42,20 +42,20 @@ async def test_call_uses_its_token_or_the_default(client: Client) -> None:
 
 async def test_certificate_common_name_selects_the_token() -> None:
     for user, header, token in (("ann", "", b"that of ann"), ("ann", "secret", b"secret"), ("bob", "", b"default")):
-        client = Client(user)
+        client = GrpcClient(user)
         number = client.call("echo", wire.PutRequest(), token=header)
         await client.wait(lambda client=client, number=number: client.status(number))
         assert client.data(number) == framed(wire.PutRequest(key=token))
 
 
-async def test_large_messages_pass_both_ways_within_the_windows(client: Client) -> None:
+async def test_large_messages_pass_both_ways_within_the_windows(client: GrpcClient) -> None:
     value = bytes(1_500_000)
     number = client.call("echo", wire.PutRequest(value=value))
     await client.wait(lambda: client.status(number))
     assert client.data(number) == framed(wire.PutRequest(key=b"default", value=value))
 
 
-async def test_errors_have_their_code_and_text(client: Client) -> None:
+async def test_errors_have_their_code_and_text(client: GrpcClient) -> None:
     known, own = client.call("fail", wire.PutRequest(key=b"x")), client.call("fail", wire.PutRequest())
     missing = client.call("nothing", wire.PutRequest())
     await client.wait(lambda: client.status(known) and client.status(own) and client.status(missing))
@@ -66,7 +66,7 @@ async def test_errors_have_their_code_and_text(client: Client) -> None:
 
 
 @pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://other.example"}])
-async def test_non_grpc_request_is_answered_by_the_gateway(client: Client, headers: dict[str, str]) -> None:
+async def test_non_grpc_request_is_answered_by_the_gateway(client: GrpcClient, headers: dict[str, str]) -> None:
     """This includes requests from web pages, since the gateway checks their origin."""
     number = client.begin("echo?a=1", **headers)
     client.send(number, bytes(90_000))
@@ -75,17 +75,17 @@ async def test_non_grpc_request_is_answered_by_the_gateway(client: Client, heade
     assert client.data(number) == b"x" + bytes(90_000)
 
 
-async def test_oversized_gateway_body_is_refused(client: Client) -> None:
+async def test_oversized_gateway_body_is_refused(client: GrpcClient) -> None:
     number = client.begin("echo", content_type="text/plain")
     client.send(number, bytes(100_001), end=False)
     await client.wait(lambda: client.status(number))
     assert client.status(number)[":status"] == "413"
-    assert not len(client.cluster.memory)
+    assert not len(client.backend.memory)
 
 
-async def test_streamed_response_is_aborted_when_the_buffer_is_full(client: Client) -> None:
+async def test_streamed_response_is_aborted_when_the_buffer_is_full(client: GrpcClient) -> None:
     client.reads = False
-    client.cluster.memory.maximum = 100_000
+    client.backend.memory.maximum = 100_000
 
     async def parts() -> AsyncIterator[bytes]:
         for _ in range(3):
@@ -96,11 +96,11 @@ async def test_streamed_response_is_aborted_when_the_buffer_is_full(client: Clie
     await client.wait(lambda: any(isinstance(event, StreamReset) for event in client.events))
     assert sum(isinstance(event, ResponseReceived | TrailersReceived) for event in client.events) == 1
     assert not any(isinstance(event, StreamEnded) for event in client.events)
-    assert not len(client.cluster.memory)
+    assert not len(client.backend.memory)
 
 
 async def test_response_to_a_disconnected_client_holds_no_memory() -> None:
-    client, may_answer = Client(), asyncio.Event()
+    client, may_answer = GrpcClient(), asyncio.Event()
 
     async def answer(incoming: Incoming) -> Reply:
         await may_answer.wait()
@@ -113,10 +113,10 @@ async def test_response_to_a_disconnected_client_holds_no_memory() -> None:
     client.server.connection_lost(None)
     may_answer.set()
     await work
-    assert not len(client.cluster.memory)
+    assert not len(client.backend.memory)
 
 
-async def test_clients_with_a_smaller_header_table_are_answered(client: Client) -> None:
+async def test_clients_with_a_smaller_header_table_are_answered(client: GrpcClient) -> None:
     client.client.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
     client.flush()
     number = client.call("echo", wire.PutRequest(value=b"1"))
@@ -134,14 +134,14 @@ async def test_clients_with_a_smaller_header_table_are_answered(client: Client) 
     ],
     ids=["too large", "compressed", "no message of that kind", "none"],
 )
-async def test_unreadable_message_is_refused(client: Client, begin: bytes, code: str) -> None:
+async def test_unreadable_message_is_refused(client: GrpcClient, begin: bytes, code: str) -> None:
     number = client.begin("echo")
     client.send(number, begin)
     await client.wait(lambda: client.status(number))
     assert client.status(number)["grpc-status"] == code
 
 
-async def test_stream_continues_until_the_client_closes_it(client: Client) -> None:
+async def test_stream_continues_until_the_client_closes_it(client: GrpcClient) -> None:
     number = client.begin("count")
     for _ in range(2):
         client.send(number, framed(wire.PutRequest(lease=2)), end=False)
@@ -152,7 +152,7 @@ async def test_stream_continues_until_the_client_closes_it(client: Client) -> No
     await client.wait(lambda: client.status(number))
 
 
-async def test_client_that_does_not_read_blocks_only_its_stream(client: Client) -> None:
+async def test_client_that_does_not_read_blocks_only_its_stream(client: GrpcClient) -> None:
     client.reads = False
     slow = client.call("count", wire.PutRequest(lease=100_000, value=bytes(30_000)))
     await client.wait(lambda: client.sent > 60_000)
@@ -181,14 +181,14 @@ async def test_protocol_violation_closes_the_connection() -> None:
         "padding that is longer than the frame": b"\0\0\2\1\x0c\0\0\0\1\5x",
     }
     for name, frame in frames.items():
-        client = Client()
+        client = GrpcClient()
         client.flush()
         client.server.data_received(frame)
         assert client.closed, name
         assert any(isinstance(event, ConnectionTerminated) for event in client.events), name
 
 
-async def test_endless_headers_close_the_connection(client: Client) -> None:
+async def test_endless_headers_close_the_connection(client: GrpcClient) -> None:
     client.flush()
     client.server.data_received(b"\0\0\0\1\0\0\0\0\1")
     piece = b"\0\x10\0\x09\0\0\0\0\1" + bytes(0x1000)
@@ -197,7 +197,7 @@ async def test_endless_headers_close_the_connection(client: Client) -> None:
     assert client.closed
 
 
-async def test_unreadable_message_ends_its_method(client: Client) -> None:
+async def test_unreadable_message_ends_its_method(client: GrpcClient) -> None:
     number = client.begin("count")
     client.flush()
     call = cast(Any, client.server._streams[number].receiver)
@@ -207,39 +207,39 @@ async def test_unreadable_message_ends_its_method(client: Client) -> None:
     assert client.status(number)["grpc-status"] == "12"
 
 
-async def test_partial_requests_count_against_the_memory_quota(client: Client) -> None:
-    client.cluster.memory.maximum = 160_000
+async def test_partial_requests_count_against_the_memory_quota(client: GrpcClient) -> None:
+    client.backend.memory.maximum = 160_000
     begun = b"\0" + (60_000).to_bytes(4, "big") + bytes(50_000)
     numbers = [client.begin("echo") for _ in range(3)]
     for number, size in zip(numbers, (len(begun), len(begun), 16_000), strict=True):
         client.send(number, begun[:size], end=False)
-    assert 0 < len(client.cluster.memory) - 2 * len(begun) < 3 * http2.STREAM_BYTES
+    assert 0 < len(client.backend.memory) - 2 * len(begun) < 3 * http2.STREAM_BYTES
     await client.wait(lambda: client.status(numbers[2]))
     assert client.status(numbers[2])["grpc-status"] == "8"
     client.client.reset_stream(numbers[0])
     client.flush()
     client.server.connection_lost(None)
-    assert not len(client.cluster.memory)
+    assert not len(client.backend.memory)
 
 
-async def test_unread_replies_are_bounded(client: Client) -> None:
+async def test_unread_replies_are_bounded(client: GrpcClient) -> None:
     client.reads = False
     client.call("echo", wire.PutRequest(value=bytes(400_000)))
-    await client.wait(lambda: len(client.cluster.memory) > 700_000)
+    await client.wait(lambda: len(client.backend.memory) > 700_000)
     refused = client.call("echo", wire.PutRequest(value=bytes(300_000)))
-    client.cluster.memory.maximum = 1_000_000
+    client.backend.memory.maximum = 1_000_000
     await client.wait(lambda: client.status(refused))
     assert client.status(refused)["grpc-status"] == "8"
     check_timeouts_after(client, WRITE_S + 1)
     await client.wait(lambda: not client.server._streams)
-    assert not len(client.cluster.memory)
+    assert not len(client.backend.memory)
 
 
-def check_timeouts_after(client: Client, seconds: float) -> None:
+def check_timeouts_after(client: GrpcClient, seconds: float) -> None:
     client.server._check_timeouts(time.monotonic() + seconds)
 
 
-async def test_only_unary_calls_time_out_without_a_request(client: Client) -> None:
+async def test_only_unary_calls_time_out_without_a_request(client: GrpcClient) -> None:
     client.call("count", wire.PutRequest())
     watching, begun = client.begin("count"), client.begin("echo")
     client.flush()
@@ -250,7 +250,7 @@ async def test_only_unary_calls_time_out_without_a_request(client: Client) -> No
     assert watching in client.server._streams, "a stream may be idle"
 
 
-async def test_silent_client_is_pinged_and_then_disconnected(client: Client) -> None:
+async def test_silent_client_is_pinged_and_then_disconnected(client: GrpcClient) -> None:
     client.begin("count")
     client.flush()
     client.server._received_at -= KEEPALIVE_S
@@ -265,7 +265,7 @@ async def test_silent_client_is_pinged_and_then_disconnected(client: Client) -> 
     assert client.closed
 
 
-async def test_window_updates_flush_streams_once_per_read(client: Client) -> None:
+async def test_window_updates_flush_streams_once_per_read(client: GrpcClient) -> None:
     """One SETTINGS frame may set the initial window thousands of times."""
     for _ in range(100):
         client.begin("count")
@@ -283,7 +283,7 @@ async def test_window_updates_flush_streams_once_per_read(client: Client) -> Non
     assert flushes == 1
 
 
-async def test_closed_connection_ignores_input(client: Client) -> None:
+async def test_closed_connection_ignores_input(client: GrpcClient) -> None:
     client.flush()
     client.begin("count")
     begun = client.client.data_to_send()
@@ -292,13 +292,13 @@ async def test_closed_connection_ignores_input(client: Client) -> None:
     assert not client.server._streams
 
 
-async def test_require_leader_fails_without_a_leader(client: Client) -> None:
+async def test_require_leader_fails_without_a_leader(client: GrpcClient) -> None:
     leads, lost = True, asyncio.Event()
 
     async def answers() -> bool:
         return leads
 
-    client.cluster.health = cast(Any, SimpleNamespace(has_leader=answers, wait_for_leader_loss=lost.wait))
+    client.backend.health = cast(Any, SimpleNamespace(has_leader=answers, wait_for_leader_loss=lost.wait))
     watching, other = client.begin("count", hasleader="true"), client.begin("count")
     called = client.call("echo", wire.PutRequest(), hasleader="true")
     await client.wait(lambda: client.status(called))
@@ -312,8 +312,8 @@ async def test_require_leader_fails_without_a_leader(client: Client) -> None:
     assert not client.status(other)
 
 
-async def test_rate_limit_applies_except_to_management_tokens(client: Client) -> None:
-    client.cluster.rates = RateLimiter(1, client.cluster.authorizers.is_known_management, lambda: 0.0)
+async def test_rate_limit_applies_except_to_management_tokens(client: GrpcClient) -> None:
+    client.backend.rates = RateLimiter(1, client.backend.authorizers.is_known_management, lambda: 0.0)
     numbers = [client.call("echo", wire.PutRequest(), token=token) for token in ("a", "a", "a", "root")]
     await client.wait(lambda: all(map(client.status, numbers)))
     assert [client.status(number)["grpc-status"] for number in numbers] == ["0", "0", "8", "0"]

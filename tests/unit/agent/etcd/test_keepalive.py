@@ -10,15 +10,15 @@ from coordd_agent.etcd import kv, lease
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.stream import frame
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.limits.link import DATA, END_HEADERS, GREETING, HEADERS, Link
+from tests.unit.agent.limits.link import DATA, END_HEADERS, GREETING, HEADERS, Http2Link
 
 LEASES = range(1, 1001)
 
 
-def open_stream(etcd: Etcd) -> Link:
+def open_stream(etcd: Etcd) -> Http2Link:
     """Return a connection on which a keepalive for each of `LEASES` is about to arrive."""
-    link = Link(lease.METHODS)
-    link.calls.cluster = etcd.cluster
+    link = Http2Link(lease.METHODS)
+    link.calls.cluster = etcd.backend
     headers = {":method": "POST", ":path": "/etcdserverpb.Lease/LeaseKeepAlive", "content-type": "application/grpc"}
     requests = (wire.LeaseKeepAliveRequest(ID=number).SerializeToString() for number in LEASES)
     data = b"".join(struct.pack(">BI", 0, len(request)) + request for request in requests)
@@ -28,7 +28,7 @@ def open_stream(etcd: Etcd) -> Link:
     return link
 
 
-async def renewed_within(iterations: int, etcd: Etcd, link: Link) -> int:
+async def renewed_within(iterations: int, etcd: Etcd, link: Http2Link) -> int:
     link.deliver()
     for _ in range(iterations):
         await asyncio.sleep(0)
@@ -41,11 +41,11 @@ async def test_burst_of_keepalives_takes_few_loop_iterations(etcd: Etcd) -> None
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)
     await link.disconnect()
-    assert not etcd.cluster.keepalive_memory
+    assert not etcd.backend.keepalive_memory
 
 
 async def test_keepalives_continue_while_other_calls_hold_all_memory(etcd: Etcd) -> None:
-    etcd.cluster.memory.maximum = 0
+    etcd.backend.memory.maximum = 0
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)
     await link.disconnect()

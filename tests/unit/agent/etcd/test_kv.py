@@ -19,7 +19,7 @@ async def test_range_has_the_revision_of_its_result(etcd: Etcd) -> None:
     revision = (await etcd.call("Put", key=b"a")).header.revision
 
     def report_later_revision(request: Request, reply: ReplyBody) -> ReplyBody:
-        etcd.cluster.observe_revision(revision + 4)
+        etcd.backend.observe_revision(revision + 4)
         return reply
 
     etcd.proxy.on_reply = report_later_revision
@@ -29,12 +29,12 @@ async def test_range_has_the_revision_of_its_result(etcd: Etcd) -> None:
 
 async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: Etcd) -> None:
     for key in ("a", "b"):
-        etcd.world.run(KvChange(Put(key, bytes(600_000))))  # a page for each
+        etcd.state.run(KvChange(Put(key, bytes(600_000))))  # a page for each
     fields = {"key": b"a", "range_end": b"c", "sort_order": 1, "sort_target": 4}
-    etcd.cluster.memory = Quota(1_200_000, "bytes")
+    etcd.backend.memory = Quota(1_200_000, "bytes")
     for _ in range(3):
         assert len((await etcd.call("Range", "t", **fields)).kvs) == 2
-    etcd.cluster.memory.acquire(((OF_TOKEN, "another"),), 720_000)
+    etcd.backend.memory.acquire(((OF_TOKEN, "another"),), 720_000)
     with pytest.raises(EtcdError) as refused:
         await etcd.call("Range", "t", **fields)
     assert refused.value.code == EXHAUSTED
@@ -43,7 +43,7 @@ async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: 
 async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: StartCluster) -> None:
     etcd = Etcd(await start_cluster(5))
     for key in ("a/1", "a/2", "a/3"):
-        etcd.world.run(KvChange(Put(key, bytes(600_000))))
+        etcd.state.run(KvChange(Put(key, bytes(600_000))))
 
     async def run(*operations: Any) -> list[list[bytes]]:
         responses = (
@@ -58,7 +58,7 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
     delete = ("delete_range", wire.DeleteRangeRequest(key=b"a/1", range_end=b"a/3"))
     with pytest.raises(EtcdError, match="is done, but"):
         await run(("put", wire.PutRequest(key=b"a/5")), whole, delete)
-    etcd.world.run(KvChange(Put("a/1", bytes(600_000))))
+    etcd.state.run(KvChange(Put("a/1", bytes(600_000))))
     assert await run(whole, delete) == [[b"a/1", b"a/3", b"a/4", b"a/5"]]
 
 
@@ -66,7 +66,7 @@ async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartC
     """Sorting the range again for each page took the leader too long."""
     etcd = Etcd(await start_cluster(7))
     for number in range(12):
-        etcd.world.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
+        etcd.state.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
 
     async def run(**more: Any) -> tuple[list[int], bool, int]:
         response = await etcd.call("Range", key=b"a/", range_end=b"a0", **more)
@@ -95,7 +95,7 @@ async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartC
 async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cluster: StartCluster) -> None:
     etcd = Etcd(await start_cluster(7))
     for key in "dcba":
-        etcd.world.run(KvChange(Put(key, key.encode())))
+        etcd.state.run(KvChange(Put(key, key.encode())))
     response = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)
     assert ([pair.key for pair in response.kvs], response.more, response.count) == ([b"c", b"b"], True, 4)
 

@@ -89,7 +89,7 @@ async def test_responses_before_first_write_have_previous_revision(etcd: Etcd) -
 
 
 async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: Etcd) -> None:
-    put_all(etcd.world, [b"a/%05d" % number for number in range(10_001)])
+    put_all(etcd.state, [b"a/%05d" % number for number in range(10_001)])
     response = await etcd.call("DeleteRange", **PREFIX)
     revision = response.header.revision
     counts = [(await etcd.call("Range", **PREFIX, count_only=True, revision=revision - n)).count for n in (1, 0)]
@@ -107,7 +107,7 @@ async def test_lease_holds_more_than_1024_keys(etcd: Etcd) -> None:
 
 
 async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> None:
-    etcd.world.machine._rows.limits = Limits(keys_deleted_at_once=2)
+    etcd.state.machine._rows.limits = Limits(keys_deleted_at_once=2)
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for key in (b"a/1", b"a/2"):
         await etcd.call("Put", key=key, lease=lease)
@@ -118,11 +118,11 @@ async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> No
 
 async def test_delete_range_returns_previous_values_that_fit_the_history(etcd: Etcd) -> None:
     keys = [b"a/%d" % number for number in range(5)]
-    put_all(etcd.world, keys, bytes(1_000_000))
-    etcd.world.done(SetHistory(keep_bytes=8 << 20))
+    put_all(etcd.state, keys, bytes(1_000_000))
+    etcd.state.done(SetHistory(keep_bytes=8 << 20))
     await refused_at("previous_values", etcd, "DeleteRange", **PREFIX, prev_kv=True)
-    etcd.world.done(SetHistory())
+    etcd.state.done(SetHistory())
     response = await etcd.call("DeleteRange", **PREFIX, prev_kv=True)
     assert [(pair.key, len(pair.value)) for pair in response.prev_kvs] == [(key, 1_000_000) for key in keys]
-    assert (response.deleted, response.header.revision) == (5, etcd.world.index)
+    assert (response.deleted, response.header.revision) == (5, etcd.state.index)
     assert (await etcd.call("Range", **PREFIX)).count == 0

@@ -54,7 +54,7 @@ async def wait_until_blocked(etcd: Etcd) -> None:
 
 
 def claims(etcd: Etcd) -> list[str]:
-    keys = etcd.world.get(Keys, KvList("job/", keys_only=True)).keys
+    keys = etcd.state.get(Keys, KvList("job/", keys_only=True)).keys
     return [key for key in keys if key != "job/.lock"]
 
 
@@ -80,7 +80,7 @@ async def test_observer_continues(etcd: Etcd, query: type, error: type[CoorddErr
     await hold(etcd, "Campaign")
     errors = fail_once(etcd, query, error)
     (observe,) = (method for method in lock.METHODS if method.name.endswith("/Observe"))
-    async with aclosing(observe.run(Caller(etcd.cluster, ""), request())) as leaders:
+    async with aclosing(observe.run(Caller(etcd.backend, ""), request())) as leaders:
         assert (await anext(leaders)).kv.key == b"job/1"
         following = asyncio.ensure_future(anext(leaders))
         await eventually(lambda: not errors)

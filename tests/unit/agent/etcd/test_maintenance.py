@@ -44,7 +44,7 @@ async def save_snapshot(etcd: Etcd) -> bytes:
 
     await etcd.call("Put", key=b"a")
     (method,) = (method for method in members.METHODS if method.name.endswith("/Snapshot"))
-    return b"".join([response.blob async for response in method.run(Caller(etcd.cluster, ""), request())])
+    return b"".join([response.blob async for response in method.run(Caller(etcd.backend, ""), request())])
 
 
 @pytest.mark.usefixtures("real_io")

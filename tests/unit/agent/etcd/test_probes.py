@@ -29,7 +29,7 @@ from tests.unit.agent.etcd.served import Etcd
 
 async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    probes = Probes(etcd.cluster, None)
+    probes = Probes(etcd.backend, None)
 
     async def probe(path: str, query: bytes = b"") -> tuple[int, bytes]:
         reply = await await_reply(probes.answer(Incoming("GET", path.encode(), query)))
@@ -47,7 +47,7 @@ async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: 
 
 async def test_leader_loss_wakes_its_waiters(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    waiting = [asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss()) for _ in range(2)]
+    waiting = [asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss()) for _ in range(2)]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
     assert not done
     waiting[0].cancel()
@@ -59,10 +59,10 @@ async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
-    first = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
+    first = asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss())
     await asyncio.sleep(0.01)
     first.cancel()
-    second = asyncio.ensure_future(etcd.cluster.health.wait_for_leader_loss())
+    second = asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss())
     etcd.proxy.error = NoLeaderError("no majority")
     await asyncio.wait_for(second, 60)
 
@@ -75,8 +75,8 @@ async def test_only_probes_are_served_without_a_client_certificate(etcd: Etcd, t
     files = TlsSettings(cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate)
     certificates = Certificates(files, ("h2", "http/1.1"), defer_client_check=True)
     browsers = CrossOriginGuard((), lambda: certificates.names)
-    answers = Probes(etcd.cluster, JsonGateway(etcd.cluster, {row.path: row for row in METHODS}, browsers))
-    detector = partial(ProtocolDetector, Calls(etcd.cluster, {}, answers), Probes(etcd.cluster, None))
+    answers = Probes(etcd.backend, JsonGateway(etcd.backend, {row.path: row for row in METHODS}, browsers))
+    detector = partial(ProtocolDetector, Calls(etcd.backend, {}, answers), Probes(etcd.backend, None))
     (port,) = own_ports(1)
 
     def ask(method: str, path: str, host: str = "localhost", *, certified: bool = True) -> int:

@@ -1,7 +1,6 @@
 """Reads from an agent's replicas give exactly what the servers give."""
 
 import asyncio
-import hashlib
 import json
 import random
 from typing import Any
@@ -20,19 +19,19 @@ from coordd_agent.etcd import replica_reads
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.keys import replicas
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.streamed import Streamed, ignore_after_index
-from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, ignore_after_index
+from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.proxy import Forward
 
 KEYS = (b"a/", b"a/1", b"a/2", b"a/2/x", b"a/\x00", b"a/\xc3\xa4", b"a/\xc3", b"a/\xff", b"a0", b"b/1")
 
 
 @pytest.fixture
-async def etcd(cluster: UnitCluster) -> Streamed:
-    return Streamed(cluster)
+async def etcd(cluster: UnitCluster) -> EtcdWithFeeds:
+    return EtcdWithFeeds(cluster)
 
 
-async def load(etcd: Streamed, token: str = "", key: bytes = b"a/1") -> None:
+async def load(etcd: EtcdWithFeeds, token: str = "", key: bytes = b"a/1") -> None:
     """Read a key until a replica answers."""
     hits = etcd.replicas.hits
     for _ in range(10 * replicas.READS_PER_PAGE):
@@ -43,13 +42,13 @@ async def load(etcd: Streamed, token: str = "", key: bytes = b"a/1") -> None:
     pytest.fail("no replica answers")
 
 
-async def value(etcd: Streamed, token: str = "") -> bytes | None:
+async def value(etcd: EtcdWithFeeds, token: str = "") -> bytes | None:
     return next((pair.value for pair in (await etcd.call("Range", token, key=b"a/1")).kvs), None)
 
 
-async def write_randomly(etcd: Streamed, rng: random.Random) -> None:
+async def write_randomly(etcd: EtcdWithFeeds, rng: random.Random) -> None:
     key, data = text_of(rng.choice(KEYS)), rng.choice((b"", b"1"))
-    revision = etcd.world.index - 3
+    revision = etcd.state.index - 3
     commands = {
         KvPut(key, data): 8,
         KvPut(key, data, flags=7): 1,
@@ -70,11 +69,11 @@ def random_range(rng: random.Random) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_replica_agrees_with_the_server(etcd: Streamed, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replica_agrees_with_the_server(etcd: EtcdWithFeeds, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are small, so that writes arrive during loading. Some pushes are lost."""
     monkeypatch.setattr(pages, "MAX_ROWS", 2)
     monkeypatch.setattr(replicas, "READS_PER_PAGE", 2)
-    direct, rng = Etcd(etcd.simulated), random.Random(seed)
+    direct, rng = Etcd(etcd.cluster), random.Random(seed)
     hits = {"etcd": 0, "consul": 0}
     for step in range(400):
         await write_randomly(etcd, rng)
@@ -91,14 +90,14 @@ async def test_replica_agrees_with_the_server(etcd: Streamed, seed: int, monkeyp
     assert min(hits.values()) > 100
 
 
-async def test_page_does_not_undo_later_writes(etcd: Streamed, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_does_not_undo_later_writes(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
     for key in ("a/1", "a/2"):
         await etcd.apply(KvPut(key, b"old"))
     on_page = replicas.Replica._on_page
 
     def write_first(replica: replicas.Replica, reply: Any) -> None:
-        etcd.world.run(KvPut("a/1", b"new"))
-        etcd.world.run(KvDelete("a/2"))
+        etcd.state.run(KvPut("a/1", b"new"))
+        etcd.state.run(KvDelete("a/2"))
         asyncio.get_running_loop().call_later(SETTLE_S, on_page, replica, reply)
 
     monkeypatch.setattr(replicas.Replica, "_on_page", write_first)
@@ -106,14 +105,14 @@ async def test_page_does_not_undo_later_writes(etcd: Streamed, monkeypatch: pyte
     assert [pair.value for pair in (await etcd.call("Range", key=b"a/", range_end=b"a0")).kvs] == [b"new"]
 
 
-async def test_waiting_reads_share_one_round_trip(etcd: Streamed) -> None:
+async def test_waiting_reads_share_one_round_trip(etcd: EtcdWithFeeds) -> None:
     await load(etcd)
     etcd.proxy.requests.clear()
     await asyncio.gather(*(etcd.call("Range", key=b"a/%d" % number) for number in range(64)))
     assert len(etcd.proxy.bodies) == 1
 
 
-async def test_read_does_not_use_a_sync_that_was_sent_before_it(etcd: Streamed) -> None:
+async def test_read_does_not_use_a_sync_that_was_sent_before_it(etcd: EtcdWithFeeds) -> None:
     answered, release = asyncio.Event(), asyncio.Event()
 
     async def delay_reply(read: Read, forward: Forward) -> ReplyBody:
@@ -136,7 +135,7 @@ async def test_read_does_not_use_a_sync_that_was_sent_before_it(etcd: Streamed) 
     await first
 
 
-async def test_identical_put_raises_the_version(etcd: Streamed) -> None:
+async def test_identical_put_raises_the_version(etcd: EtcdWithFeeds) -> None:
     await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
     await etcd.apply(KvPut("a/1", b"1"))
@@ -145,16 +144,16 @@ async def test_identical_put_raises_the_version(etcd: Streamed) -> None:
     assert etcd.replicas.hits == hits + 1
 
 
-async def test_revoked_token_is_denied_although_no_push_has_arrived(etcd: Streamed) -> None:
+async def test_revoked_token_is_denied_although_no_push_has_arrived(etcd: EtcdWithFeeds) -> None:
 
     def allow(access: str) -> None:
-        etcd.world.done(AclPutPolicy("p", json.dumps({"key_prefix": {"a/": access}})))
+        etcd.state.done(AclPutPolicy("p", json.dumps({"key_prefix": {"a/": access}})))
 
     await etcd.apply(KvPut("a/1", b"1"))
     await value(etcd)
-    await etcd.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    await etcd.apply(AclBootstrap("root", secret_hash("root")))
     allow("read")
-    await etcd.apply(AclPutToken("t", hashlib.sha256(b"t").digest(), ("p",)))
+    await etcd.apply(AclPutToken("t", secret_hash("t"), ("p",)))
     await load(etcd, "t")
     with pytest.raises(EtcdError):
         await value(etcd, "another")
@@ -166,7 +165,7 @@ async def test_revoked_token_is_denied_although_no_push_has_arrived(etcd: Stream
     assert (etcd.replicas.size, etcd.subscriptions) == (0, [])
 
 
-async def test_restore_drops_the_replica(etcd: Streamed) -> None:
+async def test_restore_drops_the_replica(etcd: EtcdWithFeeds) -> None:
     await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
     etcd.is_pushing = False
@@ -175,18 +174,18 @@ async def test_restore_drops_the_replica(etcd: Streamed) -> None:
     assert await value(etcd) is None
 
 
-async def test_consul_reads_need_no_history_but_etcd_reads_do(etcd: Streamed) -> None:
+async def test_consul_reads_need_no_history_but_etcd_reads_do(etcd: EtcdWithFeeds) -> None:
     await etcd.apply(KvPut("a/1", b"1"))
     await load(etcd)
     await etcd.apply(SetHistory(enabled=False))
     hits, read = etcd.replicas.hits, Read(KvGet("a/1"))
-    assert await etcd.requests.ask(read, "", 10) == await etcd.simulated.agent_client.request(read)
+    assert await etcd.requests.ask(read, "", 10) == await etcd.cluster.agent_client.request(read)
     with pytest.raises(EtcdError):
         await value(etcd)
     assert etcd.replicas.hits == hits + 1
 
 
-async def test_reads_fail_without_a_leader_and_bypass_the_replica(etcd: Streamed) -> None:
+async def test_reads_fail_without_a_leader_and_bypass_the_replica(etcd: EtcdWithFeeds) -> None:
     await load(etcd)
     etcd.proxy.error = NoLeaderError("no leader")
     with pytest.raises(EtcdError):
@@ -196,7 +195,7 @@ async def test_reads_fail_without_a_leader_and_bypass_the_replica(etcd: Streamed
 
 @pytest.mark.parametrize("limit", ["MAX_BYTES", "MAX_REPLICA_BYTES"])
 async def test_replica_that_outgrows_its_memory_is_dropped(
-    etcd: Streamed, monkeypatch: pytest.MonkeyPatch, limit: str
+    etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(replicas, limit, 10_000)
     await load(etcd)
@@ -206,7 +205,7 @@ async def test_replica_that_outgrows_its_memory_is_dropped(
     assert (etcd.replicas.size, etcd.subscriptions) == (0, [])
 
 
-async def test_large_response_comes_from_the_servers(etcd: Streamed, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_response_comes_from_the_servers(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_reads, "MAX_BYTES", 100)
     await load(etcd)
     await etcd.apply(KvPut("a/1", bytes(200)))
@@ -215,7 +214,9 @@ async def test_large_response_comes_from_the_servers(etcd: Streamed, monkeypatch
 
 
 @pytest.mark.parametrize(("reads", "writes", "is_kept"), [(0, 0, False), (10, 0, True), (10, 100, False)])
-async def test_only_a_replica_that_pays_off_is_kept(etcd: Streamed, reads: int, writes: int, is_kept: bool) -> None:
+async def test_only_a_replica_that_pays_off_is_kept(
+    etcd: EtcdWithFeeds, reads: int, writes: int, is_kept: bool
+) -> None:
     await load(etcd)
     etcd.replicas.sweep()
     for _ in range(reads):
@@ -227,7 +228,7 @@ async def test_only_a_replica_that_pays_off_is_kept(etcd: Streamed, reads: int, 
     assert len(etcd.replicas.feeds) == len(etcd.subscriptions) == is_kept
 
 
-async def test_old_server_is_asked_for_a_feed_only_once(etcd: Streamed) -> None:
+async def test_old_server_is_asked_for_a_feed_only_once(etcd: EtcdWithFeeds) -> None:
     etcd.proxy.on_request = ignore_after_index
     await value(etcd)
     etcd.proxy.requests.clear()

@@ -14,7 +14,7 @@ from tests.unit.agent.support.proxy import Forward
 
 async def lag_behind(etcd: Etcd, start_cluster: StartCluster) -> None:
     """Answer stale reads from a server that applies none of the later writes."""
-    follower = Etcd(await start_cluster()).simulated.agent_client
+    follower = Etcd(await start_cluster()).cluster.agent_client
 
     async def route(read: Read, forward: Forward) -> ReplyBody:
         return await (follower.request(read) if read.consistency == "stale" else forward(read))
@@ -40,24 +40,24 @@ async def test_serializable_range_needs_no_leader_on_current_server(etcd: Etcd) 
 
 async def test_reported_revision_resets_with_new_cluster(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
-    etcd.cluster.observe_revision(1_000)
-    await etcd.simulated.bootstrap()
-    etcd.world.done(SetHistory(first_use=True))
-    await etcd.cluster.refresh(now=True)
-    assert etcd.cluster.revision == etcd.world.index
+    etcd.backend.observe_revision(1_000)
+    await etcd.cluster.bootstrap()
+    etcd.state.done(SetHistory(first_use=True))
+    await etcd.backend.refresh(now=True)
+    assert etcd.backend.revision == etcd.state.index
 
 
 async def test_serializable_range_sees_put_from_before_agent_restart(etcd: Etcd, start_cluster: StartCluster) -> None:
     await lag_behind(etcd, start_cluster)
     revision = (await etcd.call("Put", key=b"k")).header.revision
-    etcd.cluster = Backend(etcd.requests, etcd.cluster.authorizers)
+    etcd.backend = Backend(etcd.requests, etcd.backend.authorizers)
     response = await etcd.call("Range", key=b"k", serializable=True)
     assert (response.header.revision, response.count) == (revision, 1)
 
 
 async def test_restarted_agent_serves_serializable_range_without_leader(etcd: Etcd) -> None:
     await etcd.call("Put", key=b"k")
-    etcd.cluster = Backend(etcd.requests, etcd.cluster.authorizers)
+    etcd.backend = Backend(etcd.requests, etcd.backend.authorizers)
     before_reads(etcd, require_stale)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
 

@@ -24,7 +24,7 @@ from coordd_agent.etcd.errors import UNKNOWN, EtcdError
 from coordd_agent.etcd.pages import Pages
 from coordd_agent.etcd.watch import METHODS
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.grpc_client import Client, framed
+from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.etcd.watch_client import add_reader
 from tests.unit.agent.support.proxy import Forward
@@ -36,9 +36,9 @@ from tests.unit.agent.support.proxy import Forward
 async def last(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> int:
     """Write a history of two pages, and return its last revision, which is in both."""
     monkeypatch.setattr(mvcc_reads, "_MAX_EVENTS", 2)
-    etcd.world.run(KvChange(Put("d", b"")))
-    etcd.world.run(KvChange(Put("a", b"")))
-    return int(etcd.world.run(KvChange(Choice((), (Put("b", b""), Put("c", b""), DeleteRange("d"))))).index)
+    etcd.state.run(KvChange(Put("d", b"")))
+    etcd.state.run(KvChange(Put("a", b"")))
+    return int(etcd.state.run(KvChange(Choice((), (Put("b", b""), Put("c", b""), DeleteRange("d"))))).index)
 
 
 def positions(etcd: Etcd) -> list[tuple[int, int]]:
@@ -63,7 +63,7 @@ async def watch(**wanted: Any) -> AsyncIterator[Any]:
 async def receive_keys(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
     """Return the revision and the keys of each response with events, until `count` keys have arrived."""
     batches: list[tuple[int, list[str]]] = []
-    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
+    responses = METHOD.run(Caller(etcd.backend, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
     while sum(len(keys) for _, keys in batches) < count:
         response = received(await asyncio.wait_for(anext(responses), 120))
         if response.events:
@@ -87,8 +87,8 @@ async def test_watches_at_one_position_share_their_reads(etcd: Etcd, last: int) 
 
 async def test_event_is_sent_before_the_response_to_its_write(etcd: Etcd) -> None:
     """Otherwise Kubernetes' API server would act on its stale cache, and its next write would conflict."""
-    client = Client(more=(METHOD, *kv.METHODS))
-    client.cluster.requests, client.cluster.pages = etcd.requests, etcd.cluster.pages
+    client = GrpcClient(more=(METHOD, *kv.METHODS))
+    client.backend.requests, client.backend.pages = etcd.requests, etcd.backend.pages
     watching = client.begin("Watch")
     wanted = wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
     client.send(watching, framed(wanted), end=False)
@@ -127,7 +127,7 @@ async def test_watch_polls_while_it_gets_no_blocking_read(
 
     monkeypatch.setattr(etcd.requests, "wait_at_server", refuse)
     monkeypatch.setattr(pages, "MIN_POLL_DELAY_S", 0)
-    async with contextlib.aclosing(METHOD.run(Caller(etcd.cluster, ""), watch(key=b"a"))) as responses:
+    async with contextlib.aclosing(METHOD.run(Caller(etcd.backend, ""), watch(key=b"a"))) as responses:
         assert (await anext(responses)).created
         for _ in range(2):
             revision = (await etcd.call("Put", key=b"a")).header.revision
@@ -148,7 +148,7 @@ async def test_concurrent_polls_are_limited(etcd: Etcd, monkeypatch: pytest.Monk
     (refused,), admitted = await asyncio.wait(polls, timeout=30, return_when=asyncio.FIRST_COMPLETED)
     assert isinstance(refused.exception(), BusyError)
     etcd.proxy.resume()
-    assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [etcd.world.index] * 2
+    assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [etcd.state.index] * 2
 
 
 async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last: int) -> None:
@@ -157,7 +157,7 @@ async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last:
     async def lag_once(read: Read, forward: Forward) -> ReplyBody:
         is_first = positions(etcd)[-1:] == [(last, 1)] and positions(etcd).count((last, 1)) == 1
         return (
-            ReadResult(last - 1, KvEvents((), last - 1, cluster=etcd.simulated.server.cluster_id))
+            ReadResult(last - 1, KvEvents((), last - 1, cluster=etcd.cluster.server.cluster_id))
             if is_first
             else await forward(read)
         )
@@ -176,7 +176,7 @@ async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last:
         return reply
 
     etcd.proxy.on_reply = change_cluster
-    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", range_end=b"z", start_revision=last - 1))
+    responses = METHOD.run(Caller(etcd.backend, "t"), watch(key=b"a", range_end=b"z", start_revision=last - 1))
     async with contextlib.aclosing(responses):
         replies = [received(await asyncio.wait_for(anext(responses), 30)) for _ in range(3)]
     assert [response.canceled for response in replies] == [False, False, True]
@@ -196,7 +196,7 @@ async def test_unreadable_request_ends_the_stream_with_its_error(etcd: Etcd) -> 
         yield wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
         raise EtcdError(UNKNOWN, "unreadable")
 
-    responses = METHOD.run(Caller(etcd.cluster, "t"), requests())
+    responses = METHOD.run(Caller(etcd.backend, "t"), requests())
     assert (await anext(responses)).created
     with pytest.raises(EtcdError, match="unreadable"):
         await anext(responses)
@@ -209,7 +209,7 @@ async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_ev
     await etcd.call("Compact", revision=revision)
 
     async def first(key: bytes) -> Any:
-        responses = METHOD.run(Caller(etcd.cluster, ""), watch(key=key, start_revision=revision - 2))
+        responses = METHOD.run(Caller(etcd.backend, ""), watch(key=key, start_revision=revision - 2))
         assert (await anext(responses)).created
         waiting = asyncio.ensure_future(anext(responses))
         await asyncio.sleep(0)
@@ -224,13 +224,13 @@ async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_ev
 
 async def test_revision_from_before_a_restore_counts_as_compacted(etcd: Etcd) -> None:
     """Otherwise a client would miss all changes until the new cluster reaches that revision."""
-    world = etcd.world
-    world.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    world.done(FinishRestore("r", 0))
+    state = etcd.state
+    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+    state.done(FinishRestore("r", 0))
     revision = (await etcd.call("Put", key=b"a")).header.revision
 
     async def second(start: int) -> Any:
-        responses = METHOD.run(Caller(etcd.cluster, ""), watch(key=b"a", start_revision=start))
+        responses = METHOD.run(Caller(etcd.backend, ""), watch(key=b"a", start_revision=start))
         assert (await anext(responses)).created
         response = await asyncio.wait_for(anext(responses), 30)
         await responses.aclose()
@@ -251,8 +251,8 @@ async def test_shared_page_is_denied_to_a_revoked_token(etcd: Etcd, last: int) -
 
 async def test_idle_watch_gets_progress_notifications_at_the_configured_interval(etcd: Etcd) -> None:
     """Kubernetes' API server needs them to keep its caches within the retained history."""
-    etcd.cluster.progress_s = 0.01
-    responses = METHOD.run(Caller(etcd.cluster, "t"), watch(key=b"a", progress_notify=True))
+    etcd.backend.progress_s = 0.01
+    responses = METHOD.run(Caller(etcd.backend, "t"), watch(key=b"a", progress_notify=True))
     assert (await asyncio.wait_for(anext(responses), 30)).created
-    assert received(await asyncio.wait_for(anext(responses), 30)).header.revision == etcd.world.index
+    assert received(await asyncio.wait_for(anext(responses), 30)).header.revision == etcd.state.index
     await responses.aclose()

@@ -13,8 +13,8 @@ from coordd_agent.etcd import watch
 from coordd_agent.keys import feeds
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.streamed import Streamed
-from tests.unit.agent.etcd.watch_client import Stream, before_reads, require_stale
+from tests.unit.agent.etcd.watch_client import WatchStream, before_reads, put, require_stale
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import UnitCluster
 
 PREFIX = {"key": b"w/", "range_end": b"w0"}
@@ -30,13 +30,9 @@ async def never(read: Read) -> None:
     await asyncio.Event().wait()
 
 
-async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
-    return int((await etcd.call("Put", key=key, value=value)).header.revision)
-
-
 async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revision(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd) as stream:
         await stream.create(**PREFIX)
         etcd.is_pushing = False
         reported = await put(etcd, b"w/1", b"before")
@@ -45,8 +41,8 @@ async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revisi
 
 
 async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd) as other, Stream(etcd) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
         etcd.is_pushing = False
         await put(etcd, b"w/1", b"before")
@@ -59,19 +55,19 @@ async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(clust
 async def test_revision_of_a_raft_group_does_not_make_a_watch_skip_events(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd) as other, Stream(etcd) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
         monkeypatch.setattr(AsyncClient, "has_used_groups", True)
-        etcd.cluster.observe_revision(1_000_000)
+        etcd.backend.observe_revision(1_000_000)
         await stream.create(key=b"w/1")
         await put(etcd, b"w/1", b"1")
         assert await stream.values(1) == [b"1"]
 
 
 async def test_short_watches_on_new_keys_come_to_share_a_feed(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd) as stream:
         for number in range(200):
             if number == 2 * feeds.WIDEN_FROM:
                 before_reads(etcd, never)
@@ -80,20 +76,20 @@ async def test_short_watches_on_new_keys_come_to_share_a_feed(cluster: UnitClust
 
 
 async def test_watch_is_created_and_replays_the_history_without_a_quorum(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
+    etcd = EtcdWithFeeds(cluster)
     revision = await put(etcd, b"a", b"1")
     before_reads(etcd, require_stale)
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         assert (await stream.create(key=b"a", start_revision=revision)).header.revision == revision
         assert await stream.values(1) == [b"1"]
 
 
 async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(cluster: UnitCluster) -> None:
     """The client has its start revision from another agent."""
-    etcd = Streamed(cluster)
+    etcd = EtcdWithFeeds(cluster)
     await etcd.apply(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     await etcd.apply(FinishRestore("r", 0))
-    async with Stream(etcd) as other, Stream(etcd) as stream:
+    async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
         etcd.is_pushing = False
         revision = [(await etcd.apply(KvPut("other", b"%d" % number))).index for number in range(3)][-1]
@@ -104,8 +100,8 @@ async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(cl
 
 
 async def test_buffered_events_do_not_hide_a_compaction(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd) as other, Stream(etcd) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(key=b"a")
         first, last = await put(etcd, b"a"), await put(etcd, b"a")
         await etcd.call("Compact", revision=last)
@@ -126,7 +122,7 @@ async def test_creations_run_concurrently_and_are_answered_in_order(
             await held[-1].wait()
 
     before_reads(etcd, hold)
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         running = (await stream.create(key=b"a")).watch_id
         for number in range(3):
             stream.send(create_request={"key": b"held%d" % number, "watch_id": 10 + number})
@@ -154,21 +150,21 @@ async def test_progress_request_without_watches_does_not_delay_a_creation(etcd: 
         if not isinstance(read.query, ListKvEvents):
             await never(read)
 
-    await etcd.cluster.refresh()
+    await etcd.backend.refresh()
     before_reads(etcd, hold_others)
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         stream.send(progress_request={})
         assert (await stream.create(key=b"a")).created
 
 
 async def test_closed_stream_releases_the_buffers_of_pending_creations(cluster: UnitCluster) -> None:
-    etcd = Streamed(cluster)
-    await etcd.cluster.refresh()
+    etcd = EtcdWithFeeds(cluster)
+    await etcd.backend.refresh()
     before_reads(etcd, never)
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         stream.send(create_request={"key": b"a"})
         response = asyncio.ensure_future(stream.next())
-        await eventually(lambda: bool(etcd.cluster.events._buffers))
+        await eventually(lambda: bool(etcd.backend.events._buffers))
         response.cancel()
         await asyncio.wait([response])
-    assert not etcd.cluster.events._buffers
+    assert not etcd.backend.events._buffers

@@ -10,8 +10,8 @@ from coordd.messages.command import AclDeleteToken, AclPutPolicy, Command, KvPut
 from coordd.messages.keyspace import SetHistory
 from coordd_agent.etcd.errors import UNAVAILABLE, EtcdError
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.streamed import Streamed
-from tests.unit.agent.etcd.watch_client import GO, WATCH, Stream, add_reader, before_reads
+from tests.unit.agent.etcd.watch_client import GO, WATCH, WatchStream, add_reader, before_reads
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import UnitCluster
 
 APP = {"key": b"app/", "range_end": b"app0"}
@@ -21,7 +21,7 @@ CAUSES: dict[str, list[Command]] = {
 }
 
 
-async def expect_reconnect(stream: Stream) -> None:
+async def expect_reconnect(stream: WatchStream) -> None:
     with pytest.raises(EtcdError) as raised:
         await stream.next()
     assert (await WATCH.failure(stream.caller, raised.value)).code == UNAVAILABLE
@@ -29,8 +29,8 @@ async def expect_reconnect(stream: Stream) -> None:
 
 @pytest.mark.parametrize("reason", CAUSES)
 async def test_running_watch_is_cancelled_with_the_reason(cluster: UnitCluster, reason: str) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd, await add_reader(etcd, "app/")) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd, await add_reader(etcd, "app/")) as stream:
         await stream.create(**APP)
         await etcd.apply(KvPut("app/a", b"1"))
         assert await stream.values(1) == [b"1"]
@@ -43,14 +43,14 @@ async def test_running_watch_is_cancelled_with_the_reason(cluster: UnitCluster, 
 
 @pytest.mark.parametrize("reason", CAUSES)
 async def test_go_client_gets_the_reason_when_it_resumes(cluster: UnitCluster, reason: str) -> None:
-    etcd = Streamed(cluster)
+    etcd = EtcdWithFeeds(cluster)
     token = await add_reader(etcd, "app/")
-    async with Stream(etcd, token, GO) as stream:
+    async with WatchStream(etcd, token, GO) as stream:
         revision = (await stream.create(**APP)).header.revision
         for command in CAUSES[reason]:
             await etcd.apply(command)
         await expect_reconnect(stream)
-    async with Stream(etcd, token, GO) as stream:
+    async with WatchStream(etcd, token, GO) as stream:
         response = await stream.create(**APP, start_revision=revision)
     assert (response.created, response.canceled) == (True, True)
     assert reason in response.cancel_reason
@@ -60,14 +60,14 @@ async def test_go_client_gets_the_reason_when_it_resumes(cluster: UnitCluster, r
 async def test_deleted_token_ends_the_stream_so_that_the_client_logs_in_again(
     cluster: UnitCluster, user_agent: str
 ) -> None:
-    etcd = Streamed(cluster)
-    async with Stream(etcd, await add_reader(etcd, "app/"), user_agent) as stream:
+    etcd = EtcdWithFeeds(cluster)
+    async with WatchStream(etcd, await add_reader(etcd, "app/"), user_agent) as stream:
         await stream.create(**APP)
         await etcd.apply(AclDeleteToken("reader"))
         await expect_reconnect(stream)
 
 
-@pytest.mark.parametrize("agent", [Etcd, Streamed])
+@pytest.mark.parametrize("agent", [Etcd, EtcdWithFeeds])
 @pytest.mark.parametrize("user_agent", ["", GO])
 async def test_permanent_error_of_a_progress_request_cancels_the_watch(
     cluster: UnitCluster, agent: Callable[[UnitCluster], Etcd], user_agent: str
@@ -79,7 +79,7 @@ async def test_permanent_error_of_a_progress_request_cancels_the_watch(
             raise InternalError("a bug")
 
     etcd = agent(cluster)
-    async with Stream(etcd, user_agent=user_agent) as stream:
+    async with WatchStream(etcd, user_agent=user_agent) as stream:
         await stream.create(**APP)
         before_reads(etcd, fail)
         response = await stream.progress()
@@ -88,7 +88,7 @@ async def test_permanent_error_of_a_progress_request_cancels_the_watch(
 
 
 async def test_negative_start_revision_is_refused(etcd: Etcd) -> None:
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         response = await stream.create(key=b"a", start_revision=-1)
         assert (response.watch_id, response.created, response.canceled) == (-1, True, True)
         assert response.cancel_reason == "etcdserver: mvcc: required revision has been compacted"

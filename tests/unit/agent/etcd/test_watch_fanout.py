@@ -14,8 +14,8 @@ from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.keys import feeds, pacer
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.served import Etcd
-from tests.unit.agent.etcd.streamed import Streamed
-from tests.unit.agent.etcd.watch_client import Stream
+from tests.unit.agent.etcd.watch_client import WatchStream
+from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
 
 WATCHES, SLICE = 60, 4
@@ -29,14 +29,14 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def etcd(cluster: UnitCluster) -> Streamed:
-    return Streamed(cluster)
+async def etcd(cluster: UnitCluster) -> EtcdWithFeeds:
+    return EtcdWithFeeds(cluster)
 
 
 @pytest.fixture
-async def stream(etcd: Streamed) -> AsyncIterator[Stream]:
+async def stream(etcd: EtcdWithFeeds) -> AsyncIterator[WatchStream]:
     """A stream whose watches have different ranges that all contain the key `z`."""
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         for number in range(WATCHES):
             await stream.create(key=b"%03d" % number, range_end=b"zz")
         await asyncio.sleep(SETTLE_S)
@@ -62,7 +62,7 @@ def assert_sliced(calls: Counter[float]) -> None:
     assert max(calls.values()) <= MAX_PER_ITERATION
 
 
-async def values_until_progress(stream: Stream) -> list[list[bytes]]:
+async def values_until_progress(stream: WatchStream) -> list[list[bytes]]:
     """Request progress, and return the values that each watch gets before the response."""
     stream.send(progress_request={})
     values: list[list[bytes]] = [[] for _ in range(WATCHES)]
@@ -72,7 +72,7 @@ async def values_until_progress(stream: Stream) -> list[list[bytes]]:
 
 
 async def test_pushed_event_wakes_watches_in_slices(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     headers = count_calls(monkeypatch, Caller, "header")
     for value in (b"1", b"2"):
@@ -82,7 +82,7 @@ async def test_pushed_event_wakes_watches_in_slices(
 
 
 async def test_event_is_encoded_once_for_all_ranges(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encodings = count_calls(monkeypatch, event_buffers, "encode_event")
     await etcd.apply(KvPut("z", b"1"))
@@ -91,11 +91,11 @@ async def test_event_is_encoded_once_for_all_ranges(
 
 
 async def test_closed_feed_wakes_watches_in_slices(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reopened = count_calls(monkeypatch, EventReader, "_reopen")
     reads = count_calls(monkeypatch, EventReader, "peek")
-    etcd.world.machine._rows.key_log.invalidate()
+    etcd.state.machine._rows.key_log.invalidate()
     await etcd.apply(KvPut("z", b"1"))
     assert await stream.values(WATCHES) == [b"1"] * WATCHES
     assert_sliced(reopened)
@@ -106,17 +106,17 @@ async def test_shared_history_page_wakes_watches_in_slices(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etcd = Etcd(cluster)
-    async with Stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         for _ in range(WATCHES):
             await stream.create(key=b"z")
         await asyncio.sleep(SETTLE_S)
         headers = count_calls(monkeypatch, Caller, "header")
-        etcd.world.run(KvPut("z", b"1"))
+        etcd.state.run(KvPut("z", b"1"))
         assert await stream.values(WATCHES) == [b"1"] * WATCHES
         assert_sliced(headers)
 
 
-async def test_queued_responses_are_sent_in_slices(etcd: Streamed, stream: Stream) -> None:
+async def test_queued_responses_are_sent_in_slices(etcd: EtcdWithFeeds, stream: WatchStream) -> None:
     await etcd.apply(KvPut("z", b"1"))
     await asyncio.sleep(SETTLE_S)
     sent: Counter[float] = Counter()
@@ -127,7 +127,7 @@ async def test_queued_responses_are_sent_in_slices(etcd: Streamed, stream: Strea
 
 
 async def test_progress_request_advances_idle_watches_in_slices(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch, "_IDLE_SLICE", SLICE)
     revision = (await etcd.apply(KvPut("zzz", b""))).index
@@ -136,7 +136,7 @@ async def test_progress_request_advances_idle_watches_in_slices(
     assert_sliced(reads)
 
 
-async def test_closed_stream_cancels_watches_in_slices(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closed_stream_cancels_watches_in_slices(stream: WatchStream, monkeypatch: pytest.MonkeyPatch) -> None:
     closed = count_calls(monkeypatch, EventReader, "close")
     await stream.__aexit__()
     await eventually(lambda: closed.total() == WATCHES)
@@ -144,7 +144,7 @@ async def test_closed_stream_cancels_watches_in_slices(stream: Stream, monkeypat
 
 
 async def test_delta_with_too_many_copies_is_read_from_the_history(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feeds, "MAX_COPIES", SLICE)
     copies = count_calls(monkeypatch, event_buffers.EventBuffer, "changed")
@@ -155,10 +155,10 @@ async def test_delta_with_too_many_copies_is_read_from_the_history(
 
 
 async def test_watches_behind_a_barrier_resume_in_slices(
-    etcd: Streamed, stream: Stream, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdWithFeeds, stream: WatchStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (timeline,) = stream._responses.ag_frame.f_locals["self"]._timelines
-    with timeline.barrier_at(etcd.world.index):
+    with timeline.barrier_at(etcd.state.index):
         revision = (await etcd.apply(KvPut("z", b"1"))).index
         await asyncio.sleep(SETTLE_S)
         headers = count_calls(monkeypatch, Caller, "header")

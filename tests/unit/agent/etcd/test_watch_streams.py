@@ -1,8 +1,6 @@
 """Several watches on one stream: fragments and progress requests."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -13,66 +11,29 @@ from coordd.errors import CompactedError, NoLeaderError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd_agent.etcd import watch
-from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.grpc_client import Client, framed
+from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.watch_client import WatchStream, before_reads, put, require_stale
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.proxy import Forward
 
-(METHOD,) = watch.METHODS
 ALL_WATCHES = -1
 
 
-class Stream:
-    """The client side of a watch stream. It reads only on demand."""
-
-    def __init__(self, etcd: Etcd) -> None:
-        self._requests: asyncio.Queue[Any] = asyncio.Queue()
-        self.responses = METHOD.run(Caller(etcd.cluster, ""), self._send())
-
-    async def _send(self) -> AsyncIterator[Any]:
-        while True:
-            yield await self._requests.get()
-
-    def request_create(self, key: bytes, **fields: Any) -> None:
-        self._requests.put_nowait(wire.WatchRequest(create_request={"key": key, **fields}))
-
-    async def create(self, key: bytes, **fields: Any) -> int:
-        self.request_create(key, **fields)
-        response = await self.read()
-        assert response.created
-        assert not response.canceled
-        return int(response.watch_id)
-
-    def cancel(self, number: int) -> None:
-        self._requests.put_nowait(wire.WatchRequest(cancel_request={"watch_id": number}))
-
-    def request_progress(self) -> None:
-        self._requests.put_nowait(wire.WatchRequest(progress_request={}))
-
-    async def read(self) -> Any:
-        response = await asyncio.wait_for(anext(self.responses), 60)
-        return wire.WatchResponse.FromString(response.SerializeToString())
-
-    async def read_until_progress(self) -> tuple[list[int], int]:
-        """Return the revisions of the events before the next progress response, and its revision."""
-        revisions: list[int] = []
-        while (response := await self.read()).watch_id != ALL_WATCHES:
-            revisions += [event.kv.mod_revision for event in response.events]
-        return revisions, response.header.revision
+async def create(stream: WatchStream, key: bytes, **fields: Any) -> int:
+    response = await stream.create(key=key, **fields)
+    assert (response.created, response.canceled) == (True, False)
+    return int(response.watch_id)
 
 
-@asynccontextmanager
-async def open_stream(etcd: Etcd) -> AsyncIterator[Stream]:
-    stream = Stream(etcd)
-    async with aclosing(stream.responses):
-        yield stream
-
-
-async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
-    return int((await etcd.call("Put", key=key, value=value)).header.revision)
+async def read_until_progress(stream: WatchStream) -> tuple[list[int], int]:
+    """Return the revisions of the events before the next progress response, and its revision."""
+    revisions: list[int] = []
+    while (response := await stream.next()).watch_id != ALL_WATCHES:
+        revisions += [event.kv.mod_revision for event in response.events]
+    return revisions, response.header.revision
 
 
 def is_progress_check(read: Read, key: str) -> bool:
@@ -90,14 +51,14 @@ async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytes
     monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
-    async with open_stream(etcd) as stream:
-        big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
-        small = await stream.create(b"small")
+    async with WatchStream(etcd) as stream:
+        big = await create(stream, b"big/", range_end=b"big0", fragment=True, prev_kv=True)
+        small = await create(stream, b"small")
         await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
         await asyncio.sleep(SETTLE_S)
         await put(etcd, b"small")
         await asyncio.sleep(SETTLE_S)
-        responses = [await stream.read() for _ in range(13)]
+        responses = [await stream.next() for _ in range(13)]
     expected = [(big, True)] * 11 + [(big, False), (small, False)]
     assert [(response.watch_id, response.fragment) for response in responses] == expected
 
@@ -106,14 +67,14 @@ async def test_cancel_does_not_interrupt_fragments(etcd: Etcd, monkeypatch: pyte
     monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
-    async with open_stream(etcd) as stream:
-        big = await stream.create(b"big/", range_end=b"big0", fragment=True, prev_kv=True)
+    async with WatchStream(etcd) as stream:
+        big = await create(stream, b"big/", range_end=b"big0", fragment=True, prev_kv=True)
         await etcd.call("DeleteRange", key=b"big/", range_end=b"big0")
         await asyncio.sleep(SETTLE_S)
-        stream.cancel(big)
+        stream.send(cancel_request={"watch_id": big})
         await asyncio.sleep(SETTLE_S)
         fragments = []
-        while not (response := await stream.read()).canceled:
+        while not (response := await stream.next()).canceled:
             fragments.append(response.fragment)
     assert fragments == [True] * 11 + [False]
 
@@ -129,69 +90,65 @@ async def test_progress_separates_earlier_from_later_events(etcd: Etcd) -> None:
             await asyncio.sleep(SETTLE_S)
         return reply
 
-    async with open_stream(etcd) as stream:
-        await stream.create(b"busy")
-        await stream.create(b"quiet")
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"busy")
+        await create(stream, b"quiet")
         requested_at = await put(etcd, b"other")
         etcd.proxy.intercept(Read, write_after_check)
-        stream.request_progress()
-        before, progress = await stream.read_until_progress()
+        stream.send(progress_request={})
+        before, progress = await read_until_progress(stream)
         assert before
         assert progress >= requested_at
         assert before == [revision for revision in written if revision <= progress]
-        assert [event.kv.mod_revision for event in (await stream.read()).events] == written[len(before) :]
+        assert [event.kv.mod_revision for event in (await stream.next()).events] == written[len(before) :]
 
 
 async def test_progress_waits_for_a_watch_that_catches_up(etcd: Etcd) -> None:
     written = [await put(etcd, b"key", bytes(1_000_000)) for _ in range(8)]
-    async with open_stream(etcd) as stream:
-        await stream.create(b"key", start_revision=written[0])
-        stream.request_progress()
-        assert await stream.read_until_progress() == (written, written[-1])
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"key", start_revision=written[0])
+        stream.send(progress_request={})
+        assert await read_until_progress(stream) == (written, written[-1])
 
 
 async def test_each_progress_request_is_answered(etcd: Etcd) -> None:
     revision = await put(etcd, b"other")
-    async with open_stream(etcd) as stream:
-        stream.request_progress()
-        assert await stream.read_until_progress() == ([], revision)
-        await stream.create(b"key")
+    async with WatchStream(etcd) as stream:
+        stream.send(progress_request={})
+        assert await read_until_progress(stream) == ([], revision)
+        await create(stream, b"key")
         for _ in range(3):
-            stream.request_progress()
-        assert [await stream.read_until_progress() for _ in range(3)] == [([], revision)] * 3
+            stream.send(progress_request={})
+        assert [await read_until_progress(stream) for _ in range(3)] == [([], revision)] * 3
 
 
 async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: Etcd) -> None:
-    async with open_stream(etcd) as stream:
-        await stream.create(b"key")
-        unwanted = await stream.create(b"unwanted")
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"key")
+        unwanted = await create(stream, b"unwanted")
         await asyncio.sleep(SETTLE_S)
         etcd.proxy.error, sent = NoLeaderError("no leader"), len(etcd.proxy.bodies)
-        stream.request_progress()
+        stream.send(progress_request={})
         await eventually(lambda: len(etcd.proxy.bodies) > sent)
-        stream.cancel(unwanted)
-        assert (await stream.read()).canceled
+        stream.send(cancel_request={"watch_id": unwanted})
+        assert (await stream.next()).canceled
         etcd.proxy.error = None
         revision = await put(etcd, b"key")
-        before, progress = await stream.read_until_progress()
+        before, progress = await read_until_progress(stream)
         assert before == [revision][: progress >= revision]
-        assert before or (await stream.read()).events[0].kv.mod_revision == revision
+        assert before or (await stream.next()).events[0].kv.mod_revision == revision
 
 
 @pytest.mark.parametrize("watches", [0, 1])
 async def test_progress_request_is_answered_without_a_leader(etcd: Etcd, watches: int) -> None:
-    async def only_stale(read: Read, forward: Forward) -> ReplyBody:
-        if read.consistency != "stale":
-            raise NoLeaderError("no leader")
-        return await forward(read)
 
-    async with open_stream(etcd) as stream:
+    async with WatchStream(etcd) as stream:
         for _ in range(watches):
-            await stream.create(b"key")
+            await create(stream, b"key")
         revision = await put(etcd, b"other")
-        etcd.proxy.intercept(Read, only_stale)
-        stream.request_progress()
-        assert await stream.read_until_progress() == ([], revision)
+        before_reads(etcd, require_stale)
+        stream.send(progress_request={})
+        assert await read_until_progress(stream) == ([], revision)
 
 
 async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -> None:
@@ -211,27 +168,27 @@ async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -
         return await forward(read)
 
     etcd.proxy.intercept(Read, compacted)
-    async with open_stream(etcd) as stream:
-        old = await stream.create(b"old")
-        await stream.create(b"key")
+    async with WatchStream(etcd) as stream:
+        old = await create(stream, b"old")
+        await create(stream, b"key")
         revision = await put(etcd, b"other")
-        stream.request_progress()
-        response = await stream.read()
+        stream.send(progress_request={})
+        response = await stream.next()
         assert (response.watch_id, response.compact_revision) == (old, 5)
-        assert await stream.read_until_progress() == ([], revision)
+        assert await read_until_progress(stream) == ([], revision)
 
 
 async def test_watch_from_a_future_revision_gets_no_progress(etcd: Etcd) -> None:
     """A client that resumed after the progress revision would get events from before its start."""
-    etcd.cluster.progress_s = 0.001
+    etcd.backend.progress_s = 0.001
     revision = await put(etcd, b"other")
-    async with open_stream(etcd) as stream:
-        await stream.create(b"later", start_revision=revision + 100, progress_notify=True)
-        present = await stream.create(b"key")
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"later", start_revision=revision + 100, progress_notify=True)
+        present = await create(stream, b"key")
         sent = len(etcd.proxy.bodies)
         await eventually(lambda: len(etcd.proxy.bodies) > sent + 5)
-        stream.request_progress()
-        response = await stream.read()
+        stream.send(progress_request={})
+        response = await stream.next()
         assert (response.watch_id, response.header.revision) == (present, revision)
 
 
@@ -245,10 +202,10 @@ async def test_watches_of_different_groups_get_their_own_progress(etcd: Etcd) ->
 
     etcd.proxy.intercept(Read, from_group)
     revision = await put(etcd, b"other")
-    async with open_stream(etcd) as stream:
-        expected = {await stream.create(b"key"): revision, await stream.create(b"grouped"): 2}
-        stream.request_progress()
-        responses = [await stream.read(), await stream.read()]
+    async with WatchStream(etcd) as stream:
+        expected = {await create(stream, b"key"): revision, await create(stream, b"grouped"): 2}
+        stream.send(progress_request={})
+        responses = [await stream.next(), await stream.next()]
     assert {response.watch_id: response.header.revision for response in responses} == expected
 
 
@@ -264,32 +221,32 @@ async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd
                 return replace(reply, value=replace(reply.value, revision=end, place=1, more=True))
         return reply
 
-    async with open_stream(etcd) as stream:
-        await stream.create(b"key")
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"key")
         await asyncio.sleep(SETTLE_S)
         revision = [await put(etcd, b"other") for _ in range(5)][-1]
         etcd.proxy.intercept(Read, one_revision_per_page)
-        stream.request_progress()
-        assert await stream.read_until_progress() == ([], revision)
+        stream.send(progress_request={})
+        assert await read_until_progress(stream) == ([], revision)
 
 
 async def test_watch_above_the_limit_is_refused_and_counted(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded: list[str] = []
     monkeypatch.setattr(watch, "MAX_WATCHES", 1)
     monkeypatch.setattr(watch, "record_refusal", lambda limit, reason: recorded.append(limit))
-    async with open_stream(etcd) as stream:
-        await stream.create(b"key")
-        stream.request_create(b"key")
-        assert "more than 1 watches" in (await stream.read()).cancel_reason
+    async with WatchStream(etcd) as stream:
+        await create(stream, b"key")
+        stream.send(create_request={"key": b"key"})
+        assert "more than 1 watches" in (await stream.next()).cancel_reason
     assert recorded == ["watches_per_stream"]
 
 
 async def test_stream_without_memory_for_a_response_ends_with_a_retryable_code() -> None:
-    client = Client()
+    client = GrpcClient()
     number = client.begin("count")
     client.send(number, framed(wire.PutRequest(lease=1)), end=False)
     await client.wait(lambda: client.data(number))
     client.send(number, framed(wire.PutRequest(lease=1, value=bytes(100_000))), end=False)
-    client.cluster.memory.maximum = 100_000
+    client.backend.memory.maximum = 100_000
     await client.wait(lambda: client.status(number))
     assert client.status(number)["grpc-status"] == "14"

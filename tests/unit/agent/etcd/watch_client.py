@@ -1,7 +1,6 @@
 """A client of etcd's Watch service, and faults of the cluster behind it."""
 
 import asyncio
-import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -13,18 +12,19 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.watch import METHODS
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.support.cluster import secret_hash
 from tests.unit.agent.support.proxy import Forward
 
 (WATCH,) = METHODS
 GO = "grpc-go/1.71.1"
 
 
-class Stream:
+class WatchStream:
     """A client's watch stream, which it reads only on demand."""
 
     def __init__(self, etcd: Etcd, token: str = "", user_agent: str = "") -> None:
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
-        self.caller = Caller(etcd.cluster, token)
+        self.caller = Caller(etcd.backend, token)
         self.caller.user_agent = user_agent
         self._responses = WATCH.run(self.caller, self._send())
 
@@ -32,7 +32,7 @@ class Stream:
         while True:
             yield await self._requests.get()
 
-    async def __aenter__(self) -> "Stream":
+    async def __aenter__(self) -> "WatchStream":
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -61,6 +61,11 @@ class Stream:
         return values
 
 
+async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
+    """Write a key, and return its revision."""
+    return int((await etcd.call("Put", key=key, value=value)).header.revision)
+
+
 def before_reads(etcd: Etcd, hook: Callable[[Read], Awaitable[None]]) -> None:
     """Await `hook` before the cluster answers a read. The hook may delay the read, or raise its error."""
 
@@ -79,8 +84,8 @@ async def require_stale(read: Read) -> None:
 
 async def add_reader(etcd: Etcd, prefix: str) -> str:
     """Enable access control, and return a token with the policy `reader`, which may read a prefix."""
-    await etcd.cluster.refresh()
-    etcd.world.done(AclBootstrap("root", hashlib.sha256(b"root").digest()))
-    etcd.world.done(AclPutPolicy("reader", json.dumps({"key_prefix": {prefix: "read"}})))
-    etcd.world.done(AclPutToken("reader", hashlib.sha256(b"secret").digest(), ("reader",)))
+    await etcd.backend.refresh()
+    etcd.state.done(AclBootstrap("root", secret_hash("root")))
+    etcd.state.done(AclPutPolicy("reader", json.dumps({"key_prefix": {prefix: "read"}})))
+    etcd.state.done(AclPutToken("reader", secret_hash("secret"), ("reader",)))
     return "secret"

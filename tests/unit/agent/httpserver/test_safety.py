@@ -72,19 +72,19 @@ def test_foreign_origin_is_refused(origin: str, answered: bool) -> None:
     assert (CrossOriginGuard(NAMES).rejection_reason({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
 
 
-async def test_cross_origin_and_rebinding_requests_are_refused(served: Served) -> None:
-    response = await served.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
+async def test_cross_origin_and_rebinding_requests_are_refused(consul: Served) -> None:
+    response = await consul.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
     assert response.status == 403
-    assert (await served.get("/v1/kv/a", Host="rebound.example")).status == 403
-    assert (await served.get("/v1/kv/a")).status == 404
+    assert (await consul.get("/v1/kv/a", Host="rebound.example")).status == 403
+    assert (await consul.get("/v1/kv/a")).status == 404
     for method in ("GET", "OPTIONS"):
-        response = await served.ask(method, "/v1/kv/a", headers={"Origin": "http://127.0.0.1:8500"})
+        response = await consul.ask(method, "/v1/kv/a", headers={"Origin": "http://127.0.0.1:8500"})
         assert not [name for name in response.headers if name.startswith("access-control")]
 
 
-async def test_value_is_not_served_as_html(served: Served) -> None:
-    served.cluster.world.done(KvPut("a", b"<script>alert(1)</script>"))
-    response = await served.get("/v1/kv/a?raw")
+async def test_value_is_not_served_as_html(consul: Served) -> None:
+    consul.cluster.state.done(KvPut("a", b"<script>alert(1)</script>"))
+    response = await consul.get("/v1/kv/a?raw")
     assert response.headers["content-type"].startswith("text/plain")
     assert response.headers["x-content-type-options"] == "nosniff"
     assert response.headers["content-security-policy"] == "sandbox"
@@ -130,19 +130,19 @@ NOT_TRIED = ("/v1/agent/leave", "/v1/snapshot", "/v1/agent/monitor", "/v1/agent/
     ids=[*BODIES, *PARAMETERS],
 )
 async def test_malformed_input_causes_no_internal_error(
-    served: Served, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
+    consul: Served, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A case with a body goes to each PUT and POST endpoint, and one without to each GET endpoint."""
     for endpoint in ENDPOINTS:
         if endpoint.method in (("GET",) if body is None else ("PUT", "POST")) and endpoint.path not in NOT_TRIED:
             path = re.sub(r"\{.*?\}", "x", endpoint.path)
-            response = await served.ask(endpoint.method, f"{path}?{parameters}", body or b"")
+            response = await consul.ask(endpoint.method, f"{path}?{parameters}", body or b"")
             assert 200 <= response.status < 600, (path, response)
             assert b"internal error" not in re.sub(rb"# HELP .*", b"", response.body), (path, caplog.text[-3000:])
 
 
-async def test_unsupported_consul_endpoint_gives_the_reason(served: Served) -> None:
-    response = await served.get("/v1/connect/ca/roots")
+async def test_unsupported_consul_endpoint_gives_the_reason(consul: Served) -> None:
+    response = await consul.get("/v1/connect/ca/roots")
     assert response.status == 404
     assert "service mesh" in response.text
-    assert (await served.get("/v1/nonsense")).text == ""
+    assert (await consul.get("/v1/nonsense")).text == ""

@@ -241,11 +241,11 @@ async def test_expiry_warning_is_repeated(
     reminder.cancel()
 
 
-async def test_web_ui_reports_an_expiring_certificate(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (await served.get("/ui/notices.json")).json == []
+async def test_web_ui_reports_an_expiring_certificate(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (await consul.get("/ui/notices.json")).json == []
     for left_ms, notice in ((40 * 86_400_000, []), (0, ["a certificate of this agent's HTTPS has expired"])):
-        monkeypatch.setattr(served.agent, "metrics", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})
-        assert (await served.get("/ui/notices.json")).json == notice
+        monkeypatch.setattr(consul.agent, "metrics", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})
+        assert (await consul.get("/ui/notices.json")).json == notice
 
 
 def test_missing_and_existing_files_are_reported(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def header_block(method: str, content_type: str = "application/grpc") -> bytes:
     return bytes(hpack.Encoder().encode(headers, huffman=False))
 
 
-class Link:
+class Http2Link:
     """The transport of one connection, whose server has the methods `echo`, `fail` and `count`."""
 
     def __init__(self, more: Iterable[Method] = ()) -> None:

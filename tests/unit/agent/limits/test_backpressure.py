@@ -23,7 +23,7 @@ from tests.unit.agent.limits.link import (
     RESET,
     WINDOW,
     Frame,
-    Link,
+    Http2Link,
     header_block,
 )
 
@@ -55,7 +55,7 @@ def succeeded(frames: list[Frame]) -> int:
 
 
 async def test_any_number_of_cancellations_keeps_the_connection() -> None:
-    link, block = Link(), header_block("count")
+    link, block = Http2Link(), header_block("count")
     link.to_server += GREETING
     link.to_server += b"".join(
         frame(HEADERS, END_HEADERS, n, block) + frame(RESET, 0, n, bytes(4)) for n in range(1, 6000, 2)
@@ -69,7 +69,7 @@ async def test_any_number_of_cancellations_keeps_the_connection() -> None:
 async def test_connection_stops_reading_at_its_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "MAX_BACKLOG", 20)
     gate = Gate()
-    link = Link([gate.method])
+    link = Http2Link([gate.method])
     link.to_server += GREETING + calls("gate", 300)
     await link.settle()
     assert (gate.entered, link.is_reading) == (20, False)
@@ -85,7 +85,7 @@ async def test_connection_stops_reading_at_its_backlog(monkeypatch: pytest.Monke
 
 async def test_calls_that_wait_for_others_have_no_limit_by_number() -> None:
     gate = Gate(waits=True)
-    link = Link([gate.method])
+    link = Http2Link([gate.method])
     link.to_server += GREETING + calls("gate", 10_100) + calls("echo", 1, first=30_001)
     assert succeeded(await link.settle()) == 1
     assert gate.entered == 10_100
@@ -94,7 +94,7 @@ async def test_calls_that_wait_for_others_have_no_limit_by_number() -> None:
 
 async def test_blocked_reply_gets_its_window_update_despite_the_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "MAX_BACKLOG", 1)
-    link = Link()
+    link = Http2Link()
     link.to_server += GREETING + calls("echo", 10, body=framed(wire.PutRequest(value=bytes(16_000))))
     link.to_server += frame(WINDOW, 0, 0, (1 << 20).to_bytes(4))
     assert succeeded(await link.settle()) == 10
@@ -105,7 +105,7 @@ async def test_ranges_wait_while_the_client_does_not_take_their_responses(monkey
         return wire.PutRequest(value=bytes(60_000))
 
     monkeypatch.setattr(http2, "MAX_RANGES", 4)
-    link = Link([Method("t/range", "", "RangeRequest", read)])
+    link = Http2Link([Method("t/range", "", "RangeRequest", read)])
     link.backend.memory.maximum = 1_000_000
     link.to_server += GREETING + calls("range", 40)
     replies = await link.settle()
@@ -116,7 +116,7 @@ async def test_ranges_wait_while_the_client_does_not_take_their_responses(monkey
 
 
 async def test_streams_beyond_the_memory_quota_are_refused_and_counted() -> None:
-    link, refusals = Link(), REFUSALS.counts["etcd_memory"]
+    link, refusals = Http2Link(), REFUSALS.counts["etcd_memory"]
     link.backend.memory.maximum = 100_000
     block = header_block("echo") + b"\0\1a\x7f\x81\x7b" + b"v" * 15_872
     link.to_server += GREETING + b"".join(frame(HEADERS, END_HEADERS, n, block) for n in range(1, 11, 2))
@@ -128,7 +128,7 @@ async def test_streams_beyond_the_memory_quota_are_refused_and_counted() -> None
 async def test_large_requests_beyond_the_memory_quota_take_turns() -> None:
     gate = Gate()
     gate.open.set()
-    link, body = Link([gate.method]), framed(wire.PutRequest(value=bytes(500_000)))
+    link, body = Http2Link([gate.method]), framed(wire.PutRequest(value=bytes(500_000)))
     link.backend.memory.maximum = 12_000_000
     unsent = {number: memoryview(body) for number in range(1, 100, 2)}
     windows, replies = dict.fromkeys(unsent, STREAM_WINDOW), []
@@ -151,7 +151,7 @@ async def test_stream_gets_no_window_while_its_requests_are_unread() -> None:
         yield await anext(requests)
         await asyncio.Event().wait()
 
-    link = Link([Method("t/slow", "", "PutRequest", read_one, is_stream=True)])
+    link = Http2Link([Method("t/slow", "", "PutRequest", read_one, is_stream=True)])
     link.to_server += (
         GREETING + frame(HEADERS, END_HEADERS, 1, header_block("slow")) + 3 * frame(DATA, 0, 1, 3000 * EMPTY)
     )
@@ -160,7 +160,7 @@ async def test_stream_gets_no_window_while_its_requests_are_unread() -> None:
 
 
 async def test_cancelled_json_request_counts_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    link, reply = Link(), asyncio.get_running_loop().create_future()
+    link, reply = Http2Link(), asyncio.get_running_loop().create_future()
 
     async def answer(incoming: object) -> Any:
         return await reply
@@ -178,7 +178,7 @@ async def test_long_error_message_fits_into_a_frame() -> None:
     async def fail(caller: Caller, request: Any) -> Any:
         raise EtcdError(5, "\U0001f600" * 10_000)
 
-    link = Link([Method("t/long", "", "PutRequest", fail)])
+    link = Http2Link([Method("t/long", "", "PutRequest", fail)])
     link.to_server += GREETING + calls("long", 1)
     (trailers,) = (sent for sent in await link.settle() if sent.kind == HEADERS)
     assert len(trailers.payload) <= http2.MAX_FRAME

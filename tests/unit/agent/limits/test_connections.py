@@ -20,7 +20,7 @@ from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for
 from tests.unit.agent.httpserver.echo import connect, request, serving, talk
 from tests.unit.agent.limits.link import GREETING, PING
-from tests.unit.agent.support.processes import HOST, Agent
+from tests.unit.agent.support.processes import HOST, AgentProcess
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_unauthenticated_bodies_leave_memory_for_valid_tokens() -> None:
 
 def test_etcd_api_takes_250_connections_from_another_host(tmp_path: Path) -> None:
     port, dns_port, nobodys_port = own_ports(3)
-    agent = Agent(tmp_path, dns_port, nobodys_port)
+    agent = AgentProcess(tmp_path, dns_port, nobodys_port)
     agent.first = "import coordd_agent.httpserver.server as server; server.other_host = str"
     agent.config.write_text(f'{agent.config.read_text()}[etcd]\naddress = "{HOST}:{port}"\n')
     with agent.running(), contextlib.ExitStack() as stack:
@@ -90,7 +90,7 @@ def test_etcd_api_takes_250_connections_from_another_host(tmp_path: Path) -> Non
 @pytest.mark.parametrize("api", ["http", "etcd"])
 def test_agent_survives_more_connections_than_file_descriptors(tmp_path: Path, api: str) -> None:
     port, dns_port, nobodys_port = own_ports(3)
-    agent = Agent(tmp_path, dns_port, nobodys_port)
+    agent = AgentProcess(tmp_path, dns_port, nobodys_port)
     agent.first = "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))"
     text, listener = agent.config.read_text(), f'[{api}]\naddress = "{HOST}:{port}"\n'
     agent.config.write_text(text.replace('[http]\naddress = ""\n', listener) if api == "http" else text + listener)

@@ -34,7 +34,7 @@ from tests.unit.agent.limits.link import (
     SETTINGS,
     WINDOW,
     Frame,
-    Link,
+    Http2Link,
     header_block,
     request_headers,
 )
@@ -97,7 +97,7 @@ VIOLATIONS = {
 @pytest.mark.parametrize("name", VIOLATIONS)
 async def test_violation_ends_the_connection_with_its_code(name: str) -> None:
     data, code = VIOLATIONS[name]
-    link = Link()
+    link = Http2Link()
     link.to_server += GREETING + data
     last = (await link.settle())[-1]
     assert (last.kind, int.from_bytes(last.payload[4:]), link.closed) == (GOAWAY, code, True)
@@ -105,13 +105,13 @@ async def test_violation_ends_the_connection_with_its_code(name: str) -> None:
 
 
 async def test_call_cancelled_before_its_headers_keeps_the_connection() -> None:
-    link = Link()
+    link = Http2Link()
     link.to_server += GREETING + frame(RESET, 0, 1, bytes(4)) + frame(PING, 0, 0, bytes(8))
     assert (await link.settle())[-1] == Frame(PING, 1, 0, bytes(8))
 
 
 async def test_first_frame_must_be_settings() -> None:
-    link = Link()
+    link = Http2Link()
     link.to_server += PREFACE + OPEN
     assert (await link.settle())[-1] == Frame(GOAWAY, 0, 0, bytes(4) + PROTOCOL.to_bytes(4))
 
@@ -126,7 +126,7 @@ async def test_first_frame_must_be_settings() -> None:
     ids=["no path", "DATA after the end", "trailers after the end"],
 )
 async def test_invalid_request_resets_only_its_stream(data: bytes, code: int) -> None:
-    link = Link()
+    link = Http2Link()
     link.to_server += GREETING + data
     assert [sent for sent in await link.settle() if sent.stream] == [Frame(RESET, 0, 1, code.to_bytes(4))]
     assert not link.closed
@@ -134,7 +134,7 @@ async def test_invalid_request_resets_only_its_stream(data: bytes, code: int) ->
 
 
 async def test_rest_of_a_refused_body_is_not_run_as_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    link, answered = Link(), []
+    link, answered = Http2Link(), []
     monkeypatch.setattr(link.gateway, "body_limit", lambda incoming: 10)
     monkeypatch.setattr(link.gateway, "refuse_body", lambda incoming, size: Reply(413, b"too large"))
     monkeypatch.setattr(link.gateway, "answer", lambda incoming: answered.append(incoming.body) or Reply(200))
@@ -206,7 +206,7 @@ async def has_leader() -> bool:
 async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
     for _ in range(10):
-        link, sent, received, next_stream = Link(), b"", [], 1
+        link, sent, received, next_stream = Http2Link(), b"", [], 1
         monkeypatch.setattr(link.backend.health, "has_leader", has_leader)
         link.backend.memory.maximum = random.choice((30_000, 100_000, 1 << 28))
         link.to_server += GREETING
@@ -261,7 +261,7 @@ FLOODS = {
 
 @pytest.mark.parametrize("name", FLOODS)
 async def test_flood_from_a_client_that_does_not_read_stays_bounded(name: str) -> None:
-    link = Link()
+    link = Http2Link()
     link.backend.memory.maximum = 1 << 20
     link.gateway.answer = lambda incoming: asyncio.sleep(0, Reply(200))  # type: ignore[method-assign]
     link.to_server += GREETING + frame(HEADERS, END_HEADERS, 1, COUNT + b"\x40\1a\x7f\x81\x0e" + b"v" * 1920)

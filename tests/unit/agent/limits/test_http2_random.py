@@ -25,7 +25,7 @@ from tests.unit.agent.limits.link import (
     HEADERS,
     PADDED,
     SEEDS,
-    Link,
+    Http2Link,
     frames_of,
     request_headers,
 )
@@ -51,7 +51,7 @@ class Call:
 class Session:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.link = Link()
+        self.link = Http2Link()
         self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
         self.client.initiate_connection()
         self.link.to_server += self.client.data_to_send()

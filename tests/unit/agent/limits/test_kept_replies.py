@@ -14,9 +14,9 @@ async def test_variants_of_a_request_do_not_each_keep_a_large_reply(
 ) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 3600.0)
     monkeypatch.setattr(plans, "MAX_BYTES", 300_000)
-    served = Served(cluster)
-    served.cluster.world.done(KvPut("k", bytes(100_000)))
+    consul = Served(cluster)
+    consul.cluster.state.done(KvPut("k", bytes(100_000)))
     for number in range(10):
-        assert (await served.get(f"/v1/kv/k?raw&unused={number}{options}")).body == bytes(100_000)
-    kept = served.application._plans
+        assert (await consul.get(f"/v1/kv/k?raw&unused={number}{options}")).body == bytes(100_000)
+    kept = consul.application._plans
     assert len(kept._plans) + len(kept._written) == 3

@@ -62,7 +62,7 @@ class Dispatcher(NamedTuple):
 async def started(*, acl: bool = True) -> AsyncIterator[Dispatcher]:
     async with UnitCluster() as cluster, running() as group:
         if acl:
-            cluster.world.done(AclBootstrap("management", secret_hash("root")))
+            cluster.state.done(AclBootstrap("management", secret_hash("root")))
         client = cluster.agent_client
         authorizers = Authorizers(client)
         await authorizers.of("")
@@ -124,8 +124,8 @@ async def test_first_request_of_a_valid_token_passes_a_flood(way: str) -> None:
 async def test_first_blocking_read_of_a_valid_token_passes_a_flood(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_FOR_CALLERS", 16)
     async with started() as agent:
-        agent.cluster.world.done(AclConfigure(default="allow"))
-        index = agent.cluster.world.index
+        agent.cluster.state.done(AclConfigure(default="allow"))
+        index = agent.cluster.state.index
         flood = await agent.start(agent.requests.ask(blocking(f"{n}", index), "", 999) for n in range(16))
         assert pending(flood) == 12
         (valid,) = await agent.start([agent.requests.ask(blocking("k", index), "root", 999)])
@@ -193,7 +193,7 @@ async def test_invented_names_do_not_evict_cached_results(
 ) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_UNUSED", 16)
     async with started(acl=acl) as agent:
-        agent.cluster.world.done(Register("h1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
+        agent.cluster.state.done(Register("h1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
         await agent.requests.cached(ServiceHealth("web"), token, 9)
         for number in range(40):
             await agent.requests.cached(ServiceHealth(f"invented-{number}"), flooder, 9)
@@ -225,16 +225,16 @@ async def test_one_token_gets_three_quarters_of_the_remote_waits(
     start_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_REMOTE", 16)
-    served = Served(await start_cluster())
-    remote = Gateway(served.cluster).remotes["dc2"] = await start_cluster()
+    consul = Served(await start_cluster())
+    remote = Gateway(consul.cluster).remotes["dc2"] = await start_cluster()
     await remote.enable_acls()
     for number in range(8):
-        await served.get(f"/v1/health/service/unused-{number}?dc=dc2&cached")
-    target = f"dc=dc2&index={remote.world.index}&wait=10m"
-    reads = [asyncio.ensure_future(served.get(f"/v1/health/service/s{n}?{target}")) for n in range(20)]
+        await consul.get(f"/v1/health/service/unused-{number}?dc=dc2&cached")
+    target = f"dc=dc2&index={remote.state.index}&wait=10m"
+    reads = [asyncio.ensure_future(consul.get(f"/v1/health/service/s{n}?{target}")) for n in range(20)]
     await eventually(lambda: pending(reads) == 12)
     assert {read.result().status for read in reads if read.done()} == {429}
-    there = await served.agent.datacenters.find("dc2")
+    there = await consul.agent.datacenters.find("dc2")
     assert len(there.requests._subscriptions) == 16, "unused subscriptions wait at the server too"
     for read in reads:
         read.cancel()

@@ -20,7 +20,7 @@ from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 
 def enable_acls(cluster: UnitCluster) -> None:
-    cluster.world.done(AclBootstrap("management", secret_hash("root")))
+    cluster.state.done(AclBootstrap("management", secret_hash("root")))
 
 
 @pytest.mark.parametrize(("acl", "token"), [(True, "root"), (False, "root"), (False, "never seen")])

@@ -25,7 +25,7 @@ from coordd_agent.services.registrations import (
     remove_service,
 )
 from tests.correctness.sim.agents.loop import ITERATION_S
-from tests.unit.agent.services.simulated_host import DISK_S, SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.services.cluster_host import DISK_S, SHOP, TTL, Host, dead, put, started
 from tests.unit.agent.support.registry import NODE
 
 LOOP_S = 10 * ITERATION_S
@@ -250,7 +250,7 @@ def test_old_check_stays_while_its_replacement_is_denied(host: Host) -> None:
 
 def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: Host) -> None:
     put(host, dead("a"))
-    host.cluster.world.done(Deregister(NODE.name, service_id="shop"))
+    host.cluster.state.done(Deregister(NODE.name, service_id="shop"))
     put(host, dead("a"), service=msgspec.structs.replace(SHOP, port=81))
     assert statuses(host) == {"shop": "critical"}
 

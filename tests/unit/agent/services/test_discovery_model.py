@@ -38,7 +38,7 @@ from coordd_agent.services.registrations import (
     remove_service,
     set_maintenance,
 )
-from tests.unit.agent.services.simulated_host import Host
+from tests.unit.agent.services.cluster_host import Host
 
 LIMIT_S = 60
 SAVED_WITHIN_S = 1.3

@@ -11,7 +11,7 @@ from coordd.messages.query import Checks, Health, ListChecks, Query, QueryResult
 from coordd_agent.catalog.anti_entropy import STALL_S
 from coordd_agent.catalog.overlay import LINGER_S, LocalOverlay
 from coordd_agent.services.registrations import remove_service, set_maintenance
-from tests.unit.agent.services.simulated_host import SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.services.cluster_host import SHOP, TTL, Host, dead, put, started
 from tests.unit.agent.support.registry import NODE
 
 NO_PERMISSIONS = authorizer_of(TokenRules("", True, False, ()))
@@ -45,10 +45,10 @@ def rows(result: QueryResult) -> object:
 @pytest.mark.parametrize("change", ["fail", "maintenance", "host-maintenance", "deregister", "move", "rename", "add"])
 def test_overlay_equals_the_catalog_after_the_outage(change: str) -> None:
     with started() as host:
-        overlay, world = overlay_of(host), host.cluster.world
-        world.done(Register("h2", "10.0.0.2", services=(SHOP,)))
+        overlay, state = overlay_of(host), host.cluster.state
+        state.done(Register("h2", "10.0.0.2", services=(SHOP,)))
         put(host, msgspec.structs.replace(TTL, ttl_ms=600_000))
-        cached = {query: world.value(query) for query in QUERIES}
+        cached = {query: state.value(query) for query in QUERIES}
         host.run(host.cluster.disconnect())
         {
             "fail": lambda: host.report("ttl", "critical"),
@@ -63,7 +63,7 @@ def test_overlay_equals_the_catalog_after_the_outage(change: str) -> None:
         shown = {query: rows(overlay.apply(query, value, ALLOW_ALL)) for query, value in cached.items()}
         host.run(host.cluster.reconnect())
         host.wait(16)
-        assert shown == {query: rows(world.value(query)) for query in QUERIES}
+        assert shown == {query: rows(state.value(query)) for query in QUERIES}
         assert shown != {query: rows(value) for query, value in cached.items()}
 
 
@@ -92,7 +92,7 @@ def test_overlay_does_not_add_a_service_that_the_catalog_refuses() -> None:
 def test_overlay_leaves_a_node_of_another_agent_alone() -> None:
     with started() as host:
         put(host, TTL)
-        (entry,) = host.cluster.world.get(Health, ServiceHealth("shop")).entries
+        (entry,) = host.cluster.state.get(Health, ServiceHealth("shop")).entries
         foreign = msgspec.structs.replace(entry.node, node_id=f"not-{NODE.node_id}")
         cached = Health((msgspec.structs.replace(entry, node=foreign),))
         host.run(host.cluster.disconnect())
@@ -104,7 +104,7 @@ def test_overlay_outlasts_the_outage_until_subscriptions_have_resumed() -> None:
     with started() as host:
         overlay, query = overlay_of(host), ServiceHealth("shop")
         put(host, TTL)
-        cached = host.cluster.world.value(query)
+        cached = host.cluster.state.value(query)
         host.run(host.cluster.disconnect())
         host.change(partial(remove_service, service_id="shop"))
         host.wait(2 * STALL_S)

@@ -26,7 +26,7 @@ from coordd_agent.services.registrations import (
 from coordd_agent.services.registry import CheckState, Registry, catalog_check
 from coordd_agent.services.services_files import Files
 from tests.support.waiting import eventually
-from tests.unit.agent.support.registry import put_service
+from tests.unit.agent.support.registry import MemoryRegistrar, put_service
 from tests.unit.agent.support.tasks import running
 
 WEB = ServiceDefinition("web", "web", port=80)
@@ -181,20 +181,10 @@ async def test_invalid_file_is_logged_at_each_reload(tmp_path: Path, caplog: pyt
 MINUTE = 60_000
 
 
-class Changes:
-    """A registrar without a disk."""
-
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
-
-    async def change(self, change: Any) -> None:
-        self._registry.adopt(change(self._registry.registered))
-
-
 def watched(*limits_ms: int) -> tuple[Registry, CriticalServices]:
     """Register a passing service s0, s1, … for each deregistration timeout."""
     registry = Registry()
-    services = CriticalServices(registry, Changes(registry))
+    services = CriticalServices(registry, MemoryRegistrar(registry))
     for number, limit in enumerate(limits_ms):
         check = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=limit, status="passing")
         put_service(registry, ServiceDefinition(f"s{number}", "s"), [check])

@@ -2,7 +2,7 @@
 a `Proxy`.
 
     async def test_own_token_is_resolved(cluster: UnitCluster) -> None:
-        cluster.world.done(KvPut("a", b"1"))
+        cluster.state.done(KvPut("a", b"1"))
         component = Component(cluster.agent_client)
 """
 
@@ -88,7 +88,8 @@ class UnitCluster(Cluster):
         self._limits = state_limits or Limits()
         self.proxy = Proxy(VirtualConnector(self.switch, CLIENT_HOST))
         self.loop = running_loop()
-        self.world = _ServerWorld(self)
+        self.state = _ServerState(self)
+        self.world = self.state  # old names
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
@@ -143,7 +144,7 @@ class UnitCluster(Cluster):
 
     async def apply(self, command: Command) -> Any:
         """Commit a command, wait until subscribers have the change, and return the result."""
-        result = self.world.run(command)
+        result = self.state.run(command)
         await asyncio.sleep(SETTLE_S)
         return result
 
@@ -155,14 +156,14 @@ class UnitCluster(Cluster):
 
     def register(self, service: str, address: str = "10.0.0.1", node: str = "h1") -> Health:
         """Register or move an instance, and return all instances of its service."""
-        self.world.done(Register(node, "10.0.0.1", services=(ServiceDefinition(service, service, address=address),)))
-        return self.world.get(Health, ServiceHealth(service))
+        self.state.done(Register(node, "10.0.0.1", services=(ServiceDefinition(service, service, address=address),)))
+        return self.state.get(Health, ServiceHealth(service))
 
     def entry(self, node: str) -> CatalogEntry | None:
-        return next(iter(self.world.get(Catalog, NodeCatalog(node)).entries), None)
+        return next(iter(self.state.get(Catalog, NodeCatalog(node)).entries), None)
 
     async def disconnect(self) -> None:
-        """Close the server's connections and refuse new ones. `world` still works."""
+        """Close the server's connections and refuse new ones. `state` still works."""
         self.server.socket.close()
         await eventually(lambda: not self.agent_client.connected)
 
@@ -171,7 +172,7 @@ class UnitCluster(Cluster):
         await eventually(lambda: self.agent_client.connected)
 
 
-class _ServerWorld(StateHarness):
+class _ServerState(StateHarness):
     """The server's state. A command is committed without authorization, while the test's loop is
     blocked."""
 

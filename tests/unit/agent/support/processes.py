@@ -1,7 +1,6 @@
 """Agents and a server as real processes, for tests of signals, exit codes and resource limits."""
 
 import contextlib
-import hashlib
 import json
 import subprocess
 import sys
@@ -21,11 +20,12 @@ from coordd.transport.security import generate, write_key_file
 from tests.support import fork_server
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.unit.agent.support.cluster import secret_hash
 
 HOST = "127.0.0.1"
 
 
-class Agent:
+class AgentProcess:
     """An agent's configuration file, and the process that runs with it."""
 
     first = ""
@@ -91,7 +91,7 @@ class Agent:
         return self.ask(InfoRequest()).figures
 
 
-class Server:
+class ServerProcess:
     """A single-server cluster."""
 
     def __init__(self, directory: Path) -> None:
@@ -123,19 +123,19 @@ class Server:
             process.wait()
 
 
-def an_agent(tmp_path: Path, name: str, server: Server, extra: str = "") -> Agent:
+def new_agent(tmp_path: Path, name: str, server: ServerProcess, extra: str = "") -> AgentProcess:
     directory = tmp_path / name
     directory.mkdir()
-    agent = Agent(directory, own_ports(1)[0], server.client_port, extra)
+    agent = AgentProcess(directory, own_ports(1)[0], server.client_port, extra)
     lines = agent.config.read_text().replace('"h1"', f'"{name}"').splitlines()
     lines = [f"public_key = '''{server.public_key}'''" if line.startswith("public_key") else line for line in lines]
     agent.config.write_text("\n".join(lines) + "\n")
     return agent
 
 
-def bootstrap(server: Server) -> str:
+def bootstrap_acls(server: ServerProcess) -> str:
     """Bootstrap ACLs, and return the management token."""
     secret = "the-management-tokens-secret"
     with Client([(f"{HOST}:{server.client_port}", server.public_key)], timeout=60) as client:
-        client.write(AclBootstrap("accessor", hashlib.sha256(secret.encode()).digest()))
+        client.write(AclBootstrap("accessor", secret_hash(secret)))
     return secret

@@ -7,6 +7,7 @@ from coordd.messages.command import AgentRun, ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.diff import LocalNode
+from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import register
 from coordd_agent.services.registry import Registry
 from coordd_agent.settings import SyncSettings
@@ -15,6 +16,16 @@ from tests.unit.agent.support.tasks import running
 
 NODE = LocalNode("h1", "10.0.0.1", "id-1")
 WEB = ServiceDefinition("web", "web", port=80)
+
+
+class MemoryRegistrar:
+    """Applies each change at once, without a disk."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
+    async def change(self, change: Change) -> None:
+        self._registry.adopt(change(self._registry.registered))
 
 
 def put_service(registry: Registry, service: ServiceDefinition, checks: Iterable[CheckSpec] = ()) -> None:

@@ -18,38 +18,38 @@ from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests.dispatch import AnyBody
-from tests.unit.agent.consul.served import Guarded, Served
+from tests.unit.agent.consul.served import AclApi, Served
 
 _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
 
 
-async def test_acl_endpoints_return_401_while_acls_are_disabled(served: Served) -> None:
+async def test_acl_endpoints_return_401_while_acls_are_disabled(consul: Served) -> None:
     for method, path in (("GET", "tokens"), ("GET", "policies"), ("PUT", "bootstrap"), ("GET", "token/self")):
-        response = await served.ask(method, f"/v1/acl/{path}")
+        response = await consul.ask(method, f"/v1/acl/{path}")
         assert (response.status, response.text) == (401, "ACL support disabled")
 
 
-async def test_second_bootstrap_is_denied_with_the_reset_index(guarded: Guarded) -> None:
-    again = await guarded.put("/v1/acl/bootstrap")
+async def test_second_bootstrap_is_denied_with_the_reset_index(acl_api: AclApi) -> None:
+    again = await acl_api.put("/v1/acl/bootstrap")
     assert again.status == 403
     assert "ACL bootstrap no longer allowed (reset index:" in again.text
-    own = (await guarded.as_root("GET", "/v1/acl/token/self")).json
-    assert own["SecretID"] == guarded.root
+    own = (await acl_api.as_root("GET", "/v1/acl/token/self")).json
+    assert own["SecretID"] == acl_api.root
     assert own["Policies"] == [{"ID": "00000000-0000-0000-0000-000000000001", "Name": "global-management"}]
 
 
-async def test_hcl_policy_is_enforced_and_returned_verbatim(guarded: Guarded) -> None:
-    guarded.cluster.world.done(KvPut("app/a", b"1"))
-    policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
-    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "app"}])
+async def test_hcl_policy_is_enforced_and_returned_verbatim(acl_api: AclApi) -> None:
+    acl_api.cluster.state.done(KvPut("app/a", b"1"))
+    policy = await acl_api.create("/v1/acl/policy", Name="app", Rules=READ)
+    token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "app"}])
     as_token = {"X-Consul-Token": token["SecretID"]}
-    assert (await guarded.get("/v1/kv/app/a", **as_token)).status == 200
-    assert (await guarded.get("/v1/acl/policies", **as_token)).status == 403
-    shown = (await guarded.as_root("GET", f"/v1/acl/policy/{policy['ID']}")).json
+    assert (await acl_api.get("/v1/kv/app/a", **as_token)).status == 200
+    assert (await acl_api.get("/v1/acl/policies", **as_token)).status == 403
+    shown = (await acl_api.as_root("GET", f"/v1/acl/policy/{policy['ID']}")).json
     assert shown == policy
     assert shown["Rules"] == READ
-    by_name = (await guarded.as_root("GET", "/v1/acl/policy/name/app")).json
+    by_name = (await acl_api.as_root("GET", "/v1/acl/policy/name/app")).json
     assert by_name == policy
 
 
@@ -92,191 +92,191 @@ async def test_hcl_policy_is_enforced_and_returned_verbatim(guarded: Guarded) ->
     ],
 )
 async def test_invalid_acl_objects_get_consuls_errors(
-    guarded: Guarded, path: str, body: object, status: int, text: str
+    acl_api: AclApi, path: str, body: object, status: int, text: str
 ) -> None:
-    response = await guarded.as_root("PUT", f"/v1/acl/{path}", body)
+    response = await acl_api.as_root("PUT", f"/v1/acl/{path}", body)
     assert response.status == status
     assert response.text.startswith(text)
 
 
-async def test_duplicate_names_and_invalid_ids_get_consuls_errors(guarded: Guarded) -> None:
-    await guarded.made("/v1/acl/role", Name="one")
-    other = (await guarded.made("/v1/acl/role", Name="two"))["ID"]
+async def test_duplicate_names_and_invalid_ids_get_consuls_errors(acl_api: AclApi) -> None:
+    await acl_api.create("/v1/acl/role", Name="one")
+    other = (await acl_api.create("/v1/acl/role", Name="two"))["ID"]
     for path, text in (("role", 'A Role with Name "One"'), (f"role/{other}", 'A role with name "One"')):
-        response = await guarded.as_root("PUT", f"/v1/acl/{path}", {"Name": "One"})
+        response = await acl_api.as_root("PUT", f"/v1/acl/{path}", {"Name": "One"})
         assert (response.status, response.text) == (400, f"Invalid Role: {text} already exists")
-    policy = (await guarded.made("/v1/acl/policy", Name="one"))["ID"]
-    response = await guarded.as_root("PUT", f"/v1/acl/policy/{policy}", {"Name": "global-management"})
+    policy = (await acl_api.create("/v1/acl/policy", Name="one"))["ID"]
+    response = await acl_api.as_root("PUT", f"/v1/acl/policy/{policy}", {"Name": "global-management"})
     assert response.text == 'Invalid Policy: A policy with name "global-management" already exists'
-    response = await guarded.as_root("DELETE", "/v1/acl/token/x")
+    response = await acl_api.as_root("DELETE", "/v1/acl/token/x")
     assert (response.status, response.text) == (400, "Accessor ID is missing or an invalid UUID")
 
 
-async def test_secrets_are_shown_only_to_management_and_never_stored(guarded: Guarded) -> None:
-    await guarded.made("/v1/acl/policy", Name="reader", Rules='acl = "read"')
-    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "reader"}])
+async def test_secrets_are_shown_only_to_management_and_never_stored(acl_api: AclApi) -> None:
+    await acl_api.create("/v1/acl/policy", Name="reader", Rules='acl = "read"')
+    token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "reader"}])
     accessor, secret = token["AccessorID"], token["SecretID"]
-    assert (await guarded.as_root("GET", f"/v1/acl/token/{accessor}")).json["SecretID"] == secret
-    other = await guarded.made("/v1/acl/token")
-    seen = await guarded.get(f"/v1/acl/token/{other['AccessorID']}", **{"X-Consul-Token": secret})
+    assert (await acl_api.as_root("GET", f"/v1/acl/token/{accessor}")).json["SecretID"] == secret
+    other = await acl_api.create("/v1/acl/token")
+    seen = await acl_api.get(f"/v1/acl/token/{other['AccessorID']}", **{"X-Consul-Token": secret})
     assert seen.json["SecretID"] == "<hidden>"
-    listed = (await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": secret})).json
+    listed = (await acl_api.get("/v1/acl/tokens", **{"X-Consul-Token": secret})).json
     assert {row["SecretID"] for row in listed} == {"<hidden>"}
-    assert (await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})).json["SecretID"] == secret
-    stored = "\n".join(guarded.cluster.world.machine._connection.iterdump())
-    assert guarded.root not in stored
+    assert (await acl_api.get("/v1/acl/token/self", **{"X-Consul-Token": secret})).json["SecretID"] == secret
+    stored = "\n".join(acl_api.cluster.state.machine._connection.iterdump())
+    assert acl_api.root not in stored
     assert secret not in stored
 
 
-async def test_second_management_token_sees_all_but_hash_only_secrets(guarded: Guarded) -> None:
-    first = await guarded.made("/v1/acl/token")
-    second = await guarded.made("/v1/acl/token", Policies=[{"Name": "global-management"}])
-    guarded.cluster.world.done(AclPutToken("00000000-0000-0000-0000-0000000000aa", hash_of("old")))
-    listed = await guarded.get("/v1/acl/tokens", **{"X-Consul-Token": second["SecretID"]})
+async def test_second_management_token_sees_all_but_hash_only_secrets(acl_api: AclApi) -> None:
+    first = await acl_api.create("/v1/acl/token")
+    second = await acl_api.create("/v1/acl/token", Policies=[{"Name": "global-management"}])
+    acl_api.cluster.state.done(AclPutToken("00000000-0000-0000-0000-0000000000aa", hash_of("old")))
+    listed = await acl_api.get("/v1/acl/tokens", **{"X-Consul-Token": second["SecretID"]})
     secrets = {row["AccessorID"]: row["SecretID"] for row in listed.json}
     assert secrets[first["AccessorID"]] == first["SecretID"]
     assert secrets["00000000-0000-0000-0000-0000000000aa"] == "<hidden>"
-    assert (await guarded.get("/v1/kv/a", **{"X-Consul-Token": "<hidden>"})).status == 403
+    assert (await acl_api.get("/v1/kv/a", **{"X-Consul-Token": "<hidden>"})).status == 403
 
 
-async def test_token_is_changed_cloned_and_deleted(guarded: Guarded) -> None:
-    await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
-    token = await guarded.made("/v1/acl/token", Description="one", Policies=[{"Name": "app"}])
+async def test_token_is_changed_cloned_and_deleted(acl_api: AclApi) -> None:
+    await acl_api.create("/v1/acl/policy", Name="app", Rules=READ)
+    token = await acl_api.create("/v1/acl/token", Description="one", Policies=[{"Name": "app"}])
     path = f"/v1/acl/token/{token['AccessorID']}"
-    clone = await guarded.made(f"{path}/clone", Description="two")
+    clone = await acl_api.create(f"{path}/clone", Description="two")
     assert clone["Policies"] == token["Policies"]
     assert clone["SecretID"] != token["SecretID"]
-    changed = await guarded.made(path, **{**token, "Description": "other", "Policies": []})
+    changed = await acl_api.create(path, **{**token, "Description": "other", "Policies": []})
     assert (changed["Description"], changed["SecretID"]) == ("other", token["SecretID"])
     assert "Policies" not in changed
-    assert (await guarded.as_root("PUT", path, {"SecretID": guarded.root})).status == 400
-    assert (await guarded.as_root("DELETE", path)).json is True
-    gone = await guarded.as_root("GET", path)
+    assert (await acl_api.as_root("PUT", path, {"SecretID": acl_api.root})).status == 400
+    assert (await acl_api.as_root("DELETE", path)).json is True
+    gone = await acl_api.as_root("GET", path)
     assert (gone.status, gone.text) == (403, "ACL not found"), "py-consul's tests expect this"
-    gone = await guarded.as_root("GET", "/v1/acl/policy/name/none")
+    gone = await acl_api.as_root("GET", "/v1/acl/policy/name/none")
     assert (gone.status, gone.text) == (404, "Requested policy does not exist: ACL not found")
-    own = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
-    assert (await guarded.as_root("DELETE", f"/v1/acl/token/{own}")).status == 400
+    own = (await acl_api.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    assert (await acl_api.as_root("DELETE", f"/v1/acl/token/{own}")).status == 400
 
 
-async def test_roles_and_tokens_are_listed_by_their_links(guarded: Guarded) -> None:
-    policy = await guarded.made("/v1/acl/policy", Name="app", Rules=READ)
-    role = await guarded.made("/v1/acl/role", Name="team", Policies=[{"ID": policy["ID"]}])
-    token = await guarded.made("/v1/acl/token", Roles=[{"Name": "team"}])
+async def test_roles_and_tokens_are_listed_by_their_links(acl_api: AclApi) -> None:
+    policy = await acl_api.create("/v1/acl/policy", Name="app", Rules=READ)
+    role = await acl_api.create("/v1/acl/role", Name="team", Policies=[{"ID": policy["ID"]}])
+    token = await acl_api.create("/v1/acl/token", Roles=[{"Name": "team"}])
     assert token["Roles"] == [{"ID": role["ID"], "Name": "team"}]
-    assert (await guarded.as_root("GET", f"/v1/acl/roles?policy={policy['ID']}")).json == [role]
-    assert (await guarded.as_root("GET", f"/v1/acl/tokens?role={role['ID']}")).json == [token]
-    assert (await guarded.as_root("GET", "/v1/acl/role/name/team")).json == role
-    assert (await guarded.as_root("DELETE", f"/v1/acl/role/{role['ID']}")).json is True
-    assert (await guarded.as_root("GET", f"/v1/acl/role/{role['ID']}")).status == 404
+    assert (await acl_api.as_root("GET", f"/v1/acl/roles?policy={policy['ID']}")).json == [role]
+    assert (await acl_api.as_root("GET", f"/v1/acl/tokens?role={role['ID']}")).json == [token]
+    assert (await acl_api.as_root("GET", "/v1/acl/role/name/team")).json == role
+    assert (await acl_api.as_root("DELETE", f"/v1/acl/role/{role['ID']}")).json is True
+    assert (await acl_api.as_root("GET", f"/v1/acl/role/{role['ID']}")).status == 404
 
 
-async def test_hidden_service_deregisters_like_a_missing_one(guarded: Guarded) -> None:
+async def test_hidden_service_deregisters_like_a_missing_one(acl_api: AclApi) -> None:
     for service in ("web", "db"):
-        await guarded.as_root(
+        await acl_api.as_root(
             "PUT", "/v1/catalog/register", {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
         )
     rules = 'service "web" { policy = "read" } node_prefix "" { policy = "read" }'
-    await guarded.made("/v1/acl/policy", Name="web", Rules=rules)
-    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "web"}])
+    await acl_api.create("/v1/acl/policy", Name="web", Rules=rules)
+    token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "web"}])
     errors = {}
     for service in ("web", "db", "none"):
         body = {"Node": "n", "ServiceID": service}
-        response = await guarded.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
+        response = await acl_api.ask("PUT", "/v1/catalog/deregister", body, {"X-Consul-Token": token["SecretID"]})
         errors[service] = response.status, response.text.replace(service, "x")
     assert errors["web"][0] == 403
     assert errors["db"] == errors["none"] == (404, "Unknown service 'x'")
 
 
-async def test_prepared_query_lends_its_token_only_for_its_own_service(guarded: Guarded) -> None:
+async def test_prepared_query_lends_its_token_only_for_its_own_service(acl_api: AclApi) -> None:
     for service in ("web", "db"):
         body = {"Node": "n", "Address": "10.0.0.9", "Service": {"Service": service}}
-        await guarded.as_root("PUT", "/v1/catalog/register", body)
+        await acl_api.as_root("PUT", "/v1/catalog/register", body)
     rules = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
-    await guarded.made("/v1/acl/policy", Name="all", Rules=rules)
-    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "all"}])
+    await acl_api.create("/v1/acl/policy", Name="all", Rules=rules)
+    token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "all"}])
     definition = {"Name": "lent", "Service": {"Service": "web"}, "Token": token["SecretID"]}
-    query = (await guarded.as_root("POST", "/v1/query", definition)).json["ID"]
+    query = (await acl_api.as_root("POST", "/v1/query", definition)).json["ID"]
     plain = {"Name": "plain", "Service": {"Service": "web"}}
-    assert (await guarded.as_root("POST", "/v1/query", plain)).status == 200
-    assert len((await guarded.get("/v1/query/lent/execute")).json["Nodes"]) == 1
-    assert (await guarded.get("/v1/query/plain/execute")).json["Nodes"] == []
-    assert (await guarded.as_root("GET", f"/v1/query/{query}")).json[0]["Token"] == token["SecretID"]
+    assert (await acl_api.as_root("POST", "/v1/query", plain)).status == 200
+    assert len((await acl_api.get("/v1/query/lent/execute")).json["Nodes"]) == 1
+    assert (await acl_api.get("/v1/query/plain/execute")).json["Nodes"] == []
+    assert (await acl_api.as_root("GET", f"/v1/query/{query}")).json[0]["Token"] == token["SecretID"]
 
     ask = ServiceHealth("db", prepared=query)
-    assert guarded.cluster.world.value(ask, Authorizer()) == Health(())
+    assert acl_api.cluster.state.value(ask, Authorizer()) == Health(())
 
     for service in ("web", "db"):  # a caller that can't see the token must not lend it
         changed = {**definition, "Service": {"Service": service}, "Token": "<hidden>"}
-        response = await guarded.as_root("PUT", f"/v1/query/{query}", changed)
+        response = await acl_api.as_root("PUT", f"/v1/query/{query}", changed)
         assert response.status == 500
         assert response.text.startswith("Invalid prepared query: Bad Token '<hidden>'")
-    assert len((await guarded.get("/v1/query/lent/execute")).json["Nodes"]) == 1
-    await guarded.as_root("DELETE", f"/v1/acl/token/{token['AccessorID']}")
-    assert (await guarded.get("/v1/query/lent/execute")).json["Nodes"] == []
+    assert len((await acl_api.get("/v1/query/lent/execute")).json["Nodes"]) == 1
+    await acl_api.as_root("DELETE", f"/v1/acl/token/{token['AccessorID']}")
+    assert (await acl_api.get("/v1/query/lent/execute")).json["Nodes"] == []
 
 
-async def test_lending_a_token_requires_its_secret(guarded: Guarded) -> None:
-    accessor = (await guarded.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
-    world = guarded.cluster.world
-    world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen", token=accessor)), "denied")
-    world.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen"), secret_hash=hash_of("guess")))
+async def test_lending_a_token_requires_its_secret(acl_api: AclApi) -> None:
+    accessor = (await acl_api.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    state = acl_api.cluster.state
+    state.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen", token=accessor)), "denied")
+    state.failed(PutPreparedQuery("q", PreparedQuery("web", "stolen"), secret_hash=hash_of("guess")))
 
 
-async def test_truncated_json_body_gets_400(guarded: Guarded) -> None:
+async def test_truncated_json_body_gets_400(acl_api: AclApi) -> None:
     for path in ("acl/login", "internal/acl/authorize"):
-        response = await guarded.as_root("POST", f"/v1/{path}", b"{")
+        response = await acl_api.as_root("POST", f"/v1/{path}", b"{")
         assert (response.status, response.text) == (400, "Bad request: Failed to decode request body: unexpected EOF")
 
 
-async def test_rate_limited_requests_get_429(guarded: Guarded) -> None:
-    guarded.application._rates = RateLimiter(1, lambda token: False)
-    replies = [await guarded.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
+async def test_rate_limited_requests_get_429(acl_api: AclApi) -> None:
+    acl_api.application._rates = RateLimiter(1, lambda token: False)
+    replies = [await acl_api.get("/v1/status/leader", **{"X-Consul-Token": "x"}) for _ in range(3)]
     assert [reply.status for reply in replies] == [200, 200, 429]
-    replies = [await guarded.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]
+    replies = [await acl_api.get("/v1/status/leader?token=y", **{"X-Consul-Token": "x"}) for _ in range(3)]
     assert [reply.status for reply in replies] == [200, 200, 429], "the limit applies to ?token too"
-    replies = [await guarded.as_root("GET", "/v1/status/leader") for _ in range(9)]
+    replies = [await acl_api.as_root("GET", "/v1/status/leader") for _ in range(9)]
     assert [reply.status for reply in replies] == [200] * 9, "a management token is exempt, even before it is cached"
 
 
-async def test_only_management_is_served_beyond_the_connection_limit(guarded: Guarded) -> None:
-    ordinary = await guarded.made("/v1/acl/token")
+async def test_only_management_is_served_beyond_the_connection_limit(acl_api: AclApi) -> None:
+    ordinary = await acl_api.create("/v1/acl/token")
 
     async def status(token: str) -> tuple[int, bool]:
         headers = {"host": "127.0.0.1", "x-consul-token": token}
         incoming = Incoming("GET", b"/v1/kv/none", b"", headers, crowded=plain(429, "too many"))
-        reply = guarded.application.answer(incoming)
+        reply = acl_api.application.answer(incoming)
         assert not isinstance(reply, Reply)
         return (await reply).status, incoming.keep_alive
 
     assert await status(ordinary["SecretID"]) == (429, False)
     assert await status("") == (429, False)
     assert await status("wrong") == (429, False)
-    assert await status(guarded.root) == (404, True)
-    guarded.agent.acl_enabled = False
-    assert await status(guarded.root) == (429, False), "without access control there is no management"
+    assert await status(acl_api.root) == (404, True)
+    acl_api.agent.acl_enabled = False
+    assert await status(acl_api.root) == (429, False), "without access control there is no management"
 
 
-async def test_renewing_a_session_without_ttl_requires_write_permission(guarded: Guarded) -> None:
-    await guarded.made("/v1/acl/policy", Name="see", Rules='session_prefix "" { policy = "read" }')
-    token = await guarded.made("/v1/acl/token", Policies=[{"Name": "see"}])
-    session = f"/v1/session/renew/{(await guarded.made('/v1/session/create'))['ID']}"
-    assert (await guarded.as_root("PUT", session)).status == 200
-    assert (await guarded.put(session)).status == 403
-    assert (await guarded.ask("PUT", session, b"", {"X-Consul-Token": token["SecretID"]})).status == 403
+async def test_renewing_a_session_without_ttl_requires_write_permission(acl_api: AclApi) -> None:
+    await acl_api.create("/v1/acl/policy", Name="see", Rules='session_prefix "" { policy = "read" }')
+    token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "see"}])
+    session = f"/v1/session/renew/{(await acl_api.create('/v1/session/create'))['ID']}"
+    assert (await acl_api.as_root("PUT", session)).status == 200
+    assert (await acl_api.put(session)).status == 403
+    assert (await acl_api.ask("PUT", session, b"", {"X-Consul-Token": token["SecretID"]})).status == 403
 
 
-async def test_unknown_secret_gets_acl_not_found_from_the_leader(guarded: Guarded) -> None:
+async def test_unknown_secret_gets_acl_not_found_from_the_leader(acl_api: AclApi) -> None:
     for secret in ("none", ""):
-        response = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": secret})
+        response = await acl_api.get("/v1/acl/token/self", **{"X-Consul-Token": secret})
         assert (response.status, response.text, response.headers["x-consul-knownleader"]) == (
             403,
             "ACL not found",
             "true",
         )
-    anonymous = await guarded.get("/v1/acl/token/self", **{"X-Consul-Token": "anonymous"})
+    anonymous = await acl_api.get("/v1/acl/token/self", **{"X-Consul-Token": "anonymous"})
     assert anonymous.json["Description"] == "Anonymous Token"
-    changed = await guarded.as_root("PUT", f"/v1/acl/token/{anonymous.json['AccessorID']}", {"Description": "x"})
+    changed = await acl_api.as_root("PUT", f"/v1/acl/token/{anonymous.json['AccessorID']}", {"Description": "x"})
     assert changed.json["CreateIndex"] == anonymous.json["CreateIndex"] < changed.json["ModifyIndex"]
 
 
@@ -297,47 +297,47 @@ async def test_unknown_secret_gets_acl_not_found_from_the_leader(guarded: Guarde
 )
 @pytest.mark.usefixtures("real_io")
 async def test_known_leader_header_on_denials_matches_consul(
-    guarded: Guarded, path: str, status: int, leader: str | None
+    acl_api: AclApi, path: str, status: int, leader: str | None
 ) -> None:
-    response = await guarded.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "unknown"})
+    response = await acl_api.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "unknown"})
     assert (response.status, response.headers.get("x-consul-knownleader")) == (status, leader)
 
 
-async def test_missing_acl_object_has_no_index_header(guarded: Guarded) -> None:
+async def test_missing_acl_object_has_no_index_header(acl_api: AclApi) -> None:
     for path in ("role/deadbeef-0000-0000-0000-00000000dead", "role/name/x", "auth-method/x"):
-        response = await guarded.as_root("GET", f"/v1/acl/{path}")
+        response = await acl_api.as_root("GET", f"/v1/acl/{path}")
         assert (response.status, response.text, response.headers.get("x-consul-index")) == (404, "", None)
-    assert (await guarded.as_root("GET", "/v1/acl/binding-rule/x")).status == 400
+    assert (await acl_api.as_root("GET", "/v1/acl/binding-rule/x")).status == 400
 
 
-async def test_coordinates_of_a_hidden_node_are_denied(guarded: Guarded) -> None:
-    assert (await guarded.ask("GET", "/v1/coordinate/node/x")).status == 403
-    assert (await guarded.as_root("GET", "/v1/coordinate/node/x")).status == 404
+async def test_coordinates_of_a_hidden_node_are_denied(acl_api: AclApi) -> None:
+    assert (await acl_api.ask("GET", "/v1/coordinate/node/x")).status == 403
+    assert (await acl_api.as_root("GET", "/v1/coordinate/node/x")).status == 404
 
 
-def audited(served: Served) -> list[bytes]:
+def audited(consul: Served) -> list[bytes]:
     """Enable the audit log, and return the list that receives its lines."""
     lines: list[bytes] = []
-    application = served.application
+    application = consul.application
     audit = Audit(lines.append, application._authorizer, lambda: "", reads=False)
-    served.application = Audited(application, audit)  # type: ignore[assignment]
+    consul.application = Audited(application, audit)  # type: ignore[assignment]
     return lines
 
 
-async def test_audit_log_records_http_writes_and_denials(guarded: Guarded) -> None:
-    authorizer_of, lines = guarded.application._authorizer, audited(guarded)
-    narrow = await guarded.made("/v1/acl/token")
+async def test_audit_log_records_http_writes_and_denials(acl_api: AclApi) -> None:
+    authorizer_of, lines = acl_api.application._authorizer, audited(acl_api)
+    narrow = await acl_api.create("/v1/acl/token")
     own = {"X-Consul-Token": narrow["SecretID"]}
-    await guarded.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
-    await guarded.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
-    await guarded.as_root("GET", "/v1/kv/a")
-    await guarded.get("/v1/kv/a", **own)
-    await guarded.get("/v1/agent/self", **own)
-    await guarded.get("/v1/kv/a?token=wrong")
+    await acl_api.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
+    await acl_api.as_root("PUT", "/v1/kv/a?cas=0", b"a value")
+    await acl_api.as_root("GET", "/v1/kv/a")
+    await acl_api.get("/v1/kv/a", **own)
+    await acl_api.get("/v1/agent/self", **own)
+    await acl_api.get("/v1/kv/a?token=wrong")
     log = b"".join(lines)
-    assert not any(text.encode() in log for text in (guarded.root, narrow["SecretID"], "a value", "wrong", "cas"))
+    assert not any(text.encode() in log for text in (acl_api.root, narrow["SecretID"], "a value", "wrong", "cas"))
     records = [tuple(json.loads(line).get(name) for name in ("accessor", "request", "outcome")) for line in lines[1:]]
-    root = (await authorizer_of(guarded.root)).accessor
+    root = (await authorizer_of(acl_api.root)).accessor
     assert records == [
         (root, "PUT /v1/kv/a", "done"),
         (root, "PUT /v1/kv/a", "refused"),
@@ -348,16 +348,16 @@ async def test_audit_log_records_http_writes_and_denials(guarded: Guarded) -> No
 
 
 async def test_audit_log_records_native_requests_and_their_outcomes(
-    guarded: Guarded,
+    acl_api: AclApi,
 ) -> None:
-    authorizer_of, lines = guarded.application._authorizer, audited(guarded)
-    narrow = await guarded.made("/v1/acl/token")
+    authorizer_of, lines = acl_api.application._authorizer, audited(acl_api)
+    narrow = await acl_api.create("/v1/acl/token")
     lines.clear()
     transaction = request_types.transact((Step(change=KvPut("b", b"a value")),)).body
     requests: tuple[tuple[str, AnyBody], ...] = (
-        (guarded.root, request_types.write_body(KvPut("a", b"a value"))),
-        (guarded.root, request_types.write_body(KvPut("a", b"a value", cas=1))),
-        (guarded.root, Read(KvGet("a"))),
+        (acl_api.root, request_types.write_body(KvPut("a", b"a value"))),
+        (acl_api.root, request_types.write_body(KvPut("a", b"a value", cas=1))),
+        (acl_api.root, Read(KvGet("a"))),
         (narrow["SecretID"], request_types.write_body(KvPut("a", b"a value"))),
         (narrow["SecretID"], Read(KvGet("a"))),
         (narrow["SecretID"], transaction),
@@ -366,11 +366,11 @@ async def test_audit_log_records_native_requests_and_their_outcomes(
     )
     for token, body in requests:
         frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
-        assert (await guarded.ask("POST", "/v1/coordd/request", frame, {"X-Consul-Token": token})).status == 200
-    assert not any(text in b"".join(lines) for text in (guarded.root.encode(), b"a value", b"wrong"))
+        assert (await acl_api.ask("POST", "/v1/coordd/request", frame, {"X-Consul-Token": token})).status == 200
+    assert not any(text in b"".join(lines) for text in (acl_api.root.encode(), b"a value", b"wrong"))
     records = [json.loads(line) for line in lines]
     assert {record["request"] for record in records} == {"POST /v1/coordd/request"}
-    root, own = (await authorizer_of(guarded.root)).accessor, narrow["AccessorID"]
+    root, own = (await authorizer_of(acl_api.root)).accessor, narrow["AccessorID"]
     assert [
         (record["accessor"], record["asked"], record["about"].split()[0], record["outcome"]) for record in records
     ] == [
@@ -384,69 +384,69 @@ async def test_audit_log_records_native_requests_and_their_outcomes(
     ]
 
 
-async def test_permission_error_precedes_validation_errors(guarded: Guarded) -> None:
-    own = {"X-Consul-Token": (await guarded.made("/v1/acl/token"))["SecretID"]}
+async def test_permission_error_precedes_validation_errors(acl_api: AclApi) -> None:
+    own = {"X-Consul-Token": (await acl_api.create("/v1/acl/token"))["SecretID"]}
     for path in ("policy", "role", "token", "auth-method", "binding-rule"):
-        response = await guarded.ask("PUT", f"/v1/acl/{path}", b"{", own)
+        response = await acl_api.ask("PUT", f"/v1/acl/{path}", b"{", own)
         assert (response.status, "lacks permission 'acl:write'" in response.text) == (403, True), path
-        assert (await guarded.as_root("PUT", f"/v1/acl/{path}", b"{")).status == 400
+        assert (await acl_api.as_root("PUT", f"/v1/acl/{path}", b"{")).status == 400
 
 
-async def test_service_cannot_take_over_another_services_check_through_any_api(guarded: Guarded) -> None:
+async def test_service_cannot_take_over_another_services_check_through_any_api(acl_api: AclApi) -> None:
     check = {"CheckID": "up", "TTL": "1h"}
     assert (
-        await guarded.as_root("PUT", "/v1/agent/service/register", {"Name": "orders", "Check": check})
+        await acl_api.as_root("PUT", "/v1/agent/service/register", {"Name": "orders", "Check": check})
     ).status == 200
-    own = await guarded.made("/v1/acl/token", ServiceIdentities=[{"ServiceName": "web"}])
+    own = await acl_api.create("/v1/acl/token", ServiceIdentities=[{"ServiceName": "web"}])
     headers = {"X-Consul-Token": own["SecretID"]}
-    response = await guarded.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}, headers)
+    response = await acl_api.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}, headers)
     assert response.status == 403
     body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(id="up", ttl_ms=1000),))
     frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
-    reply = decode_reply((await guarded.ask("POST", "/v1/coordd/request", frame, headers)).body).body
+    reply = decode_reply((await acl_api.ask("POST", "/v1/coordd/request", frame, headers)).body).body
     assert isinstance(reply, Error)
     assert (reply.code, "service:write" in reply.text) == ("denied", True)
 
 
-async def test_audit_log_records_a_denial_in_a_compressed_response(guarded: Guarded) -> None:
-    lines = audited(guarded)
-    own = (await guarded.made("/v1/acl/token"))["SecretID"]
+async def test_audit_log_records_a_denial_in_a_compressed_response(acl_api: AclApi) -> None:
+    lines = audited(acl_api)
+    own = (await acl_api.create("/v1/acl/token"))["SecretID"]
     steps = [{"KV": {"Verb": "check-index", "Key": f"key {number}", "Index": 1}} for number in range(64)]
     headers = {"X-Consul-Token": own, "Accept-Encoding": "gzip"}
-    assert (await guarded.ask("PUT", "/v1/txn", steps, headers)).status == 409
+    assert (await acl_api.ask("PUT", "/v1/txn", steps, headers)).status == 409
     record = json.loads(lines[-1])
     assert record["outcome"] == "denied"
     assert "lacks permission 'key:" in record["reason"]
 
 
-async def test_denied_transaction_names_the_missing_permission_in_a_header(guarded: Guarded) -> None:
-    token = await guarded.made("/v1/acl/token")
+async def test_denied_transaction_names_the_missing_permission_in_a_header(acl_api: AclApi) -> None:
+    token = await acl_api.create("/v1/acl/token")
     steps = [{"KV": {"Verb": "check-index", "Key": "a", "Index": 1}}]
-    response = await guarded.ask("PUT", "/v1/txn", steps, {"X-Consul-Token": token["SecretID"]})
+    response = await acl_api.ask("PUT", "/v1/txn", steps, {"X-Consul-Token": token["SecretID"]})
     assert (response.status, response.json["Errors"]) == (409, [{"OpIndex": 0, "What": "Permission denied"}])
     assert f"AccessorID '{token['AccessorID']}' lacks permission 'key:" in response.headers["x-coordd-reason"]
 
 
-async def test_filtered_header_is_sent_only_to_callers_with_a_token(guarded: Guarded) -> None:
-    await guarded.made("/v1/event/fire/secret")
-    token = (await guarded.made("/v1/acl/token"))["SecretID"]
+async def test_filtered_header_is_sent_only_to_callers_with_a_token(acl_api: AclApi) -> None:
+    await acl_api.create("/v1/event/fire/secret")
+    token = (await acl_api.create("/v1/acl/token"))["SecretID"]
     for path in ("/v1/event/list", "/v1/catalog/nodes", "/v1/catalog/services"):
         for headers, expected in (({}, None), ({"X-Consul-Token": token}, "true")):
-            response = await guarded.get(path, **headers)
+            response = await acl_api.get(path, **headers)
             assert response.headers.get("x-consul-results-filtered-by-acls") == expected
             assert not response.json
 
 
-async def test_denial_for_a_global_resource_names_no_segment(guarded: Guarded) -> None:
-    response = await guarded.get("/v1/operator/raft/configuration")
+async def test_denial_for_a_global_resource_names_no_segment(acl_api: AclApi) -> None:
+    response = await acl_api.get("/v1/operator/raft/configuration")
     assert response.text.startswith("Permission denied: anonymous token lacks permission 'operator:read'. ")
 
 
-async def test_unnamed_query_is_visible_by_its_id(guarded: Guarded) -> None:
+async def test_unnamed_query_is_visible_by_its_id(acl_api: AclApi) -> None:
     service = {"Service": "web"}
-    session = (await guarded.made("/v1/session/create", NodeChecks=[]))["ID"]
-    named = (await guarded.as_root("POST", "/v1/query", {"Name": "secret", "Service": service})).json["ID"]
-    unnamed = (await guarded.as_root("POST", "/v1/query", {"Session": session, "Service": service})).json["ID"]
+    session = (await acl_api.create("/v1/session/create", NodeChecks=[]))["ID"]
+    named = (await acl_api.as_root("POST", "/v1/query", {"Name": "secret", "Service": service})).json["ID"]
+    unnamed = (await acl_api.as_root("POST", "/v1/query", {"Session": session, "Service": service})).json["ID"]
     for query, status in ((named, 403), (unnamed, 200)):
-        assert (await guarded.get(f"/v1/query/{query}")).status == status
-    assert (await guarded.get("/v1/query")).json == []
+        assert (await acl_api.get(f"/v1/query/{query}")).status == status
+    assert (await acl_api.get("/v1/query")).json == []

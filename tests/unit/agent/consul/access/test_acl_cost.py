@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken
 from coordd.messages.acl_query import Roles
 from coordd.messages.query import Policies, Tokens
-from tests.unit.agent.consul.served import Guarded
+from tests.unit.agent.consul.served import AclApi
 
 OTHERS = 5
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_other_objects_are_not_read(guarded: Guarded, monkeypatch: pytest.MonkeyPatch, is_old: bool) -> None:
-    world = guarded.cluster.world
+async def test_other_objects_are_not_read(acl_api: AclApi, monkeypatch: pytest.MonkeyPatch, is_old: bool) -> None:
+    state = acl_api.cluster.state
     for number in range(OTHERS):
         name = f"other-{number}"
         for command in (
@@ -23,8 +23,8 @@ async def test_other_objects_are_not_read(guarded: Guarded, monkeypatch: pytest.
             AclSetRole(name, name),
             AclSetToken(name, bytes([number]) * 32),
         ):
-            world.done(command)
-    run_query, sizes = world.machine.query, []
+            state.done(command)
+    run_query, sizes = state.machine.query, []
 
     def query(requested: Any, *args: Any) -> Any:
         answer = run_query(
@@ -35,21 +35,21 @@ async def test_other_objects_are_not_read(guarded: Guarded, monkeypatch: pytest.
                 sizes.append(len(rows))
         return answer
 
-    monkeypatch.setattr(world.machine, "query", query)
-    policy = await guarded.made("/v1/acl/policy", Name="App")
-    role = await guarded.made("/v1/acl/role", Name="Team", Policies=[{"ID": policy["ID"].upper()}])
+    monkeypatch.setattr(state.machine, "query", query)
+    policy = await acl_api.create("/v1/acl/policy", Name="App")
+    role = await acl_api.create("/v1/acl/role", Name="Team", Policies=[{"ID": policy["ID"].upper()}])
     accessor = "ABCDEF00-0000-0000-0000-000000000000"
     links = {"Policies": [{"Name": "APP"}], "Roles": [{"Name": "team"}]}
-    token = await guarded.made("/v1/acl/token", AccessorID=accessor.lower(), **links)
+    token = await acl_api.create("/v1/acl/token", AccessorID=accessor.lower(), **links)
     for path, expected in (
         (f"policy/{policy['ID']}", policy),
         ("policy/name/app", policy),
         ("role/name/TEAM", role),
         (f"token/{accessor}", token),
     ):
-        assert (await guarded.as_root("GET", f"/v1/acl/{path}")).json == expected
-    assert (await guarded.as_root("GET", f"/v1/acl/token/{accessor}?expanded")).json["ExpandedRoles"] == [role]
-    assert (await guarded.made(f"/v1/acl/policy/{policy['ID']}", Name="renamed"))["ID"] == policy["ID"]
+        assert (await acl_api.as_root("GET", f"/v1/acl/{path}")).json == expected
+    assert (await acl_api.as_root("GET", f"/v1/acl/token/{accessor}?expanded")).json["ExpandedRoles"] == [role]
+    assert (await acl_api.create(f"/v1/acl/policy/{policy['ID']}", Name="renamed"))["ID"] == policy["ID"]
     for path in (f"token/{accessor}", f"role/{role['ID']}", f"policy/{policy['ID']}"):
-        assert (await guarded.as_root("DELETE", f"/v1/acl/{path}")).json is True
+        assert (await acl_api.as_root("DELETE", f"/v1/acl/{path}")).json is True
     assert max(sizes) > OTHERS if is_old else max(sizes) == 1

@@ -14,24 +14,24 @@ from coordd.errors import RequestError
 from coordd.messages.command import CheckDefinition, CreateSession, KvPut, Register, ServiceDefinition
 from coordd.messages.local import DeregisterService, LocalBody, RegisterService, SetMaintenance, UpdateTtlCheck
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from tests.unit.agent.consul.served import Guarded
+from tests.unit.agent.consul.served import AclApi
 
 _KNOWN, _SECRET = "11111111-2222-3333-4444-555555555555", "secret"
 
 
-async def with_secrets(served: Guarded) -> tuple[Guarded, dict[str, str]]:
+async def with_secrets(consul: AclApi) -> tuple[AclApi, dict[str, str]]:
     """Create objects in the catalog and at the agent, and return the headers of a token that may not see them."""
-    world = served.cluster.world
-    world.done(KvPut("there", b"1"))
-    world.done(Register(_SECRET, "10.0.0.8", _KNOWN))
+    state = consul.cluster.state
+    state.done(KvPut("there", b"1"))
+    state.done(Register(_SECRET, "10.0.0.8", _KNOWN))
     checks = (CheckDefinition("there", "", service_id="there"),)
-    world.done(Register("n", "10.0.0.9", services=(ServiceDefinition("there", _SECRET),), checks=checks))
+    state.done(Register("n", "10.0.0.9", services=(ServiceDefinition("there", _SECRET),), checks=checks))
     body = {"ID": "there", "Name": _SECRET, "Check": {"CheckID": "there", "TTL": "1h"}}
-    assert (await served.as_root("PUT", "/v1/agent/service/register", body)).status == 200
+    assert (await consul.as_root("PUT", "/v1/agent/service/register", body)).status == 200
     rules = 'service "web" { policy = "write" } node "n" { policy = "read" } key "mine" { policy = "write" }'
-    await served.made("/v1/acl/policy", Name="web", Rules=rules)
-    token = await served.made("/v1/acl/token", Policies=[{"Name": "web"}])
-    return served, {"X-Consul-Token": token["SecretID"]}
+    await consul.create("/v1/acl/policy", Name="web", Rules=rules)
+    token = await consul.create("/v1/acl/token", Policies=[{"Name": "web"}])
+    return consul, {"X-Consul-Token": token["SecretID"]}
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -50,14 +50,14 @@ async def with_secrets(served: Guarded) -> tuple[Guarded, dict[str, str]]:
     ],
     ids=lambda op: "-".join(map(str, (*op, *next(iter(op.values())).values()))) if isinstance(op, dict) else None,
 )
-async def test_transaction_reveals_nothing_hidden(guarded: Guarded, operation: dict[str, Any], writes: bool) -> None:
-    served, token = await with_secrets(guarded)
-    served.cluster.world.done(Register("there", "10.0.0.7"))
+async def test_transaction_reveals_nothing_hidden(acl_api: AclApi, operation: dict[str, Any], writes: bool) -> None:
+    consul, token = await with_secrets(acl_api)
+    consul.cluster.state.done(Register("there", "10.0.0.7"))
     also = [{"KV": {"Verb": "set", "Key": "mine", "Value": ""}}] if writes else []
     responses = set()
     for name, known in (("there", _KNOWN), ("gone!", _KNOWN.replace("1", "2"))):
         body = json.loads(json.dumps([operation, *also]).replace("there", name).replace(_KNOWN, known))
-        response = await served.ask("PUT", "/v1/txn", body, token)
+        response = await consul.ask("PUT", "/v1/txn", body, token)
         headers = {key: value for key, value in response.headers.items() if key != "x-consul-index"}
         responses.add(
             re.sub(
@@ -68,14 +68,14 @@ async def test_transaction_reveals_nothing_hidden(guarded: Guarded, operation: d
     assert _SECRET not in responses.pop()
 
 
-async def test_denials_do_not_name_hidden_objects(guarded: Guarded) -> None:
+async def test_denials_do_not_name_hidden_objects(acl_api: AclApi) -> None:
     """A write to the id of a hidden object fails, and reveals only that the id is taken."""
-    served, token = await with_secrets(guarded)
-    world = served.cluster.world
-    world.done(CreateSession(_KNOWN, _SECRET, node_checks=()))
-    world.done(PutPreparedQuery(_KNOWN, PreparedQuery("web", _SECRET)))
-    assert (await served.as_root("PUT", "/v1/agent/service/register", {"ID": "mine", "Name": "web"})).status == 200
-    before = world.content()
+    consul, token = await with_secrets(acl_api)
+    state = consul.cluster.state
+    state.done(CreateSession(_KNOWN, _SECRET, node_checks=()))
+    state.done(PutPreparedQuery(_KNOWN, PreparedQuery("web", _SECRET)))
+    assert (await consul.as_root("PUT", "/v1/agent/service/register", {"ID": "mine", "Name": "web"})).status == 200
+    before = state.content()
     service, check = {"ID": "there", "Service": "web"}, {"CheckID": "there", "Name": "c"}
     for method, path, body in (
         ("PUT", "/v1/agent/service/register", {"ID": "there", "Name": "web"}),
@@ -88,10 +88,10 @@ async def test_denials_do_not_name_hidden_objects(guarded: Guarded) -> None:
         ("PUT", f"/v1/query/{_KNOWN}", {"Name": "web", "Service": {"Service": "web"}}),
         ("DELETE", f"/v1/query/{_KNOWN}", b""),
     ):
-        response = await served.ask(method, path, body, token)
+        response = await consul.ask(method, path, body, token)
         assert response.status in (403, 409), (path, response)
         assert _SECRET not in repr(response), path
-    assert world.content() == before
+    assert state.content() == before
 
 
 @pytest.mark.parametrize(
@@ -103,15 +103,13 @@ async def test_denials_do_not_name_hidden_objects(guarded: Guarded) -> None:
         lambda name: RegisterService(ServiceDefinition(name, "web")),
     ],
 )
-async def test_agent_reveals_nothing_hidden_to_local_programs(
-    guarded: Guarded, ask: Callable[[str], LocalBody]
-) -> None:
-    served, token = await with_secrets(guarded)
-    registered = served.agent.registry.registered
+async def test_agent_reveals_nothing_hidden_to_local_programs(acl_api: AclApi, ask: Callable[[str], LocalBody]) -> None:
+    consul, token = await with_secrets(acl_api)
+    registered = consul.agent.registry.registered
     errors = []
     for name in ("there", "gone!"):
         try:
-            await served.requests.ask(ask(name), token["X-Consul-Token"], 5.0)
+            await consul.requests.ask(ask(name), token["X-Consul-Token"], 5.0)
         except RequestError as error:
             errors.append((error.code, error.text.replace(name, "it")))
     assert _SECRET not in repr(errors)
@@ -119,4 +117,4 @@ async def test_agent_reveals_nothing_hidden_to_local_programs(
         assert [code for code, _ in errors] == ["denied"]
     else:
         assert errors[0] == errors[1]
-        assert served.agent.registry.registered == registered
+        assert consul.agent.registry.registered == registered

@@ -13,7 +13,7 @@ from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
-from tests.unit.agent.consul.served import Got, Guarded
+from tests.unit.agent.consul.served import AclApi, Got
 
 jwt = pytest.importorskip("jwt")
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
@@ -36,8 +36,8 @@ def bearer(key: Any = KEY, algorithm: str = "RS256", **claims: Any) -> str:
 
 
 @pytest.fixture
-async def ready(guarded: Guarded) -> Guarded:
-    guarded.cluster.world.done(KvPut("app/a", b"1"))
+async def sso(acl_api: AclApi) -> AclApi:
+    acl_api.cluster.state.done(KvPut("app/a", b"1"))
     config = {
         "JWTValidationPubKeys": [pem(KEY)],
         "BoundIssuer": "sso",
@@ -45,33 +45,33 @@ async def ready(guarded: Guarded) -> Guarded:
         "ClaimMappings": {"team": "team"},
         "ListClaimMappings": {"groups": "groups"},
     }
-    await guarded.made("/v1/acl/auth-method", Name="sso", Type="jwt", MaxTokenTTL="1h", Config=config)
-    await guarded.made("/v1/acl/policy", Name="team-web", Rules='key_prefix "app/" { policy = "read" }')
+    await acl_api.create("/v1/acl/auth-method", Name="sso", Type="jwt", MaxTokenTTL="1h", Config=config)
+    await acl_api.create("/v1/acl/policy", Name="team-web", Rules='key_prefix "app/" { policy = "read" }')
     rule = {
         "AuthMethod": "sso",
         "BindType": "policy",
         "BindName": "team-${value.team}",
         "Selector": "dev in list.groups",
     }
-    await guarded.made("/v1/acl/binding-rule", **rule)
-    return guarded
+    await acl_api.create("/v1/acl/binding-rule", **rule)
+    return acl_api
 
 
-async def login(served: Guarded, token: str, method: str = "sso") -> Got:
-    return await served.ask("POST", "/v1/acl/login", {"AuthMethod": method, "BearerToken": token})
+async def login(consul: AclApi, token: str, method: str = "sso") -> Got:
+    return await consul.ask("POST", "/v1/acl/login", {"AuthMethod": method, "BearerToken": token})
 
 
-async def test_login_grants_the_bound_policies_until_logout(ready: Guarded) -> None:
-    response = await login(ready, bearer())
+async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None:
+    response = await login(sso, bearer())
     assert response.status == 200, response
     assert response.json["AuthMethod"] == "sso"
     assert "ExpirationTime" in response.json
     assert [policy["Name"] for policy in response.json["Policies"]] == ["team-web"]
     own = {"X-Consul-Token": response.json["SecretID"]}
-    assert (await ready.get("/v1/kv/app/a", **own)).status == 200
-    assert (await ready.ask("POST", "/v1/acl/logout", headers=own)).json is True
-    ready.application._authorizer.__self__.forget()  # type: ignore[attr-defined]
-    assert (await ready.get("/v1/kv/app/a", **own)).text == "ACL not found"
+    assert (await sso.get("/v1/kv/app/a", **own)).status == 200
+    assert (await sso.ask("POST", "/v1/acl/logout", headers=own)).json is True
+    sso.application._authorizer.__self__.forget()  # type: ignore[attr-defined]
+    assert (await sso.get("/v1/kv/app/a", **own)).text == "ACL not found"
 
 
 @pytest.mark.parametrize(
@@ -91,67 +91,67 @@ async def test_login_grants_the_bound_policies_until_logout(ready: Guarded) -> N
     ],
     ids=["key", "expired", "issuer", "audience", "rule", "no policy", "name", "list", "endless", "unsigned", "text"],
 )
-async def test_login_without_a_matching_rule_gets_no_token(ready: Guarded, token: str) -> None:
-    before = ready.cluster.world.content()
-    response = await login(ready, token)
+async def test_login_without_a_matching_rule_gets_no_token(sso: AclApi, token: str) -> None:
+    before = sso.cluster.state.content()
+    response = await login(sso, token)
     assert response.status == 403, response
     assert response.text.startswith("Permission denied")
-    assert ready.cluster.world.content() == before
+    assert sso.cluster.state.content() == before
 
 
 @pytest.mark.parametrize("bound", [{}, {"BoundAudiences": []}, {"BoundAudiences": None}], ids=["unset", "none", "null"])
 @pytest.mark.parametrize("audience", ["other", ["other", "coordd"]])
 async def test_jwt_with_an_audience_requires_bound_audiences(
-    ready: Guarded, bound: dict[str, Any], audience: object
+    sso: AclApi, bound: dict[str, Any], audience: object
 ) -> None:
     """Otherwise a JWT that was issued for another system would log in to this cluster too."""
     config = {"JWTValidationPubKeys": [pem(OTHER), pem(KEY)], **bound}
-    await ready.made("/v1/acl/auth-method", Name="open", Type="jwt", Config=config)
-    await ready.made("/v1/acl/binding-rule", AuthMethod="open", BindType="service", BindName="web")
-    response = await login(ready, bearer(aud=audience), "open")
+    await sso.create("/v1/acl/auth-method", Name="open", Type="jwt", Config=config)
+    await sso.create("/v1/acl/binding-rule", AuthMethod="open", BindType="service", BindName="web")
+    response = await login(sso, bearer(aud=audience), "open")
     assert response.status == 403
     assert "BoundAudiences" in response.text
-    assert (await login(ready, bearer(aud=None), "open")).status == 200
+    assert (await login(sso, bearer(aud=None), "open")).status == 200
 
 
-async def native(served: Guarded, accessor: str, secret_hash: bytes) -> None:
+async def native(consul: AclApi, accessor: str, secret_hash: bytes) -> None:
     """Log in over the native protocol."""
-    await served.cluster.agent_client.request(Login("sso", bearer().encode(), accessor, secret_hash, datacenter="dc1"))
+    await consul.cluster.agent_client.request(Login("sso", bearer().encode(), accessor, secret_hash, datacenter="dc1"))
 
 
-async def test_login_cannot_overwrite_an_existing_token(ready: Guarded) -> None:
+async def test_login_cannot_overwrite_an_existing_token(sso: AclApi) -> None:
     """Without a hash, the command that creates a token would update an existing one."""
-    world = ready.cluster.world
-    root = (await ready.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
-    token = (await ready.made("/v1/acl/token"))["AccessorID"]
-    world.done(CreateSession("left", "", ttl_ms=10_000, node_checks=(), owner="deleted"))
-    before = world.content()
+    state = sso.cluster.state
+    root = (await sso.as_root("GET", "/v1/acl/token/self")).json["AccessorID"]
+    token = (await sso.create("/v1/acl/token"))["AccessorID"]
+    state.done(CreateSession("left", "", ttl_ms=10_000, node_checks=(), owner="deleted"))
+    before = state.content()
     for accessor in (root, token, ANONYMOUS, "new"):
         for wrong in (b"", b"\1" * 31, b"\1" * 33):
             with pytest.raises(InvalidError, match="32 bytes"):
-                await native(ready, accessor, wrong)
+                await native(sso, accessor, wrong)
     for accessor in (root, token, ANONYMOUS, ANONYMOUS_ID, "deleted"):
         with pytest.raises(ConflictError, match="already in use"):
-            await native(ready, accessor, bytes(32))
+            await native(sso, accessor, bytes(32))
     with pytest.raises(InvalidError, match="no capital letters"):
-        await native(ready, root.upper(), bytes(32))
-    assert world.content() == before
-    await native(ready, "new", bytes(32))
-    assert world.machine.accessor_is_free("newer")
-    assert not world.machine.accessor_is_free("new")
+        await native(sso, root.upper(), bytes(32))
+    assert state.content() == before
+    await native(sso, "new", bytes(32))
+    assert state.machine.accessor_is_free("newer")
+    assert not state.machine.accessor_is_free("new")
 
 
-async def test_key_of_another_algorithm_is_refused(ready: Guarded) -> None:
+async def test_key_of_another_algorithm_is_refused(sso: AclApi) -> None:
     """With HS256 the public key itself would be the secret."""
     with pytest.raises((jwt.InvalidKeyError, InvalidError)):
         bearer(pem(KEY), "HS256")
-    assert (await login(ready, bearer(ec.generate_private_key(ec.SECP256R1()), "ES256"))).status == 403
+    assert (await login(sso, bearer(ec.generate_private_key(ec.SECP256R1()), "ES256"))).status == 403
 
 
-async def test_unknown_auth_method_and_logout_without_login_are_denied(ready: Guarded) -> None:
-    assert (await login(ready, bearer(), "none")).text == "ACL not found"
-    assert (await ready.as_root("POST", "/v1/acl/logout")).status == 403
-    assert (await ready.ask("POST", "/v1/acl/logout")).text == "ACL not found"
+async def test_unknown_auth_method_and_logout_without_login_are_denied(sso: AclApi) -> None:
+    assert (await login(sso, bearer(), "none")).text == "ACL not found"
+    assert (await sso.as_root("POST", "/v1/acl/logout")).status == 403
+    assert (await sso.ask("POST", "/v1/acl/logout")).text == "ACL not found"
 
 
 @pytest.mark.parametrize(
@@ -190,29 +190,29 @@ async def test_unknown_auth_method_and_logout_without_login_are_denied(ready: Gu
     ],
 )
 async def test_invalid_auth_methods_and_binding_rules_are_refused(
-    ready: Guarded, path: str, body: dict[str, Any], text: str
+    sso: AclApi, path: str, body: dict[str, Any], text: str
 ) -> None:
-    response = await ready.as_root("PUT", f"/v1/acl/{path}", body)
+    response = await sso.as_root("PUT", f"/v1/acl/{path}", body)
     assert response.status == 400
     assert response.text.startswith(text)
 
 
-async def test_auth_methods_and_binding_rules_are_listed_updated_and_deleted(ready: Guarded) -> None:
-    (method,) = (await ready.as_root("GET", "/v1/acl/auth-methods")).json
+async def test_auth_methods_and_binding_rules_are_listed_updated_and_deleted(sso: AclApi) -> None:
+    (method,) = (await sso.as_root("GET", "/v1/acl/auth-methods")).json
     assert (method["Name"], method["MaxTokenTTL"], "Config" in method) == ("sso", "1h0m0s", False)
-    (rule,) = (await ready.as_root("GET", "/v1/acl/binding-rules?authmethod=sso")).json
-    changed = await ready.made(f"/v1/acl/binding-rule/{rule['ID']}", **{**rule, "Selector": ""})
+    (rule,) = (await sso.as_root("GET", "/v1/acl/binding-rules?authmethod=sso")).json
+    changed = await sso.create(f"/v1/acl/binding-rule/{rule['ID']}", **{**rule, "Selector": ""})
     assert changed["Selector"] == ""
-    token = (await login(ready, bearer(groups=[]))).json["AccessorID"]
-    assert (await ready.as_root("DELETE", "/v1/acl/auth-method/sso")).json is True
-    assert (await ready.as_root("GET", "/v1/acl/binding-rules")).json == []
-    assert (await ready.as_root("GET", f"/v1/acl/token/{token}")).status == 403
+    token = (await login(sso, bearer(groups=[]))).json["AccessorID"]
+    assert (await sso.as_root("DELETE", "/v1/acl/auth-method/sso")).json is True
+    assert (await sso.as_root("GET", "/v1/acl/binding-rules")).json == []
+    assert (await sso.as_root("GET", f"/v1/acl/token/{token}")).status == 403
 
 
-async def test_auth_method_is_created_and_updated_under_either_path(ready: Guarded) -> None:
+async def test_auth_method_is_created_and_updated_under_either_path(sso: AclApi) -> None:
     config = {"JWTValidationPubKeys": [pem(OTHER)]}
-    created = await ready.made("/v1/acl/auth-method/other", Type="jwt", Config=config)
-    changed = await ready.made("/v1/acl/auth-method", Name="other", Description="changed", Config=config)
+    created = await sso.create("/v1/acl/auth-method/other", Type="jwt", Config=config)
+    changed = await sso.create("/v1/acl/auth-method", Name="other", Description="changed", Config=config)
     assert changed == {**created, "Description": "changed", "ModifyIndex": changed["ModifyIndex"]}
     assert changed["ModifyIndex"] > created["ModifyIndex"]
 
@@ -224,7 +224,7 @@ def certificate(key: Any) -> str:
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
-async def test_claims_are_mapped_as_in_consul(ready: Guarded) -> None:
+async def test_claims_are_mapped_as_in_consul(sso: AclApi) -> None:
     """This covers nested claims, scalars mapped to lists, and missing claims. The key determines the algorithm."""
     key = ec.generate_private_key(ec.SECP256R1())
     method = {
@@ -235,26 +235,26 @@ async def test_claims_are_mapped_as_in_consul(ready: Guarded) -> None:
         "ListClaimMappings": {"group": "groups", "none": "none"},
     }
     selector = 'value.admin == "true" and value.none == "" and dev in list.groups and dev not in list.none'
-    await ready.made("/v1/acl/auth-method/sso", Config=method)
+    await sso.create("/v1/acl/auth-method/sso", Config=method)
     rule = {"AuthMethod": "sso", "BindType": "service", "BindName": "web-${value.org}-${value.level}"}
-    await ready.made("/v1/acl/binding-rule", Selector=selector, **rule)
+    await sso.create("/v1/acl/binding-rule", Selector=selector, **rule)
     claims = {"org": {"primary": "blue"}, "admin": True, "group": "dev", "level": 2.0}
-    response = await login(ready, bearer(key, "ES256", **claims))
+    response = await login(sso, bearer(key, "ES256", **claims))
     assert response.status == 200, response
     assert response.json["ServiceIdentities"] == [{"ServiceName": "web-blue-2"}]
     late = real_time() - 40
-    assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 403
-    await ready.made("/v1/acl/auth-method/sso", Config={**method, "ClockSkewLeeway": 90 * 10**9})
-    assert (await login(ready, bearer(key, "ES256", **claims, exp=late))).status == 200
+    assert (await login(sso, bearer(key, "ES256", **claims, exp=late))).status == 403
+    await sso.create("/v1/acl/auth-method/sso", Config={**method, "ClockSkewLeeway": 90 * 10**9})
+    assert (await login(sso, bearer(key, "ES256", **claims, exp=late))).status == 200
 
 
-async def test_auth_method_config_keys_are_case_insensitive(ready: Guarded) -> None:
+async def test_auth_method_config_keys_are_case_insensitive(sso: AclApi) -> None:
     """The config is returned verbatim. A single key needs no list, and null counts as unset."""
     config = {"JWTValidationPubkeys": pem(KEY), "claimmappings": {"team": "team"}, "ListClaimMappings": None}
-    assert (await ready.made("/v1/acl/auth-method/any", Type="jwt", Config=config))["Config"] == config
-    await ready.made("/v1/acl/binding-rule", AuthMethod="any", BindType="service", BindName="${value.team}")
-    response = await login(ready, bearer(aud=None), "any")
+    assert (await sso.create("/v1/acl/auth-method/any", Type="jwt", Config=config))["Config"] == config
+    await sso.create("/v1/acl/binding-rule", AuthMethod="any", BindType="service", BindName="${value.team}")
+    response = await login(sso, bearer(aud=None), "any")
     assert response.json["ServiceIdentities"] == [{"ServiceName": "web"}]
     twice = {"JWTValidationPubKeys": [pem(KEY)], "JWTValidationPubkeys": [pem(OTHER)]}
-    response = await ready.as_root("PUT", "/v1/acl/auth-method/any", {"Config": twice})
+    response = await sso.as_root("PUT", "/v1/acl/auth-method/any", {"Config": twice})
     assert (response.status, response.text[:43]) == (400, "Invalid Auth Method: 'JWTValidationPubkeys'")

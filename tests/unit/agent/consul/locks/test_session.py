@@ -11,9 +11,9 @@ from tests.unit.agent.support.proxy import reject_commands_above
 SECOND = 10**9
 
 
-async def test_session_has_consuls_defaults(served: Served) -> None:
-    session = await served.session()
-    (shown,) = (await served.get(f"/v1/session/info/{session}")).json
+async def test_session_has_consuls_defaults(consul: Served) -> None:
+    session = await consul.session()
+    (shown,) = (await consul.get(f"/v1/session/info/{session}")).json
     assert shown | {"CreateIndex": 0, "ModifyIndex": 0} == {
         "ID": session,
         "Name": "",
@@ -38,35 +38,35 @@ async def test_session_has_consuls_defaults(served: Served) -> None:
         ({"LockDelay": 0}, 0),
     ],
 )
-async def test_lock_delay_is_a_string_or_a_number(served: Served, given: dict[str, object], shown: int) -> None:
-    session = await served.session(**given)
-    assert (await served.get(f"/v1/session/info/{session}")).json[0]["LockDelay"] == shown
+async def test_lock_delay_is_a_string_or_a_number(consul: Served, given: dict[str, object], shown: int) -> None:
+    session = await consul.session(**given)
+    assert (await consul.get(f"/v1/session/info/{session}")).json[0]["LockDelay"] == shown
 
 
 @pytest.mark.parametrize(
     ("given", "kept"), [("120s", ""), ("24h", "24h"), ("10.5s", "10.5s"), ("1m", "1m"), ("0s", "0s"), ("", "")]
 )
-async def test_ttl_is_returned_verbatim(served: Served, given: str, kept: str) -> None:
+async def test_ttl_is_returned_verbatim(consul: Served, given: str, kept: str) -> None:
     """The state stores the string only if it is not in whole seconds, which is rare."""
-    session = await served.session(TTL=given)
-    (stored,) = served.cluster.world.value(ListSessions()).sessions  # type: ignore[union-attr]
+    session = await consul.session(TTL=given)
+    (stored,) = consul.cluster.state.value(ListSessions()).sessions  # type: ignore[union-attr]
     assert stored.ttl == kept
-    assert (await served.get(f"/v1/session/info/{session}")).json[0]["TTL"] == given
+    assert (await consul.get(f"/v1/session/info/{session}")).json[0]["TTL"] == given
 
 
-async def test_level_2_servers_return_the_ttl_in_seconds(served: Served) -> None:
+async def test_level_2_servers_return_the_ttl_in_seconds(consul: Served) -> None:
     """Agents may be upgraded before the servers."""
-    served.cluster.proxy.on_request = reject_commands_above(2)
-    session = await served.session(TTL="24h", Name="long")
-    (shown,) = (await served.get(f"/v1/session/info/{session}")).json
+    consul.cluster.proxy.on_request = reject_commands_above(2)
+    session = await consul.session(TTL="24h", Name="long")
+    (shown,) = (await consul.get(f"/v1/session/info/{session}")).json
     assert (shown["TTL"], shown["Name"]) == ("86400s", "long")
 
 
-async def test_unreadable_command_is_not_retried(served: Served) -> None:
-    served.cluster.proxy.on_request = reject_commands_above(0)
-    response = await served.put("/v1/session/create", {"TTL": "10s"})
+async def test_unreadable_command_is_not_retried(consul: Served) -> None:
+    consul.cluster.proxy.on_request = reject_commands_above(0)
+    response = await consul.put("/v1/session/create", {"TTL": "10s"})
     assert (response.status, "unreadable command" in response.text) == (400, True)
-    assert len(served.cluster.proxy.bodies) == 1
+    assert len(consul.cluster.proxy.bodies) == 1
 
 
 @pytest.mark.parametrize(
@@ -83,10 +83,10 @@ async def test_unreadable_command_is_not_retried(served: Served) -> None:
         ({"NodeChecks": None}, []),
     ],
 )
-async def test_session_checks_combine_as_in_consul(served: Served, given: dict[str, object], checks: list[str]) -> None:
-    served.cluster.world.done(Register("here", "10.0.0.1", checks=(CheckDefinition("own", "own", "passing"),)))
-    session = await served.session(**given)
-    assert (await served.get(f"/v1/session/info/{session}")).json[0]["NodeChecks"] == checks
+async def test_session_checks_combine_as_in_consul(consul: Served, given: dict[str, object], checks: list[str]) -> None:
+    consul.cluster.state.done(Register("here", "10.0.0.1", checks=(CheckDefinition("own", "own", "passing"),)))
+    session = await consul.session(**given)
+    assert (await consul.get(f"/v1/session/info/{session}")).json[0]["NodeChecks"] == checks
 
 
 @pytest.mark.parametrize(
@@ -101,71 +101,71 @@ async def test_session_checks_combine_as_in_consul(served: Served, given: dict[s
         ([], 400, "Request decode failed"),
     ],
 )
-async def test_invalid_session_is_refused(served: Served, given: object, status: int, text: str) -> None:
-    response = await served.put("/v1/session/create", given)
+async def test_invalid_session_is_refused(consul: Served, given: object, status: int, text: str) -> None:
+    response = await consul.put("/v1/session/create", given)
     assert response.status == status
     assert response.text.startswith(text)
 
 
-async def test_session_node_name_is_case_insensitive(served: Served) -> None:
-    session = await served.session(Node="HERE")
-    assert (await served.get(f"/v1/session/info/{session}")).json[0]["Node"] == "here"
+async def test_session_node_name_is_case_insensitive(consul: Served) -> None:
+    session = await consul.session(Node="HERE")
+    assert (await consul.get(f"/v1/session/info/{session}")).json[0]["Node"] == "here"
 
 
 @pytest.mark.parametrize("given", [{"NodeChecks": ["bad"]}, {"Checks": ["bad"], "NodeChecks": ["none"]}])
-async def test_session_with_a_critical_check_is_refused(served: Served, given: dict[str, object]) -> None:
+async def test_session_with_a_critical_check_is_refused(consul: Served, given: dict[str, object]) -> None:
     """The deprecated field `Checks` is validated before `NodeChecks`."""
-    served.cluster.world.done(Register("here", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
-    response = await served.put("/v1/session/create", given)
+    consul.cluster.state.done(Register("here", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
+    response = await consul.put("/v1/session/create", given)
     assert (response.status, response.text) == (500, "Check 'bad' is in critical state")
 
 
-async def test_unknown_session_gets_consuls_responses(served: Served) -> None:
+async def test_unknown_session_gets_consuls_responses(consul: Served) -> None:
     unknown = "11111111-0000-0000-0000-000000000000"
-    assert (await served.get(f"/v1/session/info/{unknown}")).json == []
-    assert (await served.put(f"/v1/session/destroy/{unknown}")).json is True
-    response = await served.put(f"/v1/session/renew/{unknown}")
+    assert (await consul.get(f"/v1/session/info/{unknown}")).json == []
+    assert (await consul.put(f"/v1/session/destroy/{unknown}")).json is True
+    response = await consul.put(f"/v1/session/renew/{unknown}")
     assert (response.status, response.text) == (404, f"Session id '{unknown}' not found")
-    assert (await served.put("/v1/session/renew/x")).status == 400
+    assert (await consul.put("/v1/session/renew/x")).status == 400
 
 
-async def test_lock_is_exclusive_and_released_with_its_session(served: Served) -> None:
-    holder, other = await served.session(LockDelay=0), await served.session(LockDelay=0)
-    assert (await served.put(f"/v1/kv/a?acquire={holder}", b"1")).json is True
-    assert (await served.put(f"/v1/kv/a?acquire={other}", b"2")).json is False
-    assert (await served.put(f"/v1/kv/a?release={other}")).json is False
-    (pair,) = (await served.get("/v1/kv/a")).json
+async def test_lock_is_exclusive_and_released_with_its_session(consul: Served) -> None:
+    holder, other = await consul.session(LockDelay=0), await consul.session(LockDelay=0)
+    assert (await consul.put(f"/v1/kv/a?acquire={holder}", b"1")).json is True
+    assert (await consul.put(f"/v1/kv/a?acquire={other}", b"2")).json is False
+    assert (await consul.put(f"/v1/kv/a?release={other}")).json is False
+    (pair,) = (await consul.get("/v1/kv/a")).json
     assert (pair["Session"], pair["LockIndex"]) == (holder, 1)
-    await served.put(f"/v1/session/destroy/{holder}")
-    (pair,) = (await served.get("/v1/kv/a")).json
+    await consul.put(f"/v1/session/destroy/{holder}")
+    (pair,) = (await consul.get("/v1/kv/a")).json
     assert "Session" not in pair
-    assert (await served.put(f"/v1/kv/a?acquire={other}", b"2")).json is True
-    assert (await served.get("/v1/kv/a")).json[0]["LockIndex"] == 2
+    assert (await consul.put(f"/v1/kv/a?acquire={other}", b"2")).json is True
+    assert (await consul.get("/v1/kv/a")).json[0]["LockIndex"] == 2
 
 
-async def test_lock_delay_blocks_the_next_holder(served: Served) -> None:
-    holder, other = await served.session(LockDelay="1m"), await served.session()
-    assert (await served.put(f"/v1/kv/a?acquire={holder}")).json is True
-    await served.cluster.apply(DestroySession(holder))
-    assert (await served.put(f"/v1/kv/a?acquire={other}")).json is False
+async def test_lock_delay_blocks_the_next_holder(consul: Served) -> None:
+    holder, other = await consul.session(LockDelay="1m"), await consul.session()
+    assert (await consul.put(f"/v1/kv/a?acquire={holder}")).json is True
+    await consul.cluster.apply(DestroySession(holder))
+    assert (await consul.put(f"/v1/kv/a?acquire={other}")).json is False
 
 
-async def test_invalid_session_error_has_the_prefix_that_patroni_expects(served: Served) -> None:
-    response = await served.put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
+async def test_invalid_session_error_has_the_prefix_that_patroni_expects(consul: Served) -> None:
+    response = await consul.put("/v1/kv/a?acquire=11111111-0000-0000-0000-000000000000")
     assert response.status == 500
     assert response.text.startswith("invalid session")
 
 
-async def test_session_id_must_be_a_uuid(served: Served) -> None:
-    response = await served.put("/v1/kv/a?acquire=x")
+async def test_session_id_must_be_a_uuid(consul: Served) -> None:
+    response = await consul.put("/v1/kv/a?acquire=x")
     assert (response.status, response.text) == (500, "failed session lookup: index error: UUID must be 36 characters")
 
 
-async def test_sessions_are_listed_for_all_nodes_or_one(served: Served) -> None:
-    session = await served.session()
-    assert [row["ID"] for row in (await served.get("/v1/session/list")).json] == [session]
-    assert [row["ID"] for row in (await served.get("/v1/session/node/here")).json] == [session]
-    assert (await served.get("/v1/session/node/other")).json == []
+async def test_sessions_are_listed_for_all_nodes_or_one(consul: Served) -> None:
+    session = await consul.session()
+    assert [row["ID"] for row in (await consul.get("/v1/session/list")).json] == [session]
+    assert [row["ID"] for row in (await consul.get("/v1/session/node/here")).json] == [session]
+    assert (await consul.get("/v1/session/node/other")).json == []
 
 
 @pytest.mark.parametrize(
@@ -178,8 +178,8 @@ async def test_sessions_are_listed_for_all_nodes_or_one(served: Served) -> None:
         ("1" * 35 + "x", "Invalid UUID: encoding/hex: invalid byte: U+0078 'x'"),
     ],
 )
-async def test_malformed_session_id_gets_consuls_error(served: Served, identity: str, error: str) -> None:
-    response = await served.get(f"/v1/session/info/{identity}")
+async def test_malformed_session_id_gets_consuls_error(consul: Served, identity: str, error: str) -> None:
+    response = await consul.get(f"/v1/session/info/{identity}")
     assert (response.status, response.text) == (
         (400, f"failed session lookup: index error: {error}") if error else (200, "[]")
     )

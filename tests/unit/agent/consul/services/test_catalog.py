@@ -36,10 +36,10 @@ SECOND = {"Node": "ext-2", "Address": "10.9.0.2", "Service": {"Service": "web", 
 
 
 @pytest.fixture
-async def catalog(served: Served) -> Served:
+async def catalog(consul: Served) -> Served:
     for body in (EXTERNAL, SECOND):
-        assert (await served.put("/v1/catalog/register", body)).json is True
-    return served
+        assert (await consul.put("/v1/catalog/register", body)).json is True
+    return consul
 
 
 def without_indexes(document: dict[str, Any]) -> dict[str, Any]:
@@ -81,20 +81,20 @@ async def test_catalog_service_has_consuls_fields(catalog: Served) -> None:
     ],
 )
 async def test_invalid_weights_and_ports_of_an_external_service_are_ignored(
-    served: Served, given: dict[str, object], shown: dict[str, int]
+    consul: Served, given: dict[str, object], shown: dict[str, int]
 ) -> None:
     body = {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}}
-    assert (await served.put("/v1/catalog/register", body)).json is True
-    (instance,) = (await served.get("/v1/catalog/service/a")).json
+    assert (await consul.put("/v1/catalog/register", body)).json is True
+    (instance,) = (await consul.get("/v1/catalog/service/a")).json
     assert (instance["ServiceWeights"], instance["ServicePort"]) == (shown, 0)
 
 
-async def test_invalid_port_of_a_tagged_address_is_ignored(served: Served) -> None:
+async def test_invalid_port_of_a_tagged_address_is_ignored(consul: Served) -> None:
     service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
     assert (
-        await served.put("/v1/catalog/register", {"Node": "ext", "Address": "10.0.0.9", "Service": service})
+        await consul.put("/v1/catalog/register", {"Node": "ext", "Address": "10.0.0.9", "Service": service})
     ).json is True
-    (instance,) = (await served.get("/v1/catalog/service/a")).json
+    (instance,) = (await consul.get("/v1/catalog/service/a")).json
     assert instance["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
 
 
@@ -108,8 +108,8 @@ async def test_invalid_port_of_a_tagged_address_is_ignored(served: Served) -> No
         (Location(zone="2", region="eu"), "?filter=Service.Locality.Region+==+eu", "cb"),
     ],
 )
-async def test_health_results_are_sorted_by_locality(served: Served, here: Location, query: str, order: str) -> None:
-    served.agent.here = here
+async def test_health_results_are_sorted_by_locality(consul: Served, here: Location, query: str, order: str) -> None:
+    consul.agent.here = here
     localities: dict[str, dict[str, str]] = {
         "a": {},
         "b": {"Region": "eu", "Zone": "1"},
@@ -118,33 +118,33 @@ async def test_health_results_are_sorted_by_locality(served: Served, here: Locat
     }
     for name, locality in localities.items():
         body = {"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Locality": locality}}
-        assert (await served.put("/v1/catalog/register", body)).json is True
-    entries = (await served.get(f"/v1/health/service/web{query}")).json
+        assert (await consul.put("/v1/catalog/register", body)).json is True
+    entries = (await consul.get(f"/v1/health/service/web{query}")).json
     assert "".join(entry["Node"]["Node"] for entry in entries) == order
 
 
-async def test_node_locality_is_stored(served: Served) -> None:
+async def test_node_locality_is_stored(consul: Served) -> None:
     locality = {"Region": "eu", "Zone": "a"}
     assert (
-        await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
+        await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
     ).json is True
-    (node,) = (await served.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
+    (node,) = (await consul.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
     assert node["Locality"] == locality
     change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.9", "Locality": {"Region": "us"}}}}]
-    assert (await served.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
+    assert (await consul.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
 
 
-async def test_service_socket_path_and_locality_are_stored(served: Served) -> None:
+async def test_service_socket_path_and_locality_are_stored(consul: Served) -> None:
     locality = {"Region": "eu", "Zone": "a"}
     body = {
         "Node": "x",
         "Address": "10.0.0.9",
         "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": locality},
     }
-    assert (await served.put("/v1/catalog/register", body)).json is True
-    (service,) = (await served.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
+    assert (await consul.put("/v1/catalog/register", body)).json is True
+    (service,) = (await consul.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
     assert (service["ServiceSocketPath"], service["ServiceLocality"]) == ("/run/a", locality)
-    service = (await served.get("/v1/catalog/node/x")).json["Services"]["a"]
+    service = (await consul.get("/v1/catalog/node/x")).json["Services"]["a"]
     assert (service["SocketPath"], service["Locality"]) == ("/run/a", locality)
 
 
@@ -162,34 +162,34 @@ async def test_service_socket_path_and_locality_are_stored(served: Served) -> No
     ],
 )
 async def test_check_type_is_derived_from_its_definition(
-    served: Served, definition: dict[str, object], kind: str
+    consul: Served, definition: dict[str, object], kind: str
 ) -> None:
     for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
         check = {"Name": name, "Type": given, "Definition": definition}
         assert (
-            await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})
+            await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})
         ).json is True
-        assert (await served.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
+        assert (await consul.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
 
 
-async def test_check_definition_may_have_unknown_fields(served: Served) -> None:
+async def test_check_definition_may_have_unknown_fields(consul: Served) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
-    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
-    (stored,) = (await served.get("/v1/health/node/x")).json
+    assert (await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
+    (stored,) = (await consul.get("/v1/health/node/x")).json
     assert stored["Definition"] == {"TCP": "x:1"}
 
 
-async def test_last_duplicate_check_wins(served: Served) -> None:
+async def test_last_duplicate_check_wins(consul: Served) -> None:
     checks = [{"CheckID": "a", "Definition": {"TCP": "x:1"}}, {"CheckID": "a", "Status": "passing"}]
-    assert (await served.put("/v1/catalog/register", {"Node": "n", "Address": "h", "Checks": checks})).status == 200
-    (check,) = (await served.get("/v1/health/node/n")).json
+    assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "h", "Checks": checks})).status == 200
+    (check,) = (await consul.get("/v1/health/node/n")).json
     assert (check["Status"], check["Definition"]) == ("passing", {})
 
 
-async def test_long_output_is_truncated(served: Served) -> None:
+async def test_long_output_is_truncated(consul: Served) -> None:
     check = {"CheckID": "c", "Output": "x" * 20_000}
-    assert (await served.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
-    assert len((await served.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
+    assert (await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
+    assert len((await consul.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
 
 
 async def test_health_shows_the_nodes_checks_first(catalog: Served) -> None:
@@ -241,12 +241,12 @@ async def test_passing_parameter_excludes_unhealthy_instances(catalog: Served, p
 @pytest.mark.parametrize(
     ("status", "shown"), [("", "critical"), ("critical", "critical"), ("Passing", "warning"), ("up", "warning")]
 )
-async def test_undefined_check_status_is_never_passing(served: Served, status: str, shown: str) -> None:
+async def test_undefined_check_status_is_never_passing(consul: Served, status: str, shown: str) -> None:
     check = {"Name": "c", "ServiceID": "web", "Status": status}
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "web"}, "Check": check}
-    assert (await served.put("/v1/catalog/register", body)).status == 200
-    assert [row["Status"] for row in (await served.get("/v1/health/checks/web")).json] == [shown]
-    assert (await served.get("/v1/health/service/web?passing")).json == []
+    assert (await consul.put("/v1/catalog/register", body)).status == 200
+    assert [row["Status"] for row in (await consul.get("/v1/health/checks/web")).json] == [shown]
+    assert (await consul.get("/v1/health/service/web?passing")).json == []
 
 
 async def test_query_backend_header_is_streaming_only_for_unsorted_cached_reads(catalog: Served) -> None:
@@ -266,10 +266,10 @@ async def test_node_is_found_by_name_id_or_id_prefix(catalog: Served) -> None:
     assert (await catalog.get("/v1/catalog/node-services/unknown")).json == {"Node": None, "Services": None}
 
 
-async def test_node_without_services_has_null_services_unless_filtered(served: Served) -> None:
-    assert (await served.put("/v1/catalog/register", {"Node": "bare", "Address": "10.0.0.9"})).json is True
+async def test_node_without_services_has_null_services_unless_filtered(consul: Served) -> None:
+    assert (await consul.put("/v1/catalog/register", {"Node": "bare", "Address": "10.0.0.9"})).json is True
     for query, services in (("", None), ("?filter=Port+==+1", [])):
-        entry = (await served.get(f"/v1/catalog/node-services/bare{query}")).json
+        entry = (await consul.get(f"/v1/catalog/node-services/bare{query}")).json
         assert (entry["Node"]["Node"], entry["Services"]) == ("bare", services)
 
 
@@ -301,14 +301,14 @@ async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> No
         assert await ids(kind) == left
 
 
-async def test_instances_of_a_node_are_sorted_by_lowercase_id(served: Served) -> None:
+async def test_instances_of_a_node_are_sorted_by_lowercase_id(consul: Served) -> None:
     for name in ("B", "c", "a"):
         body = {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}}
-        assert (await served.put("/v1/catalog/register", body)).json is True
+        assert (await consul.put("/v1/catalog/register", body)).json is True
     ids = ["a", "B", "c"]
-    assert list((await served.get("/v1/catalog/node/x")).json["Services"]) == ids
-    assert [row["ServiceID"] for row in (await served.get("/v1/catalog/service/web")).json] == ids
-    assert [row["Service"]["ID"] for row in (await served.get("/v1/health/service/web")).json] == ids
+    assert list((await consul.get("/v1/catalog/node/x")).json["Services"]) == ids
+    assert [row["ServiceID"] for row in (await consul.get("/v1/catalog/service/web")).json] == ids
+    assert [row["Service"]["ID"] for row in (await consul.get("/v1/health/service/web")).json] == ids
 
 
 async def test_ambiguous_node_id_prefix_matches_nothing(catalog: Served) -> None:
@@ -382,10 +382,10 @@ async def test_each_spelling_of_a_service_name_has_its_own_tags(catalog: Served)
 
 
 async def test_deregistration_distinguishes_missing_from_forbidden(catalog: Served) -> None:
-    world = catalog.cluster.world
-    world.done(AclBootstrap("root", b"\2" * 32))
-    world.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))
-    world.done(AclPutToken("anonymous", b"", ("see",)))
+    state = catalog.cluster.state
+    state.done(AclBootstrap("root", b"\2" * 32))
+    state.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))
+    state.done(AclPutToken("anonymous", b"", ("see",)))
     for what, status, text in (
         ({"ServiceID": "web-1"}, 403, "lacks permission 'service:write'"),
         ({"ServiceID": "x"}, 404, "Unknown service 'x'"),
@@ -441,8 +441,8 @@ async def test_connect_endpoints_list_proxies(catalog: Served) -> None:
         ),
     ],
 )
-async def test_invalid_catalog_registrations_get_consuls_errors(served: Served, body: object, text: str) -> None:
-    response = await served.put("/v1/catalog/register", body)
+async def test_invalid_catalog_registrations_get_consuls_errors(consul: Served, body: object, text: str) -> None:
+    response = await consul.put("/v1/catalog/register", body)
     assert response.status >= 400
     assert response.text == text
 
@@ -458,9 +458,9 @@ async def test_invalid_catalog_registrations_get_consuls_errors(served: Served, 
         ({"Kind": "mesh-gateway"}, ["Port must be non-zero for a mesh-gateway"]),
     ],
 )
-async def test_invalid_proxies_are_refused(served: Served, service: dict[str, Any], errors: list[str]) -> None:
+async def test_invalid_proxies_are_refused(consul: Served, service: dict[str, Any], errors: list[str]) -> None:
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "p", **service}}
-    first, *lines = (await served.put("/v1/catalog/register", body)).text.rstrip().split("\n")
+    first, *lines = (await consul.put("/v1/catalog/register", body)).text.rstrip().split("\n")
     assert first == f"{len(errors)} error{'s' * (len(errors) > 1)} occurred:"
     assert all(error in line for error, line in zip(errors, lines, strict=True))
 
@@ -469,9 +469,9 @@ async def test_node_without_an_agent_may_get_another_id(catalog: Served) -> None
     other = {**EXTERNAL, "ID": ID.replace("1", "2")}
     assert (await catalog.put("/v1/catalog/register", other)).json is True
     assert (await catalog.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
-    world = catalog.cluster.world
-    world.done(Register("here", "10.0.0.1", "id-1"))
-    world.done(SetNodeStatus(world.term, (NodeStatus("here", "passing"),)))
+    state = catalog.cluster.state
+    state.done(Register("here", "10.0.0.1", "id-1"))
+    state.done(SetNodeStatus(state.term, (NodeStatus("here", "passing"),)))
     response = await catalog.put(
         "/v1/catalog/register", {"Node": "here", "Address": "10.0.0.2", "ID": ID.replace("1", "3")}
     )
@@ -511,7 +511,7 @@ async def test_coordinates_are_updated_and_listed(catalog: Served) -> None:
 
 
 @pytest.mark.parametrize("how", ["", "&index=1&wait=10ms", "&cached", "&stale"])
-async def test_filtered_service_list_is_empty_without_matches(served: Served, how: str) -> None:
-    response = await served.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
+async def test_filtered_service_list_is_empty_without_matches(consul: Served, how: str) -> None:
+    response = await consul.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
     assert (response.status, response.json) == (200, {})
     assert response.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")

@@ -11,21 +11,21 @@ from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
 
 
-async def register(served: Served, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
-    response = await served.put("/v1/catalog/register", {"Node": node, "Address": address, **fields})
+async def register(consul: Served, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
+    response = await consul.put("/v1/catalog/register", {"Node": node, "Address": address, **fields})
     assert response.status == 200, response
 
 
-async def test_session_check_follows_its_session(served: Served) -> None:
+async def test_session_check_follows_its_session(consul: Served) -> None:
     async def state() -> tuple[str, str]:
-        (check,) = (await served.get("/v1/health/node/e")).json
+        (check,) = (await consul.get("/v1/health/node/e")).json
         assert check["Definition"] == {"SessionName": "s"}
         return check["Status"], check["Output"]
 
-    await register(served, Check={"CheckID": "c", "Name": "c", "Type": "session", "Definition": {"SessionName": "s"}})
-    session = await served.session(Node="e", Name="s", NodeChecks=["c"])
+    await register(consul, Check={"CheckID": "c", "Name": "c", "Type": "session", "Definition": {"SessionName": "s"}})
+    session = await consul.session(Node="e", Name="s", NodeChecks=["c"])
     assert await state() == ("passing", f"Session '{session}' in force")
-    await served.put(f"/v1/session/destroy/{session}")
+    await consul.put(f"/v1/session/destroy/{session}")
     assert await state() == ("critical", f"Session '{session}' is invalid")
 
 
@@ -45,19 +45,19 @@ async def test_session_check_follows_its_session(served: Served) -> None:
         ("health/state/any?", []),
     ],
 )
-async def test_peer_has_none_of_the_local_catalog(served: Served, target: str, empty: object) -> None:
-    await register(served, Service={"Service": "web"}, Check={"Name": "c", "ServiceID": "web"})
-    assert (await served.get(f"/v1/{target}peer=")).json != empty
-    assert (await served.get(f"/v1/{target}peer=other")).json == empty
+async def test_peer_has_none_of_the_local_catalog(consul: Served, target: str, empty: object) -> None:
+    await register(consul, Service={"Service": "web"}, Check={"Name": "c", "ServiceID": "web"})
+    assert (await consul.get(f"/v1/{target}peer=")).json != empty
+    assert (await consul.get(f"/v1/{target}peer=other")).json == empty
 
 
-async def test_service_read_from_the_agent_can_be_written_in_a_transaction(served: Served) -> None:
-    await served.put("/v1/agent/service/register", {"Name": "web", "Port": 80})
-    service = (await served.get("/v1/agent/service/web")).json
+async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consul: Served) -> None:
+    await consul.put("/v1/agent/service/register", {"Name": "web", "Port": 80})
+    service = (await consul.get("/v1/agent/service/web")).json
     assert service["ContentHash"]
-    response = await served.put("/v1/txn", [{"Service": {"Verb": "set", "Node": "here", "Service": service}}])
+    response = await consul.put("/v1/txn", [{"Service": {"Verb": "set", "Node": "here", "Service": service}}])
     assert response.status == 200, response
-    assert (await served.get("/v1/catalog/service/web")).json[0]["ServicePort"] == 80
+    assert (await consul.get("/v1/catalog/service/web")).json[0]["ServicePort"] == 80
 
 
 @pytest.mark.parametrize(
@@ -70,12 +70,12 @@ async def test_service_read_from_the_agent_can_be_written_in_a_transaction(serve
     ],
 )
 async def test_default_of_the_named_ports_becomes_the_port(
-    served: Served, fields: dict[str, object], port: int
+    consul: Served, fields: dict[str, object], port: int
 ) -> None:
-    await register(served, Service={"Service": "web", **fields})
-    assert (await served.get("/v1/catalog/service/web")).json[0]["ServicePort"] == port
-    assert (await served.put("/v1/agent/service/register", {"Name": "web", **fields})).status == 200
-    assert (await served.get("/v1/agent/service/web")).json["Port"] == port
+    await register(consul, Service={"Service": "web", **fields})
+    assert (await consul.get("/v1/catalog/service/web")).json[0]["ServicePort"] == port
+    assert (await consul.put("/v1/agent/service/register", {"Name": "web", **fields})).status == 200
+    assert (await consul.get("/v1/agent/service/web")).json["Port"] == port
 
 
 @pytest.mark.parametrize(
@@ -86,33 +86,33 @@ async def test_default_of_the_named_ports_becomes_the_port(
         {"Address": "10.0.0.9"},
     ],
 )
-async def test_moved_instance_wakes_the_list_of_checks(served: Served, move: dict[str, object]) -> None:
-    await register(served, Service={"Service": "web", "Port": 81}, Check={"Name": "c", "ServiceID": "web"})
-    index = (await served.get("/v1/health/state/any")).index
-    await register(served, **move)
-    assert (await served.get(f"/v1/health/state/any?index={index}&wait=5s")).index > index
+async def test_moved_instance_wakes_the_list_of_checks(consul: Served, move: dict[str, object]) -> None:
+    await register(consul, Service={"Service": "web", "Port": 81}, Check={"Name": "c", "ServiceID": "web"})
+    index = (await consul.get("/v1/health/state/any")).index
+    await register(consul, **move)
+    assert (await consul.get(f"/v1/health/state/any?index={index}&wait=5s")).index > index
 
 
-async def test_filtered_services_include_consul_and_respect_node_meta(served: Served) -> None:
-    await register(served, "a", NodeMeta={"rack": "1"}, Service={"Service": "web", "Tags": ["a"]})
-    await register(served, "b", Service={"Service": "web", "Tags": ["b"]})
+async def test_filtered_services_include_consul_and_respect_node_meta(consul: Served) -> None:
+    await register(consul, "a", NodeMeta={"rack": "1"}, Service={"Service": "web", "Tags": ["a"]})
+    await register(consul, "b", Service={"Service": "web", "Tags": ["b"]})
     everything = "/v1/catalog/services?filter=" + quote("ServicePort != 1")
-    assert (await served.get(everything)).json == {"consul": [], "web": ["a", "b"]}
-    assert (await served.get(f"{everything}&node-meta=rack:1")).json == {"web": ["a"]}
+    assert (await consul.get(everything)).json == {"consul": [], "web": ["a", "b"]}
+    assert (await consul.get(f"{everything}&node-meta=rack:1")).json == {"web": ["a"]}
 
 
 @pytest.mark.parametrize(
     "target", ["catalog/nodes?near=_agent", "health/state/any?node-meta=a:b", "catalog/services?filter=ServicePort==1"]
 )
 async def test_reads_after_a_long_wait_get_a_new_deadline(
-    served: Served, target: str, monkeypatch: pytest.MonkeyPatch
+    consul: Served, target: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await register(served, Service={"Service": "web"})
-    index = served.cluster.world.index
-    waiter = asyncio.create_task(served.get(f"/v1/{target}&index={index}"))
-    await eventually(lambda: served.requests.waiting > 0)
+    await register(consul, Service={"Service": "web"})
+    index = consul.cluster.state.index
+    waiter = asyncio.create_task(consul.get(f"/v1/{target}&index={index}"))
+    await eventually(lambda: consul.requests.waiting > 0)
     later = SimpleNamespace(monotonic=lambda: time.monotonic() + 60)
     for module in ("consul.caller", "requests.dispatch"):
         monkeypatch.setattr(f"coordd_agent.{module}.time", later)
-    await register(served, "new", Service={"Service": "api"}, Check={"Name": "c"})
+    await register(consul, "new", Service={"Service": "api"}, Check={"Name": "c"})
     assert (await waiter).status == 200

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import hashlib
 import socket
 from collections.abc import AsyncIterator
 
@@ -21,59 +20,60 @@ from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import secret_hash
 
 
-def reads(served: Served) -> int:
-    return sum(isinstance(body, Read) for body in served.cluster.proxy.bodies)
+def reads(consul: Served) -> int:
+    return sum(isinstance(body, Read) for body in consul.cluster.proxy.bodies)
 
 
-async def test_concurrent_callers_share_one_read_and_its_reply(served: Served) -> None:
-    await served.cluster.apply(KvPut("a", b"1"))
-    first = await served.get("/v1/kv/a")
-    before = reads(served)
-    replies = await asyncio.gather(*(served.get("/v1/kv/a") for _ in range(50)))
+async def test_concurrent_callers_share_one_read_and_its_reply(consul: Served) -> None:
+    await consul.cluster.apply(KvPut("a", b"1"))
+    first = await consul.get("/v1/kv/a")
+    before = reads(consul)
+    replies = await asyncio.gather(*(consul.get("/v1/kv/a") for _ in range(50)))
     assert replies == [first] * 50
-    assert reads(served) == before + 1
+    assert reads(consul) == before + 1
 
 
-async def test_shared_reply_is_not_shown_to_another_token(served: Served) -> None:
-    await served.cluster.apply(KvPut("a", b"secret"))
-    await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+async def test_shared_reply_is_not_shown_to_another_token(consul: Served) -> None:
+    await consul.cluster.apply(KvPut("a", b"secret"))
+    await consul.cluster.apply(AclBootstrap("root", secret_hash("root")))
     for _ in range(3):
-        assert (await served.get("/v1/kv/a", **{"X-Consul-Token": "root"})).status == 200
-        assert (await served.get("/v1/kv/a", Authorization="Bearer root")).status == 200
-        assert (await served.get("/v1/kv/a")).status == 403
-        assert (await served.get("/v1/kv/a", **{"X-Consul-Token": "other"})).status == 403
+        assert (await consul.get("/v1/kv/a", **{"X-Consul-Token": "root"})).status == 200
+        assert (await consul.get("/v1/kv/a", Authorization="Bearer root")).status == 200
+        assert (await consul.get("/v1/kv/a")).status == 403
+        assert (await consul.get("/v1/kv/a", **{"X-Consul-Token": "other"})).status == 403
 
 
-async def test_error_is_returned_each_time_until_its_cause_is_gone(served: Served) -> None:
-    await served.get("/v1/kv/a")
-    served.cluster.proxy.error = NoLeaderError("gone")
+async def test_error_is_returned_each_time_until_its_cause_is_gone(consul: Served) -> None:
+    await consul.get("/v1/kv/a")
+    consul.cluster.proxy.error = NoLeaderError("gone")
     for _ in range(2):
-        response = await served.get("/v1/kv/a")
+        response = await consul.get("/v1/kv/a")
         assert (response.status, response.text) == (500, "No cluster leader")
-    served.cluster.proxy.error = None
-    assert (await served.get("/v1/kv/a")).status == 404
+    consul.cluster.proxy.error = None
+    assert (await consul.get("/v1/kv/a")).status == 404
 
 
-async def test_read_plans_expire(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_plans_expire(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 0.01)
     for number in range(20):
-        await served.get(f"/v1/kv/{number}")
+        await consul.get(f"/v1/kv/{number}")
     await asyncio.sleep(0.05)
-    assert not served.application._plans._plans
+    assert not consul.application._plans._plans
 
 
-async def test_reply_is_encoded_once_for_all_woken_waiters(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    await served.cluster.apply(KvPut("a", b"1"))
-    index = served.cluster.world.index
+async def test_reply_is_encoded_once_for_all_woken_waiters(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    await consul.cluster.apply(KvPut("a", b"1"))
+    index = consul.cluster.state.index
     targets = [f"/v1/kv/a?index={index}&wait={wait}m" for wait in range(1, 31)] + [f"/v1/kv/a?raw&index={index}"]
-    waiting = [asyncio.ensure_future(served.get(target)) for target in targets]
-    await eventually(lambda: served.requests.waiting == len(targets))
+    waiting = [asyncio.ensure_future(consul.get(target)) for target in targets]
+    await eventually(lambda: consul.requests.waiting == len(targets))
     written: list[object] = []
     write = replies.from_answer
     monkeypatch.setattr(replies, "from_answer", lambda *given, **named: written.append(given) or write(*given, **named))
-    await served.cluster.apply(KvPut("a", b"2"))
+    await consul.cluster.apply(KvPut("a", b"2"))
     responses = await asyncio.gather(*waiting)
     assert len(written) == 2
     assert [response.json[0]["Value"] for response in responses[:-1]] == ["Mg=="] * 30
@@ -125,19 +125,19 @@ async def connections(application: Application, count: int = 1) -> AsyncIterator
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_repeated_request_skips_the_parser_and_gets_current_data(served: Served, parsed: list[bytes]) -> None:
-    async with connections(served.application, 2) as both:
+async def test_repeated_request_skips_the_parser_and_gets_current_data(consul: Served, parsed: list[bytes]) -> None:
+    async with connections(consul.application, 2) as both:
         for value in (b"1", b"2", b"3", b"4"):
-            await served.cluster.apply(KvPut("a", value))
+            await consul.cluster.apply(KvPut("a", value))
             for wire in both:
                 assert await wire.ask(READ) == (200, value)
     assert parsed == [READ] * 2
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: Served, parsed: list[bytes]) -> None:
-    await served.cluster.apply(KvPut("a", b"1"))
-    async with connections(served.application) as (wire,):
+async def test_remainder_of_another_request_is_not_parsed_as_a_request(consul: Served, parsed: list[bytes]) -> None:
+    await consul.cluster.apply(KvPut("a", b"1"))
+    async with connections(consul.application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
         assert parsed == [READ]
@@ -145,15 +145,15 @@ async def test_remainder_of_another_request_is_not_parsed_as_a_request(served: S
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_default_token_change_applies_to_repeated_requests(served: Served) -> None:
+async def test_default_token_change_applies_to_repeated_requests(consul: Served) -> None:
     token = ["root"]
-    await served.cluster.apply(KvPut("a", b"1"))
-    await served.cluster.apply(AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    await consul.cluster.apply(KvPut("a", b"1"))
+    await consul.cluster.apply(AclBootstrap("root", secret_hash("root")))
 
     async def never_called(token: str) -> None:
         raise AssertionError
 
-    application = Application(served.agent, served.requests, never_called, never_called, Routes(), lambda: token[0])  # type: ignore[arg-type]
+    application = Application(consul.agent, consul.requests, never_called, never_called, Routes(), lambda: token[0])  # type: ignore[arg-type]
     async with connections(application) as (wire,):
         for _ in range(3):
             assert await wire.ask(READ) == (200, b"1")
@@ -162,9 +162,9 @@ async def test_default_token_change_applies_to_repeated_requests(served: Served)
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_long_request_is_not_cached(served: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_request_is_not_cached(consul: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "MAX_CACHED_REQUEST_BYTES", len(READ) - 1)
-    async with connections(served.application) as (wire,):
+    async with connections(consul.application) as (wire,):
         for _ in range(3):
             await wire.ask(READ)
     assert parsed == [READ] * 3
@@ -195,10 +195,10 @@ class _StalledTransport(asyncio.Transport):
         return False
 
 
-async def test_each_unread_reply_counts_against_the_memory_quota(served: Served) -> None:
+async def test_each_unread_reply_counts_against_the_memory_quota(consul: Served) -> None:
     memory, size = protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
-    await served.cluster.apply(KvPut("a", bytes(size)))
-    first, second = (_StalledTransport(Connection(served.application, 60.0, memory=memory)) for _ in range(2))
+    await consul.cluster.apply(KvPut("a", bytes(size)))
+    first, second = (_StalledTransport(Connection(consul.application, 60.0, memory=memory)) for _ in range(2))
     for _ in range(3):
         for transport in (first, second):
             await transport.ask()

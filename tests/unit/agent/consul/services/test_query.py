@@ -10,35 +10,35 @@ from tests.unit.agent.consul.served import Got, Served
 
 
 @pytest.fixture
-def with_instances(served: Served) -> Served:
+def with_instances(consul: Served) -> Served:
     """Register a passing, a warning and a critical instance of `web`."""
     statuses: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
     for number, status in enumerate(statuses, start=1):
         service = ServiceDefinition(f"web{number}", "web", ("all", f"t{number}"), port=number)
         check = CheckDefinition(f"c{number}", "check", status, service.id)
-        served.cluster.world.done(Register(f"n{number}", f"10.0.0.{number}", services=(service,), checks=(check,)))
-    return served
+        consul.cluster.state.done(Register(f"n{number}", f"10.0.0.{number}", services=(service,), checks=(check,)))
+    return consul
 
 
-async def post(served: Served, name: str = "q", **service: object) -> Got:
-    return await served.ask("POST", "/v1/query", {"Name": name, "Service": {"Service": "web", **service}})
+async def post(consul: Served, name: str = "q", **service: object) -> Got:
+    return await consul.ask("POST", "/v1/query", {"Name": name, "Service": {"Service": "web", **service}})
 
 
-async def ports(served: Served, name: str, options: str = "") -> list[int]:
-    response = await served.get(f"/v1/query/{name}/execute{options}")
+async def ports(consul: Served, name: str, options: str = "") -> list[int]:
+    response = await consul.get(f"/v1/query/{name}/execute{options}")
     assert response.status == 200, response
     return sorted(entry["Service"]["Port"] for entry in response.json["Nodes"])
 
 
-async def test_query_is_returned_as_stored(served: Served) -> None:
+async def test_query_is_returned_as_stored(consul: Served) -> None:
     given: dict[str, Any] = {
         "Name": "q",
         "Service": {"Service": "web", "Tags": ["a", "!b"], "OnlyPassing": True, "NodeMeta": {"rack": "1"}},
         "DNS": {"TTL": "10s"},
     }
-    query_id = (await served.ask("POST", "/v1/query", given)).json["ID"]
-    (shown,) = (await served.get("/v1/query")).json
-    assert shown == (await served.get(f"/v1/query/{query_id}")).json[0]
+    query_id = (await consul.ask("POST", "/v1/query", given)).json["ID"]
+    (shown,) = (await consul.get("/v1/query")).json
+    assert shown == (await consul.get(f"/v1/query/{query_id}")).json[0]
     assert (shown["ID"], shown["Name"], shown["DNS"]) == (query_id, "q", {"TTL": "10s"})
     assert shown["Service"] == given["Service"] | {
         "Failover": {"NearestN": 0, "Datacenters": None},
@@ -49,27 +49,27 @@ async def test_query_is_returned_as_stored(served: Served) -> None:
     }
 
 
-async def test_query_token_is_not_validated_without_acls(served: Served) -> None:
-    response = await served.ask("POST", "/v1/query", {"Name": "q", "Token": "any", "Service": {"Service": "web"}})
+async def test_query_token_is_not_validated_without_acls(consul: Served) -> None:
+    response = await consul.ask("POST", "/v1/query", {"Name": "q", "Token": "any", "Service": {"Service": "web"}})
     assert response.status == 200, response
 
 
-async def test_query_is_replaced_and_deleted(served: Served) -> None:
-    path = f"/v1/query/{(await post(served)).json['ID']}"
-    replaced = await served.put(path, {"Name": "q", "Service": {"Service": "db"}})
+async def test_query_is_replaced_and_deleted(consul: Served) -> None:
+    path = f"/v1/query/{(await post(consul)).json['ID']}"
+    replaced = await consul.put(path, {"Name": "q", "Service": {"Service": "db"}})
     assert (replaced.status, replaced.body) == (200, b"")
-    assert (await served.get(path)).json[0]["Service"]["Service"] == "db"
-    assert (await served.ask("DELETE", path)).status == 200
-    response = await served.get(path)
+    assert (await consul.get(path)).json[0]["Service"]["Service"] == "db"
+    assert (await consul.ask("DELETE", path)).status == 200
+    response = await consul.get(path)
     assert (response.status, response.text) == (404, "Query not found")
-    assert "non-existent" in (await served.ask("DELETE", path)).text
+    assert "non-existent" in (await consul.ask("DELETE", path)).text
 
 
-async def test_blocking_query_wakes_on_deletion(served: Served) -> None:
-    path = f"/v1/query/{(await post(served)).json['ID']}"
-    waiting = asyncio.create_task(served.get(f"{path}?index={(await served.get(path)).index}&wait=1m"))
+async def test_blocking_query_wakes_on_deletion(consul: Served) -> None:
+    path = f"/v1/query/{(await post(consul)).json['ID']}"
+    waiting = asyncio.create_task(consul.get(f"{path}?index={(await consul.get(path)).index}&wait=1m"))
     await asyncio.sleep(0)
-    assert (await served.ask("DELETE", path)).status == 200
+    assert (await consul.ask("DELETE", path)).status == 200
     response = await asyncio.wait_for(waiting, 60)
     assert (response.status, response.text) == (404, "Query not found")
 
@@ -153,45 +153,45 @@ async def test_template_is_rendered(with_instances: Served) -> None:
         ({"Name": "x", "Token": "<hidden>", "Service": {"Service": "web"}}, "Bad Token '<hidden>'"),
     ],
 )
-async def test_invalid_query_is_refused(served: Served, given: dict[str, Any], text: str) -> None:
-    await post(served)
-    response = await served.ask("POST", "/v1/query", given)
+async def test_invalid_query_is_refused(consul: Served, given: dict[str, Any], text: str) -> None:
+    await post(consul)
+    response = await consul.ask("POST", "/v1/query", given)
     assert response.status == 500
     assert text in response.text
 
 
-async def test_template_names_are_unique(served: Served) -> None:
+async def test_template_names_are_unique(consul: Served) -> None:
     for name, error in (
         ("geo-", "name 'geo-' aliases an existing query name"),
         ("", "a query template with an empty name"),
     ):
         given = {"Name": name, "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
-        assert (await served.ask("POST", "/v1/query", given)).status == 200
-        response = await served.ask("POST", "/v1/query", given)
+        assert (await consul.ask("POST", "/v1/query", given)).status == 200
+        response = await consul.ask("POST", "/v1/query", given)
         assert (response.status, error in response.text) == (500, True), response
 
 
-async def test_template_cannot_be_executed_by_id(served: Served) -> None:
+async def test_template_cannot_be_executed_by_id(consul: Served) -> None:
     given = {"Name": "geo-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "web"}}
-    query_id = (await served.ask("POST", "/v1/query", given)).json["ID"]
+    query_id = (await consul.ask("POST", "/v1/query", given)).json["ID"]
     for what in ("execute", "explain"):
-        response = await served.get(f"/v1/query/{query_id}/{what}")
+        response = await consul.get(f"/v1/query/{query_id}/{what}")
         assert (response.status, response.headers.get("x-consul-knownleader")) == (500, "false")
 
 
-async def test_body_is_validated_before_the_id(served: Served) -> None:
-    assert (await served.put("/v1/query/x", [])).status == 400
+async def test_body_is_validated_before_the_id(consul: Served) -> None:
+    assert (await consul.put("/v1/query/x", [])).status == 400
 
 
-async def test_empty_body_is_not_a_definition(served: Served) -> None:
-    query_id = (await post(served)).json["ID"]
-    response = await served.put(f"/v1/query/{query_id}")
+async def test_empty_body_is_not_a_definition(consul: Served) -> None:
+    query_id = (await post(consul)).json["ID"]
+    response = await consul.put(f"/v1/query/{query_id}")
     assert (response.status, response.text) == (500, "Invalid prepared query: Must be bound to a session")
 
 
 @pytest.mark.parametrize(("path", "methods"), [("q", "GET,PUT,DELETE"), ("q/execute", "GET"), ("q/explain", "GET")])
-async def test_allow_header_lists_options_only_for_an_options_request(served: Served, path: str, methods: str) -> None:
-    refused, options = [await served.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
+async def test_allow_header_lists_options_only_for_an_options_request(consul: Served, path: str, methods: str) -> None:
+    refused, options = [await consul.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
     assert (refused.status, refused.headers["allow"]) == (405, methods)
     assert (options.status, options.headers["allow"], options.json) == (200, f"OPTIONS,{methods}", {})
 
@@ -211,8 +211,8 @@ async def test_allow_header_lists_options_only_for_an_options_request(served: Se
         ),
     ],
 )
-async def test_invalid_query_reads_get_consuls_errors(served: Served, target: str, status: int, text: str) -> None:
-    await post(served)
-    response = await served.get(target)
+async def test_invalid_query_reads_get_consuls_errors(consul: Served, target: str, status: int, text: str) -> None:
+    await post(consul)
+    response = await consul.get(target)
     assert response.status == status
     assert text in response.text

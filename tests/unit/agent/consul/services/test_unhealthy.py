@@ -22,8 +22,8 @@ def check(status: str, service: str = "", id: str = "alive", notes: str = "") ->
     return CheckDefinition(f"{id}:{service}", "", status, service, notes=notes)
 
 
-async def services(served: Served) -> dict[str, tuple[str, int, int]]:
-    rows = (await served.get("/v1/coordd/troubles")).json["Services"]
+async def services(consul: Served) -> dict[str, tuple[str, int, int]]:
+    rows = (await consul.get("/v1/coordd/troubles")).json["Services"]
     return {row["Name"]: (row["Status"], row["Serving"], row["Instances"]) for row in rows}
 
 
@@ -35,79 +35,79 @@ def ignore_troubles(request: Request) -> Request | None:
 
 
 @pytest.fixture(params=[True, False], ids=["servers of this version", "of an earlier one"])
-async def served(cluster: UnitCluster, request: pytest.FixtureRequest) -> Served:
+async def consul(cluster: UnitCluster, request: pytest.FixtureRequest) -> Served:
     cluster.proxy.on_request = None if request.param else ignore_troubles
     return Served(cluster)
 
 
-async def test_service_is_down_only_if_none_of_its_instances_serves(served: Served) -> None:
-    await served.cluster.apply(on("n1", "web", check("critical", "web")))
-    await served.cluster.apply(on("n1", "well", check("passing", "well")))
-    assert await services(served) == {"web": ("critical", 0, 1)}
-    await served.cluster.apply(on("n2", "web", check("passing", "web")))
-    assert await services(served) == {"web": ("warning", 1, 2)}
-    await served.cluster.apply(on("n1", "web", check("warning", "web")))
-    assert await services(served) == {"web": ("warning", 2, 2)}
+async def test_service_is_down_only_if_none_of_its_instances_serves(consul: Served) -> None:
+    await consul.cluster.apply(on("n1", "web", check("critical", "web")))
+    await consul.cluster.apply(on("n1", "well", check("passing", "well")))
+    assert await services(consul) == {"web": ("critical", 0, 1)}
+    await consul.cluster.apply(on("n2", "web", check("passing", "web")))
+    assert await services(consul) == {"web": ("warning", 1, 2)}
+    await consul.cluster.apply(on("n1", "web", check("warning", "web")))
+    assert await services(consul) == {"web": ("warning", 2, 2)}
 
 
-async def test_only_a_critical_node_fails_its_instances(served: Served) -> None:
-    await served.cluster.apply(on("n1", "web", check("passing", "web")))
-    await served.cluster.apply(on("n1", "", check("warning")))
-    unhealthy = (await served.get("/v1/coordd/troubles")).json
+async def test_only_a_critical_node_fails_its_instances(consul: Served) -> None:
+    await consul.cluster.apply(on("n1", "web", check("passing", "web")))
+    await consul.cluster.apply(on("n1", "", check("warning")))
+    unhealthy = (await consul.get("/v1/coordd/troubles")).json
     since = (
-        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time())) if served.cluster.proxy.on_request is None else ""
+        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time())) if consul.cluster.proxy.on_request is None else ""
     )
     assert unhealthy == {"Nodes": [{"Name": "n1", "Status": "warning", "Reason": "", "Since": since}], "Services": []}
-    await served.cluster.apply(on("n1", "", check("critical")))
-    assert await services(served) == {"web": ("critical", 0, 1)}
+    await consul.cluster.apply(on("n1", "", check("critical")))
+    assert await services(consul) == {"web": ("critical", 0, 1)}
 
 
-async def test_maintenance_is_reported_with_its_reason(served: Served) -> None:
+async def test_maintenance_is_reported_with_its_reason(consul: Served) -> None:
     begun = CheckDefinition("_service_maintenance:web", "", "critical", "web", notes="new disks")
-    await served.cluster.apply(on("n1", "web", begun, check("critical", "web")))
-    (service,) = (await served.get("/v1/coordd/troubles")).json["Services"]
+    await consul.cluster.apply(on("n1", "web", begun, check("critical", "web")))
+    (service,) = (await consul.get("/v1/coordd/troubles")).json["Services"]
     assert (service["Status"], service["Reason"]) == ("maintenance", "new disks")
-    await served.cluster.apply(on("n2", "web", check("passing", "web")))
-    assert await services(served) == {"web": ("maintenance", 1, 2)}
-    await served.cluster.apply(on("n3", "web", check("warning", "web")))
-    assert await services(served) == {"web": ("warning", 2, 3)}
+    await consul.cluster.apply(on("n2", "web", check("passing", "web")))
+    assert await services(consul) == {"web": ("maintenance", 1, 2)}
+    await consul.cluster.apply(on("n3", "web", check("warning", "web")))
+    assert await services(consul) == {"web": ("warning", 2, 3)}
 
 
 async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) -> None:
-    served = Served(cluster)
+    consul = Served(cluster)
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
-    await served.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
-    assert await services(served) == {service.name: ("critical", 0, 1) for service in many}
+    await consul.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
+    assert await services(consul) == {service.name: ("critical", 0, 1) for service in many}
 
 
 async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_FALLBACK_READS", 1)
-    served = Served(cluster)
+    consul = Served(cluster)
     cluster.proxy.on_request = ignore_troubles
     for name in ("a", "b"):
-        await served.cluster.apply(on("n1", name, check("critical", name)))
-    assert await services(served) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
+        await consul.cluster.apply(on("n1", name, check("critical", name)))
+    assert await services(consul) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
 
 
 async def test_waiters_share_one_read_even_after_a_long_wait(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
-    served = Served(cluster)
-    await served.cluster.apply(on("n1", "web", check("critical", "web")))
-    index = (await served.get("/v1/coordd/troubles")).index
+    consul = Served(cluster)
+    await consul.cluster.apply(on("n1", "web", check("critical", "web")))
+    index = (await consul.get("/v1/coordd/troubles")).index
     path = f"/v1/coordd/troubles?index={index}&wait=10m"
-    waiting = [asyncio.create_task(served.get(path)) for _ in range(20)]
+    waiting = [asyncio.create_task(consul.get(path)) for _ in range(20)]
     await asyncio.sleep(0.2)
-    served.cluster.proxy.requests.clear()
-    await served.cluster.apply(on("n1", "web", check("warning", "web")))
+    consul.cluster.proxy.requests.clear()
+    await consul.cluster.apply(on("n1", "web", check("warning", "web")))
     responses = await asyncio.wait_for(asyncio.gather(*waiting), 60)
     assert {item.json["Services"][0]["Status"] for item in responses} == {"warning"}
     reads = [
         item
-        for item in served.cluster.proxy.bodies
+        for item in consul.cluster.proxy.bodies
         if isinstance(item, Read) and item.query == ListServices(troubles=True)
     ]
     assert len(reads) <= 2  # waiters that arrive during the first read share a second one
@@ -121,13 +121,13 @@ async def test_waiters_share_one_read_even_after_a_long_wait(
 async def test_blocking_query_wakes_on_a_health_change(
     cluster: UnitCluster, change: Register, expected: tuple[str, int, int]
 ) -> None:
-    served = Served(cluster)
-    await served.cluster.apply(on("n1", "web", check("critical", "web")))
-    index = (await served.get("/v1/coordd/troubles")).index
-    waiting = asyncio.create_task(served.get(f"/v1/coordd/troubles?index={index}&wait=10m"))
+    consul = Served(cluster)
+    await consul.cluster.apply(on("n1", "web", check("critical", "web")))
+    index = (await consul.get("/v1/coordd/troubles")).index
+    waiting = asyncio.create_task(consul.get(f"/v1/coordd/troubles?index={index}&wait=10m"))
     await asyncio.sleep(0.01)
     assert not waiting.done()
-    await served.cluster.apply(change)
+    await consul.cluster.apply(change)
     response = await asyncio.wait_for(waiting, 60)
     (service,) = response.json["Services"]
     assert (service["Status"], service["Serving"], service["Instances"]) == expected

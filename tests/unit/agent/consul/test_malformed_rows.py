@@ -84,12 +84,12 @@ def registered(check: CheckDetails, service: ServiceDetails) -> Register:
 @pytest.mark.parametrize(
     "command", list(malformed_commands()), ids=lambda command: str(msgspec.json.encode(command)[40:100])
 )
-async def test_malformed_row_breaks_no_list(served: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_malformed_row_breaks_no_list(consul: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these rows
-    world = served.cluster.world
-    world.done(command)
+    state = consul.cluster.state
+    state.done(command)
     for endpoint in LISTS:
-        response = await served.get(permission_matrix.target(endpoint))
+        response = await consul.get(permission_matrix.target(endpoint))
         assert response.status in (200, 404), (endpoint.path, response)
         if response.status == 200:
             known = msgspec.convert(response.json, answer_type(endpoint))
@@ -97,8 +97,8 @@ async def test_malformed_row_breaks_no_list(served: Served, command: Command, mo
             assert "forged" not in response.text
 
 
-async def test_known_fields_of_a_malformed_definition_are_returned(served: Served) -> None:
+async def test_known_fields_of_a_malformed_definition_are_returned(consul: Served) -> None:
     text = '{"http": "http://x", "Interval": 10000000000, "Mine": {"a": 5}}'
-    served.cluster.world.done(registered(CheckDetails("c", text), ServiceDetails("web")))
-    (check,) = (await served.get("/v1/health/checks/web")).json
+    consul.cluster.state.done(registered(CheckDetails("c", text), ServiceDetails("web")))
+    (check,) = (await consul.get("/v1/health/checks/web")).json
     assert check["Definition"] == {"HTTP": "http://x", "Interval": "10s"}

@@ -59,7 +59,7 @@ class _SlowDiskLoop(VirtualLoop):
         return self.create_task(asyncio.sleep(DISK_S, result))
 
 
-class Host:
+class DiscoveryHarness:
     """A host whose agent can be stopped, killed and started again. Call `close` at the end."""
 
     def __init__(self, level: int = levels.SUPPORTED) -> None:
@@ -81,9 +81,9 @@ class Host:
         self._is_running = False
         self._patches = contextlib.ExitStack()
         for name, value in {
-            "services.registrar.read_files": lambda folder: self._files(),
+            "services.registrar.read_files": lambda directory: self._files(),
             "services.runner.probe_of": lambda kind: self._probe,
-            "services.persistence.DirectoryLock": lambda folder: None,
+            "services.persistence.DirectoryLock": lambda directory: None,
             "services.persistence.read_small": lambda path: self.disk.get(path.name),
             "services.persistence.write_durably": lambda path, content: self.disk.update({path.name: content}),
         }.items():
@@ -110,16 +110,16 @@ class Host:
 
     def deny(self, services: Set[str]) -> None:
         """Let the agent's token write everything in the catalog but these services."""
-        world = self.cluster.world
-        if not world.machine.acl_enabled:
-            world.done(AclBootstrap("management", secret_hash("management")))
+        state = self.cluster.state
+        if not state.machine.acl_enabled:
+            state.done(AclBootstrap("management", secret_hash("management")))
         rules = {
             "node_prefix": {"": "write"},
             "service_prefix": {"": "write"},
             "service": dict.fromkeys(services, "read"),
         }
-        world.done(AclPutPolicy("agent", json.dumps(rules)))
-        world.done(AclPutToken("agent", secret_hash("agent"), ("agent",)))
+        state.done(AclPutPolicy("agent", json.dumps(rules)))
+        state.done(AclPutToken("agent", secret_hash("agent"), ("agent",)))
         self.denied = services
 
     def entry(self) -> CatalogEntry:
@@ -153,19 +153,19 @@ class Host:
         self.runner.renew(check_id)
 
     def start(self) -> None:
-        cluster, keeper = self.cluster.agent_client, Persistence(Path("data"))
-        self.registry = Registry(self._registry_changed, keeper.save_results_soon)
-        run = keeper.new_run()
-        keeper.begin_run(run)
+        cluster, persistence = self.cluster.agent_client, Persistence(Path("data"))
+        self.registry = Registry(self._registry_changed, persistence.save_results_soon)
+        run = persistence.new_run()
+        persistence.begin_run(run)
         self.anti_entropy = AntiEntropy(NODE, self.registry, cluster, SyncSettings(), AgentRun(run.id, run.before))
         self.runner = CheckRunner(self.registry, CheckSettings(), self._start_task, cluster, NODE.name)
-        if results := keeper.results:
+        if results := persistence.results:
             self.registry.restore_results(results, time.time())
-        self.registrar = Registrar(self.registry, keeper, None, self._files())
+        self.registrar = Registrar(self.registry, persistence, None, self._files())
         self._critical = CriticalServices(self.registry, self.registrar)
         self._is_running = True
         self.runner.reconcile(time.time())
-        for work in (keeper.run(self.registry.saved_results), self.registrar.run(), self._critical.run()):
+        for work in (persistence.run(self.registry.saved_results), self.registrar.run(), self._critical.run()):
             self._start_task(work)
         self._start_task(self.anti_entropy.run())
         self.wait(2 * DISK_S)
@@ -217,13 +217,13 @@ class Host:
 
 
 @contextlib.contextmanager
-def started(level: int = levels.SUPPORTED) -> Iterator[Host]:
-    with contextlib.closing(Host(level)) as host:
+def started(level: int = levels.SUPPORTED) -> Iterator[DiscoveryHarness]:
+    with contextlib.closing(DiscoveryHarness(level)) as host:
         host.start()
         yield host
 
 
-def put(host: Host, *specs: CheckSpec, service: ServiceDefinition = SHOP) -> None:
+def put(host: DiscoveryHarness, *specs: CheckSpec, service: ServiceDefinition = SHOP) -> None:
     host.change(partial(register, definition=service, specs=specs, as_consul=True))
     host.wait(0.1)
 

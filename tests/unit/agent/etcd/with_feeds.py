@@ -10,12 +10,12 @@ from tests.unit.agent.etcd.served import Etcd
 from tests.unit.agent.support.cluster import UnitCluster
 
 
-class Streamed(Etcd):
-    def __init__(self, simulated: UnitCluster) -> None:
-        self.replicas = Replicas(simulated.agent_client)
+class EtcdWithFeeds(Etcd):
+    def __init__(self, cluster: UnitCluster) -> None:
+        self.replicas = Replicas(cluster.agent_client)
         self.is_pushing = True
         """If False, deltas are lost on their way."""
-        super().__init__(simulated, self.replicas)
+        super().__init__(cluster, self.replicas)
         self.proxy.on_reply = self._drop_deltas
 
     def _drop_deltas(self, request: Request, reply: ReplyBody) -> ReplyBody | None:
@@ -29,7 +29,7 @@ class Streamed(Etcd):
     def history_reads(self) -> int:
         """Return how often the agent has read events from the history."""
         return sum(
-            isinstance(query, ListKvEvents) and query.revision <= self.world.index for query in self.proxy.queries
+            isinstance(query, ListKvEvents) and query.revision <= self.state.index for query in self.proxy.queries
         )
 
 

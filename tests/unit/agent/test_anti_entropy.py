@@ -139,7 +139,7 @@ def test_catalog_tags_win_with_enable_tag_override() -> None:
 
 
 async def test_node_check_is_left_to_the_leader(cluster: UnitCluster) -> None:
-    cluster.world.done(Register("h1", "10.0.0.1", "id-1", checks=(CheckDefinition("serfHealth", "", "passing"),)))
+    cluster.state.done(Register("h1", "10.0.0.1", "id-1", checks=(CheckDefinition("serfHealth", "", "passing"),)))
     assert difference(NODE, Registry(), catalog_copy(cluster.entry("h1"))) == []
 
 
@@ -221,7 +221,7 @@ async def authorize_agent(cluster: UnitCluster, **policies: str) -> None:
 
 async def test_changes_are_pushed_in_batches(cluster: UnitCluster) -> None:
     registry = Registry()
-    before = cluster.world.index
+    before = cluster.state.index
     async with syncing(cluster, registry) as anti_entropy:
         put_service(registry, WEB, [CheckSpec(tcp="h:1")])
         pushed = await anti_entropy.push(60)
@@ -270,7 +270,7 @@ async def test_agent_without_saved_results_resumes_from_the_catalog(cluster: Uni
     for key in before.checks:
         before.report(key, "passing", "fine")
     for command in difference(NODE, before, CatalogCopy(None, {}, {})):
-        cluster.world.done(command)
+        cluster.state.done(command)
     async with syncing(cluster, now) as anti_entropy:
         await eventually(lambda: anti_entropy.synced_at is not None)
         shown = checks_in(cluster)
@@ -284,8 +284,8 @@ async def test_external_changes_are_repaired(cluster: UnitCluster) -> None:
     registry = registered(WEB)
     async with syncing(cluster, registry, interval_s=0.05):
         await eventually(lambda: "web" in services_in(cluster))
-        cluster.world.done(Deregister(NODE.name, service_id="web"))
-        cluster.world.done(
+        cluster.state.done(Deregister(NODE.name, service_id="web"))
+        cluster.state.done(
             Register(NODE.name, "", services=(ServiceDefinition("other", "other"),), skip_node_update=True)
         )
         await eventually(lambda: set(services_in(cluster)) == {"web"})
@@ -311,7 +311,7 @@ async def test_externally_changed_tags_stay_until_the_service_is_registered_agai
     async with syncing(cluster, registry, interval_s=0.05) as anti_entropy:
         await eventually(lambda: "pg" in services_in(cluster))
         retagged = msgspec.structs.replace(tagged, tags=("theirs",))
-        cluster.world.done(Register(NODE.name, "", services=(retagged,), skip_node_update=True))
+        cluster.state.done(Register(NODE.name, "", services=(retagged,), skip_node_update=True))
         reads = catalog_reads(cluster)
         await eventually(lambda: catalog_reads(cluster) > reads + 2)
         assert services_in(cluster)["pg"].tags == ("theirs",)
@@ -353,8 +353,8 @@ async def test_node_conflict_is_reported_only_after_a_grace_period(
 ) -> None:
     """A replaced agent counts as alive for a few seconds after it has exited."""
     monkeypatch.setattr("coordd_agent.catalog.anti_entropy._CONFLICT_GRACE_S", grace_s)
-    cluster.world.done(Register("h1", "10.0.0.9", "another", run=AgentRun("run0")))
-    cluster.world.done(SetNodeStatus(cluster.world.term, (NodeStatus("h1", "passing"),)))
+    cluster.state.done(Register("h1", "10.0.0.9", "another", run=AgentRun("run0")))
+    cluster.state.done(SetNodeStatus(cluster.state.term, (NodeStatus("h1", "passing"),)))
     async with syncing(cluster, registered(WEB)) as anti_entropy:
         await eventually(lambda: sum(command.run is not None for command in cluster.proxy.commands) >= 3)
         assert "belongs to the agent" in anti_entropy.problem
@@ -503,7 +503,7 @@ async def test_write_with_a_service_token_sets_the_index_and_throttles_outputs(c
     anti_entropy = AntiEntropy(NODE, registry, cluster.agent_client, SyncSettings(), AgentRun("run1"))
     async with running(anti_entropy.run()):
         pushed = await anti_entropy.push(10, "web")
-        assert (pushed.problem, pushed.index) == ("", cluster.world.index)
+        assert (pushed.problem, pushed.index) == ("", cluster.state.index)
         registry.report("service:web", "critical", "first")
         anti_entropy.changed()
         await anti_entropy.push(10)

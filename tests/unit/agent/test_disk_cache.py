@@ -42,10 +42,10 @@ async def run_once(cluster: UnitCluster, directory: Path, *queries: ServiceHealt
     for token in ("dns-secret", "own"):
         await cluster.put_token(token, {"service_prefix": {"": "read"}, "node_prefix": {"": "read"}})
     check = CheckDefinition("c", "c", "passing", "web", "a password")
-    cluster.world.done(
+    cluster.state.done(
         Register("h2", "10.0.0.2", services=(ServiceDefinition("web", "web", port=80),), checks=(check,))
     )
-    cluster.world.done(PutPreparedQuery("q1", PreparedQuery("web", "query")))
+    cluster.state.done(PutPreparedQuery("q1", PreparedQuery("web", "query")))
     async with running() as group:
         agent = DiskCacheComponents(cluster, directory, group)
         await agent.cache.wait_for([WEB, LENT, *queries])

@@ -13,16 +13,16 @@ from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
 from tests.unit.agent.dns.catalog import HandmadeCatalog
 
-__all__ = ["Asker", "strings"]
+__all__ = ["DnsClient", "strings"]
 
 
-class Asker:
+class DnsClient:
     def __init__(
         self, catalog: HandmadeCatalog, settings: DnsSettings | None = None, seed: int = 1, here: Location = UNKNOWN
     ) -> None:
         self.resolver = Resolver(catalog, settings or DnsSettings(), random.Random(seed), here)
 
-    def ask(
+    def query(
         self,
         name: str,
         qtype: str = "A",

@@ -60,10 +60,10 @@ async def test_each_token_state_is_logged_once(cluster: UnitCluster, caplog: pyt
         assert [await revalidate(), await revalidate()] == ["valid", "valid"]
         assert permissions.trusted()
         assert permissions.default_policy == "deny"
-        cluster.world.done(AclConfigure(default="allow"))
+        cluster.state.done(AclConfigure(default="allow"))
         await revalidate()
         assert permissions.default_policy == "allow"
-        cluster.world.done(AclDeleteToken(accessor_of("agent")))
+        cluster.state.done(AclDeleteToken(accessor_of("agent")))
         assert await revalidate() == "denied"
         assert not permissions.trusted()
     warnings = [record.message.split(":")[0] for record in caplog.records if record.levelname == "WARNING"]
@@ -144,21 +144,21 @@ async def test_heartbeat_rejections_are_reported_and_logged_once(
     cluster: UnitCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    cluster.world.done(CLAIM)
+    cluster.state.done(CLAIM)
     events: list[str] = []
     heartbeats = new_heartbeats(cluster, events)
     async with running(heartbeats.run()):
         await eventually(lambda: sum(isinstance(body, AgentBeat) for body in cluster.proxy.bodies) >= 4)
         assert heartbeats.accepted_at is not None
-        cluster.world.done(Deregister("h1"))
+        cluster.state.done(Deregister("h1"))
         await eventually(lambda: events.count("unknown") >= 2)
-        cluster.world.done(Register("h1", "10.0.0.2", "id-2", run=AgentRun("run2")))
+        cluster.state.done(Register("h1", "10.0.0.2", "id-2", run=AgentRun("run2")))
         await eventually(lambda: "conflict" in events)
         await cluster.enable_acls()
         await eventually(lambda: "denied" in events)
         await asyncio.sleep(5)
-        cluster.world.done(Deregister("h1"))
-        cluster.world.done(CLAIM)
+        cluster.state.done(Deregister("h1"))
+        cluster.state.done(CLAIM)
         cluster.agent_client.token = cluster.token
         await eventually(lambda: any("taken again" in record.message for record in caplog.records))
     assert events.count("denied") == 1
@@ -169,7 +169,7 @@ async def test_heartbeat_rejections_are_reported_and_logged_once(
 async def test_server_lagging_behind_a_registration_causes_no_warning(
     cluster: UnitCluster, caplog: pytest.LogCaptureFixture, refusal: RequestError
 ) -> None:
-    cluster.world.done(CLAIM)
+    cluster.state.done(CLAIM)
     events: list[str] = []
     heartbeats = new_heartbeats(cluster, events)
 
@@ -194,7 +194,7 @@ async def test_heartbeat_follows_a_claim_at_once(cluster: UnitCluster) -> None:
     heartbeats.interval = 3600.0
     async with running(heartbeats.run()):
         await eventually(lambda: "unknown" in events)
-        cluster.world.done(CLAIM)
+        cluster.state.done(CLAIM)
         heartbeats.heartbeat_now()
         await eventually(lambda: heartbeats.accepted_at is not None)
 
