@@ -48,6 +48,7 @@ def test_dns_and_http_listen_on_all_configured_addresses(agent: AgentProcess) ->
         "[dns]", f'more_addresses = ["127.0.0.2:{port}"]\n[dns]\nmore_addresses = ["127.0.0.2:{agent.port}"]'
     )
     agent.config.write_text(text)
+    agent.first = "import coordd_agent.consul.caller as caller; caller.REQUEST_S = 0.5"
     with agent.running():
         query = dns.message.make_query("web.service.coord", "A")
         for host in (HOST, "127.0.0.2"):

@@ -97,6 +97,8 @@ def test_every_kind_of_check_is_registered_and_passes(tmp_path: Path, web: str, 
         agent = start(tmp_path, '[checks]\nscripts = "files"\n')
         script = '[[services]]\nname = "script"\nchecks = [{ script = ["sh", "-c", "exit 0"] }]'
         (tmp_path / "services.d" / "script.toml").write_text(script)
+        # Each registration would wait a second for a server.
+        agent.first = "import coordd_agent.catalog.anti_entropy as sync; sync._DISCONNECTED_TIMEOUT_S = 0.01"
         with agent.running():
             for name, values in options.items():
                 coordctl(agent, "services", "register", name, f"--{name}", *values)

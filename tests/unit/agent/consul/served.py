@@ -42,6 +42,9 @@ from tests.unit.agent.support.registry import MemoryRegistrar
 __all__ = ["About", "AclApi", "Got", "Served"]
 
 
+_ROUTES = Routes()
+
+
 class _CountingAntiEntropy(AntiEntropy):
     """Counts pushes, and does not write to the catalog."""
 
@@ -147,7 +150,7 @@ class Served:
             self.requests,
             authorizers.of,
             authorizers.proves_management,
-            Routes(),
+            _ROUTES,
             datacenters=datacenters,
         )
 

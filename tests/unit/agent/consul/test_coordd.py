@@ -39,6 +39,7 @@ from coordd.state import views
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.fixtures import StartCluster
 
 
@@ -286,7 +287,7 @@ async def test_timeline_is_filtered_paged_and_blocking(consul: Served) -> None:
     assert (await waiting).json["Rows"][0]["What"] == "warning"
 
 
-@pytest.mark.parametrize("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
+@for_each("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
 async def test_invalid_timeline_parameters_are_refused(consul: Served, wrong: str) -> None:
     response = await consul.get(f"/v1/coordd/timeline?{wrong}")
     assert response.status == (500 if wrong.startswith("key") else 400)

@@ -12,6 +12,7 @@ from coordd.messages.event import FireEvent
 from coordd.server.rpc import validation
 from coordd_agent.services.registrations import register
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 
 
 async def names(consul: Served, query: str = "") -> list[str]:
@@ -53,7 +54,7 @@ async def test_agent_lists_only_events_that_match_its_host(consul: Served) -> No
     assert await names(consul, "?node=x") == ["e0", "e3", "e5", "e7"]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("target", "status", "text"),
     [
         ("/v1/event/fire/", 400, "Missing name"),

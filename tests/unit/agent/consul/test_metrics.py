@@ -14,6 +14,7 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.exposition import exposition
 from tests.unit.agent.consul.prometheus import samples
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 
 SAMPLES = {
     ("coordd_agent_services", ()): 2.0,
@@ -34,7 +35,7 @@ async def test_agent_metrics(consul: Served) -> None:
     assert shown["Counters"][0]["Name"] == "coordd.agent.dns_built"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("accept", "kind"),
     [
         ("application/openmetrics-text; version=0.0.1,text/plain;version=0.0.4;q=0.5,*/*;q=0.1", "text/plain"),

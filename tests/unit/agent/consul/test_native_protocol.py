@@ -28,6 +28,7 @@ from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.listening import refusing
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
 
 T = TypeVar("T")
@@ -135,7 +136,7 @@ async def test_checks_that_reveal_host_details_need_a_setting(
         assert isinstance(await register(), Ok)
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.field)
+@for_each("kind", KINDS)
 async def test_only_checks_about_the_host_are_denied_over_http(cluster: UnitCluster, kind: Kind) -> None:
     check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
     with pytest.raises(DeniedError) if kind.about_host else nullcontext():

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import accept_membership_changes
 
 SETTINGS = "/v1/operator/autopilot/configuration"
@@ -90,7 +91,7 @@ async def test_usage_counts_nodes_services_and_instances(consul: Served) -> None
     assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 1, 2)
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("method", "target", "body", "status", "text"),
     [
         ("DELETE", PEER, b"", 400, "Must specify either ?id"),
@@ -145,7 +146,7 @@ async def test_snapshot_is_saved_and_restored(consul: Served) -> None:
     assert (await consul.get("/v1/kv/a?raw")).body == b"1"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("target", "body", "text"),
     [
         ("/v1/snapshot", b"not a snapshot", "failed to decompress snapshot: gzip: invalid header"),

@@ -1,13 +1,12 @@
 """coordd has one admin partition and one namespace. A request for another one must not reach their data."""
 
-import pytest
-
 from tests.unit.agent.consul.served import AclApi, Served
+from tests.unit.agent.support.cases import for_each
 
 ENTERPRISE = "Partitions are a Consul Enterprise feature"
 
 
-@pytest.mark.parametrize(
+@for_each(
     "path", ["/v1/kv/k", "/v1/catalog/nodes", "/v1/coordinate/nodes", "/v1/agent/members", "/v1/health/state/any"]
 )
 async def test_other_partitions_are_refused(consul: Served, path: str) -> None:
@@ -26,7 +25,7 @@ async def test_other_partitions_are_refused(consul: Served, path: str) -> None:
     )
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "body"),
     [
         ("/v1/kv/k?partition=a", "one"),
@@ -43,7 +42,7 @@ async def test_writes_to_other_partitions_change_nothing(consul: Served, path: s
     assert (await consul.get("/v1/catalog/node/n")).json is None
 
 
-@pytest.mark.parametrize("slash", ["%252F", "%2F", "/"])
+@for_each("slash", ["%252F", "%2F", "/"])
 async def test_builtin_policy_is_found_however_its_slash_is_escaped(acl_api: AclApi, slash: str) -> None:
     """Consul's Go client escapes it twice."""
     policy = await acl_api.as_root("GET", f"/v1/acl/policy/name/builtin{slash}global-read-only")

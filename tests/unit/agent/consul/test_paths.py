@@ -6,6 +6,7 @@ import pytest
 
 from coordd.messages.command import KvPut
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 
 NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/./b", "..", ".", "/", "a/b")
 
@@ -79,7 +80,7 @@ async def test_check_id_in_a_path_is_not_normalized(consul: Served) -> None:
     assert set((await consul.get("/v1/agent/checks")).json) == {"a"}
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "moved"),
     [
         ("//v1/kv/a%2F%2Fb", "/v1/kv/a%2F%2Fb"),

@@ -18,6 +18,7 @@ from coordd_agent.consul import caller as caller_module
 from coordd_agent.httpserver.request import Incoming
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.support.cases import for_each
 
 
 def ask(consul: Served, target: str) -> "asyncio.Task[Got]":
@@ -93,7 +94,7 @@ async def test_wait_is_capped_and_jittered(consul: Served, monkeypatch: pytest.M
     assert 1_000 <= longest[1] < 1_100
 
 
-@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
+@for_each("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
 async def test_index_is_never_0(consul: Served, target: str) -> None:
     assert (await consul.get(target)).index >= 1
 
@@ -115,7 +116,7 @@ async def test_max_stale_is_forwarded(consul: Served) -> None:
     assert [body.max_stale_ms for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("target", "headers", "text"),
     [
         ("/v1/kv/a?index=x", {}, "Invalid index"),
@@ -233,7 +234,7 @@ BOTH = "Cannot specify ?stale with ?consistent, conflicting semantics."
 SESSION_ID = "11111111-0000-0000-0000-000000000000"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("parameters", "text"),
     [
         ("wait=x&index=x&stale&consistent", BOTH),
@@ -246,13 +247,13 @@ async def test_first_error_is_reported(consul: Served, parameters: str, text: st
     assert (response.status, response.text) == (400, text)
 
 
-@pytest.mark.parametrize("age", ["0", "0s", "-5s"])
+@for_each("age", ["0", "0s", "-5s"])
 async def test_missing_max_age_does_not_allow_a_stale_answer(consul: Served, age: str) -> None:
     response = await consul.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
     assert response.headers["x-consul-effective-consistency"] == "consistent"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("header", "status"),
     [
         ("no-cache", 200),
@@ -291,7 +292,7 @@ async def test_query_string_that_cannot_be_decoded_is_refused(consul: Served) ->
         assert (response.status, response.body) == (500, b"")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("method", "path"),
     [
         ("PUT", "/v1/kv/a"),
@@ -314,7 +315,7 @@ async def test_writes_and_status_endpoints_validate_query_options(consul: Served
         assert "x-consul-knownleader" not in response.headers
 
 
-@pytest.mark.parametrize("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
+@for_each("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
 async def test_local_endpoints_ignore_dc_and_index(consul: Served, path: str) -> None:
     assert (await consul.get(f"{path}?dc=unknown&index=x")).status == 200
 

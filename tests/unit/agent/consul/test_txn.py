@@ -2,12 +2,11 @@
 
 from typing import Any
 
-import pytest
-
 from coordd.messages.client import Read
 from coordd.messages.command import KvPut
 from tests.unit.agent.consul.served import Served
 from tests.unit.agent.consul.txn_operations import kv, node, service, txn
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import reject_commands_above
 
 
@@ -150,7 +149,7 @@ async def test_service_and_check_require_a_name(consul: Served) -> None:
     assert (await txn(consul, node("get"))).status == 200
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("value", "offset"),
     [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
 )
@@ -162,7 +161,7 @@ async def test_invalid_base64_value_is_reported_with_its_offset(consul: Served, 
     )
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "status", "text"),
     [
         (b"", 400, "Failed to parse body: EOF"),
@@ -182,7 +181,7 @@ async def test_invalid_body_is_refused(consul: Served, body: bytes, status: int,
     assert text in response.text
 
 
-@pytest.mark.parametrize("body", [b"null", b"[]", b"[{}]"])
+@for_each("body", [b"null", b"[]", b"[{}]"])
 async def test_empty_transaction_succeeds(consul: Served, body: bytes) -> None:
     response = await consul.put("/v1/txn", body)
     assert (response.status, response.json["Results"], response.json["Errors"]) == (200, [], None)

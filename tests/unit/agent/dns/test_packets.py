@@ -68,12 +68,12 @@ def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
     assert sum(len(rrset) for rrset in reply.additional) == 6
 
 
-@pytest.mark.parametrize("size", range(512, 3000, 37))
 @pytest.mark.parametrize("qtype", ["A", "SRV", "ANY"])
-def test_response_never_exceeds_the_requested_size(size: int, qtype: str) -> None:
+def test_response_never_exceeds_the_requested_size(qtype: str) -> None:
     client = DnsClient(large(100, meta={"key": "v" * 60}))
-    query = dns.message.make_query("big.service.coord", qtype, use_edns=0, payload=size)
-    assert len(client.wire(query.to_wire())) <= size
+    for size in range(512, 3000, 37):
+        query = dns.message.make_query("big.service.coord", qtype, use_edns=0, payload=size)
+        assert len(client.wire(query.to_wire())) <= size
 
 
 @pytest.mark.parametrize(("size", "kept", "txt_kept"), [(0, 3, 0), (512, 3, 0), (700, 10, 0), (4096, 10, 20)])

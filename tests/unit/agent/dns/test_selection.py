@@ -270,7 +270,7 @@ def register(state: StateHarness, number: int, status: CheckStatus) -> None:
     )
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def health() -> Health:
     """Return a passing, a warning and a critical instance."""
     state = StateHarness()

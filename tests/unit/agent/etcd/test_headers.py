@@ -1,6 +1,7 @@
 """Cached HPACK header blocks decode as `hpack` decodes them."""
 
 import random
+from functools import partial
 
 import hpack
 
@@ -27,10 +28,10 @@ def test_cached_block_follows_changes_of_the_dynamic_table() -> None:
 
 def test_token_is_not_confused_with_an_evicted_one_at_the_same_index() -> None:
     """The table holds only one of these tokens, and a new entry may reuse the memory address of the old one."""
-    ours, encoder = Headers(1 << 14), hpack.Encoder()
+    ours, encode = Headers(1 << 14), partial(hpack.Encoder().encode, huffman=False)
     for round_ in range(200):
         tokens = [f"{round_}{letter}" * 600 for letter in "abc"]
         for _ in range(2):
-            assert ours.read(encoder.encode([("authorization", tokens[0])])).fields == {"authorization": tokens[0]}
-        ours.read(encoder.encode([("authorization", token) for token in tokens[1:]]))
-        assert ours.read(encoder.encode([("authorization", tokens[2])])).fields == {"authorization": tokens[2]}
+            assert ours.read(encode([("authorization", tokens[0])])).fields == {"authorization": tokens[0]}
+        ours.read(encode([("authorization", token) for token in tokens[1:]]))
+        assert ours.read(encode([("authorization", tokens[2])])).fields == {"authorization": tokens[2]}

@@ -18,6 +18,17 @@ from tests.support.waiting import eventually
 from tests.unit.agent.httpserver.echo import LIMIT, Echo, connect, request, serving, talk
 
 
+@pytest.fixture(autouse=True)
+def _frequent_deadline_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
+
+
+@pytest.fixture
+def quick_disconnect(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the time for which the server treats a disconnected client as half-closed."""
+    monkeypatch.setattr(connection_module, "HALF_CLOSED_S", 0.05)
+
+
 @pytest.fixture
 def echo() -> Echo:
     return Echo()
@@ -193,7 +204,6 @@ async def test_malformed_request_is_refused(server: HttpServer, echo: Echo, sent
 
 
 async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.05)
     monkeypatch.setattr(connection_module, "BODY_S", 0.05)
     async with serving() as (server, _):
@@ -206,7 +216,6 @@ async def test_slow_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) ->
 async def test_slow_pipelined_clients_are_disconnected(
     first: str, part: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.05)
     monkeypatch.setattr(connection_module, "BODY_S", 0.05)
     async with serving() as (server, echo):
@@ -216,7 +225,6 @@ async def test_slow_pipelined_clients_are_disconnected(
 
 
 async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "HEAD_S", 0.02)
     async with serving() as (server, echo):
         reader, writer = await connect(server)
@@ -231,8 +239,7 @@ async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeyp
         writer.close()
 
 
-async def test_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
+async def test_idle_connection_is_closed() -> None:
     async with serving(HttpSettings(idle_s=1)) as (server, _):
         assert (await talk(server, request(close=False))).endswith(b"/ ")
 
@@ -255,6 +262,7 @@ async def test_half_closed_client_is_answered(path: str, more: int, monkeypatch:
         writer.close()
 
 
+@pytest.mark.usefixtures("quick_disconnect")
 async def test_disconnect_cancels_a_read_but_not_a_write(server: HttpServer, echo: Echo) -> None:
     for method in ("GET", "PUT"):
         _, writer = await connect(server)
@@ -269,6 +277,7 @@ async def test_disconnect_cancels_a_read_but_not_a_write(server: HttpServer, ech
     await eventually(lambda: not echo.waiting)
 
 
+@pytest.mark.usefixtures("quick_disconnect")
 async def test_stream_is_sent_in_chunks_and_cancelled_on_disconnect(server: HttpServer, echo: Echo) -> None:
     reader, writer = await connect(server)
     writer.write(request("/stream"))
@@ -292,7 +301,6 @@ async def test_pipelined_large_responses_all_arrive(
 
 
 async def test_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(connection_module, "WRITE_S", 0.05)
     async with serving() as (server, echo):
         requests: list[Incoming] = []
@@ -428,6 +436,7 @@ async def test_large_replies_count_until_they_are_read(monkeypatch: pytest.Monke
         await eventually(lambda: not len(server.memory))
 
 
+@pytest.mark.usefixtures("quick_disconnect")
 async def test_body_counts_until_its_handler_ends_even_after_a_disconnect(server: HttpServer, echo: Echo) -> None:
     _, writer = await connect(server)
     writer.write(request("/later", "PUT", body=b"x" * LIMIT))

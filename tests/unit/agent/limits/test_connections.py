@@ -36,6 +36,7 @@ async def test_refused_connection_is_recorded_once_with_its_setting(
 ) -> None:
     monkeypatch.setattr(server_module, "other_host", lambda address: address)
     monkeypatch.setattr(server_module, "FIRST_REQUEST_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)
     monkeypatch.setattr(REFUSALS, "_next_log_at", {})
     refusals = REFUSALS.counts["connections_per_address"]
     async with serving(HttpSettings(connections_per_address=1)) as (server, _):

@@ -25,7 +25,7 @@ from coordd_agent.services.registrations import (
     remove_service,
 )
 from tests.correctness.sim.agents.loop import ITERATION_S
-from tests.unit.agent.services.cluster_host import DISK_S, SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.services.discovery_harness import DISK_S, SHOP, TTL, DiscoveryHarness, dead, put, started
 from tests.unit.agent.support.registry import NODE
 
 LOOP_S = 10 * ITERATION_S
@@ -34,24 +34,24 @@ TCP = CheckSpec(id="tcp", tcp="h:1", interval_ms=2_000, deregister_critical_serv
 
 
 @pytest.fixture
-def host() -> Iterator[Host]:
+def host() -> Iterator[DiscoveryHarness]:
     with started() as host:
         yield host
 
 
-def reload(host: Host, *services: ServiceWithChecks, checks: tuple[LocalCheck, ...] = ()) -> None:
+def reload(host: DiscoveryHarness, *services: ServiceWithChecks, checks: tuple[LocalCheck, ...] = ()) -> None:
     host.files["file"] = FileContent("file", services, checks)
     host.run(host.registrar.reload())
     host.wait(0.1)
 
 
-def restart(host: Host, down_s: float = 0.0) -> None:
+def restart(host: DiscoveryHarness, down_s: float = 0.0) -> None:
     host.stop()
     host.wait(down_s)
     host.start()
 
 
-def statuses(host: Host) -> dict[str, str]:
+def statuses(host: DiscoveryHarness) -> dict[str, str]:
     """Return the status of each instance in the catalog."""
     entry = host.entry()
     by_owner: dict[str, list[str]] = {}
@@ -61,7 +61,7 @@ def statuses(host: Host) -> dict[str, str]:
     return {key: worst_of([*by_owner.get("", ()), *by_owner.get(key, ())]) for key in ids}
 
 
-def record_statuses(host: Host) -> list[dict[str, str]]:
+def record_statuses(host: DiscoveryHarness) -> list[dict[str, str]]:
     """Return a list that gets the statuses after each write."""
     history: list[dict[str, str]] = []
     host.after_write = lambda command: history.append(statuses(host))
@@ -72,7 +72,7 @@ def record_statuses(host: Host) -> list[dict[str, str]]:
 
 
 @pytest.mark.parametrize("how", ["service", "service-alone", "check"])
-def test_registering_again_restarts_the_deregistration_timer(host: Host, how: str) -> None:
+def test_registering_again_restarts_the_deregistration_timer(host: DiscoveryHarness, how: str) -> None:
     put(host, TCP)
     host.wait(50)
     if how == "check":
@@ -85,7 +85,7 @@ def test_registering_again_restarts_the_deregistration_timer(host: Host, how: st
     assert statuses(host) == {}
 
 
-def test_registration_that_is_being_saved_prevents_deregistration(host: Host) -> None:
+def test_registration_that_is_being_saved_prevents_deregistration(host: DiscoveryHarness) -> None:
     put(host, TCP)
     host.wait(65 - host.now - DISK_S / 2)
     put(host, TCP, service=msgspec.structs.replace(SHOP, port=81))
@@ -93,7 +93,7 @@ def test_registration_that_is_being_saved_prevents_deregistration(host: Host) ->
     assert statuses(host) == {"shop": "critical"}
 
 
-def test_healthy_service_survives_the_loss_of_saved_results(host: Host) -> None:
+def test_healthy_service_survives_the_loss_of_saved_results(host: DiscoveryHarness) -> None:
     host.health["tcp"] = "passing"
     put(host, TCP)
     host.wait(5)
@@ -110,7 +110,7 @@ def test_healthy_service_survives_the_loss_of_saved_results(host: Host) -> None:
 @pytest.mark.parametrize("report", [None, "passing", "critical"])
 @pytest.mark.parametrize(("up_s", "down_s"), [(12, 0), (2, 10)])
 def test_expired_ttl_check_stays_critical_after_restart(
-    host: Host, report: CheckStatus | None, up_s: int, down_s: int
+    host: DiscoveryHarness, report: CheckStatus | None, up_s: int, down_s: int
 ) -> None:
     put(host, TTL)
     if report is not None:
@@ -126,7 +126,7 @@ def test_expired_ttl_check_stays_critical_after_restart(
     assert statuses(host) == {"shop": "passing"}
 
 
-def test_restart_does_not_extend_the_initial_ttl(host: Host) -> None:
+def test_restart_does_not_extend_the_initial_ttl(host: DiscoveryHarness) -> None:
     put(host, TTL)
     host.wait(6)
     restart(host)
@@ -135,7 +135,7 @@ def test_restart_does_not_extend_the_initial_ttl(host: Host) -> None:
     assert statuses(host) == {"shop": "critical"}
 
 
-def test_expired_ttl_check_stays_critical_without_saved_results(host: Host) -> None:
+def test_expired_ttl_check_stays_critical_without_saved_results(host: DiscoveryHarness) -> None:
     put(host, TTL)
     host.wait(12)
     host.stop()
@@ -144,7 +144,7 @@ def test_expired_ttl_check_stays_critical_without_saved_results(host: Host) -> N
     assert statuses(host) == {"shop": "critical"}
 
 
-def test_thresholds_continue_from_the_catalog_without_saved_results(host: Host) -> None:
+def test_thresholds_continue_from_the_catalog_without_saved_results(host: DiscoveryHarness) -> None:
     put(host, CheckSpec(id="tcp", tcp="h:1", interval_ms=2_000, status="passing", failures_before_critical=3))
     host.wait(10)
     host.stop()
@@ -155,7 +155,7 @@ def test_thresholds_continue_from_the_catalog_without_saved_results(host: Host) 
     assert {shown["shop"] for shown in history} == {"critical"}
 
 
-def test_result_of_a_removed_check_is_not_restored(host: Host) -> None:
+def test_result_of_a_removed_check_is_not_restored(host: DiscoveryHarness) -> None:
     put(host, dead("ttl"))
     host.report("ttl", "passing")
     host.wait(2)
@@ -165,7 +165,7 @@ def test_result_of_a_removed_check_is_not_restored(host: Host) -> None:
     assert statuses(host) == {"shop": "critical"}
 
 
-def test_report_at_the_moment_of_expiry_counts(host: Host) -> None:
+def test_report_at_the_moment_of_expiry_counts(host: DiscoveryHarness) -> None:
     put(host, TTL)
 
     async def report_twice() -> None:
@@ -177,7 +177,7 @@ def test_report_at_the_moment_of_expiry_counts(host: Host) -> None:
     assert statuses(host) == {"shop": "passing"}
 
 
-def test_saved_results_keep_the_format_of_the_previous_release(host: Host) -> None:
+def test_saved_results_keep_the_format_of_the_previous_release(host: DiscoveryHarness) -> None:
     """That release drops expired reports, falls back to `results`, and ignores other fields."""
     put(host, TTL)
     host.report("ttl", "warning")
@@ -207,7 +207,9 @@ def test_replacing_checks_never_shows_the_instance_as_passing(level: int, writes
 
 
 @pytest.mark.parametrize(("services", "checks"), [(30, 2), (3, 64)])
-def test_each_service_of_a_large_reload_comes_with_all_its_checks(host: Host, services: int, checks: int) -> None:
+def test_each_service_of_a_large_reload_comes_with_all_its_checks(
+    host: DiscoveryHarness, services: int, checks: int
+) -> None:
     def service(key: str) -> ServiceWithChecks:
         passing = (CheckSpec(id=f"{key}-{number}", ttl_ms=60_000, status="passing") for number in range(checks - 1))
         return ServiceWithChecks(ServiceDefinition(key, "api"), (*passing, dead(f"{key}-z")))
@@ -218,7 +220,7 @@ def test_each_service_of_a_large_reload_comes_with_all_its_checks(host: Host, se
     assert {status for shown in history for status in shown.values()} == {"critical"}
 
 
-def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host: Host) -> None:
+def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host: DiscoveryHarness) -> None:
     passing = [CheckSpec(id=f"c{number}", name="c", ttl_ms=60_000, status="passing") for number in range(MAX_ITEMS)]
     history = record_statuses(host)
     reload(host, ServiceWithChecks(SHOP), checks=tuple(LocalCheck(spec, "shop") for spec in [*passing, dead("z")]))
@@ -227,7 +229,7 @@ def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host:
 
 
 @pytest.mark.parametrize("count", [40, MAX_ITEMS])
-def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: Host, count: int) -> None:
+def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: DiscoveryHarness, count: int) -> None:
     def services(shift: int) -> Iterator[ServiceWithChecks]:
         for number in range(count):
             yield ServiceWithChecks(ServiceDefinition(f"s{number:03}", "api"), (dead(f"c{number + shift}"),))
@@ -240,7 +242,7 @@ def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: Hos
     assert host.anti_entropy.unsynced == 0
 
 
-def test_old_check_stays_while_its_replacement_is_denied(host: Host) -> None:
+def test_old_check_stays_while_its_replacement_is_denied(host: DiscoveryHarness) -> None:
     put(host, dead("a"))
     host.deny({"shop"})
     put(host, dead("b"))
@@ -248,7 +250,7 @@ def test_old_check_stays_while_its_replacement_is_denied(host: Host) -> None:
     assert statuses(host) == {"shop": "critical"}
 
 
-def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: Host) -> None:
+def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: DiscoveryHarness) -> None:
     put(host, dead("a"))
     host.cluster.state.done(Deregister(NODE.name, service_id="shop"))
     put(host, dead("a"), service=msgspec.structs.replace(SHOP, port=81))
@@ -262,7 +264,7 @@ def test_service_that_the_catalog_has_lost_returns_with_its_checks(host: Host) -
     ("status", "output", "waits_s"), [("passing", "", 0.0), ("passing", "new", STALL_S), ("critical", "", 1.5)]
 )
 def test_report_waits_for_a_hung_server_only_briefly_and_once(
-    host: Host, status: CheckStatus, output: str, waits_s: float
+    host: DiscoveryHarness, status: CheckStatus, output: str, waits_s: float
 ) -> None:
     async def report(status: CheckStatus, output: str) -> None:
         await local.await_report(local.report("ttl", status, output))

@@ -38,7 +38,7 @@ from coordd_agent.services.registrations import (
     remove_service,
     set_maintenance,
 )
-from tests.unit.agent.services.cluster_host import Host
+from tests.unit.agent.services.discovery_harness import DiscoveryHarness
 
 LIMIT_S = 60
 SAVED_WITHIN_S = 1.3
@@ -99,7 +99,7 @@ def instances(services: dict[str, ServiceDefinition], checks: dict[str, tuple[st
 class Discovery(RuleBasedStateMachine):
     @initialize(level=st.sampled_from([levels.SUPPORTED, ATOMIC_LEVEL - 1]))
     def start(self, level: int) -> None:
-        self.host = Host(level)
+        self.host = DiscoveryHarness(level)
         self.registered = NO_REGISTRATIONS
         self.checks: dict[str, ModelCheck] = {}
         self.catalog: dict[str, Instance] = {}

@@ -11,7 +11,7 @@ from coordd.messages.query import Checks, Health, ListChecks, Query, QueryResult
 from coordd_agent.catalog.anti_entropy import STALL_S
 from coordd_agent.catalog.overlay import LINGER_S, LocalOverlay
 from coordd_agent.services.registrations import remove_service, set_maintenance
-from tests.unit.agent.services.cluster_host import SHOP, TTL, Host, dead, put, started
+from tests.unit.agent.services.discovery_harness import SHOP, TTL, DiscoveryHarness, dead, put, started
 from tests.unit.agent.support.registry import NODE
 
 NO_PERMISSIONS = authorizer_of(TokenRules("", True, False, ()))
@@ -28,7 +28,7 @@ QUERIES = [
 ]
 
 
-def overlay_of(host: Host) -> LocalOverlay:
+def overlay_of(host: DiscoveryHarness) -> LocalOverlay:
     overlay = LocalOverlay(host.registry, host.anti_entropy, host.cluster.agent_client, lambda: None)
     host.anti_entropy.on_stall_change = overlay.stall_changed
     return overlay

@@ -31,6 +31,11 @@ async def register(cluster: Cluster, address: str, service: str = "web") -> None
     client.close()
 
 
+async def raise_index(cluster: Cluster, entries: int) -> None:
+    async with cluster.client() as client:
+        await asyncio.gather(*(client.write(KvPut("other", b"%d" % n), numbered=False) for n in range(entries)))
+
+
 async def metrics(host: Host) -> dict[str, str | int | float | bool]:
     return (await host.client().info()).figures
 
@@ -187,8 +192,8 @@ async def test_dns_view_ages_after_its_token_is_deleted(cluster: Cluster, max_st
 @pytest.mark.parametrize("query", [WEB, KvGet("address")], ids=["deltas", "views"])
 async def test_subscribers_of_agents_switch_to_a_new_cluster(cluster_of_three: Cluster, query: Query) -> None:
     cluster = cluster_of_three
-    for _ in range(50):
-        await register(cluster, OLD)
+    await raise_index(cluster, 150)
+    await register(cluster, OLD)
     hosts = [await cluster.start_agent(f"h{number}") for number in range(3)]
     async with contextlib.AsyncExitStack() as stack:
         clients = [cluster.client(), *(host.client() for host in hosts)]
@@ -220,8 +225,7 @@ async def test_blocking_query_wakes_in_a_new_cluster_that_has_passed_its_index(
     host.pause()
     await cluster.bootstrap()
     await register(cluster, NEW)
-    for number in range(50):
-        await cluster.client().write(KvPut("other", b"%d" % number), numbered=False)
+    await raise_index(cluster, 50)
     host.resume()
     async with asyncio.timeout(NEW_CLUSTER_S):
         response = await waiting

@@ -19,6 +19,7 @@ from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests.dispatch import AnyBody
 from tests.unit.agent.consul.served import AclApi, Served
+from tests.unit.agent.support.cases import for_each
 
 _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
@@ -53,7 +54,7 @@ async def test_hcl_policy_is_enforced_and_returned_verbatim(acl_api: AclApi) -> 
     assert by_name == policy
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "body", "status", "text"),
     [
         ("policy", {"Name": "bad name!"}, 400, "Invalid Policy: invalid Name"),
@@ -280,7 +281,7 @@ async def test_unknown_secret_gets_acl_not_found_from_the_leader(acl_api: AclApi
     assert changed.json["CreateIndex"] == anonymous.json["CreateIndex"] < changed.json["ModifyIndex"]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "status", "leader"),
     [
         ("acl/tokens", 403, "false"),

@@ -14,6 +14,7 @@ from coordd.errors import ConflictError, InvalidError
 from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
 from tests.unit.agent.consul.served import AclApi, Got
+from tests.unit.agent.support.cases import for_each
 
 jwt = pytest.importorskip("jwt")
 KEY = rsa.generate_private_key(public_exponent=65537, key_size=2048)
@@ -74,22 +75,21 @@ async def test_login_grants_the_bound_policies_until_logout(sso: AclApi) -> None
     assert (await sso.get("/v1/kv/app/a", **own)).text == "ACL not found"
 
 
-@pytest.mark.parametrize(
+@for_each(
     "token",
     [
         bearer(OTHER),
         bearer(exp=real_time() - 3600),
         bearer(iss="else"),
         bearer(aud="else"),
-        bearer(groups=["guests"]),
-        bearer(team="none"),
+        bearer(groups=["guests"]),  # no matching rule
+        bearer(team="none"),  # no such policy
         bearer(team="web/../root"),
         bearer(team=["web"]),
-        jwt.encode({"iss": "sso", "aud": "coordd", "team": "web", "groups": ["dev"]}, KEY, "RS256"),
+        jwt.encode({"iss": "sso", "aud": "coordd", "team": "web", "groups": ["dev"]}, KEY, "RS256"),  # no expiry
         jwt.encode({"exp": real_time() + 86_400}, "", "none"),
         "no token",
     ],
-    ids=["key", "expired", "issuer", "audience", "rule", "no policy", "name", "list", "endless", "unsigned", "text"],
 )
 async def test_login_without_a_matching_rule_gets_no_token(sso: AclApi, token: str) -> None:
     before = sso.cluster.state.content()
@@ -154,7 +154,7 @@ async def test_unknown_auth_method_and_logout_without_login_are_denied(sso: AclA
     assert (await sso.ask("POST", "/v1/acl/logout")).text == "ACL not found"
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("path", "body", "text"),
     [
         ("auth-method", {"Name": "a", "Type": "bogus"}, "Invalid Auth Method: Type should be one of: [jwt]"),

@@ -6,6 +6,7 @@ from coordd.messages.command import CheckDefinition, DestroySession, Register
 from coordd.messages.query import ListSessions
 from coordd_agent.consul.locks.session import MIN_TTL_NS
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import reject_commands_above
 
 SECOND = 10**9
@@ -28,7 +29,7 @@ async def test_session_has_consuls_defaults(consul: Served) -> None:
     }
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("given", "shown"),
     [
         ({"LockDelay": "0.001s"}, SECOND // 1000),
@@ -69,7 +70,7 @@ async def test_unreadable_command_is_not_retried(consul: Served) -> None:
     assert len(consul.cluster.proxy.bodies) == 1
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("given", "checks"),
     [
         ({"NodeChecks": []}, []),
@@ -89,7 +90,7 @@ async def test_session_checks_combine_as_in_consul(consul: Served, given: dict[s
     assert (await consul.get(f"/v1/session/info/{session}")).json[0]["NodeChecks"] == checks
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("given", "status", "text"),
     [
         ({"TTL": "9s"}, 500, f"Invalid Session TTL '9000000000', must be between [{MIN_TTL_NS // SECOND}s=24h0m0s]"),
@@ -168,7 +169,7 @@ async def test_sessions_are_listed_for_all_nodes_or_one(consul: Served) -> None:
     assert (await consul.get("/v1/session/node/other")).json == []
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("identity", "error"),
     [
         ("1" * 36, ""),

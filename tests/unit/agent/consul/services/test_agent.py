@@ -26,6 +26,7 @@ from coordd_agent.httpserver.request import Incoming
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import Registrations, register
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import secret_hash
 
 SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
@@ -73,7 +74,7 @@ async def test_service_is_returned_as_registered(consul: Served) -> None:
     assert response.json == {**expected, "ContentHash": response.headers["x-consul-contenthash"]}
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "status", "text"),
     [
         (b"", 400, "Request decode failed: EOF"),

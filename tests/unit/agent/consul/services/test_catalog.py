@@ -11,6 +11,7 @@ from coordd.services.server_instances import CONSUL_VERSION
 from coordd_agent.catalog.locality import Location
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 
 ID = "aaaaaaaa-0000-0000-0000-000000000001"
 EXTERNAL = {
@@ -200,7 +201,7 @@ async def test_health_shows_the_nodes_checks_first(catalog: Served) -> None:
     assert "Port" not in (await catalog.get("/v1/health/service/web")).json[1]["Service"]
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("query", "nodes"),
     [
         ("", ["ext-1", "ext-2"]),
@@ -225,7 +226,7 @@ async def test_instances_are_filtered_and_sorted_by_parameters(catalog: Served, 
     assert [row["Node"]["Node"] for row in (await catalog.get(f"/v1/health/service/web{health}")).json] == nodes
 
 
-@pytest.mark.parametrize("passing", ["passing", "passing=true", "passing=1"])
+@for_each("passing", ["passing", "passing=true", "passing=1"])
 async def test_passing_parameter_excludes_unhealthy_instances(catalog: Served, passing: str) -> None:
     await catalog.put("/v1/catalog/register", {**SECOND, "Check": {"CheckID": "c", "Status": "made up"}})
     assert [entry["Node"]["Node"] for entry in (await catalog.get(f"/v1/health/service/web?{passing}")).json] == [
@@ -412,7 +413,7 @@ async def test_connect_endpoints_list_proxies(catalog: Served) -> None:
     assert (await catalog.get("/v1/health/ingress/web")).json == []
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("body", "text"),
     [
         (b"", "Request decode failed: EOF"),
@@ -447,7 +448,7 @@ async def test_invalid_catalog_registrations_get_consuls_errors(consul: Served, 
     assert response.text == text
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("service", "errors"),
     [
         (

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cases import for_each
 
 
 async def register(consul: Served, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
@@ -29,7 +30,7 @@ async def test_session_check_follows_its_session(consul: Served) -> None:
     assert await state() == ("critical", f"Session '{session}' is invalid")
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("target", "empty"),
     [
         ("catalog/nodes?", []),

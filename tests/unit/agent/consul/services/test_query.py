@@ -7,6 +7,7 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
 from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.support.cases import for_each
 
 
 @pytest.fixture
@@ -104,7 +105,7 @@ async def test_forwarded_address_is_used_for_near(with_instances: Served) -> Non
     assert (await with_instances.get("/v1/query/q/execute?near=_ip", **{"X-Forwarded-For": "10.9.9.9"})).status == 200
 
 
-@pytest.mark.parametrize("what", ["execute", "explain"])
+@for_each("what", ["execute", "explain"])
 async def test_execute_and_explain_do_not_block(with_instances: Served, what: str) -> None:
     """A blocking query on the instances would miss a change of the prepared query itself."""
     await post(with_instances)
@@ -128,7 +129,7 @@ async def test_template_is_rendered(with_instances: Served) -> None:
     assert explained["Template"] == template | {"RemoveEmptyTags": False}
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("given", "text"),
     [
         ({}, "Invalid prepared query: Must be bound to a session"),
@@ -189,14 +190,14 @@ async def test_empty_body_is_not_a_definition(consul: Served) -> None:
     assert (response.status, response.text) == (500, "Invalid prepared query: Must be bound to a session")
 
 
-@pytest.mark.parametrize(("path", "methods"), [("q", "GET,PUT,DELETE"), ("q/execute", "GET"), ("q/explain", "GET")])
+@for_each(("path", "methods"), [("q", "GET,PUT,DELETE"), ("q/execute", "GET"), ("q/explain", "GET")])
 async def test_allow_header_lists_options_only_for_an_options_request(consul: Served, path: str, methods: str) -> None:
     refused, options = [await consul.ask(method, f"/v1/query/{path}") for method in ("POST", "OPTIONS")]
     assert (refused.status, refused.headers["allow"]) == (405, methods)
     assert (options.status, options.headers["allow"], options.json) == (200, f"OPTIONS,{methods}", {})
 
 
-@pytest.mark.parametrize(
+@for_each(
     ("target", "status", "text"),
     [
         ("/v1/query/nope/execute", 404, "Query not found"),
