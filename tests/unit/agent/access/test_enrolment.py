@@ -88,7 +88,7 @@ def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
             shutil.rmtree(tmp_path / "h1" / "data")
             agent.first = ""
             with agent.running():
-                wait_for(lambda: "just ended" in str(agent.metrics()["problem"]))
+                wait_for(lambda: "just stopped" in str(agent.metrics()["problem"]))
                 settings.write_text(f"{timeout}1000")
                 process.send_signal(signal.SIGHUP)
                 wait_for(lambda: (agent.metrics()["token"], agent.metrics()["unsynced"]) == ("valid", 0))

@@ -246,7 +246,7 @@ def test_host_cannot_evade_the_rate_limit_with_new_tokens() -> None:
     rates = RateLimiter(10, lambda token: False, lambda: 0.0)
     assert [rates.allow(f"t{n}", "10.0.0.1") for n in range(21)] == [True] * 20 + [False]
     assert rates.allow("t1", "10.0.0.2")
-    assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets) == MAX_BUCKETS
+    assert len([rates.allow(f"u{n}", "") for n in range(2 * MAX_BUCKETS)]) > len(rates._buckets.entries) == MAX_BUCKETS
 
 
 def test_loopback_addresses_are_not_remote_hosts() -> None:

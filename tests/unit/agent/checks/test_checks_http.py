@@ -88,7 +88,7 @@ async def test_status_200_passes_despite_a_malformed_response(
 async def test_non_http_server_fails_without_a_retry(answer: bytes) -> None:
     seen: list[str] = []
     async with listening(saying(answer, seen)) as port:
-        with pytest.raises((ConnectionError, ValueError), match=r"without an answer|no answer of HTTP"):
+        with pytest.raises((ConnectionError, ValueError), match=r"without an answer|invalid HTTP/1 response"):
             await http(CheckSpec(http=f"http://127.0.0.1:{port}/"), NETWORK)
     assert len(seen) == 1
 
@@ -321,7 +321,7 @@ async def test_threads_are_bounded() -> None:
     threads = Threads(maximum=2)
     waiting = [asyncio.create_task(threads.call(release.wait, 100 + number)) for number in range(2)]
     await eventually(lambda: len(threads._running) == 2)
-    with pytest.raises(OSError, match="2 other look-ups"):
+    with pytest.raises(OSError, match="2 other DNS lookups"):
         await threads.call(release.wait, 1)
     release.set()
     assert await asyncio.gather(*waiting) == [True, True]

@@ -48,7 +48,7 @@ def test_body_may_hold_several_requests() -> None:
     ("document", "reason"),
     [
         ([], "the request must be an object"),
-        ({"key": 5}, "key must be text"),
+        ({"key": 5}, "key must be a string"),
         ({"key": "Zm9vYg"}, "key must be in base64, with padding"),
         ({"limit": "many"}, "limit must be a whole number"),
         ({"limit": True}, "limit must be a whole number"),

@@ -83,7 +83,7 @@ async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) 
 async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_FALLBACK_READS", 1)
+    monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_LEGACY_READS", 1)
     consul = Served(cluster)
     cluster.proxy.on_request = ignore_troubles
     for name in ("a", "b"):
