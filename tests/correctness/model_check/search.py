@@ -6,8 +6,6 @@ from typing import Any, NamedTuple, Protocol
 
 from tests.correctness.sim.gc_pause import gc_disabled
 
-__all__ = ["Result", "search"]
-
 State = Any
 
 

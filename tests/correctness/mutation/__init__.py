@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from tests.correctness.sim.mutation import Edit, read_table
 
-__all__ = ["REMOVALS", "Removal"]
-
 
 class Removal(NamedTuple):
     rule: int

@@ -14,8 +14,6 @@ from tests.correctness.sim.mutation import Edit, planted
 from tests.support.runner.examples import take_examples
 from tests.support.runner.installed_copy import find_difference
 
-__all__ = ["is_detected_by", "preload"]
-
 _DISABLED_PLUGINS = ("cacheprovider", "xdist", "hypothesispytest", "left-behind")
 OPTIONS = ["-x", "-q", "--assert=plain", "--tb=no", *(f"-pno:{plugin}" for plugin in _DISABLED_PLUGINS)]
 

@@ -21,8 +21,6 @@ from tests.correctness.scenarios.formatting import (
 from tests.unit.raft.builders import append, vote_request
 from tests.unit.raft.cluster import RaftCluster, RaftServer, command, configuration, make_slice, member, sid
 
-__all__ = ["Interpreter"]
-
 
 class TracingCluster(RaftCluster):
     """The core's test cluster, which also records a trace line for each message, write and state change."""

@@ -19,7 +19,6 @@ from tests.correctness.sim.virtual.server import VirtualServer
 if TYPE_CHECKING:
     from tests.correctness.sim.world import Simulation
 
-__all__ = ["Bootstrap"]
 
 TICK_S = 0.5
 MAX_START_DELAY_S = 4.0

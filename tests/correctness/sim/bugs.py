@@ -9,8 +9,6 @@ from pathlib import Path
 
 from tests.correctness.sim.mutation import Edit, read_table
 
-__all__ = ["BUGS", "PROGRESS", "Bug"]
-
 PROGRESS = "progress"
 """The rule of the bugs that only the simulation with real agents can find."""
 

@@ -17,7 +17,6 @@ from tests.correctness.sim.virtual.server import VirtualServer
 if TYPE_CHECKING:
     from tests.correctness.sim.world import Simulation
 
-__all__ = ["SILENT_SECONDS", "DiskWipes"]
 
 SILENT_SECONDS = 1.0
 """Replaces the 10 s after which a server's previous ID counts as lost. Simulated leaders rarely last that long."""

@@ -17,7 +17,6 @@ from tests.correctness.sim.virtual.server import VirtualServer
 if TYPE_CHECKING:
     from tests.correctness.sim.world import Simulation
 
-__all__ = ["Faults"]
 
 MAX_WAIT_FOR_WRITE_S = 0.05
 """Seconds that a crash waits for its victim's next disk write."""
@@ -166,12 +165,7 @@ class Faults:
             return False
         server.pause()
         incarnation = server.incarnation
-
-        def resume() -> None:
-            if server.incarnation == incarnation:
-                server.resume()
-
-        self._later(resume)
+        self._later(partial(_resume, server, incarnation))
         return True
 
     def _suspend(self) -> bool:
@@ -183,12 +177,7 @@ class Faults:
         incarnation, health = server.incarnation, server.disk.health
         self._stall_disk(health, asleep)
         server.pause()
-
-        def resume() -> None:
-            if server.incarnation == incarnation:
-                server.resume()
-
-        self._later(resume, asleep)
+        self._later(partial(_resume, server, incarnation), asleep)
         return True
 
     def _wall_clock(self) -> bool:
@@ -205,15 +194,10 @@ class Faults:
         network, incarnation, rng = self._env.network, leader.incarnation, self._rng
         links = between([leader.name], list(self._sim.servers))
         election = self._env.tuning.raft.election_timeout
-
-        def wake() -> None:
-            if leader.incarnation == incarnation:
-                leader.resume()
-
         network.cut(links)
         leader.pause()
         asleep = election * rng.uniform(1.0, 4.0)
-        self._later(wake, asleep)
+        self._later(partial(_resume, leader, incarnation), asleep)
         self._later(lambda: network.reconnect(links), asleep + rng.uniform(0.0, election))
         return True
 
@@ -255,11 +239,7 @@ class Faults:
         network.change(
             links,
             Conditions(
-                0.0005,
-                rng.choice([0.001, 0.02, 0.2]),
-                rng.uniform(0, 0.5),
-                rng.uniform(0, 0.3),
-                rng.uniform(0, 0.5),
+                0.0005, rng.choice([0.001, 0.02, 0.2]), rng.uniform(0, 0.5), rng.uniform(0, 0.3), rng.uniform(0, 0.5)
             ),
         )
         self._later(lambda: network.restore(links))
@@ -396,3 +376,8 @@ class Faults:
             self._later(lambda: network.cut(links), self._rng.uniform(0.0005, 0.008))
             self._later(lambda: network.reconnect(links), 0.01 + self._draw_duration())
         return done
+
+
+def _resume(server: VirtualServer, incarnation: int) -> None:
+    if server.incarnation == incarnation:
+        server.resume()

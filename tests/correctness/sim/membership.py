@@ -17,7 +17,6 @@ from tests.correctness.sim.virtual.server import VirtualServer
 if TYPE_CHECKING:
     from tests.correctness.sim.world import Simulation
 
-__all__ = ["Operator", "member"]
 
 MIN_VOTERS, MAX_MEMBERS = 3, 7
 KINDS = ("add", "replace", "remove", "promote", "drop", "swap")

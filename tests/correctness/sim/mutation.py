@@ -15,9 +15,6 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
-__all__ = ["Edit", "planted", "read_table"]
-
-
 _ESCAPED = re.compile(r"\\(.)")
 
 

@@ -15,8 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-__all__ = ["map_forked"]
-
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 

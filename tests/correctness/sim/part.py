@@ -4,8 +4,6 @@ import argparse
 from collections.abc import Sequence
 from typing import TypeVar
 
-__all__ = ["add_option", "parse_part", "part_of"]
-
 Item = TypeVar("Item")
 
 

@@ -22,8 +22,6 @@ from tests.correctness.sim.part import add_option, part_of
 from tests.correctness.sim.run import run
 from tests.correctness.sim.virtual.environment import Options
 
-__all__ = ["SEEDS", "Catch", "hunt", "recorded"]
-
 FILE = Path(__file__).with_name("planted.tsv")
 SIMULATED_S = 20.0
 CPU_LIMIT_S = 300.0

@@ -6,8 +6,6 @@ not `hash`, so the tree does not depend on PYTHONHASHSEED. Renaming a branch cha
 
 import random
 
-__all__ = ["SeededRandom"]
-
 
 class SeededRandom(random.Random):
     """A random generator that is seeded with its path in the tree."""

@@ -14,8 +14,6 @@ from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.world import Simulation, memory_directory
 
-__all__ = ["Outcome", "replay_line", "run"]
-
 
 @dataclass
 class Outcome:

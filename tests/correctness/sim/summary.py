@@ -3,8 +3,6 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-__all__ = ["FLOORS", "Summary"]
-
 FLOORS: dict[str, tuple[float, float]] = {
     "operations": (20.0, float("inf")),
     "faults": (1.0, float("inf")),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.correctness.sim.run import replay_line, run
+from tests.correctness.sim.run import Outcome, replay_line, run
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
 
@@ -16,33 +16,35 @@ ROOT = Path(__file__).parents[3]
 pytestmark = pytest.mark.timeout(900)  # CPU-bound, and run in parallel with other such tests
 
 
+def run_passing(options: Options) -> Outcome:
+    outcome = run(options)
+    assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(options)}"
+    return outcome
+
+
 def test_invariants_hold_for_a_few_seeds() -> None:
     total = Summary()
     for seed in range(1, 4):
-        outcome = run(Options(seed, seconds=10))
-        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+        outcome = run_passing(Options(seed, seconds=10))
         total.add(outcome.summary)
     assert total.counts["operations"] > 10 * total.simulated, total.table()  # short runs stay below the usual minimum
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3])
 def test_invariants_hold_in_small_clusters(servers: int) -> None:
-    outcome = run(Options(5, seconds=6, servers=servers))
-    assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+    run_passing(Options(5, seconds=6, servers=servers))
 
 
 @pytest.mark.parametrize("servers", [2, 3, 5])
 def test_rule_77_servers_bootstrap_their_cluster_under_faults(servers: int) -> None:
     for seed in range(1, 5):
-        outcome = run(Options(seed, seconds=5, servers=servers, bootstrap=True))
-        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+        run_passing(Options(seed, seconds=5, servers=servers, bootstrap=True))
 
 
 def test_rule_75_wiped_servers_rejoin_without_data_loss() -> None:
     replaced = 0
     for seed in range(4, 7):
-        outcome = run(Options(seed, seconds=15, admit=True))
-        assert not outcome.failure, f"{outcome.failure}\n{outcome.report}\n{replay_line(outcome.options)}"
+        outcome = run_passing(Options(seed, seconds=15, admit=True))
         replaced += outcome.summary.counts["disks replaced"]
     assert replaced
 

@@ -12,8 +12,6 @@ import msgspec
 
 from coordd.types import Base, Configuration, LogSlice, ServerId, SnapshotMeta, server_name
 
-__all__ = ["Trace", "describe"]
-
 KEPT = 60
 """The number of lines in a failure report."""
 

@@ -41,8 +41,6 @@ from tests.correctness.sim.virtual.network import Conditions, Network
 from tests.correctness.sim.virtual.partitions import between
 from tests.correctness.sim.virtual.server import ClientReply, VirtualServer
 
-__all__ = ["Simulation", "memory_directory"]
-
 NEVER = 3600
 """A scrub interval in seconds that no run reaches."""
 LIVENESS_TIMEOUT_S = 20.0
@@ -383,9 +381,7 @@ def _tuning(rng: SeededRandom) -> Tuning:
     differ = rng.branch("differ")
     return Tuning(
         msgspec.structs.replace(
-            raft,
-            priority_hold=differ.choice([0.5, 3.0]),
-            notice_delay=rng.branch("notice").choice([0.0, 0.003, 0.03]),
+            raft, priority_hold=differ.choice([0.5, 3.0]), notice_delay=rng.branch("notice").choice([0.0, 0.003, 0.03])
         ),
         floors=differ.choice([(1.0,), (1.0, 1.5)]),
         priorities=differ.choice([(0,), (0, 1), (0, 1, 2, 3)]),

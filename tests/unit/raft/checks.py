@@ -12,8 +12,6 @@ from coordd.types import Index, ServerId, Term
 if TYPE_CHECKING:
     from tests.unit.raft.server import RaftServer
 
-__all__ = ["Checks"]
-
 
 class Checks:
     """Keeps the history that the checks need. A violation raises AssertionError."""

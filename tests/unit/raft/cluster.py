@@ -134,6 +134,11 @@ class RaftCluster:
         """Start a server from its disk, crashing it first if it is up. `tail` limits the entries that it loads."""
         return self._boot(self[name], tail, promised)
 
+    def restart_with_disk(self, name: str, disk: Disk) -> None:
+        """Restart a server from an earlier copy of its disk."""
+        self[name].disk, self[name].trusted = disk, False
+        self.restart(name)
+
     def lose_entries(self, name: str, last: Index) -> None:
         """Make a stopped server's disk lose its durable entries after `last`."""
         disk = self[name].disk
@@ -238,6 +243,11 @@ class RaftCluster:
         output = self.receive(message)
         assert output is not None
         return output
+
+    def receive_and_persist(self, message: RaftMessage) -> None:
+        """Deliver one message, and complete the receiver's writes so that its response is sent."""
+        self.receive(message)
+        self.persist(message.receiver)
 
     def drop(
         self, kind: type | tuple[type, ...] = object, sender: str | None = None, receiver: str | None = None

@@ -22,8 +22,6 @@ from coordd.raft.settings import RaftSettings
 from coordd.types import Index, ServerId, Term
 from tests.unit.raft.cluster import RaftCluster, RaftServer, command
 
-__all__ = ["RELIABLE", "REORDERING", "UNRELIABLE", "LabCluster", "LinkQuality", "seeds"]
-
 seeds = pytest.mark.parametrize("seed", range(int(os.environ.get("COORDD_LAB_SEEDS", "5"))))
 
 DISK_SECONDS = 0.002

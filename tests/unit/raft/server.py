@@ -26,8 +26,6 @@ from coordd.types import (
     TermRun,
 )
 
-__all__ = ["Disk", "RaftServer", "command", "configuration", "make_slice", "member", "runs_of", "sid"]
-
 
 def sid(name: str) -> ServerId:
     return ServerId(name)

@@ -10,15 +10,7 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index
-from tests.unit.raft.builders import (
-    accepted,
-    append,
-    confirm_round,
-    heartbeat,
-    timeout_now,
-    vote_granted,
-    vote_request,
-)
+from tests.unit.raft.builders import accepted, append, confirm_round, heartbeat, timeout_now, vote_granted, vote_request
 from tests.unit.raft.cluster import RaftCluster, RaftServer, T, establish_leader, sid, with_leader
 
 # --- what waits for the disk (rules 1 - 5, 109) -----------------------------------------------------------------------
@@ -116,8 +108,7 @@ def test_rule_4_rejection_waits_for_the_disk_but_heartbeat_response_does_not() -
 
 def test_rule_5_commit_index_alone_causes_no_write() -> None:
     cluster = RaftCluster()
-    cluster.receive(append(1, "b", "a", terms=[1]))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(1, "b", "a", terms=[1]))
     output = cluster.output_of(heartbeat(1, "b", "a", commit=1))
     assert (output.write, output.committed) == (None, 1)
     output = cluster.output_of(append(1, "b", "a", (1, 1), [1]))
@@ -318,8 +309,7 @@ def test_rule_111_resyncing_server_refuses_a_shorter_log_than_it_lost() -> None:
     lose_tail_of_b(cluster)
     cluster.advance(2 * T)
     for pre in (True, False):
-        cluster.receive(vote_request(7, "c", "b", (5, 1), pre=pre))
-        cluster.persist("b")
+        cluster.receive_and_persist(vote_request(7, "c", "b", (5, 1), pre=pre))
     assert [m.granted for m in cluster.sent(VoteResponse)] == [False, False]
 
 
@@ -529,9 +519,7 @@ def test_rule_36_111_acks_of_an_earlier_boot_commit_nothing() -> None:
     cluster.deliver(AppendResponse, receiver="a")
     assert cluster["a"].progress("b").match == 9
     cluster.drop()
-    cluster.crash("b")
-    cluster["b"].disk, cluster["b"].trusted = before, False
-    cluster.restart("b")
+    cluster.restart_with_disk("b", before)
     cluster.heartbeat("a")
     cluster.deliver(Heartbeat, receiver="b")
     assert cluster["b"].replica.log.commit == 3
@@ -546,9 +534,7 @@ def roll_back_b(cluster: RaftCluster) -> RaftServer:
     cluster.isolate("c")
     cluster.replicate("a", "x")
     assert cluster["a"].replica.log.commit == 2
-    cluster.crash("b")
-    cluster["b"].disk, cluster["b"].trusted = before, False
-    cluster.restart("b")
+    cluster.restart_with_disk("b", before)
     assert not cluster["b"].replica.resyncing, "its disk knows nothing of entry 2"
     return cluster["b"]
 
@@ -587,9 +573,7 @@ def test_rule_112_log_without_a_known_commit_does_not_win() -> None:
         cluster.drop()
     assert (cluster["c"].replica.freshness.commit, cluster["c"].replica.log.last) == (2, 1)
     cluster.crash("a")
-    cluster.crash("b")
-    cluster["b"].disk, cluster["b"].trusted = before, False
-    cluster.restart("b")
+    cluster.restart_with_disk("b", before)
     campaigned = False
     for _ in range(200):
         cluster.run(T / 10)
@@ -657,9 +641,7 @@ def test_rule_111_leader_remembers_acks_to_earlier_leaders_after_a_heartbeat() -
     cluster.deliver(HeartbeatResponse, sender="b")
     cluster.drop()
     assert cluster["a"].progress("b").match == 0
-    cluster.crash("b")
-    cluster["b"].disk, cluster["b"].trusted = before, False
-    cluster.restart("b")
+    cluster.restart_with_disk("b", before)
     cluster.run(20 * T)
     assert "acknowledged entries are missing" in cluster["b"].log_events
 

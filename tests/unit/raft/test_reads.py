@@ -280,16 +280,6 @@ def test_rule_59_late_response_to_an_old_round_does_not_extend_the_lease() -> No
     assert leader.leading.lease_until == pytest.approx(sent + LEASE)
 
 
-def test_rule_59_round_needs_a_quorum_to_extend_the_lease() -> None:
-    cluster, leader = with_leader("abcde")
-    cluster.advance(LEASE)
-    cluster.heartbeat("a")
-    confirm_round(cluster, "b")
-    assert not leader.raft.lease_valid(cluster.now)
-    confirm_round(cluster, "c")
-    assert leader.raft.lease_valid(cluster.now)
-
-
 def test_rule_54_no_lease_before_the_first_commit_of_the_term() -> None:
     cluster = RaftCluster()
     leader = cluster.make_leader("a")

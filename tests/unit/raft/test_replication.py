@@ -103,11 +103,9 @@ def test_rule_36_heartbeat_commit_is_capped_by_the_logs_end() -> None:
 
 def test_rule_37_committed_entries_are_never_replaced() -> None:
     cluster = RaftCluster()
-    cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.network.clear()
-    cluster.receive(append(2, "c", "a", (1, 1), terms=[2, 2, 2]))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(2, "c", "a", (1, 1), terms=[2, 2, 2]))
     assert cluster["a"].log() == [1, 1, 1]
     assert [(m.index, m.rejected) for m in cluster.sent(AppendResponse)] == [(3, None)]
 
@@ -193,8 +191,7 @@ def test_rule_38_stale_rejections_are_ignored() -> None:
 
 def test_rule_38_hint_never_points_below_the_commit_index() -> None:
     cluster = RaftCluster(logs={"a": [1, 1, 3, 3]}, commits={"a": 3})
-    cluster.receive(append(4, "b", "a", (5, 2)))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(4, "b", "a", (5, 2)))
     assert [(m.index, m.hint_term, m.rejected) for m in cluster.sent(AppendResponse)] == [(3, 2, 5)]
 
 

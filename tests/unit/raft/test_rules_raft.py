@@ -32,19 +32,16 @@ def test_rule_25_61_lease_grant_holds_against_a_candidate_of_the_same_term(resta
     cluster = RaftCluster(terms=dict.fromkeys("abc", 1))
     cluster.advance(1)
     cluster.receive(heartbeat(1, "a", "b"))
-    cluster.receive(vote_refused(2, "c", "b"))
-    cluster.persist("b")
+    cluster.receive_and_persist(vote_refused(2, "c", "b"))
     if restarted:
         cluster.restart("b")
     cluster.network.clear()
     cluster.advance(cluster.settings.election_timeout * 0.9)
-    cluster.receive(vote_request(2, "c", "b"))
-    cluster.persist("b")
+    cluster.receive_and_persist(vote_request(2, "c", "b"))
     assert cluster.sent(VoteResponse) == [vote_refused(2, "b", "c")]
     cluster.network.clear()
     cluster.advance(cluster.settings.election_timeout * 0.1)
-    cluster.receive(vote_request(2, "c", "b"))
-    cluster.persist("b")
+    cluster.receive_and_persist(vote_request(2, "c", "b"))
     assert cluster.sent(VoteResponse) == [vote_granted(2, "b", "c")]
 
 

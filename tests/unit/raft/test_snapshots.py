@@ -55,8 +55,7 @@ def needing_snapshot() -> tuple[RaftCluster, RaftServer]:
 
 def test_rule_79_snapshot_below_the_commit_index_is_only_acknowledged() -> None:
     cluster = RaftCluster()
-    cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.network.clear()
     output = cluster.output_of(install(1, "b", "a", snapshot(2)))
     assert output.expect_snapshot is None
@@ -103,8 +102,7 @@ def test_rule_79_entries_in_a_snapshot_are_not_applied_again() -> None:
     cluster.step("a", events.SnapshotReceived(3, sid("b"), SESSION, snapshot(5)))
     cluster.persist("a")
     assert [output.committed for _, _, output in cluster.trace if output.committed] == []
-    cluster.receive(append(3, "b", "a", (5, 1), [3], commit=6))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(3, "b", "a", (5, 1), [3], commit=6))
     assert cluster["a"].to_apply == 6
 
 
@@ -112,8 +110,7 @@ def test_rule_79_snapshot_overtaken_by_appends_is_not_installed() -> None:
     """Appends of a new leader can arrive during the transfer."""
     cluster = RaftCluster()
     cluster.receive(install(1, "b", "a", snapshot(3)))
-    cluster.receive(append(1, "b", "a", terms=[1, 1, 1, 1], commit=4))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(1, "b", "a", terms=[1, 1, 1, 1], commit=4))
     cluster.network.clear()
     output = cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(3)))
     assert output.install_snapshot is None
@@ -128,10 +125,7 @@ def test_rule_80_log_is_frozen_while_a_snapshot_is_installed() -> None:
     cluster.network.clear()
     cluster.receive(install(1, "b", "a", snapshot(5)))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
-    for message in (
-        append(1, "b", "a", (1, 1), [1, 1], commit=3),
-        install(1, "b", "a", snapshot(7)),
-    ):
+    for message in (append(1, "b", "a", (1, 1), [1, 1], commit=3), install(1, "b", "a", snapshot(7))):
         output = cluster.output_of(message)
         assert (output.write, output.expect_snapshot, output.messages_after_persist) == (None, None, [])
     cluster.receive(heartbeat(1, "b", "a", commit=2))
@@ -159,8 +153,7 @@ def test_rule_81_snapshot_is_not_acknowledged_after_a_term_change() -> None:
     cluster = RaftCluster()
     cluster.receive(install(1, "b", "a", snapshot(5)))
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(5)))
-    cluster.receive(heartbeat(2, "c", "a"))
-    cluster.persist("a")
+    cluster.receive_and_persist(heartbeat(2, "c", "a"))
     assert cluster.sent(AppendResponse) == [], "it is void in the old term, and unsolicited in the new one"
     assert cluster["a"].replica.log.last == 5
 
@@ -337,8 +330,7 @@ def test_compaction_keeps_the_configuration_in_force_at_the_base() -> None:
 
 def test_compaction_overtaken_by_a_snapshot_is_ignored() -> None:
     cluster = RaftCluster()
-    cluster.receive(append(1, "b", "a", terms=[1, 1, 1], commit=3))
-    cluster.persist("a")
+    cluster.receive_and_persist(append(1, "b", "a", terms=[1, 1, 1], commit=3))
     cluster.apply("a")
     old = msgspec.structs.replace(cluster["a"].disk.base, index=2, term=1)
     cluster.step("a", events.SnapshotReceived(1, sid("b"), SESSION, snapshot(9)))

@@ -161,6 +161,13 @@ def slow_network(cluster: RaftCluster, trip: float, rounds: int = 40) -> None:
     assert leader.role is Role.LEADER
 
 
+def answers_pre_vote_after(cluster: RaftCluster, seconds: float) -> bool:
+    cluster.advance(seconds)
+    cluster.network.clear()
+    cluster.receive_and_persist(vote_request(2, "c", "b", pre=True))
+    return bool(cluster.pending(sender="b"))
+
+
 def test_leader_sends_its_timeout_and_all_followers_use_it() -> None:
     cluster, leader = with_leader()
     slow_network(cluster, 0.15)
@@ -174,17 +181,9 @@ def test_leader_sends_its_timeout_and_all_followers_use_it() -> None:
 def test_rule_25_stickiness_lasts_for_the_current_timeout_and_at_least_the_floor() -> None:
     cluster = RaftCluster()
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 1, election_timeout=1.2))
-    for seconds, answered in ((0.5, False), (0.6, False), (0.2, True)):
-        cluster.advance(seconds)
-        cluster.network.clear()
-        cluster.receive(vote_request(2, "c", "b", pre=True))
-        cluster.persist("b")
-        assert bool(cluster.pending(sender="b")) is answered
+    assert [answers_pre_vote_after(cluster, seconds) for seconds in (0.5, 0.6, 0.2)] == [False, False, True]
     cluster.receive(Heartbeat(1, sid("x"), sid("b"), SESSION, 0, 2, election_timeout=0.01))
-    cluster.advance(FLOOR - 0.01)
-    cluster.network.clear()
-    cluster.receive(vote_request(2, "c", "b", pre=True))
-    assert cluster.pending(sender="b") == []
+    assert not answers_pre_vote_after(cluster, FLOOR - 0.01)
 
 
 def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> None:
@@ -196,12 +195,7 @@ def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> 
     cluster.now = max(cluster.now, now)
     cluster.receive(Heartbeat(1, sid("a"), sid("b"), SESSION, 0, 1, election_timeout=0.6))
     assert server.election_due >= cluster.now + 1.05
-    for seconds, answered in ((0.59, False), (0.02, True)):
-        cluster.advance(seconds)
-        cluster.network.clear()
-        cluster.receive(vote_request(2, "c", "b", pre=True))
-        cluster.persist("b")
-        assert bool(cluster.pending(sender="b")) is answered
+    assert [answers_pre_vote_after(cluster, seconds) for seconds in (0.59, 0.02)] == [False, True]
 
 
 def test_rule_59_longer_timeout_does_not_extend_the_lease() -> None:

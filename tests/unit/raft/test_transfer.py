@@ -160,8 +160,7 @@ def test_rule_88_timeout_now_is_forgotten_on_becoming_a_follower_again() -> None
 
 def test_rule_88_forced_vote_request_is_still_checked_against_the_log() -> None:
     cluster, leader = with_leader()
-    cluster.receive(vote_request(2, "b", "a", (0, 0), transfer=True))
-    cluster.persist("a")
+    cluster.receive_and_persist(vote_request(2, "b", "a", (0, 0), transfer=True))
     assert cluster.sent(VoteResponse) == [vote_refused(2, "a", "b")]
     assert leader.role is Role.FOLLOWER
 

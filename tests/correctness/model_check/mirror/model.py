@@ -18,8 +18,6 @@ from coordd.state.datacenters import mirror_rules
 from coordd.state.datacenters.mirror_rules import CopyRow, Held
 from coordd.state.limits import Refused
 
-__all__ = ["SCOPES", "MirrorModel", "State"]
-
 PREFIX, NAMES = "p", ("dc1", "dc2")
 KEYS = ("pa", "pb")
 

@@ -16,8 +16,6 @@ from coordd.state.datacenters import mirror_rules
 from coordd.state.schema import HomeRow
 from tests.correctness.model_check.mirror.model import NAMES, PREFIX, Side, Tables
 
-__all__ = ["MOVES", "ClusterState", "MoveModel", "MoveState"]
-
 
 class ClusterState(NamedTuple):
     """One cluster, with its shard map entry for the prefix."""

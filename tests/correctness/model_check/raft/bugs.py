@@ -4,8 +4,6 @@ from typing import NamedTuple
 
 from tests.correctness.sim.mutation import Edit
 
-__all__ = ["BUGS", "Bug"]
-
 
 class Bug(NamedTuple):
     scope: str
@@ -83,10 +81,7 @@ BUGS = {
         "has a lease",
     ),
     "quorum of two among five": Bug(
-        "five",
-        {"tick": 1, "propose": 0},
-        _edit("quorum:agreed", "[(len(voters) - 1) // 2]", "[-2]"),
-        "on disk",
+        "five", {"tick": 1, "propose": 0}, _edit("quorum:agreed", "[(len(voters) - 1) // 2]", "[-2]"), "on disk"
     ),
     "vote although a leader was just heard": Bug(
         "replace",

@@ -33,8 +33,6 @@ from coordd.raft.timing import Timing
 from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Term
 from tests.unit.raft.server import RaftServer, runs_of
 
-__all__ = ["NOW", "freeze", "numbers_sessions", "renamed", "thaw"]
-
 NOW = 1000.0
 """The time in every state. The clock never moves: the times that a server has stored are shifted instead."""
 LONG_S = 100.0

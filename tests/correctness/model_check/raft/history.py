@@ -13,8 +13,6 @@ from coordd.types import Index, ServerId, Term
 from tests.correctness.model_check.raft.canonical import NOW
 from tests.unit.raft.server import RaftServer
 
-__all__ = ["History", "View", "check_durable", "view_of"]
-
 Entry = tuple[Term, bytes]
 
 

@@ -37,8 +37,6 @@ from tests.correctness.model_check.raft.scopes import ACTIONS, WAIT, Action, Sco
 from tests.unit.raft.checks import Checks
 from tests.unit.raft.cluster import RaftCluster, RaftServer
 
-__all__ = ["ALL", "RaftModel", "State"]
-
 State = tuple[int, ...]
 """The numbers of: each server, the messages for each server, the history, the budgets."""
 InboxFilter = tuple[Term, Term, Role, Index, tuple[int, ...]]

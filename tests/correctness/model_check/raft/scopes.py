@@ -21,8 +21,6 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from tests.unit.raft.cluster import RaftCluster, member, sid
 
-__all__ = ["ACTIONS", "SCOPES", "WAIT", "Action", "Scope"]
-
 Action = tuple[object, ...]
 """The name of a method of `RaftCluster`, and its arguments after the server's name."""
 

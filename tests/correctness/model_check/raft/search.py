@@ -15,8 +15,6 @@ from tests.correctness.model_check.raft.scopes import Action
 from tests.correctness.model_check.search import Result
 from tests.correctness.sim.gc_pause import gc_disabled
 
-__all__ = ["search"]
-
 
 def search(model: RaftModel, seconds: float, report: Callable[[Result], None] = lambda _: None) -> Result:
     """Visit every state, within `seconds` of CPU time. `report` receives the progress after each depth."""

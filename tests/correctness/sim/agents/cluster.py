@@ -4,10 +4,9 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
-import inspect
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Self, TextIO, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Self, TextIO
 
 from zmq.utils import z85
 
@@ -31,8 +30,10 @@ from tests.correctness.sim.virtual.environment import Environment, Options, Tuni
 from tests.correctness.sim.virtual.network import Link, Network
 from tests.correctness.sim.virtual.partitions import between
 from tests.correctness.sim.world import NEVER, memory_directory
+from tests.support.waiting import TIMEOUT_S
 
-T = TypeVar("T")
+_STEP_S = 0.02
+"""The virtual time between two checks during startup. Changing it changes what every seed does."""
 
 MANAGEMENT_TOKEN = "management"
 CLIENT_HOST = "client"
@@ -167,7 +168,9 @@ class Cluster:
         configuration = Configuration(f"{rng.getrandbits(128):032x}", "dc1", tuple(members))
         for server in self.servers.values():
             server.bootstrap(configuration)
-        await eventually(lambda: self.has_leader and self.leader.machine.feature_level >= self._options.level)
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (self.has_leader and self.leader.machine.feature_level >= self._options.level):  # noqa: ASYNC110
+                await asyncio.sleep(_STEP_S)
 
     def _discard_servers(self) -> None:
         for server in self.servers.values():
@@ -242,11 +245,9 @@ class Cluster:
         host = self.add_host(name, token, **settings)
         await host.start()
         client = host.client()
-
-        async def is_registered() -> bool:
-            return (await client.info()).figures["last_sync_ms"] != -1
-
-        await eventually(is_registered)
+        async with asyncio.timeout(TIMEOUT_S):
+            while (await client.info()).figures["last_sync_ms"] == -1:  # noqa: ASYNC110
+                await asyncio.sleep(_STEP_S)
         client.close()
         return host
 
@@ -273,13 +274,3 @@ def accessor_of(secret: str) -> str:
     """Return the accessor of a token that `Cluster` has created."""
     digits = _hash(secret).hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:32]}"
-
-
-async def eventually(condition: Callable[[], T | Awaitable[T]], within_s: float = 30.0) -> T:
-    """Poll until `condition` returns a true value, and return it. Raises: TimeoutError."""
-    async with asyncio.timeout(within_s):
-        while True:
-            result: Any = condition()
-            if value := (await result if inspect.isawaitable(result) else result):
-                return value  # type: ignore[no-any-return]
-            await asyncio.sleep(0.02)

@@ -9,8 +9,9 @@ import pytest
 from coordd.errors import DeniedError, RequestError
 from coordd.messages.command import Register, ServiceDefinition
 from coordd_agent.etcd.connection import wire
-from tests.correctness.sim.agents.cluster import Cluster, eventually
+from tests.correctness.sim.agents.cluster import Cluster
 from tests.correctness.sim.agents.grpc import GrpcError
+from tests.support.waiting import eventually
 
 
 async def test_agent_answers_on_all_listeners(cluster: Cluster) -> None:

@@ -87,11 +87,7 @@ CRITICAL = Subject(
     lambda checks: frozenset((check["Node"], check["CheckID"]) for check in checks),
 )
 KEYS = Subject(
-    "keys",
-    KvList("app/", keys_only=True),
-    lambda result: frozenset(result.keys),
-    "/v1/kv/app/?keys&",
-    frozenset,
+    "keys", KvList("app/", keys_only=True), lambda result: frozenset(result.keys), "/v1/kv/app/?keys&", frozenset
 )
 ETCD_KEYS = Subject(
     "etcd's keys", KvList(ETCD_PREFIX), lambda result: frozenset((pair.key, pair.value) for pair in result.pairs)

@@ -8,8 +8,6 @@ from coordd.raft.output import Role
 from coordd.raft.progress import Progress
 from coordd.types import Index, ServerId, Term
 
-__all__ = ["CoreView", "view_of"]
-
 
 class CoreView(NamedTuple):
     """The state of a core after a step."""

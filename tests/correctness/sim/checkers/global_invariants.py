@@ -13,32 +13,24 @@ from tests.correctness.sim.checkers.core_view import CoreView
 from tests.correctness.sim.checkers.ledger import Ledger, Record, TermLog, is_quorum
 from tests.correctness.sim.checkers.violation import check
 
-__all__ = ["check_followers", "check_logs"]
-
 
 def check_logs(ledger: Ledger) -> None:
     """Raise Violation if the logs, commit indexes or leaders in the ledger break an invariant."""
     logs = [(record.id, log) for record in ledger.records.values() for log in (record.submitted, record.durable)]
     for (first, log), (second, other_log) in combinations(logs, 2):
         mismatch = _log_mismatch(log, other_log)
-        check(mismatch == 0, 2, "logs match at an index but not before it", one=first, other=second, index=mismatch)
+        check(mismatch == 0, 2, "logs match at an index but not before it", first=first, second=second, index=mismatch)
     for record in ledger.records.values():
         if not record.up:
             continue
-        check(record.commit <= ledger.commit, 6, "a commit index that no leader reached", server=record.id)
+        record.check(record.commit <= ledger.commit, 6, "a commit index that no leader reached")
         # A state may be ahead of a log that lost its tail, and so ahead of the server's commit index.
         known = max(record.commit, record.durable.base, record.restored)
-        check(record.applied <= min(known, ledger.commit), 8, "applied beyond commit", server=record.id)
-        check(record.applied <= record.promised, 8, "applied beyond the own durable log", server=record.id)
+        record.check(record.applied <= min(known, ledger.commit), 8, "applied beyond commit")
+        record.check(record.applied <= record.promised, 8, "applied beyond the own durable log")
         held = record.submitted
         for index in range(held.base, min(record.commit, held.last) + 1):
-            check(
-                held.term(index) == ledger.committed[index],
-                6,
-                "a committed entry differs",
-                server=record.id,
-                index=index,
-            )
+            record.check(held.term(index) == ledger.committed[index], 6, "a committed entry differs", index=index)
         if record.role == "leader":
             _check_leader_completeness(ledger, record.submitted, record.term)
     leading = [(record.term, record.id) for record in ledger.records.values() if record.up and record.role == "leader"]

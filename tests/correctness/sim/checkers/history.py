@@ -17,8 +17,6 @@ from tests.correctness.sim.checkers.linearizability import (
 )
 from tests.correctness.sim.checkers.violation import Violation
 
-__all__ = ["History"]
-
 Subject = tuple[str, str]
 """("kv", key), ("lock", name) or ("set", prefix)."""
 MODELS: dict[str, tuple[int, Model[Any]]] = {
@@ -54,12 +52,12 @@ class History:
             raise Violation(12, "a value that no client wrote", key=key, value=value)
         known = self.written[key].setdefault(value, index)
         if known != index:
-            raise Violation(13, "a write took effect twice", key=key, value=value, one=known, other=index)
+            raise Violation(13, "a write took effect twice", key=key, value=value, first=known, second=index)
 
     def granted(self, lock: str, session: str, token: int) -> None:
         known = self.tokens[lock].setdefault(token, session)
         if known != session:
-            raise Violation(14, "two holders of one token", lock=lock, token=token, one=known, other=session)
+            raise Violation(14, "two holders of one token", lock=lock, token=token, first=known, second=session)
 
     def fenced_write(self, lock: str, token: int, index: int) -> None:
         self.fenced[lock].append((token, index))

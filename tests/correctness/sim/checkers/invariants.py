@@ -23,8 +23,6 @@ from tests.correctness.sim.checkers.core_view import CoreView
 from tests.correctness.sim.checkers.ledger import Ledger, Position, Record, TermLog, is_quorum
 from tests.correctness.sim.checkers.violation import Violation, check
 
-__all__ = ["Invariants"]
-
 
 class Invariants:
     """The incremental checker. The simulated servers call it for every event, in order."""
@@ -57,7 +55,7 @@ class Invariants:
         if has_lost_data:
             recovered = (log.base, log.last, log.last_term, term, vote, promised)
             expected = (record.durable.base, record.durable.last, record.durable.last_term, record.hard)
-            check(faulty, 9, "the disk lost durable data", server=server, recovered=recovered, durable=expected)
+            record.check(faulty, 9, "the disk lost durable data", recovered=recovered, durable=expected)
             self._check_data_loss(record, log, HardState(term, vote), promised)
         record.in_flight.clear()
         record.submitted = record.durable.copy()
@@ -83,29 +81,19 @@ class Invariants:
         return False
 
     def _check_data_loss(self, record: Record, log: TermLog, hard: HardState, promised: Index) -> None:
-        server, durable = record.id, record.durable
-        check(
-            promised >= record.promised,
-            9,
-            "a disk lost its high-water mark",
-            server=server,
-            promised=promised,
-            durable=durable.last,
+        durable = record.durable
+        record.check(
+            promised >= record.promised, 9, "a disk lost its high-water mark", promised=promised, durable=durable.last
         )
         is_complete = (log.last, log.last_term) == (durable.last, durable.last_term)  # only a compaction was lost
-        check(
-            promised > log.last or is_complete,
-            9,
-            "a disk lost entries undetected",
-            server=server,
-            last=log.last,
-            durable=durable.last,
+        record.check(
+            promised > log.last or is_complete, 9, "a disk lost entries undetected", last=log.last, durable=durable.last
         )
         known = [record.hard, *(write.hard_state for write in record.in_flight)]
         kept = any((hard.term, hard.vote) == (state.term, state.vote) for state in known)
-        check(kept, 9, "a disk lost a vote", server=server, recovered=hard, durable=record.hard)
+        record.check(kept, 9, "a disk lost a vote", recovered=hard, durable=record.hard)
         for index in range(log.base + 1, log.last + 1):
-            check((index, log.term(index)) in self.ledger.entries, 2, "an unknown entry", server=server, index=index)
+            record.check((index, log.term(index)) in self.ledger.entries, 2, "an unknown entry", index=index)
         record.lost_index, record.lost_term = promised, record.lost_term or durable.last_term
         record.durable, record.hard = log.copy(), hard
         if is_complete:
@@ -154,11 +142,10 @@ class Invariants:
         for ready in output.reads_ready:
             min_index = record.reads.pop(ready.read, None)
             if ready.index is not None and min_index is not None:
-                check(
+                record.check(
                     ready.index >= min_index,
                     12,
                     "a read may miss a committed entry",
-                    server=server,
                     index=ready.index,
                     min_index=min_index,
                 )
@@ -173,16 +160,14 @@ class Invariants:
             raise Violation(16, "match is not below next", server=record.id, peer=progress.peer)
         peer = self.ledger.records.get(progress.peer)
         if peer is None:
-            check(match == 0, 16, "match for an unknown peer", server=record.id, peer=progress.peer)
+            record.check(match == 0, 16, "match for an unknown peer", peer=progress.peer)
         # A newer leader may have replaced entries that the peer acknowledged to this one.
         elif match > peer.promised and peer.hard.term <= record.term:
             raise Violation(16, "match beyond the peer's disk", server=record.id, peer=progress.peer)
 
     def _check_term(self, record: Record, view: CoreView) -> None:
         if view.term != record.term:
-            check(
-                view.term > record.term, 7, "the term decreased", server=record.id, term=view.term, before=record.term
-            )
+            record.check(view.term > record.term, 7, "the term decreased", term=view.term, before=record.term)
             record.term = view.term
             record.role = ""
 
@@ -206,38 +191,24 @@ class Invariants:
             )
 
     def _check_write(self, record: Record, write: LogWrite, view: CoreView) -> None:
-        check(write.hard_state.term == view.term, 7, "hard state of another term", server=record.id)
+        record.check(write.hard_state.term == view.term, 7, "hard state of another term")
         record.in_flight.append(write)
         log_slice = write.slice
         if log_slice is None or not log_slice.entries:
             return
         log = record.submitted
-        check(
-            log_slice.first <= log.last + 1,
-            2,
-            "a gap in the log",
-            server=record.id,
-            first=log_slice.first,
-            last=log.last,
-        )
-        check(
+        record.check(log_slice.first <= log.last + 1, 2, "a gap in the log", first=log_slice.first, last=log.last)
+        record.check(
             log_slice.first > record.commit,
             6,
             "committed entries are replaced",
-            server=record.id,
             first=log_slice.first,
             commit=record.commit,
         )
         if view.role is Role.LEADER:
-            check(
-                log_slice.first == log.last + 1,
-                2,
-                "a leader replaces its own entries",
-                server=record.id,
-                first=log_slice.first,
-            )
+            record.check(log_slice.first == log.last + 1, 2, "a leader replaces its own entries", first=log_slice.first)
         previous = log.term(log_slice.first - 1)
-        check(previous is not None, 2, "entries without a predecessor", server=record.id, first=log_slice.first)
+        record.check(previous is not None, 2, "entries without a predecessor", first=log_slice.first)
         assert previous is not None
         self._check_entries(record, log_slice, previous, view)
         log.put(log_slice)
@@ -255,12 +226,10 @@ class Invariants:
                 index=index,
                 term=term,
             )
-            check(term >= previous, 2, "terms decrease along the log", server=record.id, index=index, term=term)
+            record.check(term >= previous, 2, "terms decrease along the log", index=index, term=term)
             if is_new:
                 own = (view.role is Role.LEADER and term == view.term) or (index == 1 and len(ledger.entries) == 1)
-                check(
-                    own, 2, "an entry that no leader created", server=record.id, index=index, term=term, role=view.role
-                )
+                record.check(own, 2, "an entry that no leader created", index=index, term=term, role=view.role)
                 if entry[0] == CONFIGURATION and index > 1:
                     self._check_configuration(record, index, view)
             previous = term
@@ -270,12 +239,10 @@ class Invariants:
         new = self.ledger.configurations[index, view.term]
         at, old = self.ledger.configuration(record.submitted, index - 1)
         commit = max(view.commit, record.commit)
-        check(bool(new.voters), 10, "a configuration without voters", server=record.id, index=index)
-        check(
-            at <= commit, 10, "two uncommitted configurations", server=record.id, first=at, second=index, commit=commit
-        )
+        record.check(bool(new.voters), 10, "a configuration without voters", index=index)
+        record.check(at <= commit, 10, "two uncommitted configurations", first=at, second=index, commit=commit)
         committed = record.submitted.term(commit)
-        check(committed == view.term, 10, "a change before an own entry was committed", server=record.id, index=index)
+        record.check(committed == view.term, 10, "a change before an own entry was committed", index=index)
         if old is not None:
             check(
                 _quorums_intersect(old, new),
@@ -290,36 +257,31 @@ class Invariants:
         ledger = self.ledger
         known = ledger.leaders.setdefault(view.term, (record.id, record.boot))
         check(
-            known == (record.id, record.boot), 1, "two leaders in one term", term=view.term, one=known, other=record.id
+            known == (record.id, record.boot),
+            1,
+            "two leaders in one term",
+            term=view.term,
+            first=known,
+            second=record.id,
         )
         # Late votes may elect a leader for a term that is over. That leader need not have what later terms committed.
         earlier = ledger.committed_before(view.term)
-        check(
+        record.check(
             ledger.holds(record.submitted, earlier),
             3,
             "a leader without a committed entry",
-            server=record.id,
             index=earlier,
             term=view.term,
         )
-        check(
-            not record.stateless or view.without_leader_for_long,
-            4,
-            "a leader without a state",
-            server=record.id,
-            term=view.term,
+        record.check(
+            not record.stateless or view.without_leader_for_long, 4, "a leader without a state", term=view.term
         )
         _, configuration = ledger.configuration(record.submitted)
         voted = {voter for (voter, term), vote in ledger.votes.items() if term == view.term and vote == record.id}
-        check(configuration is not None, 1, "a leader without a configuration", server=record.id)
+        record.check(configuration is not None, 1, "a leader without a configuration")
         assert configuration is not None
-        check(
-            is_quorum(configuration, voted),
-            1,
-            "elected without a durable quorum",
-            server=record.id,
-            term=view.term,
-            voted=sorted(voted),
+        record.check(
+            is_quorum(configuration, voted), 1, "elected without a durable quorum", term=view.term, voted=sorted(voted)
         )
 
     def lease_holds(self, leader: ServerId, led: Term, elected: ServerId, term: Term) -> None:
@@ -332,27 +294,19 @@ class Invariants:
     def _check_commit(self, record: Record, view: CoreView, *, led: bool) -> None:
         ledger = self.ledger
         commit, log = view.commit, record.submitted
-        check(
-            commit > record.commit,
-            7,
-            "the commit index decreased",
-            server=record.id,
-            commit=commit,
-            before=record.commit,
-        )
-        check(commit <= log.last, 8, "committed beyond the log's end", server=record.id, commit=commit, last=log.last)
+        record.check(commit > record.commit, 7, "the commit index decreased", commit=commit, before=record.commit)
+        record.check(commit <= log.last, 8, "committed beyond the log's end", commit=commit, last=log.last)
         for index in range(max(record.commit, log.base) + 1, min(commit, ledger.commit) + 1):
-            check(
+            record.check(
                 log.term(index) == ledger.committed[index],
                 6,
                 "another entry was committed there",
-                server=record.id,
                 index=index,
                 term=log.term(index),
                 committed=ledger.committed[index],
             )
         if commit > ledger.commit:
-            check(led, 5, "a follower commits before any leader", server=record.id, commit=commit, known=ledger.commit)
+            record.check(led, 5, "a follower commits before any leader", commit=commit, known=ledger.commit)
             self._extend_committed(record, commit)
         record.commit = commit
 
@@ -361,21 +315,8 @@ class Invariants:
         ledger = self.ledger
         log = record.submitted
         term = log.term(commit)
-        check(
-            term == record.term,
-            5,
-            "committed by counting entries of an old term",
-            server=record.id,
-            index=commit,
-            term=term,
-        )
-        check(
-            record.term >= ledger.committed_in[-1],
-            3,
-            "committed after a newer leader did",
-            server=record.id,
-            index=commit,
-        )
+        record.check(term == record.term, 5, "committed by counting entries of an old term", index=commit, term=term)
+        record.check(record.term >= ledger.committed_in[-1], 3, "committed after a newer leader did", index=commit)
         _, configuration = ledger.configuration(log)
         assert configuration is not None
         stored_by = {
@@ -383,11 +324,10 @@ class Invariants:
             for other in ledger.records.values()
             if other.durable.base >= commit or other.durable.term(commit) == term or other.lost_index >= commit
         }
-        check(
+        record.check(
             is_quorum(configuration, stored_by),
             5,
             "committed without a durable quorum",
-            server=record.id,
             index=commit,
             stored_by=sorted(stored_by),
             configuration=configuration,
@@ -411,29 +351,14 @@ class Invariants:
 
     def durable(self, server: ServerId, write: LogWrite) -> None:
         record = self.ledger.records[server]
-        check(
-            bool(record.in_flight) and record.in_flight[0] is write,
-            9,
-            "the disk's queue is out of order",
-            server=server,
-        )
+        record.check(bool(record.in_flight) and record.in_flight[0] is write, 9, "the disk's queue is out of order")
         record.in_flight.popleft()
         hard, old = write.hard_state, record.hard
-        check(hard.term >= old.term, 7, "the durable term decreased", server=server, term=hard.term, before=old.term)
+        record.check(hard.term >= old.term, 7, "the durable term decreased", term=hard.term, before=old.term)
         if hard.vote is not None:
             given = self.ledger.votes.setdefault((server, hard.term), hard.vote)
-            check(
-                given == hard.vote,
-                7,
-                "two votes in one term",
-                server=server,
-                term=hard.term,
-                one=given,
-                other=hard.vote,
-            )
-        check(
-            hard.term > old.term or hard.vote == old.vote or old.vote is None, 7, "a vote was withdrawn", server=server
-        )
+            record.check(given == hard.vote, 7, "two votes in one term", term=hard.term, first=given, second=hard.vote)
+        record.check(hard.term > old.term or hard.vote == old.vote or old.vote is None, 7, "a vote was withdrawn")
         record.hard = hard
         if write.slice is not None and write.slice.entries:
             record.durable.put(write.slice)
@@ -441,16 +366,13 @@ class Invariants:
 
     def compacted(self, server: ServerId, base: Base) -> None:
         record = self.ledger.records[server]
-        check(
+        record.check(
             base.index <= max(record.applied, record.durable.base, record.dropped),
             8,
             "the log was compacted beyond the applied index",
-            server=server,
             base=base.index,
         )
-        check(
-            base.term == self.ledger.committed[base.index], 8, "a base of another term", server=server, base=base.index
-        )
+        record.check(base.term == self.ledger.committed[base.index], 8, "a base of another term", base=base.index)
         self._check_base_configuration(server, base.index, base.configuration)
         record.durable.compact(base.index)
         if record.submitted.base < base.index:
@@ -459,19 +381,12 @@ class Invariants:
     def installed(self, server: ServerId, snapshot: Base) -> None:
         """Check a snapshot that has durably replaced the log and the state. The core learns of it afterwards."""
         record = self.ledger.records[server]
-        check(snapshot.index <= self.ledger.commit, 6, "a snapshot of uncommitted entries", server=server)
-        check(self.ledger.committed[snapshot.index] == snapshot.term, 6, "a snapshot of another term", server=server)
+        record.check(snapshot.index <= self.ledger.commit, 6, "a snapshot of uncommitted entries")
+        record.check(self.ledger.committed[snapshot.index] == snapshot.term, 6, "a snapshot of another term")
         self._check_base_configuration(server, snapshot.index, snapshot.configuration)
         durable = record.durable
         agrees = durable.term(snapshot.index) == snapshot.term and durable.last > snapshot.index
-        check(
-            not agrees,
-            9,
-            "a snapshot discarded matching entries",
-            server=server,
-            index=snapshot.index,
-            last=durable.last,
-        )
+        record.check(not agrees, 9, "a snapshot discarded matching entries", index=snapshot.index, last=durable.last)
         record.durable = TermLog(snapshot.index, snapshot.term)
         record.submitted = record.durable.copy()
         record.finish_resync_if_complete()
@@ -495,26 +410,17 @@ class Invariants:
     def sending(self, server: ServerId, message: PeerMessage) -> None:
         """Check that a message depends only on durable state (docs/dev/rules.md, "What waits for the disk")."""
         record = self.ledger.records[server]
-        check(message.sender == server, 9, "a message with a wrong sender", server=server)
+        record.check(message.sender == server, 9, "a message with a wrong sender")
         match message:
             case VoteResponse(granted=True, pre=False):
                 hard = record.hard
                 kept = self.ledger.votes.get((server, message.term)) == message.receiver
-                check(
-                    kept and hard.term >= message.term,
-                    9,
-                    "a vote that is not durable",
-                    server=server,
-                    term=message.term,
-                    hard=hard,
+                record.check(
+                    kept and hard.term >= message.term, 9, "a vote that is not durable", term=message.term, hard=hard
                 )
             case RequestVote():
-                check(
-                    not record.lost_index,
-                    11,
-                    "a candidate that has lost entries",
-                    server=server,
-                    lost_index=record.lost_index,
+                record.check(
+                    not record.lost_index, 11, "a candidate that has lost entries", lost_index=record.lost_index
                 )
                 campaign = (server, message.term, message.pre)
                 log = (message.last_term, message.last_index)
@@ -522,13 +428,11 @@ class Invariants:
                 if message.pre:
                     return
                 own = self.ledger.votes.get((server, message.term)) == server
-                check(
-                    own, 9, "a candidate's own vote is not durable", server=server, term=message.term, hard=record.hard
-                )
+                record.check(own, 9, "a candidate's own vote is not durable", term=message.term, hard=record.hard)
                 # A former candidate may have replaced its log since. The vote that it requests will not be counted.
                 campaigns = record.role == Role.CANDIDATE and record.term == message.term
                 tail = not campaigns or record.durable.term(message.last_index) == message.last_term
-                check(tail, 9, "a candidate's log is not durable", server=server, last=message.last_index)
+                record.check(tail, 9, "a candidate's log is not durable", last=message.last_index)
             case AppendResponse(rejected=None):
                 self._check_ack(record, message)
             case AppendEntries():
@@ -537,23 +441,16 @@ class Invariants:
                 record.last_digest, record.contradicted = (message.index, message.digest), set()
 
     def _check_ack(self, record: Record, message: AppendResponse) -> None:
-        check(
+        record.check(
             record.durable.last >= message.index,
             9,
             "an ack of entries that are not durable",
-            server=record.id,
             index=message.index,
             durable=record.durable.last,
         )
-        check(
-            record.hard.term >= message.term,
-            9,
-            "an ack in a term that is not durable",
-            server=record.id,
-            term=message.term,
-        )
+        record.check(record.hard.term >= message.term, 9, "an ack in a term that is not durable", term=message.term)
         leader = self.ledger.leaders.get(message.term)
-        check(leader is not None, 9, "an ack in a term without a leader", server=record.id, term=message.term)
+        record.check(leader is not None, 9, "an ack in a term without a leader", term=message.term)
         assert leader is not None
         source = self.ledger.records[leader[0]]
         if (
@@ -564,20 +461,14 @@ class Invariants:
         ):
             theirs, own = source.submitted.term(message.index), record.durable.term(message.index)
             same = theirs == own or message.index <= source.submitted.base
-            check(
-                same,
-                9,
-                "an ack of an entry that the leader does not have",
-                server=record.id,
-                index=message.index,
-                own=own,
-                theirs=theirs,
+            record.check(
+                same, 9, "an ack of an entry that the leader does not have", index=message.index, own=own, theirs=theirs
             )
 
     def _check_append(self, record: Record, message: AppendEntries) -> None:
         known = self.ledger.leaders.get(message.term)
-        check(known is not None and known[0] == record.id, 1, "entries sent by a non-leader", server=record.id)
-        check(message.commit <= self.ledger.commit, 6, "a commit index that no leader reached", server=record.id)
+        record.check(known is not None and known[0] == record.id, 1, "entries sent by a non-leader")
+        record.check(message.commit <= self.ledger.commit, 6, "a commit index that no leader reached")
 
     # --- reads and state ---------------------------------------------------------------------------------------------
 
@@ -592,15 +483,13 @@ class Invariants:
         """Check a batch of applied entries, and the state's digest after it."""
         ledger, record = self.ledger, self.ledger.records[server]
         last = first + len(entries) - 1
-        check(
-            first == record.applied + 1, 4, "applied out of order", server=server, first=first, applied=record.applied
-        )
-        check(last <= min(ledger.commit, record.commit), 8, "applied beyond the commit index", server=server, last=last)
-        check(last <= record.durable.last, 8, "applied beyond the own durable log", server=server, last=last)
+        record.check(first == record.applied + 1, 4, "applied out of order", first=first, applied=record.applied)
+        record.check(last <= min(ledger.commit, record.commit), 8, "applied beyond the commit index", last=last)
+        record.check(last <= record.durable.last, 8, "applied beyond the own durable log", last=last)
         for index, (term, entry) in enumerate(entries, start=first):
             known = ledger.entries[index, ledger.committed[index]][1]
             same = term == ledger.committed[index] and (known is entry or known == entry)
-            check(same, 4, "another entry was applied", server=server, index=index, term=term)
+            record.check(same, 4, "another entry was applied", index=index, term=term)
         record.applied = last
         self.check_digest(server, last, digest)
 
@@ -611,12 +500,12 @@ class Invariants:
             record.corrupt = digest != self.ledger.digests.get(index)
         elif digest is not None:
             known = self.ledger.digests.setdefault(index, digest)
-            check(known == digest, 4, "two states at one index", server=server, index=index)
+            record.check(known == digest, 4, "two states at one index", index=index)
 
     def restored(self, server: ServerId, applied: Index) -> None:
         """Record the state that a server has opened at its start, or that has replaced its previous state."""
         record = self.ledger.records[server]
-        check(applied <= self.ledger.commit, 4, "a state with uncommitted entries", server=server, applied=applied)
+        record.check(applied <= self.ledger.commit, 4, "a state with uncommitted entries", applied=applied)
         record.applied = record.restored = applied
         record.stateless = applied < record.durable.base
         record.dropped, record.corrupt = 0, False
@@ -643,7 +532,7 @@ class Invariants:
         if int.from_bytes(report.digest, "big") == self.ledger.digests.get(index):
             record.contradicted.add(report.sender)
         wrong = is_quorum(configuration, record.contradicted)
-        check(not wrong, 4, "a state that most voters contradict stays in use", server=record.id, index=index)
+        record.check(not wrong, 4, "a state that most voters contradict stays in use", index=index)
 
 
 def _quorums_intersect(old: Configuration, new: Configuration) -> bool:

@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 
 from coordd.messages.entry import CONFIGURATION, decode_configuration
 from coordd.types import Base, Configuration, HardState, Index, LogSlice, LogWrite, ServerId, Term
-
-__all__ = ["Ledger", "Position", "Record", "TermLog", "is_quorum"]
+from tests.correctness.sim.checkers.violation import Violation
 
 Position = tuple[Index, Term]
 
@@ -105,6 +104,11 @@ class Record:
     def promised(self) -> Index:
         """Return the last index that the server may have acknowledged."""
         return self.lost_index or self.durable.last
+
+    def check(self, condition: bool, number: int, text: str, **facts: object) -> None:
+        """Raise a Violation that names this server, unless `condition` holds."""
+        if not condition:
+            raise Violation(number, text, server=self.id, **facts)
 
     def finish_resync_if_complete(self) -> None:
         if (self.durable.last_term, self.durable.last) >= (self.lost_term, self.lost_index):

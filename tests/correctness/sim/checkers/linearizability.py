@@ -9,19 +9,6 @@ import itertools
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-__all__ = [
-    "FOREVER",
-    "LockModel",
-    "LockState",
-    "Model",
-    "Operation",
-    "RegisterModel",
-    "SetModel",
-    "UndecidedError",
-    "brute_force",
-    "linearizable",
-]
-
 FOREVER = float("inf")
 
 State = TypeVar("State", bound=Hashable)

@@ -32,8 +32,6 @@ from tests.correctness.sim.checkers.lock_holders import LockHolders
 from tests.correctness.sim.checkers.violation import Violation, check
 from tests.unit.state.model import MODELLED, Model, Result, plain
 
-__all__ = ["Oracle", "Subject", "model_value"]
-
 Subject = tuple[str, str]
 """("kv", key), ("tree", prefix), ("lock", name) or ("service", name)."""
 TREES = ("k", "set0/", "set1/")

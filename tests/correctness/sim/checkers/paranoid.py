@@ -23,8 +23,6 @@ from tests.correctness.sim.virtual.clock import Schedule
 if TYPE_CHECKING:
     from tests.correctness.sim.virtual.server import VirtualServer
 
-__all__ = ["ParanoidChecker"]
-
 
 class ParanoidChecker(Invariants):
     def __init__(self, schedule: Schedule, servers: Mapping[str, "VirtualServer"]) -> None:

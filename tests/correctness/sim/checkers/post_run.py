@@ -15,8 +15,6 @@ from tests.correctness.sim.checkers.ledger import Ledger, Position
 from tests.correctness.sim.checkers.replay import Replay
 from tests.correctness.sim.checkers.violation import check
 
-__all__ = ["Claim", "Facts", "LogEnd", "OnDisk", "check_facts", "check_quorum_caught_up"]
-
 LogEnd = tuple[Term, Index]
 """Term and index of a log's last entry. The greater value belongs to the more up-to-date log."""
 

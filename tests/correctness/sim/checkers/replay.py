@@ -18,8 +18,6 @@ from tests.correctness.sim.checkers.oracle import UNMODELLED, Reference
 from tests.correctness.sim.checkers.violation import check
 from tests.unit.state.model import plain
 
-__all__ = ["Replay"]
-
 EVERYTHING = Authorizer(management=True)
 ALL_LOCKS = ListLocks()
 MOVED_BY_TIME = frozenset(

@@ -25,12 +25,8 @@ from coordd.messages.query import Query
 from coordd.types import Index
 from tests.correctness.sim.checkers.replay import Replay
 from tests.correctness.sim.checkers.violation import Violation, check
+from tests.correctness.sim.virtual.clock import CLOCK_ERROR
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-
-__all__ = ["ResponseChecker", "SentRequest", "SentResponse"]
-
-CLOCK_ERROR = 1.02
-"""The maximum ratio between two clocks, each of which drifts by up to 1 %."""
 
 
 class SentRequest(NamedTuple):

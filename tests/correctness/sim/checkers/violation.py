@@ -1,7 +1,5 @@
 """The exception that ends a run when an invariant does not hold."""
 
-__all__ = ["Violation", "check"]
-
 
 class Violation(BaseException):
     """`number` is the invariant's number in this package's docstring, or 0 for any other failure.

@@ -12,7 +12,6 @@ from tests.correctness.sim.clients.requester import Answer
 if TYPE_CHECKING:
     from tests.correctness.sim.clients.workload import Client
 
-__all__ = ["InstanceWork"]
 
 SERVICE = "web"
 INSTANCES = 3

@@ -15,16 +15,14 @@ from tests.correctness.sim.checkers.linearizability import Operation
 from tests.correctness.sim.checkers.oracle import model_value
 from tests.correctness.sim.checkers.violation import Violation, check
 from tests.correctness.sim.clients.requester import Answer
+from tests.correctness.sim.virtual.clock import CLOCK_ERROR
 
 if TYPE_CHECKING:
     from tests.correctness.sim.checkers.oracle import Subject
     from tests.correctness.sim.clients.workload import Client
 
-__all__ = ["KeyWork", "check_read"]
 
 MEMBERS = 6
-CLOCK_ERROR = 1.02
-"""The maximum ratio between two clocks, each of which drifts by up to 1 %."""
 
 
 def check_read(client: "Client", subject: "Subject", consistency: Consistency, answer: Answer) -> ReadResult | None:
@@ -65,10 +63,6 @@ class KeyWork:
         if deduplicated:  # without deduplication, unknown outcomes make a set's history too expensive to check
             self.kinds |= {"add": self._add, "remove": self._remove}
 
-    @property
-    def _now(self) -> float:
-        return self._client.env.schedule.now
-
     def _key(self) -> str:
         return f"k{self._rng.randrange(self._client.mix.keys)}"
 
@@ -107,7 +101,7 @@ class KeyWork:
             self._read(key, "default")
 
     def _change(self, key: str, request: tuple[object, ...], command: Command, value: bytes | None) -> None:
-        client, call = self._client, self._now
+        client, call = self._client, self._client.now
 
         def changed(result: CommandResult | None) -> None:
             if not isinstance(result, Done):
@@ -115,7 +109,7 @@ class KeyWork:
                 client.done()
                 return
             answer = None if request[0] == "put" else result.ok
-            client.history.add(("kv", key), Operation(call, self._now, request, answer))
+            client.history.add(("kv", key), Operation(call, self._client.now, request, answer))
             if result.ok and value is not None:
                 client.history.observe_revision(key, value, result.index)
                 self._known[key] = (value,), result.index
@@ -143,7 +137,7 @@ class KeyWork:
         max_stale: int = 0,
         then: Callable[[], None] | None = None,
     ) -> None:
-        client, call = self._client, self._now
+        client, call = self._client, self._client.now
 
         def answered(answer: Answer | None) -> None:
             body = check_read(client, ("kv", key), consistency, answer) if answer else None
@@ -156,7 +150,7 @@ class KeyWork:
             for pair in pairs:
                 client.history.observe_revision(key, pair.value, pair.modify_index)
             if consistency != "stale":
-                client.history.add(("kv", key), Operation(call, self._now, ("get",), values))
+                client.history.add(("kv", key), Operation(call, self._client.now, ("get",), values))
                 self._known[key] = values, pairs[0].modify_index if values else 0
             if max_stale:
                 check(
@@ -196,17 +190,17 @@ class KeyWork:
         self._change_set(name, ("remove", member), KvDelete(name + member))
 
     def _change_set(self, name: str, request: tuple[object, ...], command: Command) -> None:
-        client, call = self._client, self._now
+        client, call = self._client, self._client.now
 
         def changed(result: CommandResult | None) -> None:
             assert isinstance(result, Done)
-            client.history.add(("set", name), Operation(call, self._now, request))
+            client.history.add(("set", name), Operation(call, self._client.now, request))
             client.done("writes")
 
         client.requester.write(command, changed)
 
     def _list(self) -> None:
-        client, call, name = self._client, self._now, self._set()
+        client, call, name = self._client, self._client.now, self._set()
         consistency: Consistency = self._rng.choice(["default", "consistent", "stale"])
 
         def answered(answer: Answer | None) -> None:
@@ -217,7 +211,7 @@ class KeyWork:
             assert isinstance(body.value, KvPairs)
             members = tuple(pair.key.removeprefix(name) for pair in body.value.pairs)
             if consistency != "stale":
-                client.history.add(("set", name), Operation(call, self._now, ("list",), members))
+                client.history.add(("set", name), Operation(call, self._client.now, ("list",), members))
             client.done("lists")
 
         client.requester.ask(Read(KvList(name), consistency), True, answered)

@@ -32,7 +32,6 @@ from tests.correctness.sim.clients.shared_locking import SharedLockWork
 if TYPE_CHECKING:
     from tests.correctness.sim.clients.workload import Client
 
-__all__ = ["LockWork"]
 
 MIN_TTL_FRACTION = 0.98
 """The fraction of a TTL that has passed on every clock once the TTL has passed on the fastest."""
@@ -64,10 +63,6 @@ class LockWork:
         if self._queues:
             self.kinds |= {"wait": self._wait, "cancel": self._cancel, "poll": self._poll}
 
-    @property
-    def _now(self) -> float:
-        return self._client.env.schedule.now
-
     def _lock(self) -> str:
         return f"{'q' if self._queues else 'l'}{self._rng.randrange(self._client.mix.locks)}"
 
@@ -79,7 +74,7 @@ class LockWork:
         session = f"{client.name}-{self._sessions}"
         mix = client.mix
         delay = mix.lock_delay if self._queues else 0.0
-        self._promised(session, self._now)
+        self._promised(session, self._client.now)
 
         def opened(result: CommandResult | None) -> None:
             if isinstance(result, Done) and not self.session:
@@ -127,13 +122,13 @@ class LockWork:
         self._client.done()
 
     def _destroy(self) -> None:
-        session, call, client = self.session, self._now, self._client
+        session, call, client = self.session, self._client.now, self._client
         self.shared.forget(session)
         self._forget()
 
         def destroyed(result: CommandResult | None) -> None:
             assert isinstance(result, Done)
-            operation = Operation(call, self._now, ("end", session))
+            operation = Operation(call, self._client.now, ("end", session))
             for number in range(client.mix.locks):
                 client.history.add(("lock", f"l{number}"), operation)
 
@@ -158,13 +153,13 @@ class LockWork:
         self._request_lock(lock, self._rng.choice([100, 500, 2000, 10_000]))
 
     def _request_lock(self, lock: str, wait_ms: int) -> None:
-        call, session, client = self._now, self.session, self._client
+        call, session, client = self._client.now, self.session, self._client
 
         def acquired(result: CommandResult | None) -> None:
             if isinstance(result, LockGrant):
                 if lock.startswith("l"):
                     request = ("acquire", session)
-                    client.history.add(("lock", lock), Operation(call, self._now, request, result.token))
+                    client.history.add(("lock", lock), Operation(call, self._client.now, request, result.token))
                 self._on_grant_result(lock, session, result, wait_ms)
             elif isinstance(result, Failure):
                 self._ended(session)
@@ -219,14 +214,14 @@ class LockWork:
         if not self._holding:
             self._acquire()
             return
-        client, call = self._client, self._now
+        client, call = self._client, self._client.now
         lock = self._rng.choice(sorted(self._holding))
         token = self._holding.pop(lock)
 
         def released(result: CommandResult | None) -> None:
             assert isinstance(result, Done)
             if lock.startswith("l"):
-                client.history.add(("lock", lock), Operation(call, self._now, ("release", token), result.ok))
+                client.history.add(("lock", lock), Operation(call, self._client.now, ("release", token), result.ok))
 
         self._write(LockRelease(lock, token), released)
 
@@ -234,7 +229,7 @@ class LockWork:
         if not self._holding:
             self._acquire()
             return
-        client, call = self._client, self._now
+        client, call = self._client, self._client.now
         lock = self._rng.choice(sorted(self._holding))
         key, token = f"k{self._rng.randrange(client.mix.keys)}", self._holding[lock]
         value = client.keys.value(key)
@@ -243,11 +238,11 @@ class LockWork:
             succeeded = isinstance(result, Done)
             client.env.counts["fenced writes" if succeeded else "fenced writes refused"] += 1
             if lock.startswith("l"):
-                client.history.add(("lock", lock), Operation(call, self._now, ("fenced", token), succeeded))
+                client.history.add(("lock", lock), Operation(call, self._client.now, ("fenced", token), succeeded))
             if isinstance(result, Done):
                 client.history.fenced_write(lock, token, result.index)
                 client.history.observe_revision(key, value, result.index)
-                client.history.add(("kv", key), Operation(call, self._now, ("put", value)))
+                client.history.add(("kv", key), Operation(call, self._client.now, ("put", value)))
 
         self._write(KvPut(key, value, fence=Fence(lock, token)), written)
 

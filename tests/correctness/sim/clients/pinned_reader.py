@@ -9,8 +9,6 @@ from coordd.messages.query import KvGet
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
 
-__all__ = ["PinnedReader"]
-
 NAME = "a0"
 MEAN_INTERVAL_S = 0.06
 

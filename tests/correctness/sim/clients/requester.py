@@ -11,24 +11,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordd.messages.client import (
-    PROTOCOL_VERSION,
-    Error,
-    Read,
-    RenewSession,
-    ReplyBody,
-    Request,
-    Write,
-    Written,
-)
+from coordd.messages.client import PROTOCOL_VERSION, Error, Read, RenewSession, ReplyBody, Request, Write, Written
 from coordd.messages.command import Command, CommandResult, Done, Failure, RegisterClient, encode
 from coordd.types import Index
 from tests.correctness.sim.checkers.oracle import Oracle
 from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-
-__all__ = ["Answer", "Requester"]
 
 NOT_APPLIED = frozenset({"not-leader", "no-leader", "busy", "timed-out"})
 """Errors that prove that the request had no effect."""

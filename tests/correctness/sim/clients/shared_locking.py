@@ -26,8 +26,6 @@ from tests.correctness.sim.clients.requester import Answer
 if TYPE_CHECKING:
     from tests.correctness.sim.clients.workload import Client
 
-__all__ = ["SharedLockWork"]
-
 
 class SharedLockWork:
     def __init__(self, client: "Client", session: Callable[[], str]) -> None:
@@ -49,12 +47,8 @@ class SharedLockWork:
             "force": self._force,
         }
 
-    @property
-    def _now(self) -> float:
-        return self._client.env.schedule.now
-
     def _acquire(self) -> None:
-        rng, session, call = self._rng, self._session(), self._now
+        rng, session, call = self._rng, self._session(), self._client.now
         if (pending := self._requested.get(session, ())) and rng.happens(0.7):
             self._release_locks(session, tuple(lock.name for lock in pending))
             return
@@ -89,7 +83,7 @@ class SharedLockWork:
 
     def _poll(self) -> None:
         """Read the session's locks to learn whether a wait was granted."""
-        session, call = self._session(), self._now
+        session, call = self._session(), self._client.now
 
         def answered(answer: Answer | None) -> None:
             if answer is not None and not hasattr(answer.body, "code"):
@@ -119,7 +113,7 @@ class SharedLockWork:
         """Stop relying on these locks, and ignore them in reads that begin before `until`."""
         self._client.oracle.lock_holders.release(session, names)
         for name in names:
-            self._released_at[session, name] = max(self._now, until)
+            self._released_at[session, name] = max(self._client.now, until)
             self._tokens.pop((session, name), None)
 
     def renewed(self, session: str, answer: Renewed, until: float) -> None:

@@ -15,8 +15,6 @@ from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
 
-__all__ = ["Watcher"]
-
 KEEPALIVE_S = 0.7
 """The interval of keepalives. If one gets no response, the client subscribes again."""
 

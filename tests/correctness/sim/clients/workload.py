@@ -18,8 +18,6 @@ from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import ClientReply
 
-__all__ = ["Client", "Mix"]
-
 WEIGHTS = {
     "put": 2.5,
     "cas": 1.3,
@@ -121,6 +119,10 @@ class Client:
         self._final_operations = [self.keys.get, self.keys.put]
         self._stopping = False
         self.idle = False
+
+    @property
+    def now(self) -> float:
+        return self.env.schedule.now
 
     def begin(self) -> None:
         for _ in range(self.mix.concurrency if self._deduplicated else 1):

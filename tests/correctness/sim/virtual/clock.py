@@ -9,7 +9,8 @@ from typing import Any
 
 from tests.correctness.sim.checkers.violation import Violation
 
-__all__ = ["Clock", "Schedule"]
+CLOCK_ERROR = 1.02
+"""The maximum ratio between two clocks, each of which drifts by up to 1 %."""
 MAX_EVENTS_PER_S = 50_000
 """More events count as a livelock. A busy second has a tenth of this."""
 

@@ -38,8 +38,6 @@ from tests.correctness.sim.virtual.worker import VirtualWorker, Work
 from tests.correctness.sim.virtual.writer import VirtualWriter
 from tests.unit.storage.wal import read_frames
 
-__all__ = ["Disk"]
-
 _WAL = "raft.db-wal"
 _DATABASE = "raft.db"
 _MARK = "high_water"

@@ -14,8 +14,6 @@ from unittest import mock
 from coordd.errors import StorageError
 from coordd.storage import high_water, journal
 
-__all__ = ["DiskHealth"]
-
 _MAX_PAGES = 0xFFFFFFFE
 """SQLite's own limit."""
 

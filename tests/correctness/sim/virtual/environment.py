@@ -12,8 +12,6 @@ from tests.correctness.sim.trace import Trace
 from tests.correctness.sim.virtual.clock import Schedule
 from tests.correctness.sim.virtual.network import Network
 
-__all__ = ["Environment", "Options", "Tuning"]
-
 
 @dataclass(frozen=True)
 class Options:

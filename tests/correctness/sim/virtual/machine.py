@@ -7,8 +7,6 @@ from coordd.state.machine import Applied, Machine
 from coordd.types import Index, Term
 from tests.correctness.sim.virtual.disk_health import DiskHealth
 
-__all__ = ["OnApply", "WatchedMachine"]
-
 OnApply = Callable[[Index, Sequence[tuple[Term, bytes]], Sequence[Applied], int], None]
 """(first index, entries, their results, digest afterwards)."""
 

@@ -10,8 +10,6 @@ from typing import NamedTuple
 from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Schedule
 
-__all__ = ["PERFECT", "Conditions", "Link", "Network"]
-
 Link = tuple[str, str]
 """(sender, receiver): each direction is a separate link."""
 
@@ -94,9 +92,9 @@ class Network:
     def reconnect(self, links: Iterable[Link]) -> None:
         self._down.subtract(links)
 
-    def connected(self, one: str, other: str) -> bool:
+    def connected(self, first: str, second: str) -> bool:
         """Return whether the links in both directions are up."""
-        return not self._down[one, other] and not self._down[other, one]
+        return not self._down[first, second] and not self._down[second, first]
 
     def change(self, links: Iterable[Link], conditions: Conditions) -> None:
         self._unusual.update(dict.fromkeys(links, conditions))

@@ -5,8 +5,6 @@ from collections.abc import Callable, Sequence
 from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.network import Link
 
-__all__ = ["SHAPES", "between"]
-
 Shape = Callable[[Sequence[str], str, SeededRandom], list[Link]]
 """Takes the names, the leader (or any name if there is none) and a generator."""
 

@@ -56,8 +56,6 @@ from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
 
-__all__ = ["ClientReply", "ClientRequest", "VirtualServer"]
-
 ALL_BYTES = 1 << 40
 """More bytes than any log here has."""
 ROUNDING = 1e-7

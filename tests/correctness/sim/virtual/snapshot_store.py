@@ -10,8 +10,6 @@ from coordd.storage.throttle import Throttle
 from coordd.types import SnapshotMeta
 from tests.correctness.sim.virtual.disk_health import DiskHealth
 
-__all__ = ["VirtualSnapshotStore"]
-
 
 class VirtualSnapshotStore(SnapshotStore):
     def __init__(self, directory: Path, pace: Throttle, new_id: Callable[[], str], health: DiskHealth) -> None:

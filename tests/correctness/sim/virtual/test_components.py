@@ -3,6 +3,7 @@
 import shutil
 import tempfile
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -37,6 +38,12 @@ from tests.correctness.sim.world import Simulation, memory_directory
 from tests.unit.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    with memory_directory() as path:
+        yield path
 
 
 def test_schedule_orders_by_time_then_by_insertion() -> None:
@@ -123,65 +130,60 @@ def test_partition_shape_cuts_some_links_but_not_all(shape: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: int) -> None:
-    with memory_directory() as directory:
-        sim = Simulation(Options(seed), directory)
-        disk = Disk(sim.env, "d1", SeededRandom(f"disk/{seed}"))
-        store = disk.open()
-        finished: list[object] = []
-        writer = VirtualWriter(
-            sim.env, store, disk.health, SeededRandom(f"writer/{seed}"), lambda: 0.0, finished.append
-        )
-        checker = sim.env.invariants
-        record = checker.ledger.record(store.identity.server)
-        writes = [write(number) for number in range(1, 30)]
-        for log_write in writes:
-            record.in_flight.append(log_write)
-            sim.env.schedule.after(0.001 * log_write.sequence, writer.submit, log_write)
-        sim.env.schedule.run(SeededRandom(f"cut/{seed}").uniform(0.0, 0.04))
-        durable = record.durable.last
-        disk.power_off(writer)
-        reopened = disk.open()
-        assert durable <= reopened.last <= 29
-        stored = reopened.read(1, 1 << 20)
-        assert stored is not None
-        assert stored[1].entries == [entry(index) for index in range(1, reopened.last + 1)]
-        reopened.close()
+def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: int, directory: Path) -> None:
+    sim = Simulation(Options(seed), directory)
+    disk = Disk(sim.env, "d1", SeededRandom(f"disk/{seed}"))
+    store = disk.open()
+    finished: list[object] = []
+    writer = VirtualWriter(sim.env, store, disk.health, SeededRandom(f"writer/{seed}"), lambda: 0.0, finished.append)
+    checker = sim.env.invariants
+    record = checker.ledger.record(store.identity.server)
+    writes = [write(number) for number in range(1, 30)]
+    for log_write in writes:
+        record.in_flight.append(log_write)
+        sim.env.schedule.after(0.001 * log_write.sequence, writer.submit, log_write)
+    sim.env.schedule.run(SeededRandom(f"cut/{seed}").uniform(0.0, 0.04))
+    durable = record.durable.last
+    disk.power_off(writer)
+    reopened = disk.open()
+    assert durable <= reopened.last <= 29
+    stored = reopened.read(1, 1 << 20)
+    assert stored is not None
+    assert stored[1].entries == [entry(index) for index in range(1, reopened.last + 1)]
+    reopened.close()
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_power_failure_during_background_work_keeps_the_state_intact(seed: int) -> None:
-    with memory_directory() as directory:
-        sim = Simulation(Options(seed), directory)
-        env, rng = sim.env, SeededRandom(f"helper/{seed}")
-        disk = Disk(env, "d1", rng)
-        store, files = disk.open(), disk.files
-        writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
-        name = files.new_name(0)
-        machine = WatchedMachine.open(str(files.path(name)))
-        assert isinstance(machine, WatchedMachine)
-        machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.health)
-        worker = VirtualWorker(env, disk.health, rng, lambda: disk.state_synced(name), lambda done: done())
-        safe = 0
+def test_power_failure_during_background_work_keeps_the_state_intact(seed: int, directory: Path) -> None:
+    env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"helper/{seed}")
+    disk = Disk(env, "d1", rng)
+    store, files = disk.open(), disk.files
+    writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
+    name = files.new_name(0)
+    machine = WatchedMachine.open(str(files.path(name)))
+    assert isinstance(machine, WatchedMachine)
+    machine.watched(lambda *_: None, lambda _: disk.state_synced(name), disk.health)
+    worker = VirtualWorker(env, disk.health, rng, lambda: disk.state_synced(name), lambda done: done())
+    safe = 0
 
-        def moved(_: object) -> None:
-            nonlocal safe
-            safe = machine.applied
+    def moved(_: object) -> None:
+        nonlocal safe
+        safe = machine.applied
 
-        for index in range(1, 21):
-            machine.apply(index, [(1, NOOP_ENTRY)])
-            if index % 4 == 0:
-                worker.run(lambda: checkpoint_file(files.path(name)), moved, lambda _: None)
-            if index % 5 == 0:
-                worker.run(lambda: files.build(name), lambda _: None, lambda _: None)
-            env.schedule.run(env.schedule.now + rng.uniform(0.0, 0.002))
-        disk.power_off(writer, worker, name)
-        machine.close()
-        again = Machine.open(str(disk.files.path(name)))
-        assert safe <= again.applied <= 20
-        again.close()
-        disk.files.remove_all_but({name})
-        assert not list(disk.directory.glob("snapshot-*"))
+    for index in range(1, 21):
+        machine.apply(index, [(1, NOOP_ENTRY)])
+        if index % 4 == 0:
+            worker.run(lambda: checkpoint_file(files.path(name)), moved, lambda _: None)
+        if index % 5 == 0:
+            worker.run(lambda: files.build(name), lambda _: None, lambda _: None)
+        env.schedule.run(env.schedule.now + rng.uniform(0.0, 0.002))
+    disk.power_off(writer, worker, name)
+    machine.close()
+    again = Machine.open(str(disk.files.path(name)))
+    assert safe <= again.applied <= 20
+    again.close()
+    disk.files.remove_all_but({name})
+    assert not list(disk.directory.glob("snapshot-*"))
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -207,115 +209,109 @@ def test_torn_write_spares_unwritten_bytes_of_a_sector(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_bit_flip_in_the_log_never_loses_entries_silently(seed: int) -> None:
-    with memory_directory() as directory:
-        env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"flip/{seed}")
-        disk = Disk(env, "d1", rng)
-        store = disk.open()
-        writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
-        for number in range(1, 30):
-            store.write([write(number)])
-            if number == 15:
-                store.checkpoint()
-        disk.power_off(writer)
-        before = {path: path.read_bytes() for path in disk.directory.iterdir()}
-        assert disk.flip() in ("log", "log wal", "mark")
-        assert disk.flip() == ""
-        changed = [path for path, content in before.items() if path.read_bytes() != content]
-        assert len(changed) == 1
-        try:
-            again = disk.open()
-        except DamagedError:
-            assert disk.resync() or changed[0].name == "high_water"
-            return
-        promised = again.recover().promised
-        assert again.last == 29 or again.last < promised == 29
-        again.close()
+def test_bit_flip_in_the_log_never_loses_entries_silently(seed: int, directory: Path) -> None:
+    env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"flip/{seed}")
+    disk = Disk(env, "d1", rng)
+    store = disk.open()
+    writer = VirtualWriter(env, store, disk.health, rng.branch("writer"), lambda: 0.0, lambda _: None)
+    for number in range(1, 30):
+        store.write([write(number)])
+        if number == 15:
+            store.checkpoint()
+    disk.power_off(writer)
+    before = {path: path.read_bytes() for path in disk.directory.iterdir()}
+    assert disk.flip() in ("log", "log wal", "mark")
+    assert disk.flip() == ""
+    changed = [path for path, content in before.items() if path.read_bytes() != content]
+    assert len(changed) == 1
+    try:
+        again = disk.open()
+    except DamagedError:
+        assert disk.resync() or changed[0].name == "high_water"
+        return
+    promised = again.recover().promised
+    assert again.last == 29 or again.last < promised == 29
+    again.close()
 
 
 @pytest.mark.parametrize("flipped", [8, 2000])
-def test_bit_flip_in_an_unread_wal_frame_is_detected_at_the_next_start(flipped: int) -> None:
+def test_bit_flip_in_an_unread_wal_frame_is_detected_at_the_next_start(flipped: int, directory: Path) -> None:
     """In seed 4215, the flip was in a WAL that had been checkpointed completely."""
-    with memory_directory() as directory:
-        disk = Disk(Simulation(Options(1), directory).env, "d1", SeededRandom("unread"))
-        disk.open().close()
-        path = disk.files.path(disk.files.new_name(0))
-        wal = path.with_name(f"{path.name}-wal")
-        machine = Machine.open(str(path))
-        end = 0
-        for index, key in enumerate([*range(20), 0, 19], start=1):
-            if index == 21:
-                machine.checkpoint()
-            end = read_frames(wal).end
-            put = encode(KvPut(f"k{key:02}", bytes([index]) * 1000))
-            machine.apply(index, [(1, encode_command(CommandHeader(1, 0, 0, 0), put))])
-        checkpoint_file(path)
-        with wal.open("r+b") as file:
-            file.seek(end + flipped)
-            (byte,) = file.read(1)
-            file.seek(end + flipped)
-            file.write(bytes([byte ^ 1]))
-        assert disk.damage(path.name) == ""
-        with pytest.raises(DamagedError):
-            Machine.open(str(shutil.copytree(disk.directory, directory / "next") / path.name))
-        machine.close()
+    disk = Disk(Simulation(Options(1), directory).env, "d1", SeededRandom("unread"))
+    disk.open().close()
+    path = disk.files.path(disk.files.new_name(0))
+    wal = path.with_name(f"{path.name}-wal")
+    machine = Machine.open(str(path))
+    end = 0
+    for index, key in enumerate([*range(20), 0, 19], start=1):
+        if index == 21:
+            machine.checkpoint()
+        end = read_frames(wal).end
+        put = encode(KvPut(f"k{key:02}", bytes([index]) * 1000))
+        machine.apply(index, [(1, encode_command(CommandHeader(1, 0, 0, 0), put))])
+    checkpoint_file(path)
+    with wal.open("r+b") as file:
+        file.seek(end + flipped)
+        (byte,) = file.read(1)
+        file.seek(end + flipped)
+        file.write(bytes([byte ^ 1]))
+    assert disk.damage(path.name) == ""
+    with pytest.raises(DamagedError):
+        Machine.open(str(shutil.copytree(disk.directory, directory / "next") / path.name))
+    machine.close()
 
 
-def test_full_disk_delays_writes_and_failing_disk_stops_the_writer() -> None:
-    with memory_directory() as directory:
-        sim = Simulation(Options(1), directory)
-        env, rng = sim.env, SeededRandom("full")
-        disk = Disk(env, "d1", rng)
-        done: list[Completion] = []
-        store = disk.open()
-        writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
-        record = env.invariants.ledger.record(store.identity.server)
+def test_full_disk_delays_writes_and_failing_disk_stops_the_writer(directory: Path) -> None:
+    env, rng = Simulation(Options(1), directory).env, SeededRandom("full")
+    disk = Disk(env, "d1", rng)
+    done: list[Completion] = []
+    store = disk.open()
+    writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
+    record = env.invariants.ledger.record(store.identity.server)
 
-        def submit(log_write: LogWrite) -> None:
-            record.in_flight.append(log_write)
-            writer.submit(log_write)
-            env.schedule.run(env.schedule.now + 1.0)
-
-        disk.health.full = True
-        writer.space_changed()
-        submit(big := write(1, 50_000))
-        assert [type(completion) for completion in done] == [DiskFull]
-        assert record.durable.last == 0
-        disk.health.full = False
-        writer.space_changed()
+    def submit(log_write: LogWrite) -> None:
+        record.in_flight.append(log_write)
+        writer.submit(log_write)
         env.schedule.run(env.schedule.now + 1.0)
-        assert [type(completion) for completion in done] == [DiskFull, WritesDone]
-        assert record.durable.last == big.sequence == 1
-        disk.health.writable = 0
-        submit(write(2))
-        assert isinstance(done[-1], WriterFailed)
-        assert record.durable.last == 1
-        writer.submit(write(3))  # the server has not learned of the failure yet (seeds 1719, 1927, 2046)
-        assert not writer.end()
-        disk.power_off(writer)
-        again = disk.open()
-        assert again.last in (1, 2)
-        again.close()
+
+    disk.health.full = True
+    writer.space_changed()
+    submit(big := write(1, 50_000))
+    assert [type(completion) for completion in done] == [DiskFull]
+    assert record.durable.last == 0
+    disk.health.full = False
+    writer.space_changed()
+    env.schedule.run(env.schedule.now + 1.0)
+    assert [type(completion) for completion in done] == [DiskFull, WritesDone]
+    assert record.durable.last == big.sequence == 1
+    disk.health.writable = 0
+    submit(write(2))
+    assert isinstance(done[-1], WriterFailed)
+    assert record.durable.last == 1
+    writer.submit(write(3))  # the server has not learned of the failure yet (seeds 1719, 1927, 2046)
+    assert not writer.end()
+    disk.power_off(writer)
+    again = disk.open()
+    assert again.last in (1, 2)
+    again.close()
 
 
-def test_base_stored_before_a_failed_mark_is_not_data_loss() -> None:
+def test_base_stored_before_a_failed_mark_is_not_data_loss(directory: Path) -> None:
     """In seeds 1717, 1849 and 1945, the process exited before the checker learned of the new base."""
-    with memory_directory() as directory:
-        sim = Simulation(Options(1), directory)
-        env, rng = sim.env, SeededRandom("base")
-        disk = Disk(env, "d1", rng)
-        store = disk.open()
-        server, checker = store.identity.server, env.invariants
-        checker.ledger.record(server).durable = TermLog(0, 0, [1, 1])
-        store.write([write(1), write(2)])
-        done: list[Completion] = []
-        writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
-        disk.health.writable = 1 << 30  # only the mark fails
-        base = Base(3, 1, 7, None, 0, "state-x.db")
-        writer.submit(InstallBase(base))
-        env.schedule.run(env.schedule.now + 1.0)
-        assert isinstance(done[-1], WriterFailed)
-        assert checker.ledger.records[server].pending_base == base
+    env, rng = Simulation(Options(1), directory).env, SeededRandom("base")
+    disk = Disk(env, "d1", rng)
+    store = disk.open()
+    server, checker = store.identity.server, env.invariants
+    checker.ledger.record(server).durable = TermLog(0, 0, [1, 1])
+    store.write([write(1), write(2)])
+    done: list[Completion] = []
+    writer = VirtualWriter(env, store, disk.health, rng, lambda: 0.0, done.append)
+    disk.health.writable = 1 << 30  # only the mark fails
+    base = Base(3, 1, 7, None, 0, "state-x.db")
+    writer.submit(InstallBase(base))
+    env.schedule.run(env.schedule.now + 1.0)
+    assert isinstance(done[-1], WriterFailed)
+    assert checker.ledger.records[server].pending_base == base
 
 
 def entry(index: int) -> bytes:

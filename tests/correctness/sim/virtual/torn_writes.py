@@ -2,8 +2,6 @@
 
 from tests.correctness.sim.randomness import SeededRandom
 
-__all__ = ["SECTOR", "mixed", "torn"]
-
 SECTOR = 512
 """The number of bytes that a disk writes atomically."""
 

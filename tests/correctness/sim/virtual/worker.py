@@ -14,8 +14,6 @@ from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.disk_health import DiskHealth
 from tests.correctness.sim.virtual.environment import Environment
 
-__all__ = ["VirtualWorker", "Work"]
-
 Work = Callable[[], Any]
 
 

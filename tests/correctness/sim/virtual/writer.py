@@ -34,8 +34,6 @@ from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.disk_health import DiskHealth
 from tests.correctness.sim.virtual.environment import Environment
 
-__all__ = ["VirtualWriter"]
-
 
 class VirtualWriter:
     """Replaces the node's `Writer` for one incarnation. `on_done` receives each completion."""
