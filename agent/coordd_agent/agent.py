@@ -472,11 +472,7 @@ class Agent:
     async def _try_fallback_servers(self) -> None:
         await asyncio.sleep(_FALLBACK_DELAY_S)
         if self._fallback_servers and not self._client.connected:
-            former = "no server in [[servers]] answers: those are asked that were learned before"
-            log.warning(
-                "no configured server responds; trying previously discovered servers",
-                extra={"facts": {"former_event": former}},
-            )
+            log.warning("no configured server responds; trying previously discovered servers")
             self._client.also_ask(self._fallback_servers)
 
     async def _list_servers(self) -> None:

@@ -111,11 +111,7 @@ class Persistence:
             return learned, {}
         if before is None:  # saved by an earlier version: the configured servers may be replaced by now
             return {}, learned
-        former = "[[servers]] names another cluster than before: its servers are forgotten"
-        log.warning(
-            "[[servers]] names a different cluster; discarding previously discovered servers",
-            extra={"facts": {"former_event": former}},
-        )
+        log.warning("[[servers]] names a different cluster; discarding previously discovered servers")
         return {}, {}
 
     async def save_servers(self, servers: Mapping[str, str]) -> None:

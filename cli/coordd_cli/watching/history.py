@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from coordd.client import Changes, Client
-from coordd.client._sync.following import patiently
+from coordd.client._sync.following import retry_transient
 from coordd.client.changes import Following, begin
 from coordd.errors import CompactedError
 from coordd_cli.watching.changes import Seen
@@ -33,7 +33,7 @@ def _open(client: Client, prefix: str, index: int | None, cluster: str) -> Itera
     following = Following(prefix, Changes(start, (), cluster), previous=False)
 
     def next_page() -> list[Changes]:
-        return list(following.take(patiently(client.ask, following.next())))
+        return list(following.take(retry_transient(client.ask, following.next())))
 
     def writes(first_page: list[Changes]) -> Iterator[Changes]:
         yield Changes(start, (), following.cluster_id)
