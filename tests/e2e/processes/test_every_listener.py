@@ -29,7 +29,7 @@ from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster, request_once
 from tests.support.odd import STRINGS, of_type
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.agent.consul.test_every_endpoint import ENDLESS, body_for
+from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
 
 ROOT = "a secret of management"
 CHANGES_MEMBERS = (
