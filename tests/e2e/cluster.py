@@ -16,7 +16,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import zmq
 
@@ -178,7 +178,7 @@ class ServerCluster:
         """The client address and the public key of each server."""
         return [(server.client_address, server.public_key) for server in self.servers]
 
-    def __enter__(self) -> "ServerCluster":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
