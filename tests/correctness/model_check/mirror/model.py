@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from coordd.messages.mirror import CopiedKey, CopiedTo
+from coordd.messages.refusals import Refused
 from coordd.state.datacenters import mirror_rules
 from coordd.state.datacenters.mirror_rules import CopyRow, Held
-from coordd.state.limits import Refused
 
 PREFIX, NAMES = "p", ("dc1", "dc2")
 KEYS = ("pa", "pb")
