@@ -1,6 +1,6 @@
 """Real servers, agents and clients in one thread, on virtual time and a virtual network.
 
-    async def test_dns_follows_the_catalog(cluster: Cluster) -> None:
+    async def test_dns_follows_the_catalog(cluster: SimulatedCluster) -> None:
         agent = await cluster.start_agent("h1")
         await cluster.client().write(Register("n1", "192.0.2.7", services=(web,)))
         assert await agent.resolve("web.service.coord") == ["192.0.2.7"]

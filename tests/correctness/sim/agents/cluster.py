@@ -37,7 +37,7 @@ _STEP_S = 0.02
 
 MANAGEMENT_TOKEN = "management"
 CLIENT_HOST = "client"
-"""The host of `Cluster.client`, for partitions."""
+"""The host of `SimulatedCluster.client`, for partitions."""
 _PUBLIC_KEY = z85.encode(bytes(32)).decode()
 
 TUNING = Tuning(
