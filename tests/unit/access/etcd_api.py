@@ -1,4 +1,4 @@
-"""Who gets through etcd's API: each method, asked with each kind of token."""
+"""The rows of the permission matrix for etcd's API: each method, called with each kind of token."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -18,13 +18,13 @@ from tests.unit.agent.support.proxy import accept_membership_changes
 
 NOTE = """A management token has created the user `ann`, lease 7 and the leader of `other/e`. Users have their roles' permissions.
 
-- **What one call may cost all others.** A request has 2 MiB and a response 2 GiB at most. A connection with many unanswered
+- **Resource limits.** A request has at most 2 MiB and a response at most 2 GiB. A connection with many pending
   calls is read more slowly. Open calls and unsent responses share 256 MiB, of which one token gets three quarters.
-  Passwords are looked at one by one, each user's in its turn.
-- **What is left of a call whose client goes away.** A write that was sent takes effect. `Lock` and `Campaign` take their
-  key back. `AuthEnable` and changes of users and roles are complete or can be repeated, and nobody waits for them."""
+  Passwords are verified one at a time, round-robin between users.
+- **Calls whose client disconnects.** A write that was sent takes effect. `Lock` and `Campaign` delete their
+  key. `AuthEnable` and changes of users and roles complete or can be retried, and block no other call."""
 KEY, LEASE = {"key": b"other/a"}, {"ID": 7}
-"""The lease is management's, as the user `ann` is."""
+"""The management token owns this lease and created the user `ann`."""
 REQUESTS: dict[str, dict[str, Any]] = {
     "Range": KEY,
     "RangeStream": KEY,
@@ -67,7 +67,7 @@ def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
 
 
 async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Command]]) -> Etcd:
-    """`commands` make the tokens, with `root` for management, and begin access control."""
+    """Populate a cluster. `commands` enable ACLs and create the tokens, including the management token `root`."""
     etcd = Etcd(cluster)
     for command in commands():
         etcd.world.run(command)
@@ -89,7 +89,7 @@ async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Comman
 async def rows(
     commands: Callable[[], Iterable[Command]], tokens: Mapping[str, str]
 ) -> AsyncIterator[tuple[str, list[str]]]:
-    """`tokens`: secrets by the heading of their column; the first is management's."""
+    """Yield a row per method. `tokens` maps column headings to secrets, with the management token first."""
 
     @asynccontextmanager
     async def start() -> AsyncIterator[Etcd]:
@@ -102,14 +102,14 @@ async def rows(
             outcomes = []
             for token in tokens.values():
                 outcomes.append(await _outcome(await agents.get(), method.name, token))
-            if outcomes[0] != "not there":
+            if outcomes[0] != "unimplemented":
                 assert outcomes[0] != "no", f"{method.name} can't be tried"
-                looks = method.name in READ_ONLY_METHODS
-                words = [
-                    one if isinstance(one, str) else "some" if looks and one != outcomes[0] else "yes"
+                is_read = method.name in READ_ONLY_METHODS
+                verdicts = [
+                    one if isinstance(one, str) else "some" if is_read and one != outcomes[0] else "yes"
                     for one in outcomes
                 ]
-                yield f"`{service}.{name}`", words
+                yield f"`{service}.{name}`", verdicts
 
 
 async def _outcome(etcd: Etcd, name: str, token: str) -> Message | str:
@@ -118,7 +118,7 @@ async def _outcome(etcd: Etcd, name: str, token: str) -> Message | str:
         response = await etcd.call(name, token, **fields)
     except EtcdError as error:
         if error.code == UNIMPLEMENTED:
-            return "not there"
+            return "unimplemented"
         if error.code in (DENIED, UNAUTHENTICATED, NOT_FOUND) or _is_denial(error.text):
             return "no"
         raise

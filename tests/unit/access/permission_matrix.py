@@ -1,8 +1,7 @@
-"""Who gets through which door: a table made by trying every endpoint and judging every native request with seven kinds of token.
+"""Generates the permission matrix by sending every HTTP, etcd and native request with seven kinds of token.
 
-`python -m tests.unit.access.permission_matrix` writes it to `permission_matrix.md`;
-`test_permission_matrix.py` fails if it is another one by now. What is called
-"some": the caller gets an answer, without what his token may not see.
+`python -m tests.unit.access.permission_matrix` writes `permission_matrix.md`, and `test_permission_matrix.py` fails
+if that file is out of date. "some" means that the response omits rows that the token may not read.
 """
 
 import asyncio
@@ -92,7 +91,7 @@ TOKENS: dict[str, acl.AclSetToken | None] = {
     "keys other/": acl.AclSetToken("keys", b"", grants=Grants(("keys",))),
     "none": None,
 }
-"""By the heading of their column."""
+"""The tokens, by column heading."""
 
 PUBLIC_KEY = """-----BEGIN PUBLIC KEY-----
 MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEsfCdNYMx1TEQfpNCozf3MvRRHZps
@@ -128,7 +127,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/txn"): [{"KV": {"Verb": "set", "Key": "other/a", "Value": "Mg=="}}],
     ("PUT", "/v1/operator/autopilot/configuration"): {"CleanupDeadServers": False},
 }
-"""What is sent; nothing otherwise."""
+"""Request bodies. Other requests have none."""
 ARGUMENTS = {
     "/v1/acl/policy/{}": POLICY,
     "/v1/acl/policy/name/{}": "keys",
@@ -153,7 +152,7 @@ ARGUMENTS = {
     "/v1/session": SESSION,
     "/v1/session/node/{}": "n1",
 }
-"""By the longest beginning of a path; else the node n1 or the service web."""
+"""Path arguments, by the longest matching prefix. The default is the node n1 or the service web."""
 PARAMETERS = {
     ("PUT", "/v1/agent/maintenance"): "?enable=true",
     ("PUT", "/v1/agent/service/maintenance/{id*}"): "?enable=true",
@@ -163,15 +162,15 @@ PARAMETERS = {
 _WALL_CLOCK = ("CollectionTime", "StableSince", "Timestamp")
 _NOT_COMPARED = ("SecretID", "Token", "Hash", "Memory", "Disk", "procs", "uptime", *_WALL_CLOCK)
 NOT_TRIED = {
-    ("GET", "/v1/agent/metrics/stream"): "a stream without an end",
-    ("GET", "/v1/agent/monitor"): "a stream without an end",
-    ("PUT", "/v1/acl/bootstrap"): "it works once, for anybody",
+    ("GET", "/v1/agent/metrics/stream"): "an endless stream",
+    ("GET", "/v1/agent/monitor"): "an endless stream",
+    ("PUT", "/v1/acl/bootstrap"): "it works once, for any client",
     ("POST", "/v1/acl/login"): "the auth method decides",
-    ("POST", "/v1/acl/logout"): "it is for tokens that a login has made",
+    ("POST", "/v1/acl/logout"): "it needs a token from a login",
     ("GET", "/v1/health/ingress/{service}"): "there are no gateways",
     ("GET", "/v1/catalog/gateway-services/{gateway}"): "there are no gateways",
 }
-"""Where an endpoint needs a right at the agent, its declaration is judged."""
+"""Endpoints that are not called. If the agent authorizes one, the matrix shows its declared permission."""
 
 
 # --- HTTP ---------------------------------------------------------------------------------------------------------------
@@ -181,31 +180,31 @@ NOT_TRIED = {
 async def served() -> AsyncIterator[Served]:
     """Start an agent whose cluster has one object of each kind, and the seven tokens."""
     async with UnitCluster() as cluster:
-        made = Served(cluster)
+        api = Served(cluster)
         cluster.proxy.on_reply = _reproducible
         for command in (*_content(), *_tokens()):
             cluster.world.run(command)
-        made.agent.acl_enabled = True
-        made.agent.local.resolver = cast(Resolver, _Resolver())
+        api.agent.acl_enabled = True
+        api.agent.local.resolver = cast(Resolver, _Resolver())
         as_root = {"X-Consul-Token": "root"}
-        assert (await made.ask("PUT", "/v1/agent/service/register", SERVICE, as_root)).status == 200
-        yield made
+        assert (await api.ask("PUT", "/v1/agent/service/register", SERVICE, as_root)).status == 200
+        yield api
 
 
 @asynccontextmanager
 async def served_with_others() -> AsyncIterator[Served]:
     """Start the same agent, with a remote datacenter and a Raft group."""
-    async with served() as made, UnitCluster(seed=1) as remote, UnitCluster(seed=2) as group:
+    async with served() as api, UnitCluster(seed=1) as remote, UnitCluster(seed=2) as group:
         for command in (*_content(), *_tokens("there ")):
             remote.world.run(command)
         for command in _content():
             group.world.run(command)
         remote.proxy.on_reply = group.proxy.on_reply = _reproducible
-        gateway = Gateway(made.cluster)
+        gateway = Gateway(api.cluster)
         gateway.remotes[remote_api.JOINED] = remote
         gateway.add_group(remote_api.GROUP, group)
-        made.remotes = [remote, group]
-        yield made
+        api.remotes = [remote, group]
+        yield api
 
 
 def _reproducible(request: Request, reply: ReplyBody) -> ReplyBody:
@@ -225,8 +224,10 @@ def _content() -> Iterator[c.Command]:
     checks = c.CheckDefinition("up", "", "passing"), c.CheckDefinition("web1:up", "", "passing", "web1")
     proxy = c.ServiceDetails("proxy", "connect-proxy", "web")
     services = c.ServiceDefinition("web1", "web", port=80), c.ServiceDefinition("proxy", "web-sidecar-proxy")
-    told = c.LaterFields("node", "", {"agent_version": "1.2"})
-    yield c.Register("n1", "10.0.0.2", services=services, checks=checks, service_details=(proxy,), later_fields=(told,))
+    version = c.LaterFields("node", "", {"agent_version": "1.2"})
+    yield c.Register(
+        "n1", "10.0.0.2", services=services, checks=checks, service_details=(proxy,), later_fields=(version,)
+    )
     yield c.UpdateCoordinates((("n1", Coordinate()),))
     yield c.KvPut("other/a", b"1")
     yield c.CreateSession(SESSION, "n1", ttl_ms=10_000, node_checks=())
@@ -237,20 +238,19 @@ def _content() -> Iterator[c.Command]:
     yield c.LockAcquire("lock", SESSION)
 
 
-def _tokens(beginning: str = "") -> Iterator[c.Command]:
-    """`beginning`: that of their secrets."""
-    yield acl.AclStart("root", _hash(f"{beginning}root"))
+def _tokens(secret_prefix: str = "") -> Iterator[c.Command]:
+    yield acl.AclStart("root", _hash(f"{secret_prefix}root"))
     yield acl.AclSetPolicy(POLICY, "keys", KEYS)
     yield acl.AclSetPolicy(POLICY.replace("2", "9"), "operate", OPERATE)
     yield acl.AclSetRole(ROLE, "team")
     yield acl.AclSetMethod("sso", "jwt", config='{"JWTValidationPubKeys": ["key"]}')
     yield acl.AclSetBindingRule(RULE, "sso", "role", "team")
-    yield acl.AclSetToken(TOKEN, _hash(f"{beginning}any"))
+    yield acl.AclSetToken(TOKEN, _hash(f"{secret_prefix}any"))
     for name, token in TOKENS.items():
         if token is not None:
             yield acl.AclSetToken(
                 token.accessor,
-                _hash(beginning + name),
+                _hash(secret_prefix + name),
                 management=token.management,
                 grants=token.grants,
                 roles=token.roles,
@@ -272,35 +272,35 @@ def target(endpoint: Endpoint) -> str:
     return path + PARAMETERS.get((endpoint.method, endpoint.path), "")
 
 
-async def _ask(made: Served, endpoint: Endpoint, name: str) -> Got:
-    return await request(made, endpoint, "", name if TOKENS[name] is not None else "")
+async def _ask(api: Served, endpoint: Endpoint, name: str) -> Got:
+    return await request(api, endpoint, "", name if TOKENS[name] is not None else "")
 
 
-async def request(made: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
-    """`datacenter`: "" for none."""
-    place = target(endpoint)
+async def request(api: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
+    """Send a request to the endpoint. An empty `datacenter` means the local one."""
+    path_and_query = target(endpoint)
     if datacenter:
-        place += f"{'&' if '?' in place else '?'}dc={datacenter}"
+        path_and_query += f"{'&' if '?' in path_and_query else '?'}dc={datacenter}"
     body = BODIES.get((endpoint.method, endpoint.path), b"")
-    return await made.ask(endpoint.method, place, body, {"X-Consul-Token": secret} if secret else {})
+    return await api.ask(endpoint.method, path_and_query, body, {"X-Consul-Token": secret} if secret else {})
 
 
-async def _through(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
-    """Return what each token gets. Each request finds the initial state."""
+async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
+    """Return the verdict for each token. Each request runs against the initial state."""
     if (endpoint.method, endpoint.path) in NOT_TRIED:
         access = endpoint.access
         if access.by != "agent":
             return ["-"] * len(TOKENS)
-        permissions = [_found((await agents.get()).cluster.world, name) for name in TOKENS]
+        permissions = [_authorizer((await agents.get()).cluster.world, name) for name in TOKENS]
         return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in permissions]
     answers = [await _ask(await agents.get(), endpoint, name) for name in TOKENS]
-    whole = answers[0]
-    assert whole.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {whole}"
-    assert whole.body not in (b"[]", b"{}", b"null"), (
+    full = answers[0]
+    assert full.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {full}"
+    assert full.body not in (b"[]", b"{}", b"null"), (
         f"{endpoint.path} has nothing to show: there must be something to hide"
     )
-    assert b"internal error" not in re.sub(rb"# HELP .*", b"", whole.body), f"{endpoint.path}: {whole}"
-    return [verdict(endpoint, one, whole) for one in answers]
+    assert b"internal error" not in re.sub(rb"# HELP .*", b"", full.body), f"{endpoint.path}: {full}"
+    return [verdict(endpoint, one, full) for one in answers]
 
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
@@ -308,41 +308,41 @@ async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, lis
         remote = remote_api.RemoteRequests(agents, request, _same)
         for one in endpoints:
             if (one.method, one.path) not in NOT_TRIED:
-                yield f"`{one.method} {one.path}`", await remote.through(one)
-        for body in OF_AGENT:
-            yield f"`{type(body).__name__}`", await remote_api.of_agent(await agents.get(), body)
+                yield f"`{one.method} {one.path}`", await remote.row(one)
+        for body in AGENT_REQUESTS:
+            yield f"`{type(body).__name__}`", await remote_api.agent_row(await agents.get(), body)
 
 
-def verdict(endpoint: Endpoint, answer: Got, whole: Got) -> str:
+def verdict(endpoint: Endpoint, answer: Got, full: Got) -> str:
     if answer.status in (403, 404) or b"Permission denied" in answer.body:
         return "no"
-    assert answer.status == whole.status, f"{endpoint.method} {endpoint.path}: {answer}"
-    return "yes" if endpoint.method != "GET" or _same(answer, whole) else "some"
+    assert answer.status == full.status, f"{endpoint.method} {endpoint.path}: {answer}"
+    return "yes" if endpoint.method != "GET" or _same(answer, full) else "some"
 
 
-def _same(one: Got, other: Got) -> bool:
-    """Apart from secrets, which management alone is shown, and figures of the moment."""
+def _same(first: Got, second: Got) -> bool:
+    """Compare two responses, except for secrets and volatile metrics."""
     try:
-        return bool(_plain(one.json) == _plain(other.json))
+        return bool(_without_volatile_fields(first.json) == _without_volatile_fields(second.json))
     except ValueError:
-        return one.body == other.body
+        return first.body == second.body
 
 
-def _plain(value: Any) -> Any:
+def _without_volatile_fields(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {name: _plain(one) for name, one in value.items() if name not in _NOT_COMPARED}
-    return [_plain(one) for one in value] if isinstance(value, list) else value
+        return {name: _without_volatile_fields(one) for name, one in value.items() if name not in _NOT_COMPARED}
+    return [_without_volatile_fields(one) for one in value] if isinstance(value, list) else value
 
 
 # --- native requests ----------------------------------------------------------------------------------------------------
 
 
 def _native() -> Iterator[tuple[str, list[str]]]:
-    """Commands and queries as the servers judge them: each is looked up by its kind, so none can be left out."""
+    """Yield a row for each kind of command and query, from the permissions that the state machine requires."""
     state = StateHarness()
     for command in (c.RaiseFeatureLevel(state.term, levels.SUPPORTED), *_content(), *_tokens()):
         state.run(command)
-    authorizers = [_found(state, name) for name in TOKENS]
+    authorizers = [_authorizer(state, name) for name in TOKENS]
     for kind, item in sorted((native.COMMANDS | QUERIES).items(), key=lambda one: one[0].__name__):
         needed = state.machine.required(item)
         row = []
@@ -350,45 +350,45 @@ def _native() -> Iterator[tuple[str, list[str]]]:
             if not all(one.granted(authorizer) for one in needed):
                 row.append("no")
             else:
-                row.append("some" if kind in QUERIES and _lacks(state, item, authorizer) else "yes")
+                row.append("some" if kind in QUERIES and _is_filtered(state, item, authorizer) else "yes")
         yield kind.__name__, row
     state.close()
 
 
-def _lacks(state: StateHarness, query: Any, authorizer: Authorizer) -> bool:
-    """Whether it may see less than management does."""
+def _is_filtered(state: StateHarness, query: Any, authorizer: Authorizer) -> bool:
+    """Return whether the token may see less than a management token."""
     return is_restricted(query, authorizer) or state.value(query, authorizer) != state.value(query)
 
 
-def _found(state: StateHarness, name: str) -> Authorizer:
+def _authorizer(state: StateHarness, name: str) -> Authorizer:
     found = state.machine.authorizer(name if TOKENS[name] is not None else "")
     assert found is not None
     return found[1]
 
 
-def _others() -> Iterator[tuple[str, list[str]]]:
-    """Requests that are neither a command nor a query, asked of a leader. What it then makes of them is another matter."""
+def _other_requests() -> Iterator[tuple[str, list[str]]]:
+    """Yield a row for each request to a leader that is neither a command nor a query."""
     with tempfile.TemporaryDirectory() as directory:
-        desk = RequestHarness(Path(directory) / "desk", 3)
+        server = RequestHarness(Path(directory) / "server", 3)
         try:
-            desk.lead()
-            native.secured(lambda: desk)
+            server.lead()
+            native.secured(lambda: server)
             for command in _tokens():
                 if not isinstance(command, acl.AclStart):
-                    desk.ask(native.write(command), token=native.ROOT)
+                    server.ask(native.write(command), token=native.ROOT)
             for kind, (body, _) in sorted(native.BODIES.items(), key=lambda one: one[0].__name__):
                 if kind not in (Write, Read, Subscribe, Login):
-                    yield kind.__name__, [_allowed(desk, body, name) for name in TOKENS]
+                    yield kind.__name__, [_allowed(server, body, name) for name in TOKENS]
         finally:
-            desk.close()
+            server.close()
 
 
-def _allowed(desk: RequestHarness, body: Body, name: str) -> str:
-    told = desk.told.to(desk.ask(body, token=name if TOKENS[name] is not None else ""))
-    return "no" if any(native.code(one) == "denied" for one in told) else "yes"
+def _allowed(server: RequestHarness, body: Body, name: str) -> str:
+    replies = server.told.to(server.ask(body, token=name if TOKENS[name] is not None else ""))
+    return "no" if any(native.code(reply) == "denied" for reply in replies) else "yes"
 
 
-OF_AGENT: tuple[LocalBody | Body, ...] = (
+AGENT_REQUESTS: tuple[LocalBody | Body, ...] = (
     DeregisterService("web"),
     InfoRequest(),
     Leave(),
@@ -403,29 +403,31 @@ OF_AGENT: tuple[LocalBody | Body, ...] = (
 )
 
 
-async def _of_agent(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
-    """What an agent answers itself, asked by `POST /v1/coordd/request`."""
-    for body in OF_AGENT:
+async def _agent_rows(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
+    """Yield a row for each request that the agent handles itself, sent through `POST /v1/coordd/request`."""
+    for body in AGENT_REQUESTS:
         asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
-        made, answers = await agents.get(), []
+        api, answers = await agents.get(), []
         for name in TOKENS:
-            if isinstance(body, DeregisterService):  # what is gone belongs to nobody
-                made = await agents.get()
+            if isinstance(body, DeregisterService):  # A deregistered service has no owner to authorize against.
+                api = await agents.get()
             headers = {"X-Consul-Token": name} if TOKENS[name] is not None else {}
-            answers.append(decode_reply((await made.ask("POST", "/v1/coordd/request", asked, headers)).body))
+            answers.append(decode_reply((await api.ask("POST", "/v1/coordd/request", asked, headers)).body))
         bodies = [one.body for one in answers]
-        yield type(body).__name__, [_kind(one, bodies[0]) for one in bodies]
+        yield type(body).__name__, [_agent_verdict(one, bodies[0]) for one in bodies]
 
 
-def _kind(one: ReplyBody, whole: ReplyBody) -> str:
-    if isinstance(one, Error) and one.code in ("denied", "not-found"):
+def _agent_verdict(reply: ReplyBody, full: ReplyBody) -> str:
+    if isinstance(reply, Error) and reply.code in ("denied", "not-found"):
         return "no"
     return (
-        "some" if isinstance(one, ReadResult) and isinstance(whole, ReadResult) and one.value != whole.value else "yes"
+        "some"
+        if isinstance(reply, ReadResult) and isinstance(full, ReadResult) and reply.value != full.value
+        else "yes"
     )
 
 
-# --- what belongs to others ---------------------------------------------------------------------------------------------
+# --- objects of other owners ---
 
 TAKEN, LENT = "db1", f"{7:08}-0000-0000-0000-000000000007"
 """The id of an instance of the service `db`, and of the query `lent`, which has the token of management."""
@@ -451,7 +453,7 @@ CLAIMS: tuple[tuple[str, Body], ...] = (
     ("`Transaction` that gets a key", native.write(c.Transaction((_GET, c.Step(change=c.KvPut("other/b", b"")))))),
     ("`Register` under a service's id", native.write(_AS_DB)),
 )
-"""Natively, of a leader."""
+"""Native requests that read or take over the objects of `_foreign_objects`."""
 HTTP_CLAIMS: tuple[tuple[str, str, str, object], ...] = (
     ("that lends the token for another service", "PUT", f"/v1/query/{LENT}", _HIDDEN),
     ("by a query with a token", "GET", "/v1/query/lent/execute", b""),
@@ -468,8 +470,8 @@ HTTP_CLAIMS: tuple[tuple[str, str, str, object], ...] = (
 )
 
 
-def _possessions() -> Iterator[c.Command]:
-    """Things that only management may know of, and a join token."""
+def _foreign_objects() -> Iterator[c.Command]:
+    """Yield commands that create objects for management tokens only, and a join token."""
     yield c.KvPut("mine/a", b"1")
     yield c.Register("n1", "", services=(c.ServiceDefinition(TAKEN, "db"),), skip_node_update=True)
     dead = c.CheckDefinition("serfHealth", "", "critical")
@@ -478,72 +480,75 @@ def _possessions() -> Iterator[c.Command]:
 
 
 def _claims() -> Iterator[tuple[str, list[str]]]:
-    """Each of a server of its own, and with the weakest token first, so that nothing has changed hands before."""
+    """Yield a row for each of `CLAIMS`, on a fresh server. The weakest token goes first, before ownership can change."""
     for label, body in CLAIMS:
-        with tempfile.TemporaryDirectory() as directory, closing(RequestHarness(Path(directory) / "desk", 3)) as desk:
-            _prepare(desk)
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            closing(RequestHarness(Path(directory) / "server", 3)) as server,
+        ):
+            _prepare(server)
             joins = "join token" in label
-            told = {
-                name: desk.answer(body, token="join" if joins else name if TOKENS[name] is not None else "")
+            replies = {
+                name: server.answer(body, token="join" if joins else name if TOKENS[name] is not None else "")
                 for name in reversed(TOKENS)
             }
-            yield label, [_got(told[name], told["management"]) for name in TOKENS]
+            yield label, [_native_verdict(replies[name], replies["management"]) for name in TOKENS]
 
 
-def _prepare(desk: RequestHarness) -> None:
-    desk.lead()
-    native.secured(lambda: desk)
+def _prepare(server: RequestHarness) -> None:
+    server.lead()
+    native.secured(lambda: server)
     lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent", tags=()), secret_hash=_hash(native.ROOT))
-    for command in (*_tokens(), *_possessions(), lent):
+    for command in (*_tokens(), *_foreign_objects(), lent):
         if not isinstance(command, acl.AclStart):
-            desk.ask(native.write(command), token=native.ROOT)
+            server.ask(native.write(command), token=native.ROOT)
 
 
-def _got(one: ReplyBody, whole: ReplyBody) -> str:
-    refused = isinstance(one, Error) or (isinstance(one, Written) and isinstance(one.result, c.Failure))
-    if refused or native.code(one) in ("denied", "conflict", "not-found"):
+def _native_verdict(reply: ReplyBody, full: ReplyBody) -> str:
+    refused = isinstance(reply, Error) or (isinstance(reply, Written) and isinstance(reply.result, c.Failure))
+    if refused or native.code(reply) in ("denied", "conflict", "not-found"):
         return "no"
-    if isinstance(one, ReadResult) and isinstance(whole, ReadResult):
-        return "yes" if one.value == whole.value else "some"
-    if isinstance(one, Written) and isinstance(one.result, Transacted) and isinstance(whole, Written):
-        return "yes" if isinstance(whole.result, Transacted) and one.result.keys == whole.result.keys else "some"
+    if isinstance(reply, ReadResult) and isinstance(full, ReadResult):
+        return "yes" if reply.value == full.value else "some"
+    if isinstance(reply, Written) and isinstance(reply.result, Transacted) and isinstance(full, Written):
+        return "yes" if isinstance(full.result, Transacted) and reply.result.keys == full.result.keys else "some"
     return "yes"
 
 
 async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
-    """As natively."""
+    """Yield a row for each of `HTTP_CLAIMS`, like `_claims`."""
     for label, method, path, body in HTTP_CLAIMS:
-        made, told = await agents.get(), {}
+        api, responses = await agents.get(), {}
         lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent"), secret_hash=_hash("root"))
-        for command in (*_possessions(), lent):
-            made.cluster.world.done(command)
-        own = await made.ask(
+        for command in (*_foreign_objects(), lent):
+            api.cluster.world.done(command)
+        own = await api.ask(
             "PUT", "/v1/agent/service/register", {"ID": TAKEN, "Name": "db"}, {"X-Consul-Token": "root"}
         )
         assert own.status == 200
         for name in reversed(TOKENS):
             headers = {"X-Consul-Token": name} if TOKENS[name] is not None else {}
-            told[name] = await made.ask(method, path, body, headers)
+            responses[name] = await api.ask(method, path, body, headers)
         shown = path.replace(LENT, "{id}").replace("lent", "{id}")
         label = f"{label} at an agent" if path.endswith("request") else f"`{method} {shown}` {label}".rstrip()
-        yield label, [_claimed(told[name], told["management"]) for name in TOKENS]
+        yield label, [_http_verdict(responses[name], responses["management"]) for name in TOKENS]
 
 
-def _claimed(one: Got, whole: Got) -> str:
-    if one.headers.get("content-type") == "application/octet-stream":
-        return "no" if isinstance(decode_reply(one.body).body, Error) else "yes"
-    return "no" if one.status >= 400 else "yes" if _same(one, whole) else "some"
+def _http_verdict(response: Got, full: Got) -> str:
+    if response.headers.get("content-type") == "application/octet-stream":
+        return "no" if isinstance(decode_reply(response.body).body, Error) else "yes"
+    return "no" if response.status >= 400 else "yes" if _same(response, full) else "some"
 
 
 # --- the page -----------------------------------------------------------------------------------------------------------
 
-WORDS = ("yes", "some", "no", "-")
-HEAD = f"""# Who may do what
+VERDICTS = ("yes", "some", "no", "-")
+HEAD = f"""# Permission matrix
 
-Each row says what seven kinds of token get for the requests at its end. *some*: an answer without what the token may not see.
-Asked are the node `n1` (the agent's own is `here`), the service `web` and the key `other/a`.
+Each row shows which of seven kinds of token may send the requests at its end. *some*: the response is filtered.
+The requests name the node `n1` (the agent's own is `here`), the service `web` and the key `other/a`.
 
-| Token | Rights |
+| Token | Permissions |
 |---|---|
 | management | everything |
 | operator | `{OPERATE}` |
@@ -551,20 +556,20 @@ Asked are the node `n1` (the agent's own is `here`), the service `web` and the k
 | agent | the built-in policy `{AGENT}`, and an identity for its node |
 | service web | an identity for the service `web` |
 | keys other/ | `{KEYS}` |
-| none | no token is shown, and the anonymous one has no rights |
+| none | no token is sent, and the anonymous token has no permissions |
 
 `coordctl acl token create` makes such tokens. Its options `--management`, `--policy`, `--role`, `--service-identity web`
 and `--node-identity n1` may be combined; with `--expires-after 8h` a token expires.
 
-`python -m tests.unit.access.permission_matrix` makes this page by asking everything with each token, and every test run checks it.
+`python -m tests.unit.access.permission_matrix` generates this page by sending every request with each token, and a test checks it.
 """
 
 
 async def page() -> str:
     endpoints = sorted(ENDPOINTS, key=lambda one: (one.path, one.method))
     async with Reused(served, Served.state) as agents:
-        http = [(f"`{one.method} {one.path}`", await _through(one, agents)) for one in endpoints]
-        of_agent, http_claims = [row async for row in _of_agent(agents)], [row async for row in _http_claims(agents)]
+        http = [(f"`{one.method} {one.path}`", await _http_row(one, agents)) for one in endpoints]
+        of_agent, http_claims = [row async for row in _agent_rows(agents)], [row async for row in _http_claims(agents)]
     sections = [
         ("Consul's HTTP API", "A dash: `tests/unit/access/permission_matrix.py` says why it is not tried.", http),
         (
@@ -573,32 +578,32 @@ async def page() -> str:
             [row async for row in etcd_api.rows(_tokens, {name: name if TOKENS[name] else "" for name in TOKENS})],
         ),
         (
-            "What servers are asked, natively and for all other doors",
-            "`AclBootstrap` and `AclStart` work once, for whoever comes first; `AclEnrol` takes a join token. DNS asks the\n"
+            "Commands and queries, from the native API and all other listeners",
+            "`AclBootstrap` and `AclStart` work once, for the first caller; `AclEnrol` takes a join token. DNS sends the\n"
             "queries of nodes, services and prepared queries, with the agent's token for DNS.",
             _as_code(_native()),
         ),
         (
             "Other requests to servers",
-            "`Login` is judged by the auth method. Subscriptions are judged as the queries that they repeat.",
-            _as_code(_others()),
+            "`Login` is authorized by the auth method. A subscription is authorized like its query.",
+            _as_code(_other_requests()),
         ),
         (
-            "What an agent answers itself",
-            "On its local socket, who shows no token acts as the agent, whose token the servers judge.",
+            "Requests that an agent handles itself",
+            "On its local socket, a caller without a token uses the agent's token.",
             _as_code(of_agent),
         ),
         (
-            "What belongs to others",
-            "Here the things are management's: the key `mine/a`, an instance of the service `db`, the prepared query `lent` for\n"
-            "`web`, and the node `down`. What management is refused too is a name that somebody has.\n"
-            "`Login` makes new tokens alone.",
+            "Objects of other owners",
+            "A management token owns the key `mine/a`, an instance of the service `db`, the prepared query `lent` for\n"
+            "`web`, and the node `down`. A request that fails even for management uses a name that is taken.\n"
+            "`Login` only creates new tokens.",
             [*_claims(), *http_claims],
         ),
     ]
     tables = [(title, note, _table(rows, TOKENS)) for title, note, rows in sections]
     remote = _table([row async for row in _remote(endpoints)], remote_api.COLUMNS)
-    tables.insert(1, ("Consul's HTTP API, asked for another datacenter", remote_api.NOTE, remote))
+    tables.insert(1, ("Consul's HTTP API, for another datacenter", remote_api.NOTE, remote))
     return "\n".join([HEAD, *(f"## {title}\n\n{note}\n\n{table}" for title, note, table in tables)])
 
 
@@ -607,12 +612,12 @@ def _as_code(rows: Iterable[tuple[str, list[str]]]) -> list[tuple[str, list[str]
 
 
 def _table(rows: Iterable[tuple[str, list[str]]], columns: Collection[str]) -> str:
-    """One row for all requests with the same answers, those first that most tokens may ask."""
+    """Format a table with one row per combination of verdicts, the most permissive first."""
     alike: dict[tuple[str, ...], list[str]] = {}
     for name, answers in rows:
         alike.setdefault(tuple(answers), []).append(name)
     lines = [_row([*columns, "Requests"]), "|---" * (len(columns) + 1) + "|"]
-    for answers in sorted(alike, key=lambda row: [WORDS.index(word) for word in row]):
+    for answers in sorted(alike, key=lambda row: [VERDICTS.index(word) for word in row]):
         lines.append(_row([*answers, ", ".join(alike[answers])]))
     return "\n".join(lines) + "\n"
 
@@ -622,7 +627,7 @@ def _row(cells: Iterable[str]) -> str:
 
 
 def permissions(text: str) -> set[tuple[str, str, str]]:
-    """Of a page: section, request, and what each token gets."""
+    """Parse a page into (section, request, verdicts)."""
     found = set()
     for section in text.split("\n## ")[1:]:
         for line in re.findall(r"^\| (.+) \|$", section, re.MULTILINE):

@@ -1,7 +1,6 @@
-"""Authorization of the HTTP API with `?dc=`: each endpoint, for a remote datacenter and for a Raft group, without a token
-and with a management token of there and of here.
+"""The rows of the permission matrix for `?dc=`: each endpoint, for a remote datacenter and for a Raft group.
 
-A caller who is refused has changed nothing, neither here nor there. So one agent serves until a request has an effect.
+A denied request must have no effect on either cluster, so one agent is reused until a request has an effect.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,14 +13,14 @@ from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import Got, Served
 
 JOINED, GROUP = "dc2", "metrics"
-NOTE = """Each request is sent with `?dc=dc2`, which is a joined datacenter, and with `?dc=metrics`, which is a group. What
-concerns this host is answered by its agent in any case, and judged by its own cluster. *theirs* is a management token of
-dc2, *ours* one of here, and *invented* none at all: groups have the tokens of their first cluster."""
-PLACES = {
+NOTE = """Each request is sent with `?dc=dc2`, which is a joined datacenter, and with `?dc=metrics`, which is a group. Requests
+about this host are always handled by its agent and authorized by its own cluster. *theirs* is a management token of
+dc2, *ours* a local one, and *invented* an unknown one: groups use the tokens of their root cluster."""
+TARGETS = {
     JOINED: {"none": "", "theirs": "there management", "ours": "management"},
     GROUP: {"none": "", "invented": "there management", "ours": "management"},
 }
-COLUMNS = [f"{place}: {token}" for place, tokens in PLACES.items() for token in tokens]
+COLUMNS = [f"{target}: {token}" for target, tokens in TARGETS.items() for token in tokens]
 
 
 class RemoteRequests:
@@ -35,13 +34,13 @@ class RemoteRequests:
     ) -> None:
         self._agents, self._ask, self._same = agents, ask, same
 
-    async def through(self, endpoint: Endpoint) -> list[str]:
-        """What each token gets, by the columns."""
+    async def row(self, endpoint: Endpoint) -> list[str]:
+        """Return the verdict for each column."""
         found = []
-        for place, tokens in PLACES.items():
-            answers = [await self._attempt(endpoint, place, token) for token in tokens.values()]
-            whole = answers[1 if endpoint.goes_remote and place == JOINED else 2]
-            found += [self._word(endpoint, one, whole) for one in answers]
+        for target, tokens in TARGETS.items():
+            answers = [await self._attempt(endpoint, target, token) for token in tokens.values()]
+            full = answers[1 if endpoint.goes_remote and target == JOINED else 2]
+            found += [self._verdict(endpoint, one, full) for one in answers]
         return found
 
     async def _attempt(self, endpoint: Endpoint, datacenter: str, token: str) -> Got:
@@ -52,24 +51,24 @@ class RemoteRequests:
             )
         return answer
 
-    def _word(self, endpoint: Endpoint, answer: Got, whole: Got) -> str:
+    def _verdict(self, endpoint: Endpoint, answer: Got, full: Got) -> str:
         if _refused(answer):
             return "no"
-        return "yes" if endpoint.method != "GET" or self._same(answer, whole) else "some"
+        return "yes" if endpoint.method != "GET" or self._same(answer, full) else "some"
 
 
 def _refused(answer: Got) -> bool:
     return answer.status in (403, 404) or b"Permission denied" in answer.body
 
 
-async def of_agent(made: Served, body: LocalBody | Body) -> list[str]:
-    """The same for what an agent answers itself, asked by `POST /v1/coordd/request`."""
-    before, row = made.state(), []
+async def agent_row(api: Served, body: LocalBody | Body) -> list[str]:
+    """Return the verdicts for a request that the agent handles itself, sent through `POST /v1/coordd/request`."""
+    before, row = api.state(), []
     asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
-    for place, tokens in PLACES.items():
+    for target, tokens in TARGETS.items():
         for token in tokens.values():
             headers = {"X-Consul-Token": token} if token else {}
-            got = await made.ask("POST", f"/v1/coordd/request?dc={place}", asked, headers)
-            row.append("no" if isinstance(decode_reply(got.body).body, Error) else "yes")
-    assert made.state() == before
+            response = await api.ask("POST", f"/v1/coordd/request?dc={target}", asked, headers)
+            row.append("no" if isinstance(decode_reply(response.body).body, Error) else "yes")
+    assert api.state() == before
     return row

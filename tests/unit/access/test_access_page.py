@@ -1,4 +1,4 @@
-"""The policies of docs/access.md can be typed as they stand there, and allow what the page says."""
+"""The policies in docs/access.md parse, and allow what the page says."""
 
 import re
 from pathlib import Path

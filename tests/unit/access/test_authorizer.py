@@ -1,4 +1,4 @@
-"""The authorizer against its plain definition, and each sentence of its contract."""
+"""The authorizer, compared with a naive reference implementation and on chosen rules."""
 
 import json
 from itertools import product
@@ -24,8 +24,8 @@ def strongest(levels: list[Level]) -> Level | None:
     return next((level for level in ("deny", "write", "list", "read") if level in levels), None)
 
 
-def plain_level(rules: list[Rules], resource: str, name: str, exact: bool = True) -> Level | None:
-    """The definition, looked up the slow way."""
+def reference_level(rules: list[Rules], resource: str, name: str, exact: bool = True) -> Level | None:
+    """Return the level of a name by the definition, without an index."""
     if exact and (found := strongest([r.exact[resource][name] for r in rules if name in r.exact.get(resource, {})])):
         return found
     for length in range(len(name), -1, -1):
@@ -41,12 +41,12 @@ def granted(level: Level | None, access: Access) -> bool:
 
 @given(rules=RULES, resource=st.sampled_from(RESOURCES), name=NAMES, access=ACCESS)
 def test_allows_equals_its_definition(rules: list[Rules], resource: str, name: str, access: Access) -> None:
-    assert Authorizer(rules).allows(resource, name, access) == granted(plain_level(rules, resource, name), access)
+    assert Authorizer(rules).allows(resource, name, access) == granted(reference_level(rules, resource, name), access)
 
 
 @given(rules=RULES, prefix=NAMES, access=ACCESS)
-def test_allowed_prefix_means_every_name_beneath(rules: list[Rules], prefix: str, access: Access) -> None:
-    """No rule name is longer than 4 characters of a and b, so names of up to 5 try every case there is."""
+def test_allowed_prefix_allows_every_name_below_it(rules: list[Rules], prefix: str, access: Access) -> None:
+    """Rule names have at most 4 characters, so names of up to 5 cover every case."""
     authorizer = Authorizer(rules)
     tails = [""]
     for _ in range(5 - len(prefix)):
@@ -55,19 +55,21 @@ def test_allowed_prefix_means_every_name_beneath(rules: list[Rules], prefix: str
     everything = all(authorizer.allows("key", name, access) for name in beneath)
     if authorizer.allows_prefix("key", prefix, access):
         assert everything
-    elif everything:  # refused although each name is allowed: only if the prefix itself is governed by no such rule
-        assert not granted(plain_level(rules, "key", prefix, exact=False), access)
+    elif everything:  # The prefix may be denied only if no prefix rule grants it.
+        assert not granted(reference_level(rules, "key", prefix, exact=False), access)
 
 
 @given(rules=RULES, access=ACCESS, resource=st.sampled_from(["operator", "acl", "keyring"]))
-def test_what_is_ruled_as_a_whole_is_one_level(rules: list[Rules], access: Access, resource: str) -> None:
+def test_unnamed_resource_has_the_strongest_level_of_its_rules(
+    rules: list[Rules], access: Access, resource: str
+) -> None:
     level = strongest([r.whole[resource] for r in rules if resource in r.whole])
     assert Authorizer(rules).allows(resource, "any", access) == granted(level, access)
 
 
 @given(rules=RULES, access=ACCESS)
-def test_anything_is_some_level_somewhere(rules: list[Rules], access: Access) -> None:
-    """By the tokens' merged rules: a deny hides a write of the same name, and nothing else."""
+def test_anything_is_allowed_if_any_merged_rule_allows(rules: list[Rules], access: Access) -> None:
+    """A deny hides only a grant for the same name."""
     named = [
         (one, resource, name)
         for one in ("exact", "prefix")
@@ -83,7 +85,7 @@ def test_anything_is_some_level_somewhere(rules: list[Rules], access: Access) ->
     assert Authorizer(rules).allows("anything", "", access) == any(granted(level, access) for level in merged)
 
 
-def test_a_deny_beneath_stops_the_whole_prefix() -> None:
+def test_stricter_rule_below_a_prefix_denies_the_whole_prefix() -> None:
     authorizer = Authorizer([parse_rules('{"key_prefix": {"app/": "write", "app/secret/": "read"}}')])
     assert authorizer.allows("key", "app/x", "write")
     assert not authorizer.allows_prefix("key", "app/", "write")
@@ -93,7 +95,7 @@ def test_a_deny_beneath_stops_the_whole_prefix() -> None:
 
 
 @pytest.mark.parametrize("access", ["read", "write"])
-def test_without_rules_only_management_and_disabled_allow(access: Access) -> None:
+def test_only_management_and_disabled_acls_allow_without_rules(access: Access) -> None:
     for resource in (*RESOURCES, "operator"):
         assert not DENY_ALL.allows(resource, "x", access)
         assert ALLOW_ALL.allows(resource, "x", access)
@@ -102,12 +104,12 @@ def test_without_rules_only_management_and_disabled_allow(access: Access) -> Non
 
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, DENY_ALL, Authorizer(management=True)])
 @pytest.mark.parametrize("resource", ["internal", "", "kv"])
-def test_unknown_resources_and_the_leaders_own_are_never_allowed(authorizer: Authorizer, resource: str) -> None:
+def test_unknown_and_internal_resources_are_never_allowed(authorizer: Authorizer, resource: str) -> None:
     assert not authorizer.allows(resource, "", "read")
     assert not authorizer.allows_prefix(resource, "", "write")
 
 
-def test_an_allowing_default_ends_where_a_rule_speaks_and_never_gives_away_acls() -> None:
+def test_default_allow_yields_to_rules_and_excludes_acls() -> None:
     open_to_all = Authorizer(
         [parse_rules('{"key_prefix": {"secret/": "deny"}, "key": {"limit": "read"}}')], default="allow"
     )
@@ -123,8 +125,7 @@ def test_an_allowing_default_ends_where_a_rule_speaks_and_never_gives_away_acls(
 
 
 @pytest.mark.parametrize("resource", ["service", "node", "session", "agent", "query"])
-def test_another_spelling_of_a_name_evades_no_rule(resource: str) -> None:
-    """Where names are the same whatever the case of their letters."""
+def test_case_insensitive_name_cannot_evade_a_rule(resource: str) -> None:
     rules = {f"{resource}_prefix": {"": "write", "prod-": "deny", "Test-": "read"}, resource: {"Web": "deny"}}
     authorizer = Authorizer([parse_rules(json.dumps(rules))])
     assert not any(authorizer.allows(resource, name, "read") for name in ("PROD-", "Prod-db", "web", "WEB"))
@@ -143,7 +144,7 @@ def test_the_deciding_rule_is_named() -> None:
     assert authorizer.deciding("acl", "") == authorizer.deciding("node", "n") == ("", "", None)
 
 
-def test_mesh_and_peering_follow_operator_unless_they_have_a_rule_of_their_own() -> None:
+def test_mesh_and_peering_default_to_the_operator_rule() -> None:
     authorizer = Authorizer([parse_rules('{"operator": "write", "peering": "deny"}')], default="allow")
     assert authorizer.allows("mesh", "", "write")
     assert not authorizer.allows("peering", "", "read")
@@ -151,13 +152,13 @@ def test_mesh_and_peering_follow_operator_unless_they_have_a_rule_of_their_own()
     assert Authorizer(default="allow").allows("mesh", "", "write")
 
 
-def test_a_denial_says_whose_token_lacks_what() -> None:
+def test_denial_names_the_token_and_the_permission() -> None:
     own = "permission denied: token with AccessorID 'a' lacks permission "
-    nobody = "permission denied: anonymous token lacks permission 'key:read' on \"x\". The anonymous token is used"
+    anonymous = "permission denied: anonymous token lacks permission 'key:read' on \"x\". The anonymous token is used"
     for authorizer, resource, text in (
         (Authorizer(accessor="a"), "key", own + "'key:read' on \"x\""),
         (Authorizer(accessor="a"), "operator", own + "'operator:read'"),
-        (DENY_ALL, "key", nobody),
+        (DENY_ALL, "key", anonymous),
     ):
         with pytest.raises(DeniedError) as raised:
             authorizer.require(resource, "x", "read")
@@ -165,12 +166,12 @@ def test_a_denial_says_whose_token_lacks_what() -> None:
 
 
 def with_ranges(*more: Rules, **levels: str) -> Authorizer:
-    """`a_c="read"`: from a on, before c; `a_`: without end; `a`: that key alone."""
+    """Add key ranges: `a_c="read"` is [a, c), `a_` has no upper bound, and `a` is a single key."""
     ranges = {name.replace("_", "\0"): level for name, level in levels.items()}
     return Authorizer([parse_rules(json.dumps({"key_range": ranges})), *more])
 
 
-def test_ranges_of_keys_add_to_other_rules_and_lift_no_deny() -> None:
+def test_key_ranges_add_to_other_rules_and_override_no_deny() -> None:
     other = parse_rules('{"key": {"bx": "deny"}, "key_prefix": {"": "read"}}')
     authorizer = with_ranges(other, b_c="write")
     assert [authorizer.allows("key", name, "write") for name in ("a", "b", "bb", "bx", "c")] == [0, 1, 1, 0, 0]
@@ -191,23 +192,23 @@ def test_write_permission_on_a_range_does_not_allow_reading_it() -> None:
 
 
 @given(rules=RULES, first=NAMES, end=NAMES, access=ACCESS)
-def test_an_allowed_span_means_every_name_in_it(rules: list[Rules], first: str, end: str, access: Access) -> None:
+def test_allowed_span_allows_every_name_in_it(rules: list[Rules], first: str, end: str, access: Access) -> None:
     authorizer, prefix = Authorizer(rules), topic_of_range(first, end)[1]
     names = ["".join(letters) for length in range(6) for letters in product("abc", repeat=length)]
     if first < end and authorizer.allows_prefix("key", prefix, access, (first, end)):
         assert all(authorizer.allows("key", name, access) for name in names if first <= name < end)
 
 
-def test_what_lies_outside_of_a_span_does_not_count() -> None:
+def test_rules_outside_a_span_are_ignored() -> None:
     authorizer = with_ranges(
         parse_rules('{"key": {"c": "deny", "bx": "deny"}, "key_prefix": {"a": "deny"}}'), a_f="read"
     )
-    asked = [("b", "bx"), ("bx\0", "c"), ("c\0", "f"), ("b", "c"), ("ax", "bx"), ("b", "cx"), ("d", "g"), ("d", "")]
-    assert [authorizer.allows_prefix("key", "", "read", one) for one in asked] == [1, 1, 1, 0, 0, 0, 0, 0]
+    spans = [("b", "bx"), ("bx\0", "c"), ("c\0", "f"), ("b", "c"), ("ax", "bx"), ("b", "cx"), ("d", "g"), ("d", "")]
+    assert [authorizer.allows_prefix("key", "", "read", span) for span in spans] == [1, 1, 1, 0, 0, 0, 0, 0]
 
 
-def test_ranges_of_keys_are_in_the_order_of_bytes() -> None:
-    """A lone byte stands behind all text here, and in etcd before most of it."""
+def test_key_ranges_use_byte_order() -> None:
+    """coordd stores an invalid UTF-8 byte as a character that sorts after all text, unlike the byte itself."""
     authorizer, byte = with_ranges(é_ö="read"), text_of(b"\x80")
     assert authorizer.allows_prefix("key", "", "read", ("é", "ö"))
     assert not authorizer.allows_prefix("key", "", "read", (byte, "ö"))
@@ -215,18 +216,20 @@ def test_ranges_of_keys_are_in_the_order_of_bytes() -> None:
     assert not denied.allows_prefix("key", "", "read", (byte, "ö"))
 
 
-def test_a_prefix_may_lie_in_several_ranges() -> None:
+def test_prefix_may_span_several_ranges() -> None:
     assert with_ranges(a_ab="read", ab_b="read").allows_prefix("key", "a", "read")
     assert with_ranges(a_b="read", aa_ab="read").allows_prefix("key", "a", "read")
     assert not with_ranges(a_ab="read", ac_b="read").allows_prefix("key", "a", "read")
     assert with_ranges(a_="read", b_c="read").allows_prefix("key", "z", "read")
     assert not with_ranges(a_="read").allows_prefix("key", "", "read")
     assert with_ranges(_="read").allows_prefix("key", "", "read")
-    assert with_ranges(a_="read").allows_prefix("key", "\U0010ffff", "read"), "nothing is behind it"
-    assert with_ranges(**{"\ud7ff_\ue000": "read"}).allows_prefix("key", "\ud7ff", "read"), "surrogates are no text"
+    assert with_ranges(a_="read").allows_prefix("key", "\U0010ffff", "read"), "this prefix has no successor"
+    assert with_ranges(**{"\ud7ff_\ue000": "read"}).allows_prefix("key", "\ud7ff", "read"), (
+        "surrogates cannot occur in keys"
+    )
 
 
-def test_a_range_of_keys_is_some_key() -> None:
+def test_allows_some_considers_key_ranges() -> None:
     in_range = Authorizer([parse_rules('{"key_range": {"app/\\u0000app0": "read"}}')])
     assert in_range.allows_some("key", "read")
     assert not in_range.allows_some("key", "write")

@@ -61,7 +61,7 @@ def test_memory_stays_within_the_limit(rule_count: int) -> None:
     assert cache.get(f"{count - 1:064}") is not None
 
 
-def test_removed_tokens_release_what_they_were_charged() -> None:
+def test_removed_tokens_release_their_bytes() -> None:
     cache, rules = AuthorizerCache(), token("a", '{"key": {"ключ": "read"}}')
     for _ in range(2):
         cache.put("ключ", rules)

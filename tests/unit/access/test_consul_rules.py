@@ -1,4 +1,4 @@
-"""Rules as Consul's users write them: every spelling that Consul takes means the same here."""
+"""Translation of ACL rules from every syntax that Consul accepts."""
 
 import json
 
@@ -21,17 +21,17 @@ from coordd.errors import InvalidError
         ("", {}),
     ],
 )
-def test_every_spelling_is_read(text: str, rules: object) -> None:
+def test_every_rule_syntax_is_translated(text: str, rules: object) -> None:
     assert json.loads(translate_rules(text).rules) == rules
 
 
-def test_what_is_given_twice_in_json_holds_twice() -> None:
-    """Or a deny would be lost without a word."""
+def test_duplicate_json_members_both_apply() -> None:
+    """Otherwise a deny rule would be dropped silently."""
     text = '{"key_prefix": {"s/": {"policy": "deny"}}, "key_prefix": {"": {"policy": "write"}}}'
     assert json.loads(translate_rules(text).rules) == {"key_prefix": {"s/": "deny", "": "write"}}
 
 
-def test_unknown_words_rule_nothing_and_are_named() -> None:
+def test_unknown_resources_are_ignored_and_reported() -> None:
     assert translate_rules('partition "a" { policy = "read" } mesh = "read"') == ('{"mesh": "read"}', ("partition",))
 
 
@@ -49,7 +49,7 @@ def test_unknown_words_rule_nothing_and_are_named() -> None:
         ("{", "Failed to parse ACL rules: "),
     ],
 )
-def test_what_is_wrong_is_said_in_consuls_words(text: str, start: str) -> None:
+def test_invalid_rules_fail_with_consuls_message(text: str, start: str) -> None:
     with pytest.raises(InvalidError) as raised:
         translate_rules(text)
     assert raised.value.text.startswith(start)

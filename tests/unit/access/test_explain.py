@@ -1,4 +1,4 @@
-"""Why a token may, and who would lose what."""
+"""Explanations of ACL decisions, and of the permissions that a policy change grants or revokes."""
 
 import pytest
 
@@ -14,7 +14,7 @@ TOKEN = ExplainedToken("t", "one", False, (WEB, TEAM, ETCD))
 ROOT = ExplainedToken("root", "", True, (WEB,))
 
 
-def found(*tokens: ExplainedToken) -> ExplainedTokens:
+def explained(*tokens: ExplainedToken) -> ExplainedTokens:
     return ExplainedTokens(True, "deny", tokens)
 
 
@@ -33,18 +33,18 @@ def found(*tokens: ExplainedToken) -> ExplainedTokens:
     ],
 )
 def test_the_deciding_rule_is_named(resource: str, access: Access, allowed: bool, why: str) -> None:
-    assert reason_of(found(TOKEN), TOKEN, *split_resource(resource), access) == (allowed, why)
+    assert reason_of(explained(TOKEN), TOKEN, *split_resource(resource), access) == (allowed, why)
 
 
-def test_a_token_that_does_not_exist_has_no_reason_but_the_anonymous_one_does() -> None:
-    assert explain(found(TOKEN), "t", "operator", "read").allowed
-    assert not explain(found(), "anonymous", "operator", "read").allowed
+def test_explain_fails_for_an_unknown_token_but_not_for_anonymous() -> None:
+    assert explain(explained(TOKEN), "t", "operator", "read").allowed
+    assert not explain(explained(), "anonymous", "operator", "read").allowed
     with pytest.raises(NotFoundError, match="no token with the accessor 'x'"):
-        explain(found(), "x", "operator", "read")
+        explain(explained(), "x", "operator", "read")
 
 
-def test_management_and_no_access_control_need_no_rule() -> None:
-    assert reason_of(found(ROOT), ROOT, "acl", "", "write").allowed
+def test_management_and_disabled_acls_need_no_rule() -> None:
+    assert reason_of(explained(ROOT), ROOT, "acl", "", "write").allowed
     off = ExplainedTokens(False, "deny", (TOKEN,))
     assert "access control is off" in reason_of(off, TOKEN, "acl", "", "write").why
 
@@ -55,22 +55,22 @@ def test_a_misspelt_resource_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"), [("key", "which key"), ("operator:", "takes no name"), ("acl:x", "takes no name")]
+    ("text", "message"), [("key", "which key"), ("operator:", "takes no name"), ("acl:x", "takes no name")]
 )
-def test_what_is_ruled_by_name_needs_one(text: str, told: str) -> None:
-    with pytest.raises(InvalidError, match=told):
+def test_resource_name_is_required_or_forbidden_by_kind(text: str, message: str) -> None:
+    with pytest.raises(InvalidError, match=message):
         split_resource(text)
 
 
-def test_explains_which_tokens_lose_and_gain_permissions() -> None:
-    told = losses(found(TOKEN, ROOT), "web", '{"key_prefix": {"app/": "read", "new/": "write"}}')
-    assert [(one.accessor, one.change, one.right) for one in told] == [
+def test_policy_change_lists_lost_and_gained_permissions() -> None:
+    changes = losses(explained(TOKEN, ROOT), "web", '{"key_prefix": {"app/": "read", "new/": "write"}}')
+    assert [(change.accessor, change.change, change.right) for change in changes] == [
         ("t", "loses", "key:write app/*"),
         ("t", "gains", "key:read app/secret/*"),
         ("t", "gains", "key:read new/*"),
         ("t", "gains", "key:write new/*"),
         ("t", "loses", "operator:read"),
     ]
-    assert list(losses(found(TOKEN), "other", "{}")) == []
-    told = losses(found(TOKEN), "etcd", '{"key_range": {"x/\\u0000x/5": "read"}}')
-    assert [(one.change, one.right) for one in told] == [("loses", "key:read x/5")]
+    assert list(losses(explained(TOKEN), "other", "{}")) == []
+    changes = losses(explained(TOKEN), "etcd", '{"key_range": {"x/\\u0000x/5": "read"}}')
+    assert [(change.change, change.right) for change in changes] == [("loses", "key:read x/5")]

@@ -1,4 +1,4 @@
-"""Every endpoint and every native request lets through whom the table says, and nobody without an entry."""
+"""The permission matrix is up to date, and denied requests neither change nor reveal anything."""
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -22,21 +22,21 @@ pytestmark = pytest.mark.usefixtures("real_io")
 
 
 @pytest.fixture
-async def made() -> AsyncIterator[Served]:
+async def api() -> AsyncIterator[Served]:
     async with permission_matrix.served() as served:
         yield served
 
 
 @pytest.mark.timeout(900)  # thousands of requests
 async def test_permissions_match_the_docs() -> None:
-    """A difference is a right that somebody has won or lost. If that was meant: python -m tests.unit.access.permission_matrix"""
+    """After an intended change of permissions, run `python -m tests.unit.access.permission_matrix`."""
     now, then = await permission_matrix.page(), permission_matrix.PAGE.read_text(encoding="utf-8")
     assert permission_matrix.permissions(now) ^ permission_matrix.permissions(then) == set()
     assert now == then
 
 
 @pytest.mark.parametrize("path", ["/v1/agent/metrics", "/v1/operator/autopilot/health", "/v1/operator/autopilot/state"])
-async def test_verdict_ignores_wall_clock(made: Served, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+async def test_verdict_ignores_wall_clock(api: Served, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     class Ticking(datetime):
         seconds = count()
 
@@ -47,66 +47,65 @@ async def test_verdict_ignores_wall_clock(made: Served, monkeypatch: pytest.Monk
     monkeypatch.setattr("coordd_agent.consul.metrics.datetime", Ticking)
     monkeypatch.setattr("coordd_agent.consul.members.operator.datetime", Ticking)
     endpoint = next(one for one in ENDPOINTS if (one.method, one.path) == ("GET", path))
-    first, second = [await permission_matrix.request(made, endpoint, "", "root") for _ in range(2)]
+    first, second = [await permission_matrix.request(api, endpoint, "", "root") for _ in range(2)]
     assert first.body != second.body
     assert permission_matrix.verdict(endpoint, first, second) == "yes"
 
 
-def test_every_request_that_an_agent_answers_itself_is_asked() -> None:
-    assert {type(one) for one in permission_matrix.OF_AGENT} == {*get_args(LocalBody), InfoRequest}
+def test_matrix_covers_every_agent_request() -> None:
+    assert {type(one) for one in permission_matrix.AGENT_REQUESTS} == {*get_args(LocalBody), InfoRequest}
 
 
-async def test_nothing_changes_without_permission(made: Served) -> None:
-    """Whoever is told no has changed nothing either."""
-    before = made.cluster.world.content(), made.agent.registry.registered
+async def test_anonymous_http_requests_change_nothing(api: Served) -> None:
+    before = api.cluster.world.content(), api.agent.registry.registered
     for endpoint in permission_matrix.ENDPOINTS:
         if endpoint.method != "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED:
             body = permission_matrix.BODIES.get((endpoint.method, endpoint.path), b"")
-            await made.ask(endpoint.method, permission_matrix.target(endpoint), body)
-            assert (made.cluster.world.content(), made.agent.registry.registered) == before, endpoint.path
-    assert not made.agent.told.told
+            await api.ask(endpoint.method, permission_matrix.target(endpoint), body)
+            assert (api.cluster.world.content(), api.agent.registry.registered) == before, endpoint.path
+    assert not api.agent.told.told
 
 
-UNLIKE = {
+MISSING_NAMES = {
     "n1": "n7",
     "web": "wob",
     "other/a": "other/b",
     permission_matrix.QUERY: permission_matrix.QUERY.replace("4", "7"),
     permission_matrix.SESSION: permission_matrix.SESSION.replace("5", "7"),
 }
-"""What exists, and what doesn't, but is as long."""
+"""For each existing name, a missing name of the same length."""
 KNOWN_BY_NAME = ("/v1/query/{id}/execute", "/v1/query/{id}/explain")
-"""Whoever knows a prepared query's name may execute it, as at Consul."""
+"""As in Consul, any client that knows the name of a prepared query may execute it."""
 
 
 @pytest.mark.parametrize("name", ["none", "operator", "service web", "keys other/"])
-async def test_what_is_hidden_is_answered_as_what_does_not_exist(made: Served, name: str) -> None:
-    """Status, headers and body, for each endpoint that shows one thing. Indexes are the servers': see `filtered_index.py`."""
+async def test_hidden_object_looks_like_a_missing_object(api: Served, name: str) -> None:
+    """Status, headers and body must be equal. `test_filtered_index.py` checks the index."""
     headers = {"X-Consul-Token": name} if permission_matrix.TOKENS[name] is not None else {}
     compared = 0
     for endpoint in permission_matrix.ENDPOINTS:
-        there = permission_matrix.target(endpoint)
-        found = [one for one in UNLIKE if there.endswith(f"/{one}")]
+        path = permission_matrix.target(endpoint)
+        names = [one for one in MISSING_NAMES if path.endswith(f"/{one}")]
         tried = endpoint.method == "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED
-        if not found or not tried or endpoint.path in KNOWN_BY_NAME:
+        if not names or not tried or endpoint.path in KNOWN_BY_NAME:
             continue
-        whole = await made.ask("GET", there, headers={"X-Consul-Token": "management"})
-        shown = await made.ask("GET", there, headers=headers)
-        if shown.body == whole.body:
-            continue  # it may see that
-        other = await made.ask("GET", there.removesuffix(found[0]) + UNLIKE[found[0]], headers=headers)
-        told = [_told(shown, found[0]), _told(other, UNLIKE[found[0]])]
-        assert told[0] == told[1], there
+        full = await api.ask("GET", path, headers={"X-Consul-Token": "management"})
+        shown = await api.ask("GET", path, headers=headers)
+        if shown.body == full.body:
+            continue  # The token may read this object.
+        other = await api.ask("GET", path.removesuffix(names[0]) + MISSING_NAMES[names[0]], headers=headers)
+        responses = [_normalized(shown, names[0]), _normalized(other, MISSING_NAMES[names[0]])]
+        assert responses[0] == responses[1], path
         compared += 1
     assert compared >= 4
 
 
-def _told(answer: Got, name: str) -> str:
+def _normalized(answer: Got, name: str) -> str:
     headers = {name: value for name, value in answer.headers.items() if name != "x-consul-index"}
     return repr((answer.status, headers, answer.body)).replace(name, "")
 
 
-async def test_without_a_token_nothing_changes_through_etcds_api(cluster: UnitCluster) -> None:
+async def test_anonymous_etcd_calls_change_nothing(cluster: UnitCluster) -> None:
     etcd = await etcd_api.populated(cluster, permission_matrix._tokens)
     before = cluster.world.content()
     for method in METHODS:

@@ -1,4 +1,4 @@
-"""Rules text: the form that is read, and what is refused by name."""
+"""Parsing and validation of ACL rules."""
 
 import pytest
 from hypothesis import given
@@ -8,7 +8,7 @@ from coordd.access.rules import FIRST_FORM, MAX_RULES_LENGTH, SECOND_FORM, KeyRa
 from coordd.errors import InvalidError
 
 
-def test_every_part_is_read() -> None:
+def test_all_rule_kinds_are_parsed() -> None:
     text = """{"key": {"a": "read"}, "key_prefix": {"app/": "write"}, "service": {"web": "deny"},
                "lock_prefix": {"": "write"}, "operator": "read"}"""
     assert parse_rules(text) == Rules(
@@ -26,12 +26,12 @@ def test_key_range_has_a_start_and_an_exclusive_end() -> None:
         parse_rules(text, SECOND_FORM)
 
 
-def test_empty_rules_say_nothing() -> None:
+def test_empty_object_has_no_rules() -> None:
     assert parse_rules("{}") == Rules()
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "location"),
     [
         ("", "JSON"),
         ("[]", "JSON"),
@@ -55,21 +55,21 @@ def test_empty_rules_say_nothing() -> None:
         (" " * MAX_RULES_LENGTH + "{}", "longer"),
     ],
 )
-def test_what_is_wrong_is_named(text: str, place: str) -> None:
-    with pytest.raises(InvalidError, match=place):
+def test_invalid_rules_are_reported_with_their_location(text: str, location: str) -> None:
+    with pytest.raises(InvalidError, match=location):
         parse_rules(text)
 
 
 @given(st.text())
-def test_any_text_is_rules_or_invalid(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_invalid_error(text: str) -> None:
     try:
         parse_rules(text)
     except InvalidError as error:
         assert error.text  # noqa: PT017
 
 
-def test_the_first_form_stays_what_it_was() -> None:
-    """Servers that know no other must come to the same result, its text included."""
+def test_first_form_keeps_its_error_messages() -> None:
+    """Older servers know only this form, and all servers must store the same result."""
     known = "service, node, key, session, lock, service_prefix, node_prefix, key_prefix, session_prefix, lock_prefix, operator"
     with pytest.raises(InvalidError, match=f"known are {known}$"):
         parse_rules('{"agent": {}}', FIRST_FORM)

@@ -1,4 +1,4 @@
-"""Files with a token, as people make them."""
+"""Extraction of the secret from token files in common formats."""
 
 import pytest
 
@@ -27,12 +27,12 @@ Local:            false
         CONSUL,
     ],
 )
-def test_the_secret_is_found_in_what_people_save(text: str) -> None:
+def test_secret_is_found_in_common_formats(text: str) -> None:
     assert secret_in(text) == SECRET
 
 
 @pytest.mark.parametrize("text", ["", "\n", "''", "# nothing yet\n"])
-def test_nothing_is_the_anonymous_token(text: str) -> None:
+def test_empty_file_means_the_anonymous_token(text: str) -> None:
     assert secret_in(text) == ""
 
 
@@ -42,6 +42,6 @@ def test_a_secret_may_be_any_word(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["two tokens", "a\nb", "secret a\nsecret b", "s\u00e9cret", "a\0b"])
-def test_anything_but_a_single_token_is_refused(text: str) -> None:
+def test_file_without_exactly_one_token_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="token"):
         secret_in(text)

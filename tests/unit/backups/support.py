@@ -11,7 +11,7 @@ from tests.unit.state.backups.exported import export_of
 
 
 def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:
-    """`ahead`: by how much the leader's clock is."""
+    """Write a backup to `file`, with the leader's clock `ahead` by that many nanoseconds."""
     writer, export = ArchiveWriter(io.BytesIO()), export_of(machine, whole=whole)
     writer.cluster_id, writer.group_of = "c1", "root"
     while chunk := export.next():

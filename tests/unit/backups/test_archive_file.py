@@ -1,4 +1,4 @@
-"""The file of an archive: whole, or refused."""
+"""The archive file format, and the detection of damaged or foreign files."""
 
 import gzip
 import hashlib
@@ -26,15 +26,15 @@ def packed() -> bytes:
     return out.getvalue()
 
 
-def test_what_is_written_is_read() -> None:
+def test_archive_round_trips() -> None:
     archive = read(io.BytesIO(packed()), io.BytesIO())
     assert (archive.meta.info, archive.meta.index, archive.meta.rows) == (INFO, 7, {"kv": 3})
     assert list(archive.chunks()) == list(archive.chunks()) == CHUNKS
     assert packed() == packed()
 
 
-def test_a_key_whose_session_is_not_there_comes_back_free() -> None:
-    """Nobody could ever unlock it."""
+def test_key_with_a_missing_session_is_restored_unlocked() -> None:
+    """Otherwise no client could ever unlock it."""
 
     def kv(*holders: str) -> bytes:
         return msgspec.msgpack.encode([["kv", [[f"k{n}", 0, 1, 1, 0, 1, name, b""] for n, name in enumerate(holders)]]])
@@ -49,17 +49,17 @@ def test_a_key_whose_session_is_not_there_comes_back_free() -> None:
     assert list(archive.chunks(others=True)) == written
 
 
-def test_archives_of_groups_follow_the_first_one() -> None:
-    def one(name: str, *groups: GroupArchive) -> bytes:
+def test_group_archives_follow_the_root_archive() -> None:
+    def pack(name: str, *groups: GroupArchive) -> bytes:
         writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
         writer.groups = groups
         writer.finish(msgspec.structs.replace(INFO, cluster=name), out)
         return out.getvalue()
 
-    packed = {name: one(name) for name in ("a", "b")}
+    packed = {name: pack(name) for name in ("a", "b")}
     sizes = {**{name: len(archive) for name, archive in packed.items()}, "away": 0}
     groups = tuple(GroupArchive(name, f"id-{name}", (f"{name}/",), size) for name, size in sizes.items())
-    whole = one("first", *groups) + b"".join(packed.values())
+    whole = pack("first", *groups) + b"".join(packed.values())
     for name, cluster in (("", "first"), ("a", "a"), ("b", "b")):
         assert meta_of(io.BytesIO(whole), name).cluster == cluster
         with archive_of(io.BytesIO(whole), name) as taken:
@@ -76,17 +76,17 @@ def test_archived_keys_lose_their_sessions() -> None:
     writer.add(msgspec.msgpack.encode([["kv", keys], ["sessions", [SESSION, ends]]]))
     archive = writer.unpacked(INFO)
 
-    def found(*, others: bool) -> dict[str, list[str]]:
+    def tables(*, others: bool) -> dict[str, list[str]]:
         (chunk,) = archive.chunks_with(lambda key: key != "c", others=others)
         return {table: [f"{row[0]} {row[-2]}" for row in rows] for table, rows in msgspec.msgpack.decode(chunk)}
 
-    assert found(others=False) == {"kv": ["a "]}
-    assert found(others=True) == {"kv": ["a alive", "b ends"], "sessions": ["alive 1", "ends 1"]}
-    assert {one.key: one.lasting for one in list(archive.keys())} == {"a": True, "b": False, "c": True}
+    assert tables(others=False) == {"kv": ["a "]}
+    assert tables(others=True) == {"kv": ["a alive", "b ends"], "sessions": ["alive 1", "ends 1"]}
+    assert {pack.key: pack.lasting for pack in list(archive.keys())} == {"a": True, "b": False, "c": True}
 
 
 def test_unreadable_rows_are_refused() -> None:
-    """Not those of a later version: it may keep something else in them."""
+    """A later version's rows are not validated, since their columns may have another meaning."""
 
     def archive(level: int) -> io.BytesIO:
         writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
@@ -109,11 +109,11 @@ def test_consul_tools_find_the_files_they_expect() -> None:
         assert f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n".encode() in files["SHA256SUMS"]
     blocks = gzip.decompress(packed())
     assert not any(blocks[-1024:]), "two empty blocks end the archive"
-    assert any(blocks[-1536:-1024]), "and nothing may follow them"
+    assert any(blocks[-1536:-1024]), "no padding follows the two empty blocks"
 
 
-def test_no_flipped_bit_gets_through() -> None:
-    """Nor one that means nothing to gzip."""
+def test_every_bit_flip_is_detected() -> None:
+    """This includes the header bits that gzip ignores."""
     whole = packed()
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
@@ -146,7 +146,7 @@ def test_other_files_are_refused(data: bytes, text: str) -> None:
         (Meta(size=5, format="coordd-3"), "later version"),
     ],
 )
-def test_what_is_inside_is_looked_at(meta: Meta, text: str) -> None:
+def test_inconsistent_metadata_is_refused(meta: Meta, text: str) -> None:
     out = io.BytesIO()
     write(out, meta, io.BytesIO(b"\0\0\0\1\x90"))
     with pytest.raises(InvalidError, match=text):

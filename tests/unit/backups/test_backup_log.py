@@ -1,4 +1,4 @@
-"""The log beside a backup: in order, resumed after a crash, and refused where it is damaged."""
+"""The log file that accompanies a backup: ordering, crash recovery and corruption detection."""
 
 from pathlib import Path
 
@@ -36,10 +36,10 @@ def test_record_torn_by_a_crash_is_written_again(path: Path) -> None:
         assert path.read_bytes() == whole
 
 
-def test_each_flipped_bit_is_noticed(path: Path) -> None:
+def test_bit_flip_in_any_byte_is_detected(path: Path) -> None:
     whole = path.read_bytes()
-    for place in range(len(whole)):
-        path.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])
+    for offset in range(len(whole)):
+        path.write_bytes(whole[:offset] + bytes([whole[offset] ^ 1]) + whole[offset + 1 :])
         with pytest.raises(InvalidError):
             list(read_entries(path))
         with pytest.raises(InvalidError):
@@ -55,7 +55,7 @@ def test_the_log_of_another_backup_is_not_continued(path: Path) -> None:
 def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path, index: int) -> None:
     before = list(read_entries(path))
     log = BackupLog(path, START)
-    path.unlink()  # its backup may have been the oldest
+    path.unlink()  # Retention may have deleted the older backup.
     newer = log.hand_over(path.with_name("b.log"), Start(index, 3, "c1"))
     assert newer.index == 13
     newer.append([(4, b"four")], 0)
@@ -65,7 +65,7 @@ def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path
 
 
 def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -> None:
-    """The second leader goes on with the replicated time of the first one, 1,000 later."""
+    """The second leader resumes the first leader's replicated time, 1,000 ns of wall time later."""
 
     def at(term: int, state_time: int) -> tuple[int, bytes]:
         return term, encode_command(CommandHeader(state_time, 0, 0, 0), b"")

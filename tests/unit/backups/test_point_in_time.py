@@ -1,4 +1,4 @@
-"""A backup and the entries behind it give the state of every moment, exactly."""
+"""Point-in-time restore from a backup and the log entries after it."""
 
 import io
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from tests.unit.state import recording
 
 
 def test_loaded_state_continues_like_the_saved_one(tmp_path: Path) -> None:
-    """With every kind of command, registered clients and locks among them."""
+    """The recorded log has every kind of command."""
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     entries = [(line.term, bytes.fromhex(line.entry)) for line in recorded]
     machine = Machine.open(":memory:")
@@ -44,7 +44,7 @@ LOG = [put(b"1", 100), put(b"2", 200), (1, NOOP_ENTRY), put(b"3", 300), put(b"4"
 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
-    """Behind the first entry."""
+    """Yield a state machine that has applied the first entry."""
     machine = Machine.open(":memory:")
     machine.apply(1, LOG[:1])
     yield machine
@@ -53,7 +53,7 @@ def machine() -> Iterator[Machine]:
 
 @pytest.fixture
 def backup(machine: Machine, tmp_path: Path) -> Path:
-    """Of the state behind the first entry, with all further ones beside it."""
+    """Return a backup after the first entry, with the other entries in its log."""
     file = tmp_path / "a.snap"
     saved(machine, file)
     log = BackupLog(log_of(file), Start(1, 1, "c1"))
@@ -86,7 +86,7 @@ def value_at(moment: Moment, backup: Path, directory: Path) -> tuple[int, bytes]
         (Moment(time=499), 5, b"4"),
     ],
 )
-def test_a_moment_has_what_was_written_before_and_nothing_later(
+def test_restore_has_exactly_the_writes_up_to_the_moment(
     backup: Path, tmp_path: Path, moment: Moment, index: int, value: bytes
 ) -> None:
     assert value_at(moment, backup, tmp_path) == (index, value)
@@ -115,8 +115,7 @@ def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
 
 
 @pytest.mark.parametrize("ahead", [HOUR, -HOUR])
-def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tmp_path: Path, ahead: int) -> None:
-    """Neither is what was written since missing, nor is there too much."""
+def test_temporary_clock_error_does_not_affect_the_restore(machine: Machine, tmp_path: Path, ahead: int) -> None:
     file = tmp_path / "a.snap"
     archive = saved(machine, file)
     log = BackupLog(log_of(file), Start(1, 1, "c1"))
@@ -135,12 +134,12 @@ def test_a_clock_that_was_wrong_for_a_while_changes_nothing(machine: Machine, tm
 @pytest.mark.parametrize(
     ("lags", "unknown"),
     [
-        ((0, 0, HOUR), (40 * SECOND, HOUR)),  # it is ahead now, or was behind all the time
+        ((0, 0, HOUR), (40 * SECOND, HOUR)),  # The clock is ahead now, or was behind before.
         ((-HOUR,), (20 * SECOND - HOUR, -SECOND)),
         ((0, HOUR, 0, -HOUR), (50 * SECOND - HOUR, 39 * SECOND)),
     ],
 )
-def test_a_time_over_which_a_clock_has_jumped_is_refused(
+def test_time_skipped_by_a_clock_jump_is_refused(
     machine: Machine, tmp_path: Path, lags: tuple[int, ...], unknown: tuple[int, int]
 ) -> None:
     file = tmp_path / "a.snap"
@@ -155,8 +154,8 @@ def test_a_time_over_which_a_clock_has_jumped_is_refused(
             value_at(Moment(time=time), file, directory)
 
 
-def test_a_backup_that_was_made_while_a_clock_was_ahead_is_gone_on_from(machine: Machine, tmp_path: Path) -> None:
-    """The log before it shows that it is not from after the moment."""
+def test_backup_dated_by_a_fast_clock_is_chosen_by_its_index(machine: Machine, tmp_path: Path) -> None:
+    """The preceding log shows that the backup is not later than the requested time."""
     first, second = tmp_path / "a.snap", tmp_path / "b.snap"
     saved(machine, first)
     entries = [put(b"%d" % number, number * 10 * SECOND) for number in range(2, 5)]
@@ -188,7 +187,7 @@ def test_time_after_the_end_of_the_log_is_refused(backup: Path, tmp_path: Path, 
         value_at(moment, backup, tmp_path)
 
 
-def test_a_damaged_log_gives_nothing(backup: Path, tmp_path: Path) -> None:
+def test_damaged_log_is_refused(backup: Path, tmp_path: Path) -> None:
     log = log_of(backup)
     damaged = bytearray(log.read_bytes())
     damaged[-1] ^= 1
@@ -219,7 +218,7 @@ def test_a_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp
         value_at(Moment(index=2), tmp_path / "a.snap", tmp_path)
 
 
-def test_a_later_feature_level_is_refused_with_a_sentence(
+def test_later_feature_level_is_refused(
     machine: Machine, backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(levels, "SUPPORTED", 0)
@@ -227,7 +226,7 @@ def test_a_later_feature_level_is_refused_with_a_sentence(
         value_at(Moment(index=2), backup, tmp_path)
 
 
-def test_the_last_backup_before_the_moment_is_taken(machine: Machine, backup: Path, tmp_path: Path) -> None:
+def test_newest_backup_before_the_moment_is_chosen(machine: Machine, backup: Path, tmp_path: Path) -> None:
     machine.apply(2, LOG[1:])
     later = tmp_path / "b.snap"
     saved(machine, later)

@@ -1,4 +1,4 @@
-"""A point-in-time restore keeps whole transactions across groups, wherever each log is cut."""
+"""A point-in-time restore keeps cross-group transactions atomic, wherever each log ends."""
 
 import io
 from pathlib import Path
@@ -88,7 +88,7 @@ def test_moment_during_a_handover_of_keys_is_refused(tmp_path: Path) -> None:
         backup.names_at(moved, RootCommits())
 
 
-def test_record_of_completeness_counts_only_if_it_is_intact_and_the_log_has_its_index(tmp_path: Path) -> None:
+def test_completeness_mark_counts_only_if_intact_and_within_the_log(tmp_path: Path) -> None:
     path = tmp_path / "a.log"
     log = BackupLog(path, Start(7, 1, "c1"))
     assert complete_until(path, 7) == 0

@@ -32,7 +32,7 @@ def info_of(cluster: str, level: int = 12) -> ArchiveInfo:
     return ArchiveInfo(7, 1, 0, level, False, cluster)
 
 
-class Clusters:
+class ScriptedClusters:
     """An `Ask` function. It records each step as "CLUSTER STEP", which may have scripted outcomes."""
 
     def __init__(self, script: dict[str, list[CoorddError | Done]] | None = None, level: int = 12) -> None:
@@ -65,7 +65,7 @@ class Clusters:
         return [step for step in self.steps if step.endswith(kinds)]
 
 
-def saved(clusters: Clusters, *, stale: bool = False) -> io.BytesIO:
+def saved(clusters: ScriptedClusters, *, stale: bool = False) -> io.BytesIO:
     out = io.BytesIO()
     with_groups.save(clusters, out, stale=stale)
     return out
@@ -76,13 +76,13 @@ def keys_in(file: io.BytesIO) -> list[str]:
         return [key.key for key in with_groups.read_backup(file, stack).all_keys()]
 
 
-def restore(clusters: Clusters) -> None:
+def restore(clusters: ScriptedClusters) -> None:
     with ExitStack() as stack:
-        with_groups.restore(clusters, with_groups.read_backup(saved(Clusters()), stack))
+        with_groups.restore(clusters, with_groups.read_backup(saved(ScriptedClusters()), stack))
 
 
 def test_all_snapshots_are_opened_during_one_pause_of_commits() -> None:
-    file = saved(clusters := Clusters())
+    file = saved(clusters := ScriptedClusters())
     assert clusters.only("Commits", "open", "download") == [
         *("root PauseCommits", "root open", "a open", "b open", "root ResumeCommits"),
         *("root download", "a download", "b download"),
@@ -100,14 +100,14 @@ def test_all_snapshots_are_opened_during_one_pause_of_commits() -> None:
     ],
 )
 def test_save_starts_over_if_the_pause_lapses_or_a_leader_changes(step: str, outcome: Done | CoorddError) -> None:
-    clusters = Clusters({step: [outcome]})
+    clusters = ScriptedClusters({step: [outcome]})
     assert keys_in(saved(clusters)) == [*KEYS.values()]
     assert len(clusters.only("PauseCommits")) == 2
 
 
 def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save() -> None:
-    def refusing(error: CoorddError, level: int) -> Clusters:
-        return Clusters({"root PauseCommits": 3 * [error]}, level)
+    def refusing(error: CoorddError, level: int) -> ScriptedClusters:
+        return ScriptedClusters({"root PauseCommits": 3 * [error]}, level)
 
     assert keys_in(saved(refusing(InvalidError("unreadable command"), 11))) == [*KEYS.values()]
     assert keys_in(saved(refusing(NoLeaderError("no leader"), 12), stale=True)) == [*KEYS.values()]
@@ -118,20 +118,20 @@ def test_refused_pause_is_accepted_only_from_older_servers_or_for_a_stale_save()
 @pytest.mark.parametrize(("level", "file_format"), [(11, "coordd-1"), (12, "coordd-2")])
 def test_backup_for_a_rollback_has_the_format_of_its_feature_level(level: int, file_format: str) -> None:
     out = io.BytesIO()
-    assert with_groups.save(Clusters(level=level), out, for_rollback=True).meta.format == file_format
+    assert with_groups.save(ScriptedClusters(level=level), out, for_rollback=True).meta.format == file_format
     assert keys_in(out) == [*KEYS.values()]
     assert meta_of(out, "b").cluster_id == "id-b"
 
 
 def test_group_that_is_down_is_reported_and_not_waited_for_during_the_pause() -> None:
-    clusters, out = Clusters({"a ListGroups": [NoLeaderError("no leader")]}), io.BytesIO()
+    clusters, out = ScriptedClusters({"a ListGroups": [NoLeaderError("no leader")]}), io.BytesIO()
     assert with_groups.save(clusters, out).reasons == "a: no leader"
     assert clusters.only("open") == ["root open", "b open"]
     assert keys_in(out) == ["app", "b/1"]
 
 
 def test_restore_stages_everything_before_any_cluster_switches() -> None:
-    restore(clusters := Clusters())
+    restore(clusters := ScriptedClusters())
     assert clusters.only("Rows", "Commits", "FinishRestore") == [
         *("root RestoreRows", "a RestoreRows", "b RestoreRows"),
         *("root PauseCommits", "b FinishRestore", "a FinishRestore", "root FinishRestore"),
@@ -139,7 +139,7 @@ def test_restore_stages_everything_before_any_cluster_switches() -> None:
 
 
 def test_restore_changes_nothing_if_a_group_is_down() -> None:
-    clusters = Clusters({"b BeginRestore": [NoLeaderError("no leader")]})
+    clusters = ScriptedClusters({"b BeginRestore": [NoLeaderError("no leader")]})
     with pytest.raises(NoLeaderError):
         restore(clusters)
     assert clusters.only("FinishRestore") == []
@@ -147,21 +147,21 @@ def test_restore_changes_nothing_if_a_group_is_down() -> None:
 
 @pytest.mark.parametrize(("level", "timeouts"), [(7, 1), (12, 1), (12, 9)])
 def test_restore_changes_nothing_if_the_shard_map_times_out(level: int, timeouts: int) -> None:
-    clusters = Clusters({"root ListGroups": timeouts * [TimedOutError("no response")]})
+    clusters = ScriptedClusters({"root ListGroups": timeouts * [TimedOutError("no response")]})
     with ExitStack() as stack, pytest.raises(TimedOutError, match="did not report their groups"):
-        with_groups.restore(clusters, with_groups.read_backup(saved(Clusters(level=level)), stack))
+        with_groups.restore(clusters, with_groups.read_backup(saved(ScriptedClusters(level=level)), stack))
     assert clusters.only("FinishRestore") == []
 
 
 def test_restore_works_on_servers_that_are_too_old_for_groups() -> None:
-    clusters = Clusters({"root ListGroups": 9 * [TimedOutError("no response")]}, level=7)
+    clusters = ScriptedClusters({"root ListGroups": 9 * [TimedOutError("no response")]}, level=7)
     with ExitStack() as stack:
         with_groups.restore(clusters, with_groups.read_backup(saved(clusters), stack))
     assert clusters.only("FinishRestore") == ["root FinishRestore"]
 
 
 def test_pause_outlasts_the_switch_of_the_root_cluster() -> None:
-    clusters, writes = Clusters(), []
+    clusters, writes = ScriptedClusters(), []
 
     def ask(request: ClientRequest[Any], group: GroupInfo | None = None) -> Any:
         if isinstance(request.body, Write):
@@ -169,14 +169,14 @@ def test_pause_outlasts_the_switch_of_the_root_cluster() -> None:
         return clusters(request, group)
 
     with ExitStack() as stack:
-        with_groups.restore(ask, with_groups.read_backup(saved(Clusters()), stack))
+        with_groups.restore(ask, with_groups.read_backup(saved(ScriptedClusters()), stack))
     (renewal, renewal_timeout), (_, switch_timeout) = writes[-2:]
     assert isinstance(renewal, PauseCommits)
     assert renewal.ttl_ms / 1000 >= renewal_timeout + switch_timeout
 
 
-def test_restore_that_fails_while_switching_says_so() -> None:
-    clusters = Clusters({"a FinishRestore": [NoLeaderError("no leader")]})
+def test_restore_reports_a_failure_during_the_switch() -> None:
+    clusters = ScriptedClusters({"a FinishRestore": [NoLeaderError("no leader")]})
     with pytest.raises(NoLeaderError, match="only some groups are restored, so repeat the restore"):
         restore(clusters)
     assert clusters.only("ResumeCommits") == ["root ResumeCommits"]
@@ -198,7 +198,7 @@ def test_file_with_appended_group_archives_is_still_read() -> None:
 
 
 def test_any_flipped_bit_or_truncation_is_detected() -> None:
-    content = saved(Clusters()).getvalue()
+    content = saved(ScriptedClusters()).getvalue()
     for offset in range(0, len(content), 37):
         flipped = bytearray(content)
         flipped[offset] ^= 1

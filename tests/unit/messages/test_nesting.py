@@ -1,4 +1,4 @@
-"""How deeply JSON is nested is counted in one pass."""
+"""The nesting depth of JSON is measured in one pass."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
 
 @pytest.mark.parametrize("end", ["", "\\"])
 def test_unterminated_string_is_scanned_once(end: str) -> None:
-    """Else each quote in it costs as much as the whole text: a leader stood still for minutes."""
+    """A quadratic scan once stalled a leader for minutes."""
     assert not is_nested_deeply("{}" * (MAX_DEPTH + 1) + '"' + '\\"' * 200_000 + end)
 
 

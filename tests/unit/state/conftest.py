@@ -1,4 +1,4 @@
-"""A machine in memory for each test, whose digest is compared with its rows at the end."""
+"""Fixtures that provide an in-memory state machine, and verify its digest after the test."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,6 @@ from tests.unit.state.harness import StateHarness
 
 @pytest.fixture(autouse=True)
 def _close_harnesses() -> Iterator[None]:
-    """Whatever state a test leaves open is closed after it."""
     yield
     for state in list(StateHarness.opened):
         state.close()
@@ -19,4 +18,4 @@ def _close_harnesses() -> Iterator[None]:
 def state() -> Iterator[StateHarness]:
     state = StateHarness()
     yield state
-    assert state.machine.verify(), "the digest kept while applying is not that of the rows"
+    assert state.machine.verify(), "the incremental digest differs from the digest of the rows"

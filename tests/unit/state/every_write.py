@@ -114,19 +114,19 @@ def field_changes() -> list[Batch]:
 
 
 def every_command() -> list[Batch]:
-    """Return the recorded story, which has every kind of command. Its bulk writes come in batches."""
+    """Return the recorded scenario, which has every kind of command. Its bulk writes come in batches."""
     log = list(recording.log_as_root())
     log = log[: 3 + len(recording.STORY)] + log[-len(recording.LAST) :]
     log += recording.as_a_group(log)
     batches: list[Batch] = []
-    for is_bulk, entries in groupby(log, lambda one: command_of(one[1]) in recording.MANY[:-1]):
+    for is_bulk, entries in groupby(log, lambda logged: command_of(logged[1]) in recording.MANY[:-1]):
         run = list(entries)
-        batches += [run] if is_bulk else [[one] for one in run]
+        batches += [run] if is_bulk else [[logged] for logged in run]
     return batches
 
 
-def command_of(one: bytes) -> c.Command | None:
-    return c.command_decoder.decode(decode_command(one)[1]) if one[0] == COMMAND else None
+def command_of(data: bytes) -> c.Command | None:
+    return c.command_decoder.decode(decode_command(data)[1]) if data[0] == COMMAND else None
 
 
 def describe(batch: Batch) -> str:

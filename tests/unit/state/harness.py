@@ -1,11 +1,15 @@
-"""A machine with a log of its own: what the tests of the state speak to."""
+"""The test harness of the state machine, and helpers that the state tests share."""
 
+from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 from weakref import WeakSet
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.rules import parse_rules
+from coordd.messages import levels
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import (
     Command,
     CommandResult,
@@ -14,6 +18,7 @@ from coordd.messages.command import (
     Failure,
     LockGrant,
     NodeStatus,
+    RaiseFeatureLevel,
     Register,
     SetNodeStatus,
     encode,
@@ -33,8 +38,19 @@ def entry(command: Command, time: int = 0, client: int = 0, number: int = 0, low
     return encode_command(CommandHeader(time, client, number, lowest), encode(command))
 
 
+def hashed(secret: str) -> bytes:
+    return sha256(secret.encode()).digest()
+
+
+def with_rules(text: str) -> Authorizer:
+    return Authorizer([parse_rules(text)])
+
+
 class StateHarness:
-    """Applies one command at a time, at the index behind the last, in term 1, and remembers the log."""
+    """A state machine that applies one command at a time, and records its log.
+
+    Commands get the next index, and the term and time in the attributes `term` and `time`.
+    """
 
     opened: ClassVar[WeakSet["StateHarness"]] = WeakSet()
 
@@ -50,28 +66,28 @@ class StateHarness:
         return self.machine.applied
 
     def run(self, command: Command, client: int = 0, number: int = 0, lowest: int = 0) -> CommandResult:
-        one = entry(command, self.time, client, number, lowest or number)
-        self.log.append((self.term, one))
-        (applied,) = self.machine.apply(self.machine.applied + 1, [(self.term, one)])
+        data = entry(command, self.time, client, number, lowest or number)
+        self.log.append((self.term, data))
+        (applied,) = self.machine.apply(self.machine.applied + 1, [(self.term, data)])
         assert (applied.index, applied.client, applied.number) == (self.machine.applied, client, number)
         assert applied.result is not None
         return applied.result
 
     def done(self, command: Command) -> Done:
-        """The command took effect."""
+        """Apply a command, and assert that it took effect."""
         result = self.run(command)
         assert isinstance(result, Done), result
         assert result.ok, result
         return result
 
     def refused(self, command: Command) -> None:
-        """The command's precondition did not hold, and nothing but the position in the log changed."""
+        """Apply a command, and assert that its precondition failed and that no row changed."""
         before = self.content()
         assert self.run(command) == Done(self.index, ok=False)
         assert self.content() == before
 
     def failed(self, command: Command, code: str = "invalid") -> str:
-        """The command was wrong and changed nothing; returns the sentence."""
+        """Apply a command, assert that it fails with `code` and changes no row, and return the message."""
         before = self.content()
         result = self.run(command)
         assert isinstance(result, Failure), result
@@ -79,6 +95,13 @@ class StateHarness:
         assert result.text
         assert self.content() == before
         return result.text
+
+    def raise_level(self, level: int = levels.SUPPORTED) -> None:
+        self.done(RaiseFeatureLevel(self.term, level))
+
+    def restore_empty_archive(self) -> None:
+        self.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
+        self.done(FinishRestore("r", 0))
 
     def grant(self, command: Command) -> LockGrant:
         result = self.run(command)
@@ -92,13 +115,27 @@ class StateHarness:
         return self.ask(query, authorizer).value
 
     def get(self, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
-        """Return the answer, which must be of this type."""
+        """Run a query, and assert that its result has the type `kind`."""
         value = self.value(query, authorizer)
         assert isinstance(value, kind), value
         return value
 
+    def authorizer(self, secret: str) -> Authorizer:
+        """Return the authorizer of a token, which must exist."""
+        identity = self.machine.authorizer(secret)
+        assert identity is not None
+        return identity[1]
+
+    def sqlite_steps(self, work: Callable[[], object]) -> int:
+        """Return the number of SQLite instructions that `work` runs."""
+        steps = list[None]()
+        self.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
+        work()
+        self.machine._connection.set_progress_handler(None, 1)
+        return len(steps)
+
     def content(self) -> dict[str, list[tuple[Any, ...]]]:
-        """All rows but the file's position."""
+        """Return the rows of all tables except `meta`."""
         content = rows(self.machine)
         del content["meta"]
         return content
@@ -108,9 +145,9 @@ class StateHarness:
         if status == "passing":
             self.done(SetNodeStatus(self.term, (NodeStatus(name, "passing"),)))
 
-    def session(self, name: str = "s1", **given: Any) -> str:
-        """A session with a TTL of ten seconds and nothing else, unless told otherwise."""
-        fields: dict[str, Any] = {"node": "", "ttl_ms": 10_000, "node_checks": (), **given}
+    def session(self, name: str = "s1", **overrides: Any) -> str:
+        """Create a session, by default with a TTL of ten seconds and no node."""
+        fields: dict[str, Any] = {"node": "", "ttl_ms": 10_000, "node_checks": (), **overrides}
         self.done(CreateSession(name, **fields))
         return name
 
@@ -119,7 +156,7 @@ class StateHarness:
 
 
 def rows(machine: Machine) -> dict[str, list[tuple[Any, ...]]]:
-    """Every row of every table, as the file has it."""
+    """Return the rows of all tables except `digests`, bypassing the caches."""
     connection = machine._connection
     names = [
         name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name")

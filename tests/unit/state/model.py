@@ -1,7 +1,7 @@
-"""What keys, locks and numbered writes are supposed to do, said as plainly as possible: dicts and lists, no SQL.
+"""A reference model of keys, locks and deduplicated writes, built from dicts and lists.
 
-Results are tuples: ("done", index, ok, version), ("grant", token, position, holder), ("failure", code),
-("locks", tokens, waits).
+Results are tuples: ("done", index, ok, version), ("grant", token, position, holder), ("failure", code) or ("locks",
+tokens, waits).
 """
 
 from dataclasses import dataclass, field, replace
@@ -51,7 +51,7 @@ MS = 1_000_000
 
 
 def plain(result: Any) -> Result:
-    """A result without its words."""
+    """Convert a result of the state machine to the model's form, without its message."""
     match result:
         case Done(index, ok, version):
             return ("done", index, ok, version)
@@ -177,8 +177,8 @@ class Model:
             case ReleaseLocks():
                 return self.done(ok=self.many.release(command))
             case ForceLockRelease():
-                lives = {name: session.ttl_ms for name, session in self.sessions.items()}
-                return self.done(ok=self.many.force(self.now, lives, command))
+                ttl_ms = {name: session.ttl_ms for name, session in self.sessions.items()}
+                return self.done(ok=self.many.force(self.now, ttl_ms, command))
         raise AssertionError(command)
 
     def acquire_several(self, command: AcquireLocks) -> Result:
@@ -262,15 +262,15 @@ class Model:
         lock = self.locks.setdefault(name, Lock(session, self.index))
         if lock.holder == session:
             return ("grant", lock.token, 0, session)
-        places = [waiter[0] for waiter in lock.queue]
+        waiting = [waiter[0] for waiter in lock.queue]
         if command.wait_ms == 0:
             lock.queue = [waiter for waiter in lock.queue if waiter[0] != session]
             return ("grant", 0, 0, lock.holder)
-        place = (session, self.now + command.wait_ms * MS)
-        if session in places:
-            lock.queue[places.index(session)] = place
+        request = (session, self.now + command.wait_ms * MS)
+        if session in waiting:
+            lock.queue[waiting.index(session)] = request
         else:
-            lock.queue.append(place)
+            lock.queue.append(request)
         return ("grant", 0, [waiter[0] for waiter in lock.queue].index(session) + 1, lock.holder)
 
     def cancel(self, name: str, session: str) -> Result:

@@ -43,15 +43,15 @@ def code(state: StateHarness, command: c.Command) -> str:
     return result.code
 
 
-def told(here: StateHarness, there: StateHarness) -> c.CommandResult:
-    """One cluster tells the other that it is in charge."""
-    claim = info(here, P).tells
+def told(owner: StateHarness, other: StateHarness) -> c.CommandResult:
+    """Send the claim of ownership from one cluster to the other."""
+    claim = info(owner, P).tells
     assert claim is not None
-    return there.run(claim)
+    return other.run(claim)
 
 
 def move(old: StateHarness, new: StateHarness, source: str, to: str) -> None:
-    """Everything that happens if nothing is in the way."""
+    """Move the prefix `P` from `old` to `new`, without faults."""
     new.done(FollowKeys(P, source, deletions=True))
     pull(new, old, P)
     old.done(MoveKeys(P, to))

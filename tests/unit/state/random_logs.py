@@ -82,7 +82,7 @@ OTHERS: list[st.SearchStrategy[Command]] = [
     st.builds(AclDeleteToken, NAMES),
 ]
 HEADERS = st.tuples(st.integers(0, 4), st.integers(0, 3), st.integers(0, 5), st.integers(0, 3))
-"""Seconds that pass, client, number, how far below it the lowest is."""
+"""Elapsed seconds, client id, sequence number, and its distance from the lowest unacknowledged one."""
 
 
 def make_log(steps: Sequence[tuple[Command, tuple[int, int, int, int]]]) -> list[tuple[int, bytes]]:
@@ -95,7 +95,7 @@ def make_log(steps: Sequence[tuple[Command, tuple[int, int, int, int]]]) -> list
 
 
 def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[Machine, list[Applied]]:
-    """Apply the log in batches of these sizes, over and over."""
+    """Apply the log in batches, cycling through `sizes`."""
     machine = Machine.open(":memory:", limits=Limits(topics=8, replies_for_one_client=3))
     results: list[Applied] = []
     turn = 0
@@ -107,7 +107,7 @@ def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[
 
 
 def seeded() -> random.Random:
-    """In CI the same each time, as hypothesis does it there: no change fails for what another one brought."""
+    """Return a generator with a printed random seed. In CI the seed is fixed, so that results are reproducible."""
     seed = 1 if os.environ.get("CI") else random.SystemRandom().randrange(1 << 32)
     print("seed", seed)
     return random.Random(seed)
@@ -116,7 +116,7 @@ def seeded() -> random.Random:
 def random_steps(
     rng: random.Random, count: int, draw: Callable[[random.Random], Command]
 ) -> list[tuple[Command, tuple[int, int, int, int]]]:
-    """Commands of two clients and of none, one in five sent again."""
+    """Return commands from two clients and without a client. One in five repeats a sequence number."""
     steps: list[tuple[Command, tuple[int, int, int, int]]] = []
     numbers = {0: 0, 2: 1, 3: 1}
     for _ in range(count):

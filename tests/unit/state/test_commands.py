@@ -1,4 +1,4 @@
-"""What the rows of the commands say."""
+"""Properties in the command table: which commands free space, and which permissions they need."""
 
 import msgspec
 import pytest
@@ -25,7 +25,7 @@ from tests.unit.state.harness import StateHarness
         (KvChange(Choice(failure=(Put("a", b""),))), False),
     ],
 )
-def test_which_commands_free_space(command: c.Command, frees: bool) -> None:
+def test_only_deleting_commands_free_space(command: c.Command, frees: bool) -> None:
     assert frees_space(command) is frees
 
 
@@ -46,5 +46,5 @@ def test_token_without_write_permission_cannot_fill_the_log_with_empty_commands(
     assert not all(needed.granted(DENY_ALL) for needed in state.machine.required(command))
 
 
-def test_the_decoder_of_results_that_released_versions_have_is_there() -> None:
+def test_released_result_decoder_still_exists() -> None:
     assert c.result_decoder.decode(msgspec.msgpack.encode(c.Done(7))) == c.Done(7)

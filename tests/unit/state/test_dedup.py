@@ -1,4 +1,4 @@
-"""Numbered writes take effect once, and what is kept for them is bounded."""
+"""Deduplicated writes take effect once, and the stored results are bounded."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def client(state: StateHarness) -> int:
     return state.done(RegisterClient("tester")).index
 
 
-def test_a_repeated_number_has_the_first_result(state: StateHarness, client: int) -> None:
+def test_repeated_sequence_number_returns_the_first_result(state: StateHarness, client: int) -> None:
     first = state.run(KvPut("k", b"1"), client, 1)
     assert first == Done(2, version=1)
     assert state.run(KvPut("k", b"1"), client, 1) == first
@@ -47,11 +47,11 @@ def test_a_repeated_number_has_the_first_result(state: StateHarness, client: int
 
 
 def test_client_may_generate_its_own_id(state: StateHarness) -> None:
-    drawn = 0x1234_5678_9ABC
-    assert state.done(RegisterClient("drawn", drawn)).index == drawn
-    assert state.run(KvPut("k", b"1"), drawn, 1) == Done(2, version=1)
-    assert state.run(KvPut("k", b"2"), drawn, 1) == Done(2, version=1)
-    assert code(state.run(RegisterClient("again", drawn))) == "conflict"
+    generated = 0x1234_5678_9ABC
+    assert state.done(RegisterClient("drawn", generated)).index == generated
+    assert state.run(KvPut("k", b"1"), generated, 1) == Done(2, version=1)
+    assert state.run(KvPut("k", b"2"), generated, 1) == Done(2, version=1)
+    assert code(state.run(RegisterClient("again", generated))) == "conflict"
     assert code(state.run(RegisterClient("large", 1 << 63))) == "invalid"
 
 
@@ -66,7 +66,7 @@ def test_acknowledged_numbers_are_forgotten_and_refused(state: StateHarness, cli
     assert version(state) == 2
 
 
-def test_lowest_may_leap(state: StateHarness, client: int) -> None:
+def test_lowest_unacknowledged_number_may_skip_ahead(state: StateHarness, client: int) -> None:
     for number in (1, 2, 3):
         state.run(KvPut("k", b""), client, number, lowest=1)
     state.run(KvPut("k", b""), client, 1 << 62, lowest=3)
@@ -76,7 +76,7 @@ def test_lowest_may_leap(state: StateHarness, client: int) -> None:
 
 
 @pytest.mark.parametrize(("number", "lowest"), [(0, 0), (1, 2), (1 << 63, 1), ((1 << 64) - 1, (1 << 64) - 1)])
-def test_impossible_numbers(state: StateHarness, client: int, number: int, lowest: int) -> None:
+def test_invalid_sequence_numbers_fail(state: StateHarness, client: int, number: int, lowest: int) -> None:
     assert code(state.run(KvPut("k", b""), client, number, lowest)) == "invalid"
     assert version(state) == 0
 
@@ -88,7 +88,7 @@ def test_unknown_clients_are_never_registered_silently(state: StateHarness, clie
     assert state.machine.clients_alive() == [client]
 
 
-def test_expiry_under_the_right_term(state: StateHarness, client: int) -> None:
+def test_client_expiry_needs_the_current_term(state: StateHarness, client: int) -> None:
     state.run(KvPut("k", b""), client, 1)
     state.refused(ExpireClients(2, (client,)))
     state.done(ExpireClients(1, (client, 99, -1, 1 << 64 - 1)))
@@ -108,7 +108,7 @@ def test_clients_in_one_command_are_bounded() -> None:
     assert state.machine.clients_alive() == []
 
 
-def test_what_is_kept_decoded_is_bounded_and_read_again(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoded_client_cache_is_bounded(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "_OPEN_CLIENTS", 2)
     registered = [state.done(RegisterClient(str(number))).index for number in range(3)]
     first = [state.run(KvPut("k", b""), client, 1) for client in registered]
@@ -128,7 +128,7 @@ def test_last_seen_is_replicated_time(state: StateHarness, client: int) -> None:
     assert state.content()["clients"][0][2] == state.time
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_stored_results_and_clients_are_bounded() -> None:
     state = StateHarness(limits=Limits(replies_for_one_client=3, clients=2))
     client = state.done(RegisterClient()).index
     for number in (1, 2, 3):
@@ -154,14 +154,14 @@ def test_what_is_kept_is_bounded() -> None:
     ],
     ids=repr,
 )
-def test_a_failure_reads_the_same_under_every_python(state: StateHarness, command: Command) -> None:
-    """It is part of the state, and which characters `repr` shows as they are depends on Python's version."""
+def test_failure_message_is_ascii(state: StateHarness, command: Command) -> None:
+    """The message is replicated, and the output of `repr` for other characters depends on the Python version."""
     result = state.run(command)
     assert isinstance(result, Failure)
     assert result.text.isascii()
 
 
-def test_a_failure_is_short(state: StateHarness) -> None:
+def test_failure_message_is_short(state: StateHarness) -> None:
     assert len(state.failed(LockAcquire("x" * 100_000, "s"))) < 400
     assert len(state.failed(KvPut("k", b"", acquire="s" * 100_000))) < 400
 

@@ -1,4 +1,4 @@
-"""Numbers that do not fit into SQLite: no command may end the servers, whatever stands in it."""
+"""No number in a command crashes the state machine, even if it does not fit into SQLite."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -11,14 +11,14 @@ from coordd.messages.entry import UNREADABLE
 from tests.unit.state.harness import StateHarness
 from tests.unit.state.recording import STORY
 
-ALONE = (RaiseFeatureLevel, BeginRestore)
-"""Commands after which others are not taken any more."""
+NOT_VARIED = (RaiseFeatureLevel, BeginRestore)
+"""Variants of these commands would make the following commands fail."""
 LARGE = (1 << 63, (1 << 64) - 1, (1 << 63) - 1)
-"""The first that does not fit, the last that can be sent, and the last that fits."""
+"""The smallest number that does not fit, the largest that msgpack encodes, and the largest that fits."""
 
 
 def varied(value: Any, number: int) -> Iterator[Any]:
-    """The same value with one of its numbers replaced."""
+    """Yield copies of `value`, each with one integer replaced by `number`."""
     if isinstance(value, int) and not isinstance(value, bool):
         yield number
     elif isinstance(value, msgspec.Struct):
@@ -26,22 +26,22 @@ def varied(value: Any, number: int) -> Iterator[Any]:
             for part in varied(getattr(value, name), number):
                 yield msgspec.structs.replace(value, **{name: part})
     elif isinstance(value, tuple):
-        for place, one in enumerate(value[:2]):
-            for part in varied(one, number):
-                yield (*value[:place], part, *value[place + 1 :])
+        for position, item in enumerate(value[:2]):
+            for part in varied(item, number):
+                yield (*value[:position], part, *value[position + 1 :])
 
 
-def test_no_number_ends_the_servers() -> None:
+def test_large_numbers_do_not_crash_the_state_machine() -> None:
     state = StateHarness()
     tried = 0
     for command in STORY:
-        for number in LARGE if not isinstance(command, ALONE) else ():
-            for odd in varied(command, number):
+        for number in LARGE if not isinstance(command, NOT_VARIED) else ():
+            for variant in varied(command, number):
                 try:
-                    command_decoder.decode(encode(odd))
+                    command_decoder.decode(encode(variant))
                 except UNREADABLE:
-                    continue  # a leader refuses it before it comes into the log
-                state.run(odd)
+                    continue  # The leader rejects it before proposing it.
+                state.run(variant)
                 tried += 1
         state.run(command)
     assert tried > 1_000

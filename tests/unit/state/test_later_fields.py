@@ -1,4 +1,4 @@
-"""Fields of a later feature level: invisible to older servers while they are not used."""
+"""Command fields of a later feature level are invisible to older servers while they are unused."""
 
 from typing import Annotated
 
@@ -40,7 +40,7 @@ class New(msgspec.Struct, frozen=True, array_like=True, tag="x", forbid_unknown_
     d: Annotated[tuple[Part, ...], since(4)] = ()
 
 
-def test_what_does_not_use_a_later_field_reads_as_before() -> None:
+def test_command_without_later_fields_encodes_as_before() -> None:
     assert msgspec.msgpack.decode(encode(New(7, "y")), type=Old) == Old(7, "y")
     assert encode(New(7, "y")) == encode(Old(7, "y"))
     assert fields_level(New(7, "y")) == 0
@@ -51,12 +51,12 @@ def test_what_does_not_use_a_later_field_reads_as_before() -> None:
     [(New(1, c={"k": 1}), 2), (New(1, d=(Part(1),)), 4), (New(1, d=(Part(1, "more"),)), 4), (Part(1, "more"), 3)],
     ids=repr,
 )
-def test_what_uses_one_has_its_level_and_comes_back_whole(command: msgspec.Struct, level: int) -> None:
+def test_command_with_a_later_field_has_its_level_and_round_trips(command: msgspec.Struct, level: int) -> None:
     assert fields_level(command) == level
     assert msgspec.msgpack.decode(encode(command), type=type(command)) == command
 
 
-def test_what_may_be_left_out_is_left_out_also_within_a_transaction() -> None:
+def test_dispensable_fields_are_dropped_inside_transactions_too() -> None:
     fields = (LaterFields("service", "w", {"a": "b"}),)
     change = Register("n", "1", services=(ServiceDefinition("w", "w"),), external=True, later_fields=fields)
     for command in (change, Transaction((Step(change=change),))):
@@ -74,8 +74,8 @@ def test_extension_field_comes_after_the_others() -> None:
         encode(Wrong())
 
 
-def test_commands_of_the_first_level_have_the_bytes_that_servers_of_it_read() -> None:
-    """A server of level 1 stops at a command with one field more than it knows."""
+def test_level_1_commands_keep_their_encoding() -> None:
+    """A level 1 server stops at a command with an unknown field."""
     for line in recording.load(recording.file_of(levels.FIRST)):
         entry = bytes.fromhex(line.entry)
         if entry[0] == COMMAND:

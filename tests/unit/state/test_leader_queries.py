@@ -1,4 +1,4 @@
-"""What a server asks of its state besides queries."""
+"""Lookups that a server makes in its state machine for its own tasks."""
 
 from coordd.messages.command import (
     AgentRun,
@@ -17,7 +17,7 @@ from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
 
-def test_sessions_their_owners_and_clients(state: StateHarness) -> None:
+def test_sessions_owners_and_clients_are_listed(state: StateHarness) -> None:
     machine = state.machine
     assert (machine.session_ids(), machine.clients_alive(), machine.session_owners()) == ([], [], {})
     state.done(RaiseFeatureLevel(state.term, 2))
@@ -33,7 +33,7 @@ def test_sessions_their_owners_and_clients(state: StateHarness) -> None:
     assert machine.max_events == Limits().events
 
 
-def test_the_end_of_a_session_without_a_node_is_its_owners(state: StateHarness) -> None:
+def test_session_without_a_node_is_destroyed_with_its_owners_permission(state: StateHarness) -> None:
     state.done(RaiseFeatureLevel(state.term, 2))
     state.node()
     state.session("s1", owner="a1")
@@ -43,13 +43,13 @@ def test_the_end_of_a_session_without_a_node_is_its_owners(state: StateHarness) 
     assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
 
 
-def test_permission_to_enable_the_history(state: StateHarness) -> None:
+def test_first_use_of_the_history_needs_no_operator_permission(state: StateHarness) -> None:
     first, later = (state.machine.required(SetHistory(first_use=one)) for one in (True, False))
     assert [one.resource for one in later] == ["operator"]
     assert first != later
 
 
-def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
+def test_node_cannot_outgrow_what_one_command_removes() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=3))
     services = tuple(ServiceDefinition(f"s{number}", "web") for number in range(2))
     checks = (CheckDefinition("c", "", "passing"),)
@@ -58,7 +58,7 @@ def test_a_node_gets_no_more_than_one_command_can_remove() -> None:
     state.done(register)
     session = CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
     assert state.machine.outgrows_removal(session)
-    assert not state.machine.outgrows_removal(register), "it brings nothing new"
+    assert not state.machine.outgrows_removal(register), "it adds no rows"
     assert not state.machine.outgrows_removal(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     own = Register("n1", "10.0.0.1", services=(ServiceDefinition("s9", "web"),), run=AgentRun("r"))
     assert not state.machine.outgrows_removal(own)
@@ -74,5 +74,5 @@ def test_original_cluster_of_a_password_is_kept(state: StateHarness) -> None:
     assert [row[-1] for row in salts.select()] == ["c1"]
 
 
-def test_a_state_in_memory_has_no_log(state: StateHarness) -> None:
+def test_in_memory_state_has_no_wal(state: StateHarness) -> None:
     assert log_bytes(state.machine) == 0

@@ -1,4 +1,4 @@
-"""The feature level: raised by the log, kept in the state, and never ignored by a version that does not know it."""
+"""The feature level is raised through the log, and a version that does not support it stops."""
 
 from pathlib import Path
 from typing import get_args
@@ -20,7 +20,7 @@ def test_every_kind_of_command_has_a_level_that_this_version_supports() -> None:
     assert max(levels.INTRODUCED.values()) <= levels.SUPPORTED
 
 
-def test_it_is_raised_and_never_lowered(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feature_level_is_raised_and_never_lowered(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "SUPPORTED", NEXT)
     before = state.machine.digest
     state.done(RaiseFeatureLevel(state.term, NEXT))

@@ -1,4 +1,4 @@
-"""The machine as a whole: batches, files, failures, and readers beside it."""
+"""The state machine as a whole: batches, errors, its file and its row cache."""
 
 import os
 import shutil
@@ -50,7 +50,7 @@ def filled(path: str) -> StateHarness:
     return state
 
 
-def test_state_time_never_goes_back(state: StateHarness) -> None:
+def test_state_time_never_decreases(state: StateHarness) -> None:
     state.time = 9 * SECOND
     state.done(KvPut("a", b""))
     state.time = 3 * SECOND
@@ -64,7 +64,7 @@ def test_the_log_is_applied_in_order(state: StateHarness, first: int) -> None:
         state.machine.apply(first, [(1, NOOP_ENTRY)])
 
 
-# --- what this version can't read -------------------------------------------------------------------------------------
+# --- errors ---
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
 
     def breaks(table: Rows, command: KvPut) -> object:
         if command.key == "bug":
-            table.flush()  # a part of the batch is in the file already
+            table.flush()  # Part of the batch is already in the file.
             raise InvariantError("planted")
         return put(table, command)
 
@@ -116,14 +116,14 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
     assert machine.verify()
     value = machine.query(KvGet("k1"), ALLOW_ALL).value
     assert isinstance(value, KvPairs)
-    assert value.pairs[0].value == b"lost", "the client's number was forgotten with the batch"
+    assert value.pairs[0].value == b"lost", "the rollback must also forget the sequence number"
     state.close()
 
 
 def test_command_that_hits_an_internal_error_is_rolled_back_alone(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else every server that has it in its log would end, again after each start."""
+    """Otherwise the entry would crash every server, again after each restart."""
 
     def breaks(table: Rows, command: KvPut) -> object:
         done = put(table, command)
@@ -145,13 +145,13 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
     assert [row[0] for row in rows(machine)["kv"]] == ["a", "b"]
     assert machine.verify()
     (again,) = machine.apply(7, [(1, entry(bug, 0, 1, 2, 1))])
-    assert again.result == applied[1].result, "the client that numbered it is told the same again"
+    assert again.result == applied[1].result, "a retry gets the same result"
 
 
 def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever asks for a lock finds out that its delay is over, also if he is refused."""
+    """A lock request ends an expired lock delay, even if the request itself is refused."""
 
     def breaks(table: Rows, command: KvPut) -> object:
         raise RecursionError
@@ -185,11 +185,11 @@ def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
 
 
 def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
-    """Beside a twin that is never closed; both get the same log."""
+    """A twin that is never closed applies the same log."""
     path = str(tmp_path / "state.db")
     filled(path).close()
     opened, twin = StateHarness(path), filled(":memory:")
-    opened.time = twin.time = 90 * SECOND  # the waiter's deadline passes: timers came back too
+    opened.time = twin.time = 90 * SECOND  # The waiter's deadline passes, so its timer must have been restored.
     for state in (opened, twin):
         state.machine.apply(state.index + 1, [(1, encode_configuration(CONFIGURATION))])
         state.run(KvPut("k1", b"again"), 1, 19)
@@ -206,7 +206,7 @@ def test_reopened_file_resumes_where_it_stopped(tmp_path: Path) -> None:
     twin.close()
 
 
-def _not_begun(path: Path) -> None:
+def _empty(path: Path) -> None:
     path.write_bytes(b"")
 
 
@@ -225,12 +225,12 @@ def _without_an_index(path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("prepare", "passes"),
-    [(None, 1), (_not_begun, 1), (_received, 2), (_of_an_older_version, 2), (_without_an_index, 2)],
+    [(None, 1), (_empty, 1), (_received, 2), (_of_an_older_version, 2), (_without_an_index, 2)],
 )
-def test_a_file_is_read_once_unless_it_must_be_changed(
+def test_file_is_verified_once_unless_it_is_migrated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prepare: Callable[[Path], None] | None, passes: int
 ) -> None:
-    """A million keys take seconds each time. What is changed is verified before and afterwards."""
+    """A pass over a million keys takes seconds. A migrated file is verified before and after."""
     path, read = tmp_path / "state.db", list[str]()
     filled(str(path)).close()
     if prepare is not None:
@@ -243,10 +243,10 @@ def test_a_file_is_read_once_unless_it_must_be_changed(
         require(path, machine)
 
     monkeypatch.setattr(machine_module, "_require_whole", noted)
-    found = Machine.open_as_it_is(str(path))
-    assert (found is not None) == (prepare is None)
+    unchanged = Machine.open_as_it_is(str(path))
+    assert (unchanged is not None) == (prepare is None)
     assert path.read_bytes() == before
-    machine = found or Machine.open(str(path), examined=True)
+    machine = unchanged or Machine.open(str(path), examined=True)
     assert len(read) == passes
     machine.apply(machine.applied + 1, [(1, entry(KvPut("k", b"")))])
     assert machine.verify()
@@ -259,7 +259,7 @@ def test_inspecting_a_missing_state_creates_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_a_crash_while_the_file_was_made_leaves_nothing_to_mourn(tmp_path: Path) -> None:
+def test_crash_during_file_creation_leaves_an_empty_state(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     _change(path, "PRAGMA journal_mode = WAL")
     assert path.stat().st_size > 0
@@ -269,8 +269,8 @@ def test_a_crash_while_the_file_was_made_leaves_nothing_to_mourn(tmp_path: Path)
 
 
 @pytest.mark.parametrize("received", [False, True])
-def test_a_state_is_taken_into_use_without_a_journal(tmp_path: Path, received: bool) -> None:
-    """A kill would leave it behind. Where names are this long there is room for "-wal" and for nothing longer."""
+def test_open_creates_no_rollback_journal(tmp_path: Path, received: bool) -> None:
+    """A kill would leave the journal behind. The file name has room for "-wal", but not for "-journal"."""
     path = tmp_path / "state.db".rjust(os.pathconf(tmp_path, "PC_NAME_MAX") - len("-wal"), "x")
     if received:
         filled(str(tmp_path / "sent.db")).close()
@@ -282,14 +282,14 @@ def test_a_state_is_taken_into_use_without_a_journal(tmp_path: Path, received: b
     machine.close()
 
 
-def test_what_was_begun_with_a_journal_and_never_finished_is_undone(tmp_path: Path) -> None:
-    """A reader can't do that, and refused the file at every start."""
+def test_hot_rollback_journal_is_rolled_back(tmp_path: Path) -> None:
+    """A read-only connection cannot roll it back, which once made every start fail."""
     path, copy = tmp_path / "state.db", tmp_path / "copy.db"
     state = filled(str(path))
     state.close()
     _change(path, "PRAGMA journal_mode = DELETE")
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA cache_size = 1")  # so that the file is written to before the end
+        connection.execute("PRAGMA cache_size = 1")  # This forces writes to the file before the commit.
         connection.execute("BEGIN")
         connection.executemany("INSERT INTO digests VALUES (?, '')", [(f"{n:0500}",) for n in range(100)])
         for suffix in ("", "-journal"):
@@ -305,15 +305,15 @@ def test_the_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) 
     path = tmp_path / "state.db"
     state = filled(str(path))
 
-    def asked(sql: str) -> str:
+    def shell(sql: str) -> str:
         command = ["sqlite3", "-readonly", str(path), sql]
         return subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout.strip()
 
-    assert asked("SELECT key, version FROM kv ORDER BY key LIMIT 2") == "k0|2\nk1|3"
-    assert asked("SELECT applied FROM meta") == str(state.index)
-    assert asked("SELECT name, holder, mode FROM locks") == "l|s1|exclusive"
+    assert shell("SELECT key, version FROM kv ORDER BY key LIMIT 2") == "k0|2\nk1|3"
+    assert shell("SELECT applied FROM meta") == str(state.index)
+    assert shell("SELECT name, holder, mode FROM locks") == "l|s1|exclusive"
     state.done(KvPut("seen", b"at once"))
-    assert asked("SELECT value FROM kv WHERE key = 'seen'") == "at once"
+    assert shell("SELECT value FROM kv WHERE key = 'seen'") == "at once"
     state.close()
 
 
@@ -354,7 +354,9 @@ def _change(path: Path, sql: str) -> None:
         (of_another_version, UnsupportedError),
     ],
 )
-def test_a_file_that_can_not_be_used(tmp_path: Path, damage: Callable[[Path], None], error: type[CoorddError]) -> None:
+def test_unusable_file_is_refused_unchanged(
+    tmp_path: Path, damage: Callable[[Path], None], error: type[CoorddError]
+) -> None:
     path = tmp_path / "state.db"
     filled(str(path)).close()
     damage(path)
@@ -373,13 +375,13 @@ def test_foreign_database_is_left_alone(tmp_path: Path) -> None:
     assert checksums(tmp_path) == before
 
 
-def test_missing_directory(tmp_path: Path) -> None:
+def test_missing_directory_is_a_storage_error(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="nowhere"):
         Machine.open(str(tmp_path / "nowhere" / "state.db"))
 
 
-def test_where_there_is_no_write_ahead_log_nothing_is_kept() -> None:
-    """SQLite silently stays with another journal then, as it does for its nameless temporary database."""
+def test_file_without_wal_support_is_refused() -> None:
+    """SQLite silently keeps another journal mode then, as it does for a temporary database."""
     with pytest.raises(StorageError, match="write-ahead log"):
         Machine.open("", examined=True)
 
@@ -400,7 +402,7 @@ def test_file_locked_by_another_process_is_not_reported_as_damaged(
     other.close()
 
 
-def test_a_file_that_can_not_be_written_any_more_is_an_error_of_the_storage(tmp_path: Path) -> None:
+def test_read_only_file_is_a_storage_error(tmp_path: Path) -> None:
     state = filled(str(tmp_path / "state.db"))
     applied = state.machine.applied
     state.machine._connection.execute("PRAGMA query_only = 1")
@@ -411,7 +413,7 @@ def test_a_file_that_can_not_be_written_any_more_is_an_error_of_the_storage(tmp_
     state.close()
 
 
-def test_a_checkpoint_that_fails_says_so(tmp_path: Path) -> None:
+def test_failed_checkpoint_is_a_storage_error(tmp_path: Path) -> None:
     state = filled(str(tmp_path / "state.db"))
     state.machine._connection.execute("BEGIN IMMEDIATE")
     with pytest.raises(StorageError, match="locked"):
@@ -421,8 +423,8 @@ def test_a_checkpoint_that_fails_says_so(tmp_path: Path) -> None:
     state.close()
 
 
-def test_a_value_that_a_disk_has_changed_is_not_given_out(tmp_path: Path) -> None:
-    """Of a state larger than its page cache."""
+def test_corrupted_value_is_never_returned(tmp_path: Path) -> None:
+    """The state is larger than its page cache."""
     path = tmp_path / "state.db"
     machine = Machine.open(str(path), cache_mib=8)
     for first in range(1, 2001, 500):
@@ -430,25 +432,25 @@ def test_a_value_that_a_disk_has_changed_is_not_given_out(tmp_path: Path) -> Non
             first, [(1, entry(KvPut(f"k{n:04}", f"<{n:04}>".encode() * 900))) for n in range(first, first + 500)]
         )
         machine.checkpoint()
-    content, hurt = path.read_bytes(), range(5, 2000, 100)
+    content, corrupted = path.read_bytes(), range(5, 2000, 100)
     with path.open("r+b") as file:
-        for n in hurt:
+        for n in corrupted:
             file.seek(content.index(f"<{n:04}>".encode() * 100))
             file.write(b"?")
     noticed = 0
-    for n in hurt:
+    for n in corrupted:
         try:
-            found = machine.query(KvGet(f"k{n:04}"), ALLOW_ALL).value
+            result = machine.query(KvGet(f"k{n:04}"), ALLOW_ALL).value
         except DamagedError:
             noticed += 1
         else:
-            assert isinstance(found, KvPairs)
-            assert found.pairs[0].value == f"<{n:04}>".encode() * 900
+            assert isinstance(result, KvPairs)
+            assert result.pairs[0].value == f"<{n:04}>".encode() * 900
     assert noticed
     machine.close()
 
 
-def test_a_checksum_that_has_changed_is_damage_too(tmp_path: Path) -> None:
+def test_corrupted_checksum_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     filled(str(path)).machine.close()
     _change(path, "UPDATE kv SET checksum = checksum + 1")
@@ -456,7 +458,7 @@ def test_a_checksum_that_has_changed_is_damage_too(tmp_path: Path) -> None:
         Machine.open(str(path))
 
 
-def test_rows_are_kept_in_memory_up_to_a_number(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_cache_is_bounded(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "CACHED_ROWS", 3)
     for number in range(10):
         state.done(KvPut(f"k{number}", bytes([number])))
@@ -468,14 +470,14 @@ def test_rows_are_kept_in_memory_up_to_a_number(state: StateHarness, monkeypatch
 
 
 def test_full_cache_evicts_many_rows_at_once(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """To find the oldest one takes as long as many were dropped before it: a write into a large state cost twice as much."""
+    """Finding the oldest key of a dict gets slower with each deletion, which once doubled the cost of a write."""
     monkeypatch.setattr(tables, "CACHED_ROWS", 160)
     for number in range(161):
         state.done(KvPut(f"k{number}", b""))
     assert len(state.machine._rows.kv._cache) == 150
 
 
-def test_of_the_large_values_only_the_last_is_kept_in_memory(state: StateHarness) -> None:
+def test_only_the_last_large_value_is_cached(state: StateHarness) -> None:
     for number in range(30):
         state.done(KvPut(f"big{number}", bytes(100_000)))
     state.ask(KvList("big"))
@@ -491,7 +493,7 @@ def test_a_large_value_is_read_once_when_it_is_replaced(state: StateHarness) -> 
     assert sum(text.startswith("SELECT key") for text in seen) == 1
 
 
-def test_a_value_that_grows_is_not_remembered_small(state: StateHarness) -> None:
+def test_grown_value_invalidates_its_cached_row(state: StateHarness) -> None:
     state.done(KvPut("a", b"small"))
     state.done(KvPut("a", bytes(10_000)))
     value = state.get(KvPairs, KvGet("a"))
@@ -499,7 +501,7 @@ def test_a_value_that_grows_is_not_remembered_small(state: StateHarness) -> None
 
 
 def _without_added_tables(path: Path) -> None:
-    """What a version of feature level 1 leaves."""
+    """Reduce the file to the tables of feature level 1."""
     connection = sqlite3.connect(path, isolation_level=None)
     for name in ADDED:
         connection.execute(f"DROP TABLE {name}")
@@ -524,7 +526,7 @@ def test_a_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path
     machine.close()
 
 
-def test_a_table_that_every_version_made_may_not_be_missing(tmp_path: Path) -> None:
+def test_missing_level_1_table_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     Machine.open(str(path)).close()
     _change(path, "DROP TABLE kv")

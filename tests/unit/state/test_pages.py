@@ -1,4 +1,4 @@
-"""Long lists page by page say the same as all at once, and the index of a prefix is known without a look at its keys."""
+"""Paginated lists equal the whole result and reveal no hidden keys, and the index of a prefix is cached."""
 
 import itertools
 import json
@@ -68,7 +68,7 @@ def full(state: StateHarness) -> StateHarness:
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_the_size_of_hidden_keys_hides_no_others(
+def test_hidden_keys_do_not_count_towards_the_size_limit(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch, keys_only: bool
 ) -> None:
     monkeypatch.setattr(views, "_LARGEST_LIST", 200)
@@ -106,18 +106,18 @@ def test_the_size_of_hidden_keys_hides_no_others(
     ],
     ids=repr,
 )
-def test_all_pages_say_the_same_as_one_answer(full: StateHarness, query: Query, authorizer: Authorizer | None) -> None:
-    def answer(asked: Query) -> ReadResult:
-        found = full.ask(asked, authorizer) if authorizer is not None else full.ask(asked)
-        return ReadResult(found.index, found.value, filtered=found.filtered)
+def test_pages_add_up_to_the_whole_result(full: StateHarness, query: Query, authorizer: Authorizer | None) -> None:
+    def answer(request: Query) -> ReadResult:
+        result = full.ask(request, authorizer) if authorizer is not None else full.ask(request)
+        return ReadResult(result.index, result.value, filtered=result.filtered)
 
-    turning = Pages(query)
+    paginator = Pages(query)
     count = 0
-    while not turning.complete:
-        turning.add(answer(turning.query))
+    while not paginator.complete:
+        paginator.add(answer(paginator.query))
         count += 1
         assert count < 100
-    assert turning.result == answer(query)
+    assert paginator.result == answer(query)
 
 
 def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -> None:
@@ -134,18 +134,18 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness)
 
 
 def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
-    """Neither by their marks nor by their sizes."""
+    """Neither the cursors nor the page sizes depend on hidden keys."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
     authorizer = Authorizer([parse_rules(rules)])
 
     def answers() -> list[QueryResult]:
-        found = []
+        results = []
         for start in (KvList("", after=""), KvList("a/", keys_only=True, after="")):
             query: Query | None = start
             while query is not None:
-                found.append(state.ask(query, authorizer).value)
-                query = next_page(query, found[-1])
-        return found
+                results.append(state.ask(query, authorizer).value)
+                query = next_page(query, results[-1])
+        return results
 
     for key in ("a/1", "a/2", "a/3", "a/secret/open", "a/z", "m"):
         state.done(KvPut(key, b"x" * 40))
@@ -157,7 +157,7 @@ def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
 
 
 @pytest.mark.parametrize("query", [ListChecks(), ListNodes(), ServiceHealth("web")], ids=repr)
-def test_only_the_index_of_a_list(full: StateHarness, query: Query) -> None:
+def test_only_index_returns_the_index_without_rows(full: StateHarness, query: Query) -> None:
     bare = msgspec.structs.replace(query, only_index=True)
     assert full.ask(bare).index == full.ask(query).index
     assert msgspec.structs.astuple(full.ask(bare).value)[0] == ()
@@ -178,8 +178,7 @@ def test_restricted_token_sees_only_its_own_changes(full: StateHarness) -> None:
         assert (before != seen) is changes
 
 
-def test_the_index_of_a_prefix_is_kept_up_to_date(state: StateHarness) -> None:
-    """Whether it was asked for before or not."""
+def test_cached_prefix_index_equals_a_fresh_one(state: StateHarness) -> None:
     rng = random.Random(5)
     prefixes = ["", "a", "a/", "a/b", "b", "c"]
     for _ in range(300):
@@ -192,7 +191,7 @@ def test_the_index_of_a_prefix_is_kept_up_to_date(state: StateHarness) -> None:
         assert known == state.machine.topic_index([topic])
 
 
-def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefix_index_cache_evicts_the_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(topics, "_MAX_PREFIXES", 2)
     known = topics.PrefixIndexes()
     for prefix in ("a", "bb", "a", "cc", "ddd"):
@@ -202,8 +201,7 @@ def test_indexes_are_kept_for_the_prefixes_asked_for_last(monkeypatch: pytest.Mo
     assert [known.get(prefix) for prefix in ("a", "bb", "cc", "ddd")] == [None, None, 5, 1]
 
 
-def test_the_rules_own_names_divide_the_keys(state: StateHarness) -> None:
-    """Whatever the rules are, the same keys are passed over that one look at each would leave out."""
+def test_range_skipping_equals_per_key_authorization(state: StateHarness) -> None:
     rng = random.Random(11)
 
     def name() -> str:
@@ -217,17 +215,17 @@ def test_the_rules_own_names_divide_the_keys(state: StateHarness) -> None:
         levels["key_range"] = {f"{first}\0{end}": "read"} if first < end and rng.random() < 0.5 else {}
         authorizer = Authorizer([parse_rules(json.dumps(levels))], default=rng.choice(["deny", "allow"]))
         query = KvList(rng.choice(["", "a", "b/"]), keys_only=True)
-        turning = Pages(query)
-        while not turning.complete:
-            found = state.ask(turning.query, authorizer)
-            turning.add(ReadResult(1, found.value))
+        paginator = Pages(query)
+        while not paginator.complete:
+            found = state.ask(paginator.query, authorizer)
+            paginator.add(ReadResult(1, found.value))
         whole = state.get(Keys, query)
         seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
-        assert turning.result.value == Keys(seen), levels
+        assert paginator.result.value == Keys(seen), levels
 
 
-def test_ranges_of_keys_divide_them_too(state: StateHarness) -> None:
-    """Users of etcd's API have ranges, whatever they are asked through."""
+def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:
+    """Users of etcd's API have range rules, which apply to every API."""
     ranges = {"b\0c": "read", "d": "write", "e\0": "write-only"}
     seen = Authorizer([parse_rules(json.dumps({"key_range": ranges}))])
     from_first = Authorizer([parse_rules(json.dumps({"key_range": {"\0b": "read"}}))])
@@ -235,7 +233,7 @@ def test_ranges_of_keys_divide_them_too(state: StateHarness) -> None:
         state.done(KvPut(key, b""))
     listed = state.get(Keys, KvList("", keys_only=True), seen)
     assert listed.keys == ("b", "b/1", "d")
-    hidden = "the mark of a page told the name of the next key, and the index how many there are"
+    hidden = "the cursor or the index reveals hidden keys"
     assert state.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
     before = state.value(KvList("", only_index=True), from_first)
     state.done(KvPut("c", b"hidden"))
@@ -244,16 +242,16 @@ def test_ranges_of_keys_divide_them_too(state: StateHarness) -> None:
 
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_the_parts_of_a_list_are_the_list(full: StateHarness, authorizer: Authorizer, keys_only: bool) -> None:
-    """Clients ask for parts when others live in another cluster."""
+def test_key_range_parts_add_up_to_the_whole_list(full: StateHarness, authorizer: Authorizer, keys_only: bool) -> None:
+    """Clients request parts when another cluster owns some of the keys."""
     borders = ["", "a/2/", "a/30", "b", ""]
-    found: list[object] = []
+    collected: list[object] = []
     for part in itertools.pairwise(borders):
         query: Query | None = KvList("", keys_only, after="", part=part)
         while query is not None:
             value = full.ask(query, authorizer).value
             assert isinstance(value, Keys | KvPairs)
-            found += value.keys if isinstance(value, Keys) else value.pairs
+            collected += value.keys if isinstance(value, Keys) else value.pairs
             query = next_page(query, value)
     whole = full.ask(KvList("", keys_only), authorizer).value
-    assert tuple(found) == (whole.keys if isinstance(whole, Keys) else whole.pairs)  # type: ignore[union-attr]
+    assert tuple(collected) == (whole.keys if isinstance(whole, Keys) else whole.pairs)  # type: ignore[union-attr]

@@ -1,4 +1,4 @@
-"""What a leader proposes before a large command, so that each takes little time."""
+"""The commands that a leader proposes before a large command, to keep each one short."""
 
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken
 from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RaiseFeatureLevel, RegisterClient
@@ -6,7 +6,7 @@ from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
 
-def before(state: StateHarness, command: Command) -> list[Command]:
+def preceding(state: StateHarness, command: Command) -> list[Command]:
     return state.machine.preceding(command, state.term)
 
 
@@ -14,29 +14,29 @@ def test_keys_are_deleted_in_batches_from_level_4() -> None:
     state = StateHarness(limits=Limits(portion=5))
     for key in range(12):
         state.done(KvPut(f"k/{key}", b""))
-    assert before(state, KvDeleteTree("k/")) == []
+    assert preceding(state, KvDeleteTree("k/")) == []
     state.done(RaiseFeatureLevel(1, 4))
     part = KvDeleteTree("k/", in_parts=True)
-    assert before(state, KvDeleteTree("k/")) == [part, part]
-    assert before(state, part) == []
+    assert preceding(state, KvDeleteTree("k/")) == [part, part]
+    assert preceding(state, part) == []
     for _ in range(2):
         assert not getattr(state.run(part), "ok", True)
     state.done(part)
-    assert before(state, KvDeleteTree("k/")) == []
+    assert preceding(state, KvDeleteTree("k/")) == []
 
 
-def test_tokens_of_a_method_go_before_it() -> None:
+def test_tokens_of_an_auth_method_are_expired_in_batches_first() -> None:
     state = StateHarness(limits=Limits(portion=2))
     state.done(RaiseFeatureLevel(1, 4))
     state.done(AclBootstrap("root", b"\1" * 32))
     state.done(AclSetMethod("m", "jwt"))
-    made = [(f"t{n}", state.done(AclSetToken(f"t{n}", bytes([n + 2]) * 32, method="m")).index) for n in range(3)]
-    expected = [AclExpireTokens(state.term, tuple(made[:2])), AclExpireTokens(state.term, tuple(made[2:]))]
-    assert before(state, AclRemoveMethod("m")) == expected
-    assert before(state, AclRemoveMethod("other")) == []
+    created = [(f"t{n}", state.done(AclSetToken(f"t{n}", bytes([n + 2]) * 32, method="m")).index) for n in range(3)]
+    expected = [AclExpireTokens(state.term, tuple(created[:2])), AclExpireTokens(state.term, tuple(created[2:]))]
+    assert preceding(state, AclRemoveMethod("m")) == expected
+    assert preceding(state, AclRemoveMethod("other")) == []
 
 
-def test_whether_a_write_was_applied(state: StateHarness) -> None:
+def test_has_result_reports_whether_a_write_was_applied(state: StateHarness) -> None:
     client = state.done(RegisterClient()).index
     clients = state.machine.clients
     assert not clients.has_result(client, 1)
@@ -44,5 +44,5 @@ def test_whether_a_write_was_applied(state: StateHarness) -> None:
     state.run(KvPut("a", b""), client, 1)
     assert clients.has_result(client, 1)
     state.run(KvPut("a", b""), client, 5, 5)
-    assert clients.has_result(client, 2), "the client has its answer"
+    assert clients.has_result(client, 2), "the client has acknowledged it"
     assert not clients.has_result(client, 6)

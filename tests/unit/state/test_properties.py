@@ -1,4 +1,4 @@
-"""Properties over random logs: batches do not matter, a plain model agrees, nothing makes apply fail."""
+"""Properties of random logs: batching is irrelevant, the model agrees, and no command crashes `apply`."""
 
 import os
 import subprocess
@@ -45,25 +45,24 @@ from tests.unit.state.random_logs import (
 )
 def test_batching_of_the_log_does_not_matter(steps: list[Any], sizes: list[int]) -> None:
     log = make_log(steps)
-    one, one_by_one = applied_in(log, [1])
+    single, one_by_one = applied_in(log, [1])
     other, in_batches = applied_in(log, sizes)
     assert in_batches == one_by_one
-    assert rows(other) == rows(one)
-    assert other.digest == one.digest
-    assert one.verify()
+    assert rows(other) == rows(single)
+    assert other.digest == single.digest
+    assert single.verify()
     assert other.verify()
-    assert other.row_counts == {name: len(found) for name, found in rows(other).items()}
-    one.close()
+    assert other.row_counts == {name: len(table_rows) for name, table_rows in rows(other).items()}
+    single.close()
     other.close()
 
 
 @given(st.lists(st.tuples(st.one_of(*MODELLED), HEADERS), max_size=40))
-def test_a_plain_model_agrees(steps: list[tuple[Command, tuple[int, int, int, int]]]) -> None:
-    """Keys, locks and numbered writes, against a model of dicts and lists (model.py)."""
+def test_random_commands_match_the_model(steps: list[tuple[Command, tuple[int, int, int, int]]]) -> None:
     compare_with_model(steps)
 
 
-def test_a_plain_model_agrees_over_a_long_log() -> None:
+def test_long_random_log_matches_the_model() -> None:
     rng = seeded()
     compare_with_model(random_steps(rng, 2_000, random_modelled))
 
@@ -76,9 +75,9 @@ def compare_with_model(steps: Sequence[tuple[Command, tuple[int, int, int, int]]
     for client in (2, 3):
         model.clients[client] = {}
     time = 0
-    for (term, one), (command, (passed, client, number, below)) in zip(log[3:], steps, strict=True):
+    for (term, data), (command, (passed, client, number, below)) in zip(log[3:], steps, strict=True):
         time += passed * SECOND
-        (applied,) = machine.apply(machine.applied + 1, [(term, one)])
+        (applied,) = machine.apply(machine.applied + 1, [(term, data)])
         expected = model.apply(applied.index, time, command, client, number, max(0, number - below))
         assert plain(applied.result) == expected
         pairs = machine.query(KvList(""), ALLOW_ALL).value
@@ -100,30 +99,30 @@ ANY_TEXT = st.text(max_size=8) | NAMES | st.sampled_from(["", "\0", "k" * 600])
 
 
 def anything(declared: Any) -> st.SearchStrategy[Any]:
-    """Any value that this type allows on the wire."""
+    """Return a strategy for every value that this type allows on the wire."""
     plain_types = {int: ANY_INT, str: ANY_TEXT, bytes: st.binary(max_size=40), bool: st.booleans(), NoneType: st.none()}
     if declared in plain_types:
         return plain_types[declared]
-    origin, of = get_origin(declared), get_args(declared)
+    origin, args = get_origin(declared), get_args(declared)
     if origin is Annotated:
-        bounds = [(one.ge, one.le) for one in of[1:] if isinstance(one, msgspec.Meta) and one.ge is not None]
-        return st.integers(*bounds[0]) if bounds else anything(of[0])
+        bounds = [(meta.ge, meta.le) for meta in args[1:] if isinstance(meta, msgspec.Meta) and meta.ge is not None]
+        return st.integers(*bounds[0]) if bounds else anything(args[0])
     if origin is Literal:
-        return st.sampled_from(of)
+        return st.sampled_from(args)
     if origin is dict:
-        return st.dictionaries(anything(of[0]), anything(of[1]), max_size=3)
-    if origin is tuple and of[-1] is Ellipsis:
-        return st.lists(anything(of[0]), max_size=3).map(tuple)
+        return st.dictionaries(anything(args[0]), anything(args[1]), max_size=3)
+    if origin is tuple and args[-1] is Ellipsis:
+        return st.lists(anything(args[0]), max_size=3).map(tuple)
     if origin is tuple:
-        return st.tuples(*map(anything, of))
-    if of:
-        return st.one_of(*map(anything, of))
+        return st.tuples(*map(anything, args))
+    if args:
+        return st.one_of(*map(anything, args))
     return any_struct(declared)
 
 
 @cache
 def any_struct(kind: type) -> st.SearchStrategy[Any]:
-    """One for each kind, since it may hold itself."""
+    """Return a deferred and cached strategy, since a struct may contain itself."""
 
     def build() -> st.SearchStrategy[Any]:
         hints = get_type_hints(kind, include_extras=True)
@@ -132,15 +131,15 @@ def any_struct(kind: type) -> st.SearchStrategy[Any]:
     return st.deferred(build)
 
 
-def known(command: Command) -> bool:
-    """What raises the level beyond this version is not for this version to apply (test_levels.py)."""
+def is_supported(command: Command) -> bool:
+    """Return False for a raise to an unsupported feature level, which stops `apply` by design."""
     return not isinstance(command, RaiseFeatureLevel) or command.level <= levels.SUPPORTED
 
 
 @given(
     commands=st.lists(
         st.tuples(
-            st.one_of(*map(anything, get_args(Command)), *MODELLED, *OTHERS).filter(known),
+            st.one_of(*map(anything, get_args(Command)), *MODELLED, *OTHERS).filter(is_supported),
             st.integers(-(1 << 63), (1 << 63) - 1),
             st.integers(0, 3) | st.integers(0, (1 << 64) - 1),
             st.integers(0, (1 << 64) - 1),
@@ -156,23 +155,24 @@ def test_no_command_makes_apply_fail(commands: list[tuple[Command, int, int, int
         (applied,) = machine.apply(machine.applied + 1, [(1, entry(command, time, client, number, lowest))])
         assert applied.result is not None
         assert machine.fault is None
-        if isinstance(applied.result, Failure):  # kept as a reply, so it must read the same under every Python
+        if isinstance(
+            applied.result, Failure
+        ):  # The message is replicated, so it must not depend on the Python version.
             assert applied.result.text.isascii()
         machine.required(command)
     assert machine.verify()
     machine.close()
 
 
-def test_a_long_random_log() -> None:
-    """Many more commands than hypothesis tries, in batches of all sizes."""
+def test_batching_of_a_long_log_does_not_matter() -> None:
     log = make_log(random_steps(seeded(), 3_000, random_command))
-    one, results = applied_in(log, [1])
+    single, results = applied_in(log, [1])
     other, in_batches = applied_in(log, [256, 7, 64])
     assert in_batches == results
-    assert rows(one) == rows(other)
-    assert one.digest == other.digest
-    assert one.verify()
-    one.close()
+    assert rows(single) == rows(other)
+    assert single.digest == other.digest
+    assert single.verify()
+    single.close()
     other.close()
 
 
@@ -185,8 +185,8 @@ machine.close()
 """
 
 
-def test_the_order_of_sets_does_not_matter() -> None:
-    """Python draws another order of sets in each process; the state must not notice."""
+def test_digest_does_not_depend_on_the_hash_seed() -> None:
+    """The iteration order of sets differs between processes."""
     digests = set()
     for hash_seed in ("1", "2", "3"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}

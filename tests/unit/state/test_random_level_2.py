@@ -1,5 +1,7 @@
-"""Random logs of feature level 2, whose commands meet each other: servers that restart, or take up an entry twice after an error,
-have the same state and give the same answers as one that never did."""
+"""Random logs at feature level 2, with interacting commands of all kinds.
+
+A server that restarts, or reapplies entries after an error, must match one that never did.
+"""
 
 import random
 from collections.abc import Callable, Iterator
@@ -39,7 +41,7 @@ STEPS = 1_500
 
 
 def catalog(rng: random.Random) -> list[c.Command]:
-    """Names of three nodes in two spellings, and of three services."""
+    """Return catalog commands on three nodes, one of them in two spellings, and three services."""
     name, other, node = rng.choice("abc"), rng.choice("abc"), rng.choice("abcA")
     status: c.CheckStatus = rng.choice(["passing", "warning", "critical"])
     run = c.AgentRun(name, rng.choice([(), (other,)]), rng.random() < 0.2)
@@ -122,9 +124,9 @@ def access(rng: random.Random) -> list[c.Command]:
 
 def others(rng: random.Random) -> list[c.Command]:
     name, other = rng.choice("abc"), rng.choice("abc")
-    asked = PreparedQuery(name, other, rng.choice(["", "s"]), template=rng.random() < 0.3)
+    query = PreparedQuery(name, other, rng.choice(["", "s"]), template=rng.random() < 0.3)
     return [
-        PutPreparedQuery(name, asked, rng.random() < 0.7, rng.choice([b"", b"a" * 32])),
+        PutPreparedQuery(name, query, rng.random() < 0.7, rng.choice([b"", b"a" * 32])),
         DeletePreparedQuery(name),
         FireEvent(name, other, b"x"),
         SetAutopilot(Autopilot(min_quorum=rng.randrange(5))),
@@ -133,7 +135,7 @@ def others(rng: random.Random) -> list[c.Command]:
 
 
 def restore(rng: random.Random) -> list[c.Command]:
-    """The parts of one, in any order; most are refused."""
+    """Return the commands of a restore. In random order, most are refused."""
     pair = ("a/.lock", 0, 0, 0, 1, 1, rng.choice(["", "s"]), b"old")
     session = ("s", "", "", 5_000, 1_000, "release", "[]", "[]", 0, 0)
     data = msgspec.msgpack.encode((("kv", (pair,)), ("sessions", (session,))))
@@ -187,14 +189,14 @@ QUERIES: list[q.Query] = [
 
 
 def answers(machine: Machine) -> list[object]:
-    found: list[object] = [machine.authorizer(name * 32) is None for name in "abc"]
-    for one in QUERIES:
+    results: list[object] = [machine.authorizer(name * 32) is None for name in "abc"]
+    for query in QUERIES:
         for authorizer in (ALLOW_ALL, SOME):
             try:
-                found.append(machine.query(one, authorizer, "a"))
+                results.append(machine.query(query, authorizer, "a"))
             except InvalidError as error:
-                found.append(error.text)
-    return found
+                results.append(error.text)
+    return results
 
 
 def broken_off(log: list[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
@@ -236,8 +238,8 @@ def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
     shaken.close()
 
 
-def shown(answer: QueryAnswer) -> object:
-    """Without the versions of keys: they also count writes that change nothing, and wake nobody."""
+def comparable(answer: QueryAnswer) -> object:
+    """Return the result without key versions, which identical writes raise without a wake-up."""
     match answer.value:
         case q.KvPairs(pairs=pairs):
             return [msgspec.structs.replace(pair, version=0) for pair in pairs]
@@ -256,26 +258,26 @@ def holders(machine: Machine, name: str) -> set[str]:
     return {*(one.holder for one in lock.locks), *(one.session for one in pair.pairs)} - {""}
 
 
-def test_watchers_hear_of_each_change_and_locks_have_one_holder() -> None:
+def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
     log = random_log(seeded())
     machine = Machine.open(":memory:", limits=LIMITS)
     before: dict[q.Query, QueryAnswer] = {}
-    for index, one in enumerate(log, 1):
-        machine.apply(index, [one])
+    for index, logged in enumerate(log, 1):
+        machine.apply(index, [logged])
         for query in QUERIES:
             answer = machine.query(query, ALLOW_ALL)
             old = before.get(query, answer)
             assert answer.index >= old.index
-            if shown(answer) != shown(old):
-                what = query, shown(old), shown(answer), one
-                assert answer.index == index, what
+            if comparable(answer) != comparable(old):
+                context = query, comparable(old), comparable(answer), logged
+                assert answer.index == index, context
                 watched = machine.topics(query)
                 assert any(
                     covers(mine, changed) or changed == ("acl",) for mine in watched for changed in machine.changes
-                ), what
+                ), context
             before[query] = answer
         for name in "ab":
-            assert len(holders(machine, name)) <= 1, (name, one)
+            assert len(holders(machine, name)) <= 1, (name, logged)
     machine.close()
 
 
@@ -290,7 +292,7 @@ LIMITED = Authorizer(
 
 
 def hidden(rng: random.Random) -> c.Command:
-    """All names begin with h."""
+    """Return a command on names that start with h, which `LIMITED` may not read."""
     name, other = rng.choice(["h1", "h2"]), rng.choice(["h1", "h2"])
     service, check = c.ServiceDefinition(other, other), c.CheckDefinition(other, "", "passing", other)
     details = c.ServiceDetails(other, "connect-proxy", "h1")
@@ -311,8 +313,8 @@ def hidden(rng: random.Random) -> c.Command:
     return rng.choice(choices)
 
 
-def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
-    """Neither by its rows, nor by its index unless that is marked as none for the token."""
+def test_result_does_not_depend_on_hidden_rows() -> None:
+    """The index may differ only if the result is marked as filtered."""
     rng = seeded()
     seen = Limits(events=1_000)
     knowing, ignorant = Machine.open(":memory:", limits=seen), Machine.open(":memory:", limits=seen)
@@ -330,7 +332,7 @@ def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
         ListEvents("h1"),
         ListPreparedQueries("h1"),
     ]
-    # Whoever has a prepared query's name may ask it, and its index is that of all of them, as Consul's.
+    # As in Consul, any client may look up a prepared query by name, and the index covers all of them.
     queries.remove(FindPreparedQuery("ab"))
     allowed = [one for one in queries if all(need.granted(LIMITED) for need in knowing.required(one))]
     for machine in (knowing, ignorant):
@@ -340,11 +342,11 @@ def test_answer_reveals_nothing_that_its_token_may_not_see() -> None:
             commands = hidden(rng), c.KvDelete("nothing")
         else:
             commands = (rng.choice(rng.choice([catalog, locks])(rng)),) * 2
-        for machine, one in zip((knowing, ignorant), commands, strict=True):
-            machine.apply(index, [(1, entry(one, index * SECOND))])
+        for machine, drawn in zip((knowing, ignorant), commands, strict=True):
+            machine.apply(index, [(1, entry(drawn, index * SECOND))])
         for query in allowed:
-            told, plain = (machine.query(query, LIMITED, "a") for machine in (knowing, ignorant))
-            assert (told.value, told.filtered) == (plain.value, plain.filtered), (query, commands)
-            assert told.filtered or told.index == plain.index, (query, commands)
+            actual, expected = (machine.query(query, LIMITED, "a") for machine in (knowing, ignorant))
+            assert (actual.value, actual.filtered) == (expected.value, expected.filtered), (query, commands)
+            assert actual.filtered or actual.index == expected.index, (query, commands)
     knowing.close()
     ignorant.close()

@@ -1,4 +1,4 @@
-"""Today's code makes of the logs of earlier levels what the versions that recorded them made of them (recording.py)."""
+"""The recorded logs of all feature levels still give their recorded results and digests. See `recording.py`."""
 
 from pathlib import Path
 
@@ -24,11 +24,11 @@ def test_rule_93_the_recorded_log_of_a_level_has_the_same_results_and_digests(pa
     assert recorded
     now = recording.replay((line.term, bytes.fromhex(line.entry)) for line in recorded)
     for then, line in zip(recorded, now, strict=True):
-        assert line == then, f"{path.name}: entry {then.index} ({then.kind}) does something else now"
+        assert line == then, f"{path.name}: entry {then.index} ({then.kind}) has another result or digest now"
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_in_large_batches_too(path: Path) -> None:
+def test_recorded_log_has_the_same_digest_in_one_batch(path: Path) -> None:
     recorded = recording.load(path)
     machine = Machine.open(":memory:")
     machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded])
@@ -37,28 +37,28 @@ def test_in_large_batches_too(path: Path) -> None:
 
 
 @pytest.mark.parametrize("level", range(levels.FIRST, levels.SUPPORTED + 1))
-def test_every_kind_of_command_is_in_it_with_and_without_success(level: int) -> None:
-    ends: dict[str, set[str]] = {}
+def test_recorded_log_has_every_command_with_success_and_failure(level: int) -> None:
+    outcomes: dict[str, set[str]] = {}
     for line in recording.load(recording.file_of(level)):
         match line.result:
             case Done(ok=ok):
-                ends.setdefault(line.kind, set()).add("done" if ok else "refused")
+                outcomes.setdefault(line.kind, set()).add("done" if ok else "refused")
             case Transacted(errors=errors):
-                ends.setdefault(line.kind, set()).add("refused" if errors else "done")
+                outcomes.setdefault(line.kind, set()).add("refused" if errors else "done")
             case LockGrant(token=token):
-                ends.setdefault(line.kind, set()).add("held" if token else "waits")
+                outcomes.setdefault(line.kind, set()).add("held" if token else "waits")
             case Failure(code=code):
-                ends.setdefault(line.kind, set()).add(code)
+                outcomes.setdefault(line.kind, set()).add(code)
             case None:
                 pass
     kinds = {kind.__name__ for kind, introduced in levels.INTRODUCED.items() if introduced <= level}
-    assert set(ends) == kinds
+    assert set(outcomes) == kinds
     always_done = {"KvDeleteTree", "DestroySession", "AclDeleteToken", "AclConfigure"}
     always_done |= {"AclRemovePolicy", "AclRemoveRole", "AclRemoveMethod", "AclRemoveBindingRule", "ForgetAside"}
     always_done.add("ForgetCommits")
     if level == levels.FIRST:
         always_done.add("RaiseFeatureLevel")  # there is no level above
-    assert {kind for kind, of in ends.items() if len(of) < 2} <= always_done
+    assert {kind for kind, seen in outcomes.items() if len(seen) < 2} <= always_done
 
 
 def test_a_recorded_file_is_never_written_again(capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,7 +4,7 @@ from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, Se
 from tests.unit.state.harness import StateHarness
 
 
-def test_numbers_that_no_setting_can_have_change_nothing(state: StateHarness) -> None:
+def test_out_of_range_autopilot_settings_fail(state: StateHarness) -> None:
     assert "from 0 to 2147483647" in state.failed(SetAutopilot(Autopilot(min_quorum=-1)))
     assert "from 0 to 2147483647" in state.failed(SetAutopilot(Autopilot(max_trailing_logs=1 << 31)))
 

@@ -1,4 +1,4 @@
-"""Whom a change wakes, and where prefixes end."""
+"""Key ranges of prefixes, and the pruning of topics."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -12,8 +12,8 @@ from tests.unit.state.harness import StateHarness, entry
 
 
 @pytest.mark.parametrize("prefix", ["", "a", "a/", "\ud7ff", "\U0010ffff", "a\U0010ffff"], ids=ascii)
-def test_a_range_holds_what_begins_so_and_nothing_else(prefix: str) -> None:
-    """Behind the last character before the surrogates, which no text may hold, comes the first after them."""
+def test_prefix_range_holds_exactly_the_keys_with_the_prefix(prefix: str) -> None:
+    """Keys cannot contain surrogates, so the successor of U+D7FF is U+E000."""
     _, bounds = prefix_range("key", prefix)
     for last in ("", "\0", "z", "\ud7ff", "\ue000", "\U0010ffff"):
         for key in (prefix + last, prefix[:-1] + last, last):
@@ -22,21 +22,21 @@ def test_a_range_holds_what_begins_so_and_nothing_else(prefix: str) -> None:
 
 
 def temporary_files() -> set[str]:
-    """Those of SQLite that this process has open, by name."""
-    found = set()
+    """Return the paths of SQLite's temporary files that this process has open."""
+    paths = set()
     for descriptor in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # that of the folder itself
-            found.add(str(descriptor.readlink()))
-    return {path for path in found if "etilqs" in path}
+        with suppress(FileNotFoundError):  # The descriptor of this listing is already closed.
+            paths.add(str(descriptor.readlink()))
+    return {path for path in paths if "etilqs" in path}
 
 
 def test_topics_with_long_names_are_reaped_without_a_temporary_file() -> None:
-    """Where there is no folder for them, or no space in it, all servers would stop at the same entry."""
+    """Without a writable temporary directory, all servers would stop at the same entry."""
     state = StateHarness(limits=Limits(topics=8))
     puts = [(1, entry(KvPut(f"{number:04}{'x' * 400}", b""), state.time)) for number in range(8_000)]
     state.machine.apply(1, puts)
     seen: set[str] = set()
-    # Looked at while a statement runs: SQLite unlinks such a file as soon as it has opened it, and closes it with the statement.
+    # SQLite unlinks such a file at once and closes it with the statement, so look while the statement runs.
     state.machine._connection.set_progress_handler(lambda: seen.update(temporary_files()), 5_000)
     state.done(KvDeleteTree(""))
     state.machine._connection.set_progress_handler(None, 0)

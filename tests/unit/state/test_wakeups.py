@@ -27,15 +27,16 @@ from tests.unit.state.every_write import (
     every_command,
     field_changes,
 )
+from tests.unit.state.example_queries import QUERIES
 from tests.unit.state.harness import StateHarness
 
 
 def content(query: q.Query, value: object) -> object:
     """Return the result without the fields that are documented to change without a wake-up."""
     match value:
-        case k.KvOutcome():  # as in Consul, writing the same value again wakes nobody, though the version counts it
+        case k.KvOutcome():  # As in Consul, an identical write raises the version without a wake-up.
             return [replace(pair, version=0) for pair in value.result.pairs]
-        case k.KvEvents():  # it also reports how far the whole history has advanced, as does the next
+        case k.KvEvents():  # This and `CopyPart` also report the position of the whole history.
             return value.events
         case CopyPart():
             return value.changes
@@ -56,8 +57,11 @@ def has_expired(old: object, new: object) -> bool:
 
 
 def is_exempt_error(query: q.Query, old: object, new: object) -> bool:
-    """An error ends a subscription, so nobody waits after one. `KvRead` and `ReadCopy` wake for keys only,
-    and report at their next read that the history is off or the prefix has another owner."""
+    """Return whether an error may appear or disappear without a wake-up.
+
+    An error cancels a subscription. `KvRead` and `ReadCopy` wake for keys only, and report at their next read that
+    the history is off or the prefix has another owner.
+    """
     return isinstance(old, str) or (isinstance(new, str) and isinstance(query, k.KvRead | ReadCopy))
 
 
@@ -101,7 +105,7 @@ def replay(log: list[Batch], changed: set[q.Query]) -> list[str]:
 
 
 def test_every_query_and_command_is_covered() -> None:
-    assert {type(query) for query in WATCHED_QUERIES} == set(get_args(q.Query))
+    assert set(QUERIES) == set(get_args(q.Query)), "add the new query to example_queries.py"
     assert {type(command_of(batch[-1][1])) for batch in every_command()} >= set(get_args(c.Command))
 
 
@@ -125,6 +129,3 @@ def test_service_list_of_a_restricted_token_changes_with_readable_instances_only
     first = after("n1", "web", "dev")
     assert after("n2", "web", "prod") == after("n1", "db", "prod") == first
     assert first != after("n1", "web", "prod") != after("n1", "web", "prod", rack="2")
-
-
-QUERIES = WATCHED_QUERIES

@@ -1,4 +1,4 @@
-"""Whatever log a test leaves open is closed after it, as a process's end would do it: without a last checkpoint."""
+"""A fixture that closes every open log after a test, like a process exit: without a final checkpoint."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the storage tests share: logs in the making, copies of folders, and a model that is only a list."""
+"""Helpers that fill, copy, damage and crash a Raft log on disk."""
 
 import hashlib
 import shutil
@@ -20,33 +20,33 @@ CANDIDATE = ServerId("s2#" + "0" * 32)
 
 
 class CrashError(BaseException):
-    """The machine stops here."""
+    """A simulated crash of the host."""
 
 
 @contextmanager
-def crash_at(place: object, name: str) -> Iterator[None]:
-    """Have the machine stop where this function is called, which must happen."""
+def crash_at(owner: object, name: str) -> Iterator[None]:
+    """Crash when the function `name` of `owner` is called, and assert that it is called."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(place, name, Mock(side_effect=CrashError))
+        patch.setattr(owner, name, Mock(side_effect=CrashError))
         with pytest.raises(CrashError):
             yield
 
 
 def entry(text: str, size: int = 0) -> bytes:
-    """A command entry that says `text`, padded to `size` bytes."""
+    """Return a command entry with `text`, padded to `size` bytes."""
     return (b"\x01" + text.encode()).ljust(size, b".")
 
 
 def append(
     sequence: int, first: int, strings: list[str], term: int = 1, vote: ServerId | None = None, size: int = 0
 ) -> LogWrite:
-    """A write that appends entries of one term."""
+    """Return a write that appends entries of one term."""
     entries = [entry(text, size) for text in strings]
     return LogWrite(sequence, HardState(term, vote), LogSlice(first, entries, ((first, term),)))
 
 
 def filled(directory: Path, count: int, size: int = 0, per_write: int = 1, wal_limit: int = 1 << 24) -> LogStore:
-    """An open log with entries "e1", "e2", ….."""
+    """Return an open log with the entries "e1", "e2" and so on."""
     store = LogStore.open(directory, NAME, wal_limit=wal_limit)
     store.recover()
     for first in range(1, count + 1, per_write):
@@ -56,7 +56,7 @@ def filled(directory: Path, count: int, size: int = 0, per_write: int = 1, wal_l
 
 
 def reopen(store: LogStore, directory: Path) -> LogStore:
-    """Stop the log as a server does that ends, and open it again."""
+    """Close the log cleanly, and open it again."""
     store.close()
     return LogStore.open(directory, NAME)
 
@@ -68,17 +68,17 @@ def mark_of(directory: Path) -> Mark:
 
 
 def contents(store: LogStore | JournaledLog) -> list[bytes]:
-    """All entries behind the base, read from disk."""
-    found: list[bytes] = []
-    while store.base.index + len(found) < store.last:
-        answer = store.read(store.base.index + len(found) + 1, 1 << 20)
+    """Read all entries after the base from disk."""
+    entries: list[bytes] = []
+    while store.base.index + len(entries) < store.last:
+        answer = store.read(store.base.index + len(entries) + 1, 1 << 20)
         assert answer is not None
-        found += answer[1].entries
-    return found
+        entries += answer[1].entries
+    return entries
 
 
 def copy_of(directory: Path) -> Path:
-    """The files as they are now, as a SIGKILL would leave them."""
+    """Copy the directory as a SIGKILL would leave it now."""
     number = sum(1 for path in directory.parent.iterdir() if path.name.startswith(f"{directory.name}-copy"))
     target = directory.with_name(f"{directory.name}-copy{number}")
     shutil.copytree(directory, target)
@@ -86,7 +86,7 @@ def copy_of(directory: Path) -> Path:
 
 
 def fingerprint(directory: Path) -> dict[str, str]:
-    """Names and checksums of all files."""
+    """Return the checksums of all files, by name."""
     return {
         str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest()
         for path in sorted(directory.rglob("*"))
@@ -105,6 +105,6 @@ def scribble(path: Path, offset: int, length: int = 1) -> None:
 
 
 def rows(database: Path, query: str) -> list[tuple[object, ...]]:
-    """What an operator's sqlite3 shows."""
+    """Run a query on a separate read-only connection."""
     with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
         return connection.execute(query).fetchall()

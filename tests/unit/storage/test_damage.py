@@ -1,4 +1,7 @@
-"""What the disk forgot or changed is noticed before anything relies on it, and refused files stay as they were."""
+"""Lost and corrupted log data is detected at startup, and a refused data directory stays unchanged.
+
+"Amnesia" means that the log is shorter than its acked index, which the high-water mark records.
+"""
 
 import os
 import random
@@ -37,12 +40,12 @@ from tests.unit.storage.wal import read_frames
 
 COUNT = 40
 SIZE = 3000
-"""Of an entry: about a page, so that damage anywhere in the files hits something."""
+"""The size of an entry: about a page, so that damage anywhere in the files hits data."""
 
 
 @pytest.fixture
 def crashed(tmp_path: Path) -> Path:
-    """The folder of a server that was killed with 40 entries in its WAL."""
+    """Return the data directory of a server that was killed with 40 entries in its WAL."""
     store = filled(tmp_path / "data", COUNT, size=SIZE)
     copied = copy_of(tmp_path / "data")
     store.close()
@@ -52,14 +55,16 @@ def crashed(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def stopped(tmp_path: Path) -> Path:
-    """The folder of a server that was stopped cleanly with 40 entries."""
+    """Return the data directory of a server that stopped cleanly with 40 entries."""
     filled(tmp_path / "stopped", COUNT, size=SIZE).close()
     return tmp_path / "stopped"
 
 
-def refused(directory: Path, text: str) -> None:
-    """Opening fails, says why in one sentence with the path, and changes nothing. Nobody is told to empty the only folder
-    that has the data."""
+def assert_refused(directory: Path, text: str) -> None:
+    """Assert that opening fails with a one-line message that names the path, and changes nothing.
+
+    The message may advise an empty data directory only if it adds that other servers must have the data.
+    """
     before = fingerprint(directory)
     with pytest.raises(DamagedError, match=text) as caught:
         LogStore.open(directory, NAME)
@@ -69,8 +74,8 @@ def refused(directory: Path, text: str) -> None:
     assert fingerprint(directory) == before
 
 
-def forgotten(directory: Path) -> tuple[int, LogStore]:
-    """The log opens, shorter than it promised to be; what is left is a beginning of what was written."""
+def open_with_amnesia(directory: Path) -> tuple[int, LogStore]:
+    """Open a log that must be a proper prefix of the acked entries. Return its last index and the store."""
     store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert recovered.promised == COUNT
@@ -79,13 +84,13 @@ def forgotten(directory: Path) -> tuple[int, LogStore]:
     return recovered.tail.last, store
 
 
-def test_the_copy_that_a_killed_start_has_left_is_deleted_by_the_next_one(
+def test_temporary_copy_of_a_killed_start_is_deleted_by_the_next(
     crashed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is as large as the log, and would be there once for each of them."""
-    aside = tmp_path / "aside"
-    aside.mkdir()
-    monkeypatch.setattr(tempfile, "tempdir", str(aside))
+    """The copy is as large as the log, and each killed start would leave one."""
+    temporary = tmp_path / "temporary"
+    temporary.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
 
     def killed(copy: Path, *_: object) -> None:
         shutil.copytree(copy.parent, f"{copy.parent}-left")
@@ -95,9 +100,9 @@ def test_the_copy_that_a_killed_start_has_left_is_deleted_by_the_next_one(
         patch.setattr("coordd.storage.examine._verify_file", killed)
         with pytest.raises(CrashError):
             LogStore.open(crashed, NAME)
-    assert len(list(aside.glob("*/raft.db"))) == 1
+    assert len(list(temporary.glob("*/raft.db"))) == 1
     LogStore.open(crashed, NAME)
-    assert list(aside.iterdir()) == []
+    assert list(temporary.iterdir()) == []
 
 
 def test_a_kill_loses_nothing(crashed: Path) -> None:
@@ -111,15 +116,14 @@ def test_a_kill_loses_nothing(crashed: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [os.truncate, scribble])
-@pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_truncated_wal_is_amnesia_and_evidence_is_kept(
-    crashed: Path, share: float, damage: Callable[[Path, int], None]
+@pytest.mark.parametrize("fraction", [0.1, 0.5, 0.9])
+def test_truncated_or_corrupt_wal_is_amnesia_and_evidence_is_kept(
+    crashed: Path, fraction: float, damage: Callable[[Path, int], None]
 ) -> None:
-    """So is one with a byte that has changed."""
     wal = crashed / "raft.db-wal"
-    damage(wal, int(wal.stat().st_size * share))
+    damage(wal, int(wal.stat().st_size * fraction))
     damaged = wal.read_bytes()
-    forgotten(crashed)
+    open_with_amnesia(crashed)
     assert (crashed / "raft.db-wal.damaged-1").read_bytes() == damaged
 
 
@@ -146,13 +150,13 @@ def test_garbage_after_the_acked_index_is_harmless(crashed: Path) -> None:
     assert not list(crashed.glob("*.damaged-*"))
 
 
-def test_a_wal_whose_header_is_wrong_is_refused(crashed: Path) -> None:
+def test_corrupt_wal_header_is_refused(crashed: Path) -> None:
     wal = crashed / "raft.db-wal"
     scribble(wal, 0, 32)
     assert read_header(wal).header is WalHeader.DAMAGED
-    refused(crashed, "raft.db-wal is damaged")
+    assert_refused(crashed, "raft.db-wal is damaged")
     wal.write_bytes(bytes(wal.stat().st_size))
-    refused(crashed, "raft.db-wal is damaged")
+    assert_refused(crashed, "raft.db-wal is damaged")
 
 
 def test_wrong_wal_header_without_loss_is_accepted(stopped: Path) -> None:
@@ -163,7 +167,7 @@ def test_wrong_wal_header_without_loss_is_accepted(stopped: Path) -> None:
 
 def test_a_deleted_wal_is_amnesia(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
-    last, _ = forgotten(crashed)
+    last, _ = open_with_amnesia(crashed)
     assert last == 0
 
 
@@ -182,14 +186,14 @@ def test_wal_reader_agrees_with_sqlite_at_every_truncation_point(crashed: Path, 
         assert max(0, ours.end - 32) // (24 + 4096) == frames
 
 
-# --- Refilling what was forgotten -------------------------------------------------------------------------------------
+# --- Catching up after amnesia ---
 
 
 def test_acked_index_outlives_restarts_until_it_is_recovered(crashed: Path) -> None:
     wal = crashed / "raft.db-wal"
     os.truncate(wal, wal.stat().st_size // 2)
-    last, store = forgotten(crashed)
-    store.write([append(1, last - 1, ["new"], term=1)])  # a leader's other history, also below the end
+    last, store = open_with_amnesia(crashed)
+    store.write([append(1, last - 1, ["new"], term=1)])  # A leader overwrites the last entries too.
     store = reopen(store, crashed)
     assert (store.recover().promised, store.last) == (COUNT, last - 1)
     store.write([append(2, last, ["new"] * (COUNT - last), term=1)])
@@ -201,9 +205,9 @@ def test_acked_index_outlives_restarts_until_it_is_recovered(crashed: Path) -> N
 
 
 def test_acked_index_is_cleared_by_an_entry_of_a_later_term(crashed: Path) -> None:
-    """Its leader was elected without this server: see `Replica.owes`."""
+    """That term's leader was elected without this server."""
     (crashed / "raft.db-wal").unlink()
-    _, store = forgotten(crashed)
+    _, store = open_with_amnesia(crashed)
     store.write([append(1, 1, ["old"], term=1)])
     assert store._high_water.mark.refilling
     store.write([append(2, 2, ["new"], term=2)])
@@ -213,7 +217,7 @@ def test_acked_index_is_cleared_by_an_entry_of_a_later_term(crashed: Path) -> No
 
 def test_kill_between_resync_and_recording_it_is_not_new_amnesia(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
-    _, store = forgotten(crashed)
+    _, store = open_with_amnesia(crashed)
 
     with crash_at(LogStore, "_raise_mark"):
         store.write([append(1, 1, ["other"] * (COUNT + 2), term=2)])
@@ -223,7 +227,7 @@ def test_kill_between_resync_and_recording_it_is_not_new_amnesia(crashed: Path) 
 
 def test_installed_snapshot_completes_the_resync_only_if_it_reaches_the_acked_index(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
-    _, store = forgotten(crashed)
+    _, store = open_with_amnesia(crashed)
     store.install(Base(COUNT - 1, 1, 77))
     store = reopen(store, crashed)
     assert store.recover().promised == COUNT
@@ -236,8 +240,8 @@ def test_installed_snapshot_completes_the_resync_only_if_it_reaches_the_acked_in
     assert not mark.refilling
 
 
-def test_a_log_of_an_older_time_is_amnesia_although_it_is_longer(tmp_path: Path) -> None:
-    """A database put back from before a replacement: complete in itself, but not what was acknowledged last."""
+def test_rolled_back_log_is_amnesia_even_if_it_is_longer(tmp_path: Path) -> None:
+    """The old database is consistent, but lacks the entries that replaced its suffix."""
     directory = tmp_path / "data"
     filled(directory, 10).close()
     old = (directory / "raft.db").read_bytes()
@@ -257,7 +261,7 @@ def test_a_log_of_an_older_time_is_amnesia_although_it_is_longer(tmp_path: Path)
 
 
 @pytest.mark.parametrize("state", [HardState(9, CANDIDATE), HardState(9), HardState(1, CANDIDATE)])
-def test_a_forgotten_term_and_vote_come_from_the_mark(stopped: Path, state: HardState) -> None:
+def test_lost_term_and_vote_are_recovered_from_the_mark(stopped: Path, state: HardState) -> None:
     old = (stopped / "raft.db").read_bytes()
     store = LogStore.open(stopped, NAME)
     store.write([LogWrite(1, state, None)])
@@ -278,14 +282,13 @@ def test_two_different_votes_in_one_term_are_refused(stopped: Path) -> None:
     high_water = HighWater(stopped / "high_water")
     high_water.write(msgspec.structs.replace(mark, vote=ServerId("s3#" + "1" * 32)))
     high_water.close()
-    refused(stopped, "vote for s2")
+    assert_refused(stopped, "vote for s2")
 
 
 # --- raft.db ----------------------------------------------------------------------------------------------------------
 
 
 def test_flips_in_the_database_are_refused_or_change_nothing(stopped: Path, tmp_path: Path) -> None:
-    """Single flipped bytes all over the file: either opening refuses, or what is read is what was written."""
     rng = random.Random(3)
     size = (stopped / "raft.db").stat().st_size
     outcomes = {"refused": 0, "forgotten": 0, "harmless": 0}
@@ -310,8 +313,8 @@ def test_flips_in_the_database_are_refused_or_change_nothing(stopped: Path, tmp_
     assert outcomes["refused"] > 50, outcomes
 
 
-def test_a_list_of_free_pages_that_names_a_live_one_is_refused(stopped: Path) -> None:
-    """Nothing reads wrong yet, but the next writes would go over live entries."""
+def test_free_list_with_a_live_page_is_refused(stopped: Path) -> None:
+    """Reads are still correct, but the next writes would overwrite live entries."""
     store = LogStore.open(stopped, NAME)
     store.recover()
     store.compact(Base(30))
@@ -321,12 +324,12 @@ def test_a_list_of_free_pages_that_names_a_live_one_is_refused(stopped: Path) ->
     with (stopped / "raft.db").open("r+b") as file:
         file.seek(32)
         file.write((2).to_bytes(4, "big"))
-    refused(stopped, "raft.db is damaged")
+    assert_refused(stopped, "raft.db is damaged")
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_damage_in_a_wal_that_is_already_checkpointed_mixes_nothing(tmp_path: Path, seed: int) -> None:
-    """SQLite then replays an old beginning of the WAL over newer pages; what comes of it must not pass for a log."""
+def test_damaged_checkpointed_wal_yields_no_mixed_log(tmp_path: Path, seed: int) -> None:
+    """SQLite replays the WAL's valid prefix over newer pages, and the result must not be accepted."""
     rng = random.Random(seed)
     store = filled(tmp_path / "data", 30)
     for index in range(20, 31):
@@ -349,16 +352,16 @@ def test_damage_in_a_wal_that_is_already_checkpointed_mixes_nothing(tmp_path: Pa
         assert contents(store)[-len(wanted) :] == wanted
 
 
-def test_what_is_read_was_synced_before(crashed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_synced_before_they_are_read(crashed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A kill leaves commits that no fsync has covered; the next start must not report them as durable."""
     synced, before_reading = set[str](), set[str]()
 
-    def look(directory: Path, used: bool, tail_bytes: int) -> object:
+    def record_and_examine(directory: Path, used: bool, tail_bytes: int) -> object:
         before_reading.update(synced)
         return examine(directory, used, tail_bytes)
 
     monkeypatch.setattr("coordd.storage.files.sync_file", lambda _, path, data_only: synced.add(path.name))
-    monkeypatch.setattr("coordd.storage.opening.examine", look)
+    monkeypatch.setattr("coordd.storage.opening.examine", record_and_examine)
     LogStore.open(crashed, NAME)
     assert before_reading >= {"raft.db-wal", "raft.db"}
 
@@ -387,7 +390,7 @@ def test_a_changed_row_is_refused(stopped: Path, change: str) -> None:
     with closing(sqlite3.connect(stopped / "raft.db")) as connection:
         connection.execute(change)
         connection.commit()
-    refused(
+    assert_refused(
         stopped,
         "raft.db is damaged.*entry 7 is missing"
         if change == "DELETE FROM entries WHERE idx = 7"
@@ -396,11 +399,11 @@ def test_a_changed_row_is_refused(stopped: Path, change: str) -> None:
 
 
 def _delete(name: str) -> Callable[[Path], object]:
-    return lambda folder: (folder / name).unlink()
+    return lambda data_dir: (data_dir / name).unlink()
 
 
 def _empty(name: str) -> Callable[[Path], object]:
-    return lambda folder: (folder / name).write_bytes(b"")
+    return lambda data_dir: (data_dir / name).write_bytes(b"")
 
 
 @pytest.mark.parametrize(
@@ -410,13 +413,13 @@ def _empty(name: str) -> Callable[[Path], object]:
         (_empty("raft.db"), "raft.db is empty, but high_water promises 40 entries"),
         (_delete("high_water"), "high_water is missing or damaged"),
         (_empty("high_water"), "high_water is missing or damaged"),
-        (lambda folder: (folder / "high_water").write_bytes(b"\xff" * 4608), "high_water is missing or damaged"),
+        (lambda data_dir: (data_dir / "high_water").write_bytes(b"\xff" * 4608), "high_water is missing or damaged"),
         (_delete("identity.json"), "identity.json is missing"),
         (_empty("identity.json"), "identity.json is damaged"),
-        (lambda folder: scribble(folder / "raft.db", 0, 16), "raft.db is damaged"),
-        (lambda folder: scribble(folder / "raft.db", 16, 2), "raft.db is damaged"),
-        (lambda folder: (folder / "raft.db").write_bytes(b"x" * 20), "raft.db is damaged"),
-        (lambda folder: (folder / "raft.db-journal").write_bytes(b"x"), "raft.db-journal should not exist"),
+        (lambda data_dir: scribble(data_dir / "raft.db", 0, 16), "raft.db is damaged"),
+        (lambda data_dir: scribble(data_dir / "raft.db", 16, 2), "raft.db is damaged"),
+        (lambda data_dir: (data_dir / "raft.db").write_bytes(b"x" * 20), "raft.db is damaged"),
+        (lambda data_dir: (data_dir / "raft.db-journal").write_bytes(b"x"), "raft.db-journal should not exist"),
     ],
 )
 @pytest.mark.parametrize("state", ["crashed", "stopped"])
@@ -425,19 +428,19 @@ def test_missing_and_foreign_files_are_refused(
 ) -> None:
     directory: Path = request.getfixturevalue(state)
     change(directory)
-    refused(directory, text)
+    assert_refused(directory, text)
 
 
-def test_both_databases_gone_is_refused_as_long_as_there_is_an_identity(stopped: Path) -> None:
+def test_identity_without_log_and_mark_is_refused(stopped: Path) -> None:
     (stopped / "raft.db").unlink()
     (stopped / "high_water").unlink()
-    refused(stopped, "raft.db is missing")
+    assert_refused(stopped, "raft.db is missing")
 
 
 def test_refused_data_dir_keeps_no_new_lock_file(stopped: Path) -> None:
     (stopped / "lock").unlink()
     (stopped / "raft.db").write_bytes(b"")
-    refused(stopped, "raft.db is empty")
+    assert_refused(stopped, "raft.db is empty")
 
 
 def test_a_newer_format_is_refused(stopped: Path) -> None:
@@ -464,8 +467,8 @@ def test_a_newer_format_is_refused(stopped: Path) -> None:
         "UPDATE entries SET term = -1 WHERE idx = 5",
     ],
 )
-def test_an_entry_that_rots_while_running_is_not_sent(tmp_path: Path, rot: str) -> None:
-    """Nor is the term of the entry before, which goes with what is sent."""
+def test_entry_corrupted_at_run_time_is_not_sent(tmp_path: Path, rot: str) -> None:
+    """This includes the previous entry, whose term is sent along."""
     store = filled(tmp_path / "data", 5, per_write=5)
     store._connection.execute(rot)
     with pytest.raises(DamagedError, match=r"entry . (does not match its checksum|is missing)"):
@@ -474,7 +477,7 @@ def test_an_entry_that_rots_while_running_is_not_sent(tmp_path: Path, rot: str) 
 
 
 @pytest.mark.parametrize("index", [2, 3])
-def test_a_chain_that_rots_while_running_vouches_for_no_snapshot(tmp_path: Path, index: int) -> None:
+def test_checksum_chain_corrupted_at_run_time_validates_no_snapshot(tmp_path: Path, index: int) -> None:
     store = filled(tmp_path / "data", 5, per_write=5)
     store._connection.execute("UPDATE entries SET chain = chain + 1 WHERE idx = ?", (index,))
     with pytest.raises(DamagedError, match="entry 3"):
@@ -483,7 +486,7 @@ def test_a_chain_that_rots_while_running_vouches_for_no_snapshot(tmp_path: Path,
 
 
 def test_the_mark_is_lowered_before_entries_are_replaced(tmp_path: Path) -> None:
-    """Replaced and killed before the mark rises again: the shorter log is what was promised, not amnesia."""
+    """After a kill before the mark rises again, the shorter log must not count as amnesia."""
     store = filled(tmp_path / "data", 10)
 
     with crash_at(LogStore, "_raise_mark"):
@@ -505,8 +508,7 @@ def test_a_kill_after_lowering_the_mark_keeps_the_old_log(tmp_path: Path) -> Non
     assert (recovered.tail.last, recovered.promised) == (10, 3)
 
 
-def test_nothing_is_acknowledged_before_the_mark_has_it(tmp_path: Path) -> None:
-    """After each write has returned, a copy of the database alone from before it is noticed."""
+def test_write_returns_only_after_the_mark_is_raised(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 3)
     before = copy_of(tmp_path / "data")
     store.write([append(4, 4, ["acknowledged"])])
@@ -515,7 +517,7 @@ def test_nothing_is_acknowledged_before_the_mark_has_it(tmp_path: Path) -> None:
     assert (recovered.promised, recovered.tail.last) == (4, 3)
 
 
-def test_an_install_killed_before_the_mark_rises_is_whole(tmp_path: Path) -> None:
+def test_install_killed_before_the_mark_rises_is_complete(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 10)
 
     for base in (Base(10, 5, 99), Base(7, 5, 98), Base(7, 5, 97), Base(30, 6, 96)):
@@ -532,7 +534,7 @@ def test_an_install_killed_before_the_mark_rises_is_whole(tmp_path: Path) -> Non
 # --- high_water -------------------------------------------------------------------------------------------------------
 
 
-def test_a_torn_slot_leaves_the_other_one(tmp_path: Path) -> None:
+def test_torn_slot_falls_back_to_the_other_slot(tmp_path: Path) -> None:
     path = tmp_path / "high_water"
     HighWater.create(path, Mark(last=1))
     for last in range(2, 6):
@@ -547,23 +549,23 @@ def test_a_torn_slot_leaves_the_other_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("offset", [0, 10, 30, 50, 200, 511])
-def test_every_byte_of_a_slot_counts(tmp_path: Path, offset: int) -> None:
+def test_corruption_anywhere_in_a_slot_is_detected(tmp_path: Path, offset: int) -> None:
     path = tmp_path / "high_water"
     HighWater.create(path, Mark(last=1))
     scribble(path, offset)
     assert read_mark(path) is None
 
 
-# --- Entries of a newer term that had been replaced by older ones -----------------------------------------------------
+# --- Entries of a newer term that were replaced by older ones ---
 
 
 def of_term(first: int, strings: list[str], term: int, now: int) -> LogWrite:
-    """Entries of `term`, stored in term `now`."""
+    """Return a write of entries of `term`, stored in the term `now`."""
     return LogWrite(9, HardState(now), append(1, first, strings, term).slice)
 
 
-def replaced_in_vain(tmp_path: Path, last: int) -> Path:
-    """In term 4 the entries 4 to `last` of term 2 took the place of 4-6 of term 3; the WAL has lost that transaction."""
+def with_lost_replacement(tmp_path: Path, last: int) -> Path:
+    """Replace entries 4 to 6 of term 3 by entries 4 to `last` of term 2, and lose that write from the WAL."""
     store = filled(tmp_path / "data", 3)
     store.write([of_term(4, ["x", "y", "z"], 3, 3)])
     end = read_frames(tmp_path / "data" / "raft.db-wal").end
@@ -575,8 +577,8 @@ def replaced_in_vain(tmp_path: Path, last: int) -> Path:
 
 
 @pytest.mark.parametrize("last", [5, 9])
-def test_a_log_that_lost_what_had_replaced_newer_entries_knows_that_it_forgot(tmp_path: Path, last: int) -> None:
-    directory = replaced_in_vain(tmp_path, last)
+def test_lost_replacement_of_newer_entries_is_amnesia(tmp_path: Path, last: int) -> None:
+    directory = with_lost_replacement(tmp_path, last)
     for _ in range(2):
         store = LogStore.open(directory, NAME)
         assert store.recover().forgot
@@ -584,8 +586,8 @@ def test_a_log_that_lost_what_had_replaced_newer_entries_knows_that_it_forgot(tm
 
 
 @pytest.mark.parametrize("last", [6, 20])
-def test_a_snapshot_of_older_terms_leaves_nothing_owing(tmp_path: Path, last: int) -> None:
-    """Killed after it was installed, before the mark said so."""
+def test_snapshot_of_an_older_term_is_not_amnesia(tmp_path: Path, last: int) -> None:
+    """The server is killed after the install, before the mark records it."""
     store = filled(tmp_path / "data", 3)
     store.write([of_term(4, ["x", "y", "z"], 3, 3)])
 

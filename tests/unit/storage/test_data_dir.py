@@ -1,4 +1,4 @@
-"""The data folder: whose it is, who may use it, and that it never changes hands in silence."""
+"""The data directory: its permissions, its lock, and the identity of its server."""
 
 import itertools
 import json
@@ -59,7 +59,7 @@ def test_data_dir_is_made_private_unless_it_has_other_files(tmp_path: Path) -> N
     assert home.stat().st_mode & 0o777 == 0o755
 
 
-def test_the_identity_stays_and_starts_are_counted(tmp_path: Path) -> None:
+def test_incarnation_is_stable_and_boot_number_rises(tmp_path: Path) -> None:
     first = LogStore.open(tmp_path / "data", NAME)
     first.close()
     second = LogStore.open(tmp_path / "data", NAME)
@@ -71,13 +71,11 @@ def test_the_identity_stays_and_starts_are_counted(tmp_path: Path) -> None:
     assert other.identity.incarnation != first.identity.incarnation
 
 
-def test_starts_are_counted_even_if_the_identity_file_is_an_old_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_boot_number_rises_despite_an_old_identity_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = tmp_path / "data"
     LogStore.open(directory, NAME).close()
     old = (directory / "identity.json").read_bytes()
-    monkeypatch.setattr(time, "time", lambda: 0.0)  # a clock that was set back is of no use
+    monkeypatch.setattr(time, "time", lambda: 0.0)  # The clock was set back, so it cannot supply the number.
     for _ in range(3):
         LogStore.open(directory, NAME).close()
     (directory / "identity.json").write_bytes(old)
@@ -85,7 +83,7 @@ def test_starts_are_counted_even_if_the_identity_file_is_an_old_one(
     assert store.identity.boot == 5
 
 
-def test_rolled_back_data_dir_reuses_no_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rolled_back_data_dir_reuses_no_boot_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(1_800_000_000.0)
     monkeypatch.setattr(time, "time", lambda: next(clock))
     LogStore.open(tmp_path / "before", NAME).close()
@@ -115,8 +113,7 @@ def test_data_dir_of_another_server_or_cluster_is_refused(tmp_path: Path) -> Non
     assert json.loads((directory / "identity.json").read_text())["name"] == NAME
 
 
-def test_interrupted_start_is_repeated(tmp_path: Path) -> None:
-    """The files of a first start appear in an order that lets every beginning of it be completed."""
+def test_interrupted_first_start_is_completed(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     LogStore.open(directory, NAME).close()
     (directory / "identity.json").unlink()
@@ -170,15 +167,15 @@ def test_missing_permission_is_reported(tmp_path: Path) -> None:
         if path.stat().st_uid == 0 and path.name != "tmp":
             path.chmod(path.stat().st_mode | 0o055)
     before = fingerprint(directory)
-    asked = [sys.executable, "-c", OPEN_AS_NOBODY, str(directory)]
-    answer = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False)
+    command = [sys.executable, "-c", OPEN_AS_NOBODY, str(directory)]
+    answer = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert str(directory) in answer.stdout, answer
     assert "user id 65534" in answer.stdout
     assert fingerprint(directory) == before
 
 
-def test_every_bit_of_the_identity_counts(tmp_path: Path) -> None:
-    """One that flips never gives another identity; a few, in the JSON's spaces, change nothing."""
+def test_bit_flip_never_yields_another_identity(tmp_path: Path) -> None:
+    """A few flips in the JSON's whitespace are harmless."""
     store = filled(tmp_path / "data", 1)
     store.join("c" * 32)
     store.close()

@@ -1,4 +1,4 @@
-"""A disk without space: nothing is half done, and everything goes on by itself once there is some."""
+"""The log on a full disk: no write is half done, and writing resumes once there is space."""
 
 import errno
 import os
@@ -24,9 +24,9 @@ from tests.unit.storage.support import CANDIDATE, NAME, append, contents, copy_o
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Path]:
-    """A file system of one MiB."""
-    with small_disk(tmp_path / "small", 1) as place:
-        yield place
+    """Yield a file system of one MiB."""
+    with small_disk(tmp_path / "small", 1) as mount:
+        yield mount
 
 
 def test_a_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
@@ -46,14 +46,14 @@ def test_a_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
     assert recovered.hard_state == HardState(2, CANDIDATE)
 
 
-def test_no_space_for_the_index_of_a_write_ahead_log_is_a_full_disk_too() -> None:
+def test_no_space_for_the_wal_index_is_a_full_disk() -> None:
     error = sqlite3.OperationalError("disk I/O error")
     error.sqlite_errorname = "SQLITE_IOERR_SHMSIZE"
     with pytest.raises(DiskFullError, match="no space left for log"), storing(Path("log")):
         raise error
 
 
-def write_without_end(store: LogStore) -> None:
+def write_until_full(store: LogStore) -> None:
     for index in range(store.last + 1, 10_000):
         store.write([append(index, index, [f"e{index}"], size=3000)])
         if store.upkeep_due:
@@ -61,12 +61,12 @@ def write_without_end(store: LogStore) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
+def test_log_survives_a_full_disk_and_a_restart_on_it(small: Path) -> None:
     directory = small / "data"
     store = filled(directory, 20, size=3000)
     ballast = fill(small)
     with pytest.raises(DiskFullError, match=str(directory)):
-        write_without_end(store)
+        write_until_full(store)
     index = store.last + 1
     assert len(contents(store)) == store.last
     store = reopen(store, directory)
@@ -84,13 +84,13 @@ def test_a_full_disk_is_survived_and_restarted_on(small: Path) -> None:
 
 @pytest.mark.needs("mounts")
 def test_log_that_filled_its_disk_frees_the_space_when_compacted(tmp_path: Path) -> None:
-    """Others on the disk need it: the state, and the reserve."""
+    """The state file and the reserve need that space."""
     with small_disk(tmp_path / "small", 16) as small:
         reserve = Reserve(small, 2 << 20)
         reserve.renew(1.0)
         store = LogStore.open(small / "data", NAME, wal_limit=1 << 20)
         with pytest.raises(DiskFullError):
-            write_without_end(store)
+            write_until_full(store)
         reserve.give_up()
         last = store.last
         store.set_base(Base(last - 10))
@@ -103,23 +103,23 @@ def test_log_that_filled_its_disk_frees_the_space_when_compacted(tmp_path: Path)
         assert again.recover().tail.last == last
 
 
-def test_a_log_is_not_used_before_its_identity_has_found_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Later starts took it for one whose identity was lost, and refused the folder for ever."""
+def test_log_is_not_used_until_its_identity_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Later starts once took such a log for one with a lost identity, and refused it permanently."""
     full = Mock(side_effect=DiskFullError("no space"))
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_durably", full)
         with pytest.raises(DiskFullError):
             LogStore.open(tmp_path / "data", NAME)
-    directory = copy_of(tmp_path / "data")  # as the process, which ends, leaves it
+    directory = copy_of(tmp_path / "data")  # The process exits here.
     filled(directory, 3).close()
-    with monkeypatch.context() as patch:  # of a later start it only tells the number, which the mark has too
+    with monkeypatch.context() as patch:  # A later start only updates the boot number, which the mark also has.
         patch.setattr(identity, "write_durably", full)
         store = LogStore.open(directory, NAME)
     assert store.last == 3
     assert reopen(store, directory).identity.boot > store.identity.boot > 1
 
 
-def test_evidence_takes_no_space_when_there_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_wal_is_not_kept_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 10, size=3000)
     directory = copy_of(tmp_path / "data")
     store.close()
@@ -146,8 +146,8 @@ def test_no_space_for_a_new_data_dir_is_reported(small: Path) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_a_start_on_a_full_disk_is_made_in_the_reserves_space(tmp_path: Path) -> None:
-    """A snapshot had taken the place of the log; its commit index is still to be stored."""
+def test_start_on_a_full_disk_uses_the_reserve(tmp_path: Path) -> None:
+    """After a snapshot install, the start must still store the commit index."""
     with small_disk(tmp_path / "small", 16) as small:
         reserve = Reserve(small, 1 << 20)
         reserve.renew(1.0)
@@ -161,8 +161,8 @@ def test_a_start_on_a_full_disk_is_made_in_the_reserves_space(tmp_path: Path) ->
 
 
 @pytest.mark.needs("mounts")
-def test_compaction_takes_no_space_from_others(tmp_path: Path) -> None:
-    """On a disk with 5 MiB left, of a log that has 24 MiB a third is cut."""
+def test_compaction_needs_little_free_space(tmp_path: Path) -> None:
+    """A third of a 24 MiB log is compacted with 5 MiB free."""
     with small_disk(tmp_path / "small", 32) as small:
         reserve = Reserve(small, 4 << 20)
         reserve.renew(1.0)
@@ -175,18 +175,18 @@ def test_compaction_takes_no_space_from_others(tmp_path: Path) -> None:
                 store.upkeep()
         store.set_base(Base(store.last // 3))
         while store.upkeep_due:
-            with suppress(DiskFullError):  # as the writer's thread does
+            with suppress(DiskFullError):  # The writer thread does the same.
                 store.upkeep()
         assert free(small) > 4 << 20
-        reserve.give_up()  # as the state does, when it meets the full disk
+        reserve.give_up()  # The state machine does this on a full disk.
         reserve.renew(3.0)
-        assert reserve.whole, "no write is taken until it is"
+        assert reserve.whole, "writes are refused until the reserve is restored"
         store.close()
 
 
-def test_wal_frees_its_space_where_a_copy_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wal_is_truncated_if_a_vacuum_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "some.db"
-    monkeypatch.setattr(vacuum, "is_due", lambda connection, folder: False)
+    monkeypatch.setattr(vacuum, "is_due", lambda connection, directory: False)
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("CREATE TABLE t AS SELECT zeroblob(100000) AS b")
@@ -198,8 +198,8 @@ def test_wal_frees_its_space_where_a_copy_does_not_fit(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_the_end_of_a_database_is_dropped_within_its_log(tmp_path: Path, first: bool) -> None:
-    """Its file then need not grow by that much. An end that is in use is left alone until more is deleted."""
+def test_free_pages_at_the_end_are_dropped_within_the_wal(tmp_path: Path, first: bool) -> None:
+    """The file then need not grow by those pages. An end that is in use stays until more is deleted."""
     path, wal = tmp_path / "some.db", tmp_path / "some.db-wal"
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
@@ -223,8 +223,8 @@ def test_the_end_of_a_database_is_dropped_within_its_log(tmp_path: Path, first: 
 
 
 @pytest.mark.needs("mounts")
-def test_checkpoint_without_space_takes_none(tmp_path: Path) -> None:
-    """An attempt would take all that is left, and the next start would find nothing."""
+def test_checkpoint_that_cannot_fit_is_not_attempted(tmp_path: Path) -> None:
+    """An attempt would use up the remaining space, which the next start needs."""
     with small_disk(tmp_path / "small", 16) as small:
         store = filled(small / "data", 1000, size=3000)
         ballast = fill(small)

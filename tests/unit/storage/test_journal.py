@@ -1,4 +1,4 @@
-"""The journal in front of raft.db: the power may go at any write, and no single damaged place loses or hides anything."""
+"""The journal in front of raft.db survives a power loss at any write, and any single damaged block."""
 
 import errno
 import os
@@ -41,15 +41,15 @@ MARK = "high_water"
 
 
 def journaled(directory: Path, count: int = 0, stored: int = 0, full_bytes: int = COPY_BYTES) -> JournaledLog:
-    """A log whose entries "e1", "e2", … are in raft.db up to `stored`, and behind that in the journal alone."""
+    """Return a log with `count` entries, of which `stored` are in raft.db and the rest only in the journal."""
     log = JournaledLog(filled(directory, stored), full_bytes)
-    tend(log)
+    run_upkeep(log)
     for index in range(stored + 1, count + 1):
         log.write([append(index, index, [f"e{index}"])])
     return log
 
 
-def tend(log: JournaledLog) -> None:
+def run_upkeep(log: JournaledLog) -> None:
     while log.upkeep_due:
         log.upkeep()
 
@@ -60,26 +60,26 @@ def expected(count: int) -> list[bytes]:
 
 @pytest.fixture
 def killed(tmp_path: Path) -> Path:
-    """The folder of a server that was killed with three entries in raft.db and five in the journal."""
+    """Return the data directory of a server that was killed with three entries in raft.db and five in the journal."""
     log = journaled(tmp_path / "data", 8, stored=3)
     copied = copy_of(tmp_path / "data")
     log.close()
     return copied
 
 
-def whole(directory: Path, count: int = 8) -> None:
+def assert_complete(directory: Path, count: int = 8) -> None:
     store = LogStore.open(directory, NAME)
     recovered = store.recover()
     assert contents(store) == expected(count)
     assert recovered.promised == count
-    assert not recovered.forgot
+    assert not recovered.assert_amnesia
     store.close()
 
 
-def forgot(directory: Path, last: int, promised: int = 8) -> None:
+def assert_amnesia(directory: Path, last: int, promised: int = 8) -> None:
     store = LogStore.open(directory, NAME)
     recovered = store.recover()
-    assert recovered.forgot
+    assert recovered.assert_amnesia
     assert (recovered.promised, contents(store)) == (promised, expected(last))
     store.close()
 
@@ -88,17 +88,15 @@ def forgot(directory: Path, last: int, promised: int = 8) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have no such advice")
-def test_the_file_is_dropped_from_the_cache_whenever_it_is_opened(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_journal_is_dropped_from_the_page_cache_on_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     dropped = []
     monkeypatch.setattr(os, "posix_fadvise", lambda descriptor, *advice: dropped.append(advice))
-    for _ in range(2):  # a new file, and one that is there
+    for _ in range(2):  # First a new file, then an existing one.
         Journal(tmp_path / JOURNAL).close()
     assert dropped == [(0, 0, os.POSIX_FADV_DONTNEED)] * 2
 
 
-def test_a_group_costs_one_sync_and_is_there_after_a_kill(tmp_path: Path) -> None:
+def test_group_commit_costs_one_sync_and_survives_a_kill(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 2, stored=1)
     before = log.fdatasyncs
     log.write([append(index, index, [f"e{index}"], vote=CANDIDATE) for index in range(3, 9)])
@@ -111,7 +109,7 @@ def test_a_group_costs_one_sync_and_is_there_after_a_kill(tmp_path: Path) -> Non
     assert recovered.hard_state == HardState(7, CANDIDATE)
 
 
-def test_what_only_the_journal_has_can_be_read(tmp_path: Path) -> None:
+def test_entries_only_in_the_journal_can_be_read(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 4, stored=2)
     log.write([append(5, 4, ["x", "y"], term=2)])
     assert log.read(1, 1 << 20) == (0, LogSlice(1, expected(2), ((1, 1),)))
@@ -149,21 +147,21 @@ def test_full_journal_wraps_around(tmp_path: Path) -> None:
         log.write([append(index, index, [f"e{index}"])])
     assert log._store.last >= COPY_BYTES // BLOCK
     directory = copy_of(tmp_path / "data")
-    whole(directory, log.last)
+    assert_complete(directory, log.last)
 
 
 def test_the_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
-    """One piece of upkeep comes after each write while others wait."""
+    """Under load, one step of upkeep runs after each write."""
     log = JournaledLog(filled(tmp_path / "data", 0, wal_limit=COPY_BYTES))
-    tend(log)
+    run_upkeep(log)
     for index in range(1, 31):
         log.write([append(index, index, ["large"], size=COPY_BYTES * 2 // 3)])
         log.upkeep()
     assert (tmp_path / "data" / "raft.db-wal").stat().st_size < 5 * COPY_BYTES
 
 
-def test_a_record_replaces_nothing_that_raft_db_has(tmp_path: Path) -> None:
-    """Not even what had to go there to make room for it."""
+def test_journal_record_never_replaces_entries_of_raft_db(tmp_path: Path) -> None:
+    """This includes entries that were just flushed to make room for the record."""
     log = journaled(tmp_path / "data", 4, stored=3)
     log.write([append(5, 5, ["big"], size=COPY_BYTES // 2)])
     log.write([append(6, 4, ["x"], term=2, size=COPY_BYTES // 2)])
@@ -172,22 +170,23 @@ def test_a_record_replaces_nothing_that_raft_db_has(tmp_path: Path) -> None:
     assert contents(LogStore.open(directory, NAME)) == [*expected(3), entry("x", COPY_BYTES // 2)]
 
 
-def test_a_disk_with_little_left_has_no_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nearly_full_disk_gets_no_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journaled_log, "_SCARCE", 1 << 60)
     log = journaled(tmp_path / "data", 3)
     assert not (tmp_path / "data" / JOURNAL).exists()
     assert not log.upkeep_due
     monkeypatch.undo()
     log.set_base(Base(2))
-    tend(log)
+    run_upkeep(log)
     assert (tmp_path / "data" / JOURNAL).exists()
     log.close()
     assert LogStore.open(tmp_path / "data", NAME).recover().tail.last == 3
 
 
 @pytest.mark.parametrize("name", ["high_water", JOURNAL, "raft.db", "raft.db-wal"])
-def test_log_reader_misses_no_entry_that_moves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Into raft.db, after that file was copied."""
+def test_log_reader_misses_no_entry_that_is_flushed_while_it_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     log = journaled(tmp_path / "data", 8, stored=3)
     copy = shutil.copyfile
 
@@ -198,16 +197,16 @@ def test_log_reader_misses_no_entry_that_moves(tmp_path: Path, monkeypatch: pyte
             log.write([append(log.last + 1, log.last + 1, ["new"])])
 
     monkeypatch.setattr(shutil, "copyfile", copyfile)
-    with open_log(tmp_path / "data") as found:
-        rows, _ = found.query("SELECT max(idx) AS last FROM log", seconds=10, rows=1)
+    with open_log(tmp_path / "data") as reader:
+        rows, _ = reader.query("SELECT max(idx) AS last FROM log", seconds=10, rows=1)
     assert rows[0]["last"] >= 8
 
 
-# --- The power goes at any write --------------------------------------------------------------------------------------
+# --- Power loss ---
 
 
 class State(NamedTuple):
-    """What a log amounts to."""
+    """The logical content of a log."""
 
     base: int
     entries: tuple[bytes, ...]
@@ -215,24 +214,27 @@ class State(NamedTuple):
     vote: ServerId | None
 
 
-class Cuts:
-    """Takes a copy of the folder wherever the power could go: at each write of journal and mark, before and after, and of what was
-    written since the last sync any part may be missing. SQLite's own writes are as they are by then, or its WAL is cut."""
+class PowerCuts:
+    """Copies the data directory at every point where the power could fail.
+
+    These points are before and after each write of the journal or the mark, where any part of the unsynced data may
+    be missing. SQLite's own writes are complete, or its WAL is truncated.
+    """
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory = directory
         self.allowed: tuple[State, ...] = ()
-        self.found: list[tuple[Path, tuple[State, ...]]] = []
+        self.copies: list[tuple[Path, tuple[State, ...]]] = []
         self._rng = random.Random(1)
         self._pending: list[tuple[str, int, bytes, bytes]] = []
         self._wal = self._read("raft.db-wal")
         pwrite, fdatasync = os.pwrite, os.fdatasync
 
-        def write(descriptor: int, data: bytes, place: int) -> int:
+        def write(descriptor: int, data: bytes, offset: int) -> int:
             self.take()
             name = Path(os.readlink(f"/proc/self/fd/{descriptor}")).name
-            self._pending.append((name, place, os.pread(descriptor, len(data), place), data))
-            return pwrite(descriptor, data, place)
+            self._pending.append((name, offset, os.pread(descriptor, len(data), offset), data))
+            return pwrite(descriptor, data, offset)
 
         def sync(descriptor: int) -> None:
             self.take()
@@ -252,16 +254,16 @@ class Cuts:
         self._wal = wal
 
     def _keep(self, arrived: tuple[float, ...], wal: bytes) -> None:
-        copy = self.directory.with_name(f"cut{len(self.found)}")
+        copy = self.directory.with_name(f"cut{len(self.copies)}")
         shutil.copytree(self.directory, copy)
         if wal:
             (copy / "raft.db-wal").write_bytes(wal)
-        for (name, place, before, after), share in zip(self._pending, arrived, strict=True):
-            cut = int(share * len(after)) // 512 * 512
+        for (name, offset, before, after), fraction in zip(self._pending, arrived, strict=True):
+            cut = int(fraction * len(after)) // 512 * 512
             with (copy / name).open("r+b") as file:
-                file.seek(place)
+                file.seek(offset)
                 file.write(after[:cut] + before[cut:])
-        self.found.append((copy, self.allowed))
+        self.copies.append((copy, self.allowed))
 
     def _read(self, name: str) -> bytes:
         path = self.directory / name
@@ -269,7 +271,7 @@ class Cuts:
 
 
 def steps() -> Iterator[tuple[str, LogWrite | Base | None]]:
-    """What is done to a log that has entries 1 to 3 in raft.db and 4 in the journal; each ends with what was acknowledged."""
+    """Yield operations for a log that has entries 1 to 3 in raft.db and entry 4 in the journal."""
     yield "write", append(5, 5, ["a", "b"], term=2)
     yield "write", LogWrite(6, HardState(3, CANDIDATE), None)
     yield "write", append(7, 6, ["c", "d"], term=3, vote=CANDIDATE)
@@ -296,11 +298,11 @@ def after(state: State, step: LogWrite | Base | None, installed: bool) -> State:
     return State(state.base, entries, step.hard_state.term, step.hard_state.vote)
 
 
-def test_the_power_may_go_at_any_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_loss_at_any_write_loses_nothing_acked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = journaled(tmp_path / "data", 4, stored=3, full_bytes=1)
     state = State(0, tuple(expected(4)), 1, None)
     with monkeypatch.context() as patch:
-        cuts = Cuts(tmp_path / "data", patch)
+        cuts = PowerCuts(tmp_path / "data", patch)
         for name, step in steps():
             following = after(state, step, installed=name == "install")
             cuts.allowed = (state, following)
@@ -312,22 +314,22 @@ def test_the_power_may_go_at_any_write(tmp_path: Path, monkeypatch: pytest.Monke
                 case "install", Base():
                     log.install(step)
                 case "upkeep", _:
-                    tend(log)
+                    run_upkeep(log)
                 case _:
                     log.close()
             cuts.take()
             state = following
             cuts.allowed = (state,)
             cuts.take()
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # the copies need no care
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # The copies need not be durable.
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
-    assert len(cuts.found) > 150
-    for directory, allowed in cuts.found:
+    assert len(cuts.copies) > 150
+    for directory, allowed in cuts.copies:
         store = LogStore.open(directory, NAME)
         recovered = store.recover()
         hard = recovered.hard_state
         assert State(store.base.index, tuple(contents(store)), hard.term, hard.vote) in allowed, directory
-        assert not recovered.forgot, directory
+        assert not recovered.assert_amnesia, directory
         store.close()
         shutil.rmtree(directory)
 
@@ -335,75 +337,74 @@ def test_the_power_may_go_at_any_write(tmp_path: Path, monkeypatch: pytest.Monke
 # --- Damage -----------------------------------------------------------------------------------------------------------
 
 
-def test_no_damaged_place_of_journal_or_mark_loses_anything(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One block that was lost, or one bit, in each copy of each record and each slot."""
+def test_single_damaged_block_of_journal_or_mark_loses_nothing(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    places = [(JOURNAL, start + number * BLOCK) for start in (0, COPY_BYTES) for number in range(6)]
-    for name, place in [*places, (MARK, 0), (MARK, BLOCK)]:
+    offsets = [(JOURNAL, start + number * BLOCK) for start in (0, COPY_BYTES) for number in range(6)]
+    for name, offset in [*offsets, (MARK, 0), (MARK, BLOCK)]:
         for lost in (True, False):
             directory = killed.with_name("damaged")
             shutil.copytree(killed, directory)
             with (directory / name).open("r+b") as file:
-                file.seek(place)
+                file.seek(offset)
                 file.write(bytes(512 if name == MARK else BLOCK) if lost else b"")
             if not lost:
-                scribble(directory / name, place + 20)
-            whole(directory)
+                scribble(directory / name, offset + 20)
+            assert_complete(directory)
             shutil.rmtree(directory)
 
 
 def damage(directory: Path, *numbers: int) -> None:
-    """Both copies of these records."""
+    """Damage both copies of these records."""
     for number in numbers:
         for start in (0, COPY_BYTES):
             scribble(directory / JOURNAL, start + number * BLOCK + 30)
 
 
-def test_a_record_lost_twice_is_missed(killed: Path) -> None:
+def test_record_damaged_in_both_copies_is_amnesia(killed: Path) -> None:
     damage(killed, 2)
-    forgot(killed, last=5)
-    forgot(killed, last=5)  # its word outlives the start
+    assert_amnesia(killed, last=5)
+    assert_amnesia(killed, last=5)  # The acked index survives the restart.
 
 
-def test_the_first_records_lost_are_missed(killed: Path) -> None:
+def test_damaged_first_records_are_amnesia(killed: Path) -> None:
     damage(killed, 0, 1)
-    forgot(killed, last=3)
+    assert_amnesia(killed, last=3)
 
 
-def test_a_raft_db_that_forgot_is_not_continued(tmp_path: Path) -> None:
+def test_journal_is_not_replayed_onto_a_truncated_raft_db(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 8, stored=3)
     directory = copy_of(tmp_path / "data")
     log.close()
     assert (directory / "raft.db-wal").stat().st_size
     (directory / "raft.db-wal").unlink()
-    forgot(directory, last=0)
+    assert_amnesia(directory, last=0)
 
 
-def test_a_raft_db_of_an_older_time_is_not_continued(tmp_path: Path) -> None:
-    """It is as long as the journal expects, but holds another entry."""
+def test_journal_is_not_replayed_onto_a_rolled_back_raft_db(tmp_path: Path) -> None:
+    """The database has the expected length, but another last entry."""
     directory = tmp_path / "data"
     filled(directory, 3).close()
     old = (directory / "raft.db").read_bytes()
     store = LogStore.open(directory, NAME)
     store.write([append(4, 3, ["x"], term=2)])
     log = JournaledLog(store)
-    tend(log)
+    run_upkeep(log)
     log.write([append(5, 4, ["y", "z"], term=2)])
     killed = copy_of(directory)
     log.close()
     (killed / "raft.db-wal").unlink()
     (killed / "raft.db").write_bytes(old)
-    forgot(killed, last=3, promised=5)
+    assert_amnesia(killed, last=3, promised=5)
 
 
-def test_a_start_that_is_killed_is_repeated(killed: Path) -> None:
-    """When the journal's entries are in raft.db, and the mark does not know yet."""
+def test_killed_replay_is_repeated(killed: Path) -> None:
+    """The kill comes after the journal's entries reach raft.db, before the mark records that."""
     with crash_at(LogStore, "_raise_mark"):
         LogStore.open(killed, NAME)
-    whole(copy_of(killed))
+    assert_complete(copy_of(killed))
 
 
-def test_a_journal_that_is_gone_is_refused(killed: Path) -> None:
+def test_missing_or_truncated_journal_is_refused(killed: Path) -> None:
     content = (killed / JOURNAL).read_bytes()
     (killed / JOURNAL).write_bytes(content[:-1])
     with pytest.raises(DamagedError, match="journal is damaged"):
@@ -414,24 +415,24 @@ def test_a_journal_that_is_gone_is_refused(killed: Path) -> None:
     with pytest.raises(DamagedError, match="journal is missing"):
         discard_log(killed, NAME)
     (killed / JOURNAL).write_bytes(content)
-    whole(killed)
+    assert_complete(killed)
 
 
 def test_versions_without_a_journal_refuse_the_data_dir(killed: Path) -> None:
-    """They look for these letters in both slots."""
+    """Those versions require the magic `coordHW2` in a slot."""
     content = (killed / MARK).read_bytes()
     assert b"coordHW2" not in content
-    whole(killed)
+    assert_complete(killed)
     assert (killed / MARK).read_bytes().count(b"coordHW2") == 2
 
 
-def test_a_log_given_up_keeps_the_word_of_its_journal(killed: Path) -> None:
+def test_resync_keeps_the_acked_index_of_the_journal(killed: Path) -> None:
     assert discard_log(killed, NAME) == 8
-    forgot(killed, last=0)
+    assert_amnesia(killed, last=0)
 
 
 def test_client_data_is_not_mistaken_for_a_record(tmp_path: Path) -> None:
-    """A value may hold the bytes of an earlier journal's records: the number of this one was drawn."""
+    """A value may contain the records of another journal, but each journal has a random id."""
     log = journaled(tmp_path / "data", 3)
     record = (tmp_path / "data" / JOURNAL).read_bytes()[: 3 * BLOCK]
     log.close()
@@ -446,19 +447,19 @@ def test_client_data_is_not_mistaken_for_a_record(tmp_path: Path) -> None:
     assert not read_journal(directory / JOURNAL, mark).gap
 
 
-# --- Disks that fail --------------------------------------------------------------------------------------------------
+# --- Disk errors ---
 
 
-def test_no_space_can_be_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on file systems that need a new block to overwrite an old one; at each write in turn."""
+def test_write_can_be_retried_after_enospc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copy-on-write file systems need a new block even to overwrite one. Each write fails in turn."""
     log = journaled(tmp_path / "data", 4, stored=3, full_bytes=1)
     pwrite, left = os.pwrite, [0]
 
-    def write(descriptor: int, data: bytes, place: int) -> int:
+    def write(descriptor: int, data: bytes, offset: int) -> int:
         left[0] -= 1
         if left[0] < 0:
             raise OSError(errno.ENOSPC, "No space left on device")
-        return pwrite(descriptor, data, place)
+        return pwrite(descriptor, data, offset)
 
     monkeypatch.setattr(os, "pwrite", write)
     for room in range(8):
@@ -471,13 +472,13 @@ def test_no_space_can_be_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPa
                 assert contents(log) == expected(last)
                 left[0] = 100
                 recovered = LogStore.open(copy_of(tmp_path / "data"), NAME).recover()
-                assert not recovered.forgot
-                assert recovered.tail.last in (last, last + 1), "one copy may be there of what was not acknowledged"
+                assert not recovered.assert_amnesia
+                assert recovered.tail.last in (last, last + 1), "one copy of an unacked record may exist"
                 left[0] = 100
                 step()
     left[0] = 100
     assert log.last == 12
-    whole(copy_of(tmp_path / "data"), 12)
+    assert_complete(copy_of(tmp_path / "data"), 12)
 
 
 @pytest.mark.parametrize(
@@ -487,18 +488,18 @@ def test_no_space_can_be_waited_out(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         (LogWrite(4, HardState(7, CANDIDATE), None), append(5, 3, ["other"], term=8)),
     ],
 )
-def test_what_found_no_space_does_not_count_later(
+def test_half_written_record_is_ignored_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: LogWrite, second: LogWrite
 ) -> None:
-    """One copy of its record is there, and the next group, with more in it, goes into raft.db."""
+    """One copy of the record exists, and the next, larger group goes directly into raft.db."""
     log = journaled(tmp_path / "data", 3, stored=3)
-    pwrite, places = os.pwrite, []
+    pwrite, offsets = os.pwrite, []
 
-    def write(descriptor: int, data: bytes, place: int) -> int:
-        places.append(place)
-        if len(places) == 2:
+    def write(descriptor: int, data: bytes, offset: int) -> int:
+        offsets.append(offset)
+        if len(offsets) == 2:
             raise OSError(errno.ENOSPC, "No space left on device")
-        return pwrite(descriptor, data, place)
+        return pwrite(descriptor, data, offset)
 
     monkeypatch.setattr(os, "pwrite", write)
     with pytest.raises(DiskFullError):
@@ -509,14 +510,14 @@ def test_what_found_no_space_does_not_count_later(
     assert store.recover().hard_state == second.hard_state
 
 
-def test_a_disk_that_takes_only_a_part_of_a_record_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_is_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = journaled(tmp_path / "data", 4)
     pwrite, left = os.pwrite, [4 * BLOCK]
 
-    def write(descriptor: int, data: bytes, place: int) -> int:
+    def write(descriptor: int, data: bytes, offset: int) -> int:
         if not left[0]:
             raise OSError(errno.ENOSPC, "No space left on device")
-        taken = pwrite(descriptor, data[: left[0]], place)
+        taken = pwrite(descriptor, data[: left[0]], offset)
         left[0] -= taken
         return taken
 
@@ -525,11 +526,11 @@ def test_a_disk_that_takes_only_a_part_of_a_record_is_full(tmp_path: Path, monke
         log.write([append(5, 5, ["e5"], size=2 * BLOCK)])
     left[0] = 100 * BLOCK
     log.write([append(5, 5, ["e5"])])
-    whole(copy_of(tmp_path / "data"), 5)
+    assert_complete(copy_of(tmp_path / "data"), 5)
 
 
-def test_the_mark_is_not_lowered_to_store_the_same_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The entries were stored, but there was no space to name the next journal in both slots."""
+def test_mark_is_not_lowered_when_a_flush_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The entries were stored, but there was no space to record the next journal in both slots."""
     log = journaled(tmp_path / "data", 8, stored=3)
     real, marked = high_water.HighWater.write, []
 
@@ -544,13 +545,13 @@ def test_the_mark_is_not_lowered_to_store_the_same_again(tmp_path: Path, monkeyp
         log._flush()
     log.write([append(9, 9, ["e9"])])
     assert marked == [8] * 5
-    whole(copy_of(tmp_path / "data"), 9)
+    assert_complete(copy_of(tmp_path / "data"), 9)
 
 
 def test_a_group_that_replaces_its_own_entries_can_be_written_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is in raft.db, which has become shorter by it, and there was no space to say so in the mark."""
+    """The group has shortened raft.db, and there was no space to record that in the mark."""
     log = journaled(tmp_path / "data", 8, stored=8)
     group = [append(9, 7, ["x"], term=2), append(10, 3, ["e3"], term=3)]
     real, calls = high_water.HighWater.write, []
@@ -565,7 +566,7 @@ def test_a_group_that_replaces_its_own_entries_can_be_written_again(
     with pytest.raises(DiskFullError):
         log.write(group)
     log.write(group)
-    whole(copy_of(tmp_path / "data"), 3)
+    assert_complete(copy_of(tmp_path / "data"), 3)
 
 
 @pytest.mark.parametrize("failing", ["fdatasync", "pwrite"])
@@ -580,8 +581,8 @@ def test_a_disk_error_at_the_journal_is_fatal(tmp_path: Path, monkeypatch: pytes
     log.abandon()
 
 
-def test_a_journal_is_named_before_its_first_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In both slots: one may be damaged later."""
+def test_journal_id_is_in_both_slots_before_its_first_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One slot may be damaged later."""
     log = journaled(tmp_path / "data", 4)
     real, count = high_water.HighWater.write, [0]
 
@@ -599,7 +600,7 @@ def test_a_journal_is_named_before_its_first_record(tmp_path: Path, monkeypatch:
     for slot in (0, BLOCK):
         directory = copy_of(tmp_path / "data")
         scribble(directory / MARK, slot + 20)
-        whole(directory, 4)
-    found = examine(copy_of(tmp_path / "data"), True, 1 << 20)
-    assert found is not None
-    assert found[1].recovered.tail.last == 4
+        assert_complete(directory, 4)
+    verdict = examine(copy_of(tmp_path / "data"), True, 1 << 20)
+    assert verdict is not None
+    assert verdict[1].recovered.tail.last == 4

@@ -1,4 +1,4 @@
-"""A process that writes is killed at random moments: whatever it had reported as durable is there."""
+"""A writer that is killed at random moments keeps every entry that it reported as durable."""
 
 import random
 import subprocess
@@ -26,7 +26,7 @@ while True:
         term += 1
     term = max(term, 1)
     sequence += 1
-    entries = [b"\\1" + b"%d:%d" % (term, first + place) + bytes(rng.randrange(3000)) for place in range(rng.randrange(1, 20))]
+    entries = [b"\\1" + b"%d:%d" % (term, first + offset) + bytes(rng.randrange(3000)) for offset in range(rng.randrange(1, 20))]
     write = LogWrite(sequence, HardState(term), LogSlice(first, entries, ((first, term),)))
     print("begin", first, term, len(entries), flush=True)
     store.write([write])
@@ -39,7 +39,7 @@ while True:
 
 
 def expected(terms: list[int], lines: list[str]) -> tuple[list[int], list[int]]:
-    """Terms of all entries from 1 on: after the last finished write, and if the unfinished one took effect too."""
+    """Return the terms of all entries after the last finished write, and after the unfinished one."""
     sure = terms
     maybe = terms
     for line in lines:
@@ -51,21 +51,20 @@ def expected(terms: list[int], lines: list[str]) -> tuple[list[int], list[int]]:
     return sure, maybe
 
 
-def test_what_was_reported_survives_kills(tmp_path: Path) -> None:
+def test_acked_entries_survive_kills(tmp_path: Path) -> None:
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
     directory = tmp_path / "data"
     terms: list[int] = []
     for number in range(8):
-        asked = [sys.executable, "-c", WRITER, str(directory), f"{seed}/{number}"]
-        with subprocess.Popen(asked, stdout=subprocess.PIPE, text=True) as process:
+        command = [sys.executable, "-c", WRITER, str(directory), f"{seed}/{number}"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             lines = [process.stdout.readline()]
             assert lines[0].startswith("begin"), "the writer must open what the last kill left"
-            lines += [
-                process.stdout.readline() for _ in range(2 * rng.randrange(30))
-            ]  # of so many writes, also on a slow disk
+            # Count writes instead of seconds, so that a slow disk makes progress too.
+            lines += [process.stdout.readline() for _ in range(2 * rng.randrange(30))]
             time.sleep(rng.random() * 0.02)
             process.kill()
             lines += process.stdout.read().splitlines(keepends=True)
@@ -73,12 +72,12 @@ def test_what_was_reported_survives_kills(tmp_path: Path) -> None:
         store = LogStore.open(directory, NAME)
         recovered = store.recover()
         assert recovered.promised <= recovered.tail.last
-        found = [data[1:].split(b"\0")[0].decode() for data in contents(store)]
+        stored = [data[1:].split(b"\0")[0].decode() for data in contents(store)]
         wanted = [
             [f"{term}:{index}" for index, term in enumerate(terms, start=1) if index > store.base.index]
             for terms in (sure, maybe)
         ]
-        assert found in wanted
-        terms = sure if found == wanted[0] else maybe
+        assert stored in wanted
+        terms = sure if stored == wanted[0] else maybe
         store.close()
     assert len(terms) > 100

@@ -1,4 +1,4 @@
-"""Random histories of writing, compacting, installing, stopping and being killed, against a plain list, also behind a journal."""
+"""Random writes, compactions, installs, restarts and kills, compared with a list, with and without the journal."""
 
 import shutil
 import tempfile
@@ -36,7 +36,7 @@ class LogHistory(RuleBasedStateMachine):
         self.log = self.store = LogStore.open(self.directory, NAME, wal_limit=50_000)
         return self.store.recover()
 
-    def cut(self, base: Base) -> Base:
+    def compact_fully(self, base: Base) -> Base:
         return self.store.compact(base)
 
     @property
@@ -51,7 +51,7 @@ class LogHistory(RuleBasedStateMachine):
         )
     )
     def write(self, pieces: list[tuple[int, int, bool, int]]) -> None:
-        """A group of writes: each goes back some entries, and then appends some, perhaps of a new term."""
+        """Write a group in which each write truncates some entries and appends others, possibly in a new term."""
         group = []
         for back, count, new_term, size in pieces:
             keep = max(self.base, len(self.entries) - back)
@@ -73,12 +73,12 @@ class LogHistory(RuleBasedStateMachine):
         self.sequence += 1
         self.log.write([LogWrite(self.sequence, self.hard_state, None)])
 
-    @rule(share=st.floats(0, 1), whole=st.booleans())
-    def compact(self, share: float, whole: bool) -> None:
-        self.base += int((len(self.entries) - self.base) * share)
+    @rule(fraction=st.floats(0, 1), whole=st.booleans())
+    def compact(self, fraction: float, whole: bool) -> None:
+        self.base += int((len(self.entries) - self.base) * fraction)
         base = Base(self.base, state_file=f"state-{self.base}.db")
-        made = self.cut(base) if whole else self.log.set_base(base)
-        assert made.term == (self.entries[self.base - 1][0] if self.base else 0)
+        new_base = self.compact_fully(base) if whole else self.log.set_base(base)
+        assert new_base.term == (self.entries[self.base - 1][0] if self.base else 0)
 
     @rule(ahead=st.integers(-3, 10))
     def install(self, ahead: int) -> None:
@@ -119,7 +119,7 @@ class LogHistory(RuleBasedStateMachine):
         assert recovered.tail_previous_term == (self.entries[self.base - 1][0] if self.base else 0)
 
     @invariant()
-    def the_log_is_the_list(self) -> None:
+    def log_matches_the_model(self) -> None:
         if hasattr(self, "store"):
             assert contents(self.log) == [data for _, data in self.entries[self.base :]]
 
@@ -130,7 +130,7 @@ class LogHistory(RuleBasedStateMachine):
 
 
 class JournaledHistory(LogHistory):
-    """The same log behind a journal, which is full after some writes."""
+    """The same log with a journal, which fills up after a few writes."""
 
     log: JournaledLog  # type: ignore[assignment]
 
@@ -139,11 +139,11 @@ class JournaledHistory(LogHistory):
         self.log = JournaledLog(self.store, full_bytes=30_000)
         return self.store.recover()
 
-    def cut(self, base: Base) -> Base:
-        made = self.log.set_base(base)
+    def compact_fully(self, base: Base) -> Base:
+        new_base = self.log.set_base(base)
         while self.log.upkeep_due:
             self.log.upkeep()
-        return made
+        return new_base
 
 
 _SETTINGS = settings(stateful_step_count=25)

@@ -1,4 +1,4 @@
-"""The space held back for a full disk."""
+"""The disk space that a server reserves for recovering from a full disk."""
 
 import os
 from collections.abc import Iterator
@@ -17,18 +17,18 @@ MIB = 1024 * 1024
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """Sixteen MiB, so the reserve is one of two."""
-    with small_disk(tmp_path / "disk", 16) as place:
-        yield place
+    """Yield a disk of 16 MiB, on which the reserve has 2 MiB."""
+    with small_disk(tmp_path / "disk", 16) as mount:
+        yield mount
 
 
-def test_it_takes_no_more_than_a_part_of_a_small_disk() -> None:
+def test_reserve_is_at_most_an_eighth_of_the_disk() -> None:
     assert reserve_bytes(64 * MIB, 1000 * MIB) == 64 * MIB
     assert reserve_bytes(64 * MIB, 16 * MIB) == 2 * MIB
 
 
 @pytest.mark.needs("mounts")
-def test_it_is_really_allocated_and_really_given_up(disk: Path) -> None:
+def test_reserve_is_allocated_and_released(disk: Path) -> None:
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
     assert reserve.whole
@@ -41,15 +41,15 @@ def test_it_is_really_allocated_and_really_given_up(disk: Path) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_it_comes_back_when_there_is_space_for_others_too(disk: Path) -> None:
+def test_reserve_is_renewed_once_enough_space_is_free(disk: Path) -> None:
     ballast = fill(disk)
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
     assert not reserve.whole
     os.truncate(ballast, 13 * MIB)
-    reserve.renew(1.5)  # it does not look all the time
+    reserve.renew(1.5)  # Attempts are rate-limited.
     reserve.renew(2.5)
-    assert not reserve.whole, "it would have taken nearly all there is"
+    assert not reserve.whole, "it would take nearly all free space"
     assert free(disk) == 3 * MIB
     os.truncate(ballast, 12 * MIB)
     reserve.renew(4.0)
@@ -57,7 +57,7 @@ def test_it_comes_back_when_there_is_space_for_others_too(disk: Path) -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_its_own_space_is_not_for_others_even_while_it_is_given_up(disk: Path) -> None:
+def test_released_reserve_does_not_count_as_available(disk: Path) -> None:
     assert available_bytes(disk, 64 * MIB) == 14 * MIB
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
@@ -69,8 +69,8 @@ def test_its_own_space_is_not_for_others_even_while_it_is_given_up(disk: Path) -
 
 
 @pytest.mark.needs("mounts")
-def test_it_is_whole_only_while_as_much_is_free_beside_it(disk: Path) -> None:
-    """So that what frees space finds some before the reserve is given up."""
+def test_reserve_is_whole_only_with_free_space_beside_it(disk: Path) -> None:
+    """Commands that free space can then run before the reserve is released."""
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
     ballast = fill(disk)
@@ -89,7 +89,7 @@ def test_it_is_whole_only_while_as_much_is_free_beside_it(disk: Path) -> None:
     assert reserve.whole
 
 
-def test_without_one_nothing_is_held_back(tmp_path: Path) -> None:
+def test_zero_reserve_creates_no_file(tmp_path: Path) -> None:
     reserve = Reserve(tmp_path, 0)
     reserve.renew(1.0)
     assert not reserve.give_up()
@@ -104,7 +104,7 @@ def test_file_system_that_cannot_reserve_space_still_works(tmp_path: Path, monke
     assert reserve.whole
 
 
-def test_one_for_which_no_descriptor_was_left_is_made_later(tmp_path: Path) -> None:
+def test_reserve_is_created_later_if_descriptors_run_out(tmp_path: Path) -> None:
     reserve = Reserve(tmp_path, MIB)
     with no_descriptors():
         reserve.renew(1.0)
@@ -113,7 +113,7 @@ def test_one_for_which_no_descriptor_was_left_is_made_later(tmp_path: Path) -> N
     assert reserve.give_up()
 
 
-def test_work_without_space_is_tried_again_in_its_place(tmp_path: Path) -> None:
+def test_work_is_retried_once_in_the_reserves_space(tmp_path: Path) -> None:
     reserve = Reserve(tmp_path, MIB)
     reserve.renew(1.0)
     attempts = []

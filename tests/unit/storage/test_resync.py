@@ -1,4 +1,4 @@
-"""A damaged log becomes an empty one that remembers its promises; where they are not known for certain nothing is done."""
+"""`--resync` discards a damaged log but keeps its term, vote and acked index, and refuses if they are uncertain."""
 
 import sqlite3
 from contextlib import closing
@@ -19,7 +19,7 @@ from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled
 
 @pytest.fixture
 def damaged(tmp_path: Path) -> Path:
-    """The folder of a server that voted in term 3 and was killed with 9 entries, of which one is damaged since."""
+    """Return the data directory of a server that voted in term 3, with 9 entries of which one is corrupt."""
     directory = tmp_path / "data"
     store = filled(directory, 9)
     store.write([LogWrite(10, HardState(3, CANDIDATE), None)])
@@ -44,13 +44,13 @@ def test_resync_empties_the_log_and_keeps_the_acked_index(damaged: Path) -> None
     assert (recovered.hard_state.term, recovered.hard_state.vote) == (3, CANDIDATE)
     store.write([LogWrite(1, HardState(3, CANDIDATE), append(1, 1, ["e1"]).slice)])
     store = reopen(store, damaged)
-    assert store.recover().promised == 9  # until it is kept
+    assert store.recover().promised == 9  # It stays until the log has caught up.
 
 
 @pytest.mark.parametrize(
-    ("lost", "told"), [("", "the only data of its cluster"), ("high_water", "if others have the data")]
+    ("lost", "message"), [("", "the only data of its cluster"), ("high_water", "if others have the data")]
 )
-def test_the_only_server_of_a_cluster_keeps_its_log(tmp_path: Path, lost: str, told: str) -> None:
+def test_single_server_cluster_keeps_its_log(tmp_path: Path, lost: str, message: str) -> None:
     store = filled(tmp_path / "data", 1)
     alone = Configuration("c1", "test", (member(make_server_id(NAME, "1" * 32)),))
     store.write([LogWrite(2, HardState(1), LogSlice(2, [encode_configuration(alone)], ((2, 1),)))])
@@ -58,7 +58,7 @@ def test_the_only_server_of_a_cluster_keeps_its_log(tmp_path: Path, lost: str, t
     if lost:
         (tmp_path / "data" / lost).unlink()
     before = fingerprint(tmp_path / "data")
-    with pytest.raises(StorageError, match=told):
+    with pytest.raises(StorageError, match=message):
         discard_log(tmp_path / "data", NAME)
     assert fingerprint(tmp_path / "data") == before
 
@@ -71,7 +71,7 @@ def test_entry_of_a_later_term_completes_the_resync_even_if_that_term_was_known(
     assert not store.recover().forgot
 
 
-def test_what_was_kept_last_time_goes(damaged: Path) -> None:
+def test_resync_replaces_the_files_kept_by_the_previous_one(damaged: Path) -> None:
     discard_log(damaged, NAME)
     LogStore.open(damaged, NAME).close()
     discard_log(damaged, NAME)
@@ -80,7 +80,7 @@ def test_what_was_kept_last_time_goes(damaged: Path) -> None:
 
 
 @pytest.mark.parametrize("survived", ["create", "sync_directory"])
-def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> None:
+def test_interrupted_resync_can_be_repeated(damaged: Path, survived: str) -> None:
     original = (damaged / "raft.db").read_bytes()
 
     with crash_at(resync, survived):
@@ -94,8 +94,8 @@ def test_killed_in_the_middle_it_is_done_again(damaged: Path, survived: str) -> 
 
 @pytest.mark.parametrize("offset", [0, 4096])
 @pytest.mark.parametrize("zeros", [True, False])
-def test_with_a_damaged_slot_of_the_mark_it_is_refused(damaged: Path, offset: int, zeros: bool) -> None:
-    """Some disks give zeros for what they have lost; the newer promise may have stood there."""
+def test_resync_is_refused_with_a_damaged_slot_in_the_mark(damaged: Path, offset: int, zeros: bool) -> None:
+    """Some disks return zeros for lost blocks, and that slot may have had the newer acked index."""
     if zeros:
         with (damaged / "high_water").open("r+b") as file:
             file.seek(offset)
@@ -108,13 +108,13 @@ def test_with_a_damaged_slot_of_the_mark_it_is_refused(damaged: Path, offset: in
     assert fingerprint(damaged) == before
 
 
-def test_without_a_mark_it_is_refused(damaged: Path) -> None:
+def test_resync_is_refused_without_a_mark(damaged: Path) -> None:
     (damaged / "high_water").unlink()
     with pytest.raises(DamagedError, match="add it again"):
         discard_log(damaged, NAME)
 
 
-def test_a_mark_with_one_slot_that_was_never_used_is_certain(damaged: Path) -> None:
+def test_resync_accepts_a_mark_with_an_unused_slot(damaged: Path) -> None:
     HighWater.create(damaged / "high_water", Mark(last=4, term=2))
     assert discard_log(damaged, NAME) == 4
 

@@ -1,4 +1,4 @@
-"""Rules of the list (docs/dev/rules.md) that live in the storage and have no other test."""
+"""The storage rules of docs/dev/rules.md that have no other test."""
 
 import hashlib
 import os
@@ -22,12 +22,12 @@ CONFIGURATION = Configuration("c", "c", ())
 
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, frozenset[str]]]:
-    """What was synced, in order, each with the names that were in the folder by then."""
+    """Record each synced path, with the names in the directory at that moment."""
     seen: list[tuple[str, frozenset[str]]] = []
     sync_file, sync_path = failures.sync_file, files.sync_path
 
     def note(path: Path) -> None:
-        seen.append((path.name, frozenset(found.name for found in tmp_path.iterdir())))
+        seen.append((path.name, frozenset(child.name for child in tmp_path.iterdir())))
 
     def noted_file(descriptor: int, path: Path, data_only: bool = True) -> None:
         sync_file(descriptor, path, data_only)
@@ -68,7 +68,7 @@ def test_rule_9_the_name_of_a_received_snapshot_is_synced_after_its_content(
 def test_rule_8_a_received_snapshot_that_could_not_be_synced_is_not_received_any_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the next life would find it complete, sync it again, and be told that it is durable."""
+    """Otherwise a restart would find it complete, and a second fsync would falsely report it as durable."""
     content = b"a snapshot"
     meta = SnapshotMeta(7, 2, 0, CONFIGURATION, 1, len(content), hashlib.sha256(content).hexdigest())
     incoming = SnapshotStore(tmp_path).receive(meta)
@@ -80,14 +80,14 @@ def test_rule_8_a_received_snapshot_that_could_not_be_synced_is_not_received_any
     monkeypatch.setattr(snapshot_store, "sync_path", failing)
     with pytest.raises(StorageError, match="durable"):
         incoming.finish()
-    next_life = SnapshotStore(tmp_path)
-    next_life.remove_all_but(())
-    assert next_life.receive(meta).offset == 0
+    restarted = SnapshotStore(tmp_path)
+    restarted.remove_all_but(())
+    assert restarted.receive(meta).offset == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs posix_fadvise")
 def test_rule_8_a_start_reads_from_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it comes to on a disk that has failed: `tests/e2e/disks/test_unwritable_blocks.py`."""
+    """`tests/e2e/disks/test_unwritable_blocks.py` shows the effect on a failing disk."""
     filled(tmp_path / "data", 3)
     killed = copy_of(tmp_path / "data")
     for name in ("state-7.db", "journal"):
@@ -106,21 +106,21 @@ def test_rule_8_a_start_reads_from_the_disk(tmp_path: Path, monkeypatch: pytest.
 def test_rule_8_a_new_log_is_synced_before_its_connection_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite keeps quiet about what fails while it closes."""
-    said: list[str] = []
+    """SQLite ignores errors while it closes a connection."""
+    statements: list[str] = []
 
     def traced(path: Path, parameters: str) -> sqlite3.Connection:
         connection = connect(path, parameters)
-        connection.set_trace_callback(said.append)
+        connection.set_trace_callback(statements.append)
         return connection
 
     monkeypatch.setattr(opening, "connect", traced)
     opening.create(tmp_path)
-    assert said[-1] == "PRAGMA wal_checkpoint(TRUNCATE)"
+    assert statements[-1] == "PRAGMA wal_checkpoint(TRUNCATE)"
 
 
-def test_rule_3_an_entry_never_lies_on_disk_without_its_term(tmp_path: Path) -> None:
-    """Killed when the entries are there and the high-water mark, which knows the term too, is not yet raised."""
+def test_rule_3_entry_is_never_stored_without_its_term(tmp_path: Path) -> None:
+    """The kill comes after the entries are stored, before the high-water mark records the term."""
     store = filled(tmp_path / "data", 3)
 
     with crash_at(LogStore, "_raise_mark"):
@@ -140,7 +140,7 @@ def test_rule_74_a_configuration_is_recovered_committed_or_not(tmp_path: Path) -
 
 
 def test_rule_111_the_mark_never_runs_ahead_of_the_log(tmp_path: Path) -> None:
-    """Killed before the entries are there: what was never promised is not missed."""
+    """The kill comes before the entries are stored, so they were never acked."""
     store = filled(tmp_path / "data", 3)
 
     with crash_at(LogStore, "_transaction"):
@@ -151,8 +151,8 @@ def test_rule_111_the_mark_never_runs_ahead_of_the_log(tmp_path: Path) -> None:
     assert (recovered.tail.last, recovered.promised) == (3, 3)
 
 
-def test_rule_79_an_install_is_recorded_as_a_whole(tmp_path: Path) -> None:
-    """Killed when the old entries are gone and the new base is not yet there: both, or neither."""
+def test_rule_79_install_is_atomic(tmp_path: Path) -> None:
+    """The kill comes after the old entries are deleted, before the new base is stored."""
     store = filled(tmp_path / "data", 3)
 
     with crash_at(log_store, "store_base"):

@@ -1,4 +1,4 @@
-"""Snapshots: built from a state in use, received in pieces over restarts, verified before anybody hears of them."""
+"""Snapshot files: building one from a live state, resumable transfer, verification and throttling."""
 
 import errno
 import os
@@ -28,7 +28,7 @@ def store(tmp_path: Path) -> SnapshotStore:
 
 @pytest.fixture
 def live(store: SnapshotStore) -> Iterator[tuple[str, sqlite3.Connection]]:
-    """A state file in use, with part of its content still in the WAL."""
+    """Yield a live state file with part of its content still in the WAL."""
     name = store.new_name(7)
     with closing(sqlite3.connect(store.path(name), isolation_level=None)) as connection:
         connection.execute("PRAGMA journal_mode=WAL")
@@ -50,9 +50,7 @@ def send(store: SnapshotStore, file: SnapshotFile, other: SnapshotStore, chunk: 
     return incoming.finish()
 
 
-def test_a_build_holds_what_was_committed_while_others_write(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection]
-) -> None:
+def test_build_contains_only_committed_data(store: SnapshotStore, live: tuple[str, sqlite3.Connection]) -> None:
     name, connection = live
     connection.execute("BEGIN")
     connection.execute("DELETE FROM kv")
@@ -64,20 +62,20 @@ def test_a_build_holds_what_was_committed_while_others_write(
     assert rows(path, "SELECT count(*) FROM kv") == [(2000,)]
 
 
-def test_a_build_ends_when_the_source_grows_too_much(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], often: None
+def test_build_is_aborted_when_the_wal_grows_too_large(
+    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
 ) -> None:
     outgrow_caches(live[1])
-    store = SnapshotStore(tmp_path, Writing(live[1]).pace(1_000_000))
+    store = SnapshotStore(tmp_path, WritingClock(live[1]).throttle(1_000_000))
     with pytest.raises(StorageError, match="given up: its log of changes grew too large"):
         store.build(live[0], wal_limit=10_000)
     assert list(tmp_path.glob("snapshot-*")) == []
 
 
 def test_large_earlier_wal_does_not_abort_a_build(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], often: None
+    store: SnapshotStore, live: tuple[str, sqlite3.Connection], frequent_progress: None
 ) -> None:
-    """Emptied by a checkpoint it stays as large until somebody writes: an idle leader could make no snapshot."""
+    """A checkpointed WAL keeps its size until the next write, which once kept an idle leader from making a snapshot."""
     name, connection = live
     assert connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()[0] == 0
     assert store.path(f"{name}-wal").stat().st_size > 1000
@@ -90,10 +88,10 @@ def test_a_build_of_a_missing_file_leaves_nothing(store: SnapshotStore) -> None:
     assert list(store.directory.iterdir()) == []
 
 
-def test_a_copy_that_cant_be_synced_is_a_failed_disk(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], often: None, monkeypatch: pytest.MonkeyPatch
+def test_failed_sync_of_the_copy_is_a_disk_error(
+    store: SnapshotStore, live: tuple[str, sqlite3.Connection], frequent_progress: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And not a log of changes that grew too large."""
+    """It must not be reported as a WAL that grew too large."""
     name, connection = live
     outgrow_caches(connection)
     monkeypatch.setattr("coordd.storage.snapshot_store._SYNC_BYTES", 1)
@@ -102,7 +100,7 @@ def test_a_copy_that_cant_be_synced_is_a_failed_disk(
         store.build(name)
 
 
-def test_a_damaged_state_is_named_and_the_copy_whose_disk_may_have_failed(
+def test_corruption_error_names_the_state_and_the_copy(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection]
 ) -> None:
     name, connection = live
@@ -116,7 +114,7 @@ def test_a_damaged_state_is_named_and_the_copy_whose_disk_may_have_failed(
 
 
 def test_a_damaged_index_is_not_copied(store: SnapshotStore) -> None:
-    """Found by seed 46: the rows had their digest, and the follower that got the copy ended when it opened it."""
+    """Seed 46 found this: the rows matched their digest, and the follower crashed when it opened the copy."""
     name = store.new_name(7)
     path = store.path(name)
     with closing(sqlite3.connect(path)) as connection:
@@ -125,34 +123,32 @@ def test_a_damaged_index_is_not_copied(store: SnapshotStore) -> None:
         connection.execute("INSERT INTO sessions VALUES ('one', 'a-node')")
         connection.commit()
     content = path.read_bytes()
-    path.write_bytes(content.replace(b"a-nodeone", b"b-nodeone"))  # in this order only in the index
+    path.write_bytes(content.replace(b"a-nodeone", b"b-nodeone"))  # Only the index has the columns in this order.
     assert path.read_bytes() != content
     with pytest.raises(DamagedError, match="is damaged"):
         store.build(name)
 
 
-def test_the_wal_of_a_state_in_use_is_written_out(
+def test_writeback_is_started_for_the_wal_of_a_live_state(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a disk makes of it: `tests/e2e/disks/test_unwritable_blocks.py`."""
+    """`tests/e2e/disks/test_unwritable_blocks.py` shows the effect on a failing disk."""
     begun = list[Path]()
     monkeypatch.setattr(snapshot_store, "start_writeback", begun.append)
     store.start_writeback(live[0])
     assert begun == [Path(f"{store.path(live[0])}-wal")]
 
 
-def test_what_cant_be_written_out_early_is_left_to_the_next_sync(
-    store: SnapshotStore, live: tuple[str, object]
-) -> None:
+def test_failed_writeback_is_ignored(store: SnapshotStore, live: tuple[str, object]) -> None:
     store.start_writeback(store.new_name(7))  # it has no WAL
     with no_descriptors():
         store.start_writeback(live[0])
 
 
-def test_a_state_in_use_is_synced_and_stays_locked(
+def test_live_state_is_synced_and_stays_locked(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the lock another program that only reads it would take itself for the last one, and delete the WAL."""
+    """Without the lock, an external reader would consider itself the last connection and delete the WAL."""
     name, connection = live
     synced: list[int] = []
     monkeypatch.setattr(snapshot_store, "sync_file", lambda descriptor, path: synced.append(descriptor))
@@ -170,7 +166,7 @@ def test_a_state_in_use_is_synced_and_stays_locked(
         os.fstat(synced[0])
 
 
-def test_a_state_that_cant_be_opened_is_synced_by_sqlite_alone(store: SnapshotStore, live: tuple[str, object]) -> None:
+def test_sync_of_a_state_that_cannot_be_opened_is_skipped(store: SnapshotStore, live: tuple[str, object]) -> None:
     store.sync_state(store.new_name(7))
     with no_descriptors():
         store.sync_state(live[0])
@@ -212,7 +208,7 @@ def test_transfer_resumes_after_a_restart(
     assert again.finish() is not None
 
 
-def test_a_part_longer_than_the_snapshot_is_begun_again(store: SnapshotStore) -> None:
+def test_oversized_partial_file_restarts_the_transfer(store: SnapshotStore) -> None:
     store.path("incoming-aa.part").write_bytes(bytes(100))
     incoming = store.receive(meta(SnapshotFile("x", 10, "aa")))
     assert incoming.offset == 0
@@ -231,7 +227,7 @@ def test_only_the_missing_part_of_a_snapshot_needs_space(store: SnapshotStore, m
     assert list(store.directory.iterdir()) == []
 
 
-def test_a_snapshot_that_differs_is_deleted(
+def test_snapshot_with_a_wrong_digest_is_deleted(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], tmp_path: Path
 ) -> None:
     built = store.build(live[0])
@@ -243,10 +239,10 @@ def test_a_snapshot_that_differs_is_deleted(
 
 
 def test_only_one_snapshot_arrives_at_a_time(store: SnapshotStore) -> None:
-    one = SnapshotFile("x", 10, "aa")
-    two = SnapshotFile("y", 10, "bb")
-    store.receive(meta(one)).close()
-    store.receive(meta(two)).close()
+    first = SnapshotFile("x", 10, "aa")
+    second = SnapshotFile("y", 10, "bb")
+    store.receive(meta(first)).close()
+    store.receive(meta(second)).close()
     assert [path.name for path in store.directory.iterdir()] == ["incoming-bb.part"]
 
 
@@ -279,11 +275,11 @@ def test_full_disk_is_distinguished(store: SnapshotStore) -> None:
     incoming.close()
 
 
-# --- beside the daily work --------------------------------------------------------------------------------------------
+# --- throttling ---
 
 
-class Waits:
-    """A clock that goes on only while somebody waits."""
+class FakeClock:
+    """A clock that advances only during waits."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -291,17 +287,17 @@ class Waits:
     def wait(self, seconds: float) -> None:
         self.now += seconds
 
-    def pace(self, bytes_per_second: float) -> Throttle:
+    def throttle(self, bytes_per_second: float) -> Throttle:
         return Throttle(bytes_per_second, clock=lambda: self.now, wait=self.wait)
 
 
 def outgrow_caches(source: sqlite3.Connection) -> None:
-    """What a copying connection can keep in memory is written at its end, and waits for nothing until then."""
+    """Grow the source beyond SQLite's page cache, since a copy that fits there is written at the end, unthrottled."""
     source.execute("INSERT INTO kv SELECT key + 2000, randomblob(2000) FROM kv")
 
 
-class Writing(Waits):
-    """Somebody writes to the source while a copy of it waits."""
+class WritingClock(FakeClock):
+    """A clock that writes to the source during each wait."""
 
     def __init__(self, source: sqlite3.Connection) -> None:
         super().__init__()
@@ -313,55 +309,57 @@ class Writing(Waits):
 
 
 @pytest.fixture
-def often(monkeypatch: pytest.MonkeyPatch) -> None:
+def frequent_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.storage.snapshot_store._PROGRESS_STEPS", 100)
 
 
-def test_rule_100_a_copy_keeps_to_the_rate(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], often: None, monkeypatch: pytest.MonkeyPatch
+def test_rule_100_copy_keeps_to_the_rate(
+    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd.storage.snapshot_store._SYNC_BYTES", 100_000)
     synced: list[int] = []
     monkeypatch.setattr("os.fdatasync", synced.append)
     outgrow_caches(live[1])
-    waits = Waits()
-    built = SnapshotStore(tmp_path, waits.pace(1_000_000)).build(live[0])
+    clock = FakeClock()
+    built = SnapshotStore(tmp_path, clock.throttle(1_000_000)).build(live[0])
     reading = built.size / 1_000_000
-    copying = waits.now - 100.0 - reading
-    assert reading / 2 < copying <= reading + 0.01  # what stays in SQLite's cache to the end is written at once
+    copying = clock.now - 100.0 - reading
+    assert reading / 2 < copying <= reading + 0.01  # The last cached pages are written unthrottled.
     assert len(synced) >= 10
 
 
 def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: tuple[str, sqlite3.Connection]) -> None:
     path = store.path(store.build(live[0]).name)
-    waits = Waits()
-    digest_of(path, waits.pace(100_000))
-    assert waits.now - 100.0 == pytest.approx(
+    clock = FakeClock()
+    digest_of(path, clock.throttle(100_000))
+    assert clock.now - 100.0 == pytest.approx(
         min(path.stat().st_size / 100_000, 1.0 * -(-path.stat().st_size // (1 << 20)))
     )
 
 
-def test_rule_100_a_copy_hurries_when_changes_pile_up(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], often: None
+def test_rule_100_copy_speeds_up_when_the_wal_grows(
+    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
 ) -> None:
     outgrow_caches(live[1])
-    waits = Writing(live[1])
-    store = SnapshotStore(tmp_path, waits.pace(1_000))
+    clock = WritingClock(live[1])
+    store = SnapshotStore(tmp_path, clock.throttle(1_000))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coordd.storage.snapshot_store.digest_of", lambda path, pace: "")
+        patch.setattr("coordd.storage.snapshot_store.digest_of", lambda path, throttle: "")
         size = store.build(live[0], wal_limit=200_000).size
-    assert 100.0 < waits.now < 105.0 < 100.0 + size / 1_000
+    assert 100.0 < clock.now < 105.0 < 100.0 + size / 1_000
 
 
-def test_a_paced_work_ends_with_the_server(tmp_path: Path, live: tuple[str, sqlite3.Connection], often: None) -> None:
+def test_throttled_work_is_cancelled_at_shutdown(
+    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
+) -> None:
     store = SnapshotStore(tmp_path)
     whole = store.path(store.build(live[0]).name)
-    pace = Throttle(1.0)
-    pace.stop()
+    throttle = Throttle(1.0)
+    throttle.stop()
     with pytest.raises(StorageError, match="given up: the server ends"):
-        SnapshotStore(tmp_path, pace).build(live[0])
+        SnapshotStore(tmp_path, throttle).build(live[0])
     with pytest.raises(StorageError, match="the server ends"):
-        digest_of(whole, pace)
+        digest_of(whole, throttle)
     assert list(tmp_path.glob("snapshot-*")) == [whole]
 
 
@@ -376,7 +374,7 @@ def test_copy_needs_space_for_the_live_data_not_for_the_file_size(
     store.build(name)
 
 
-def test_copy_needs_space_for_what_is_still_in_the_wal(
+def test_copy_needs_space_for_data_in_the_wal(
     store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SnapshotStore, "room", lambda store: 500_000)

@@ -1,4 +1,4 @@
-"""What differs between versions of SQLite, and what a VACUUM costs."""
+"""The minimum version of SQLite, and the memory and disk space that a VACUUM needs."""
 
 import sqlite3
 from pathlib import Path
@@ -11,7 +11,7 @@ from coordd.storage.log_store import LogStore
 from tests.unit.storage.support import NAME, filled
 
 
-def test_an_old_sqlite_is_refused_before_anything_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_sqlite_is_refused_before_any_file_is_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     vacuum.require_version((3, 37, 0))
     monkeypatch.setattr(vacuum.require_version, "__defaults__", ((3, 36, 0),))
     with pytest.raises(StorageError, match=r"SQLite 3\.36\.0, and 3\.37\.0 or newer is needed"):
@@ -19,21 +19,21 @@ def test_an_old_sqlite_is_refused_before_anything_is_made(tmp_path: Path, monkey
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.parametrize(("most", "kind"), [(1 << 20, "MEMORY"), (100, "FILE")])
+@pytest.mark.parametrize(("max_bytes", "kind"), [(1 << 20, "MEMORY"), (100, "FILE")])
 def test_only_a_small_log_is_copied_in_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: int, kind: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int, kind: str
 ) -> None:
-    monkeypatch.setattr(vacuum, "_MAX_IN_MEMORY", most)
+    monkeypatch.setattr(vacuum, "_MAX_IN_MEMORY", max_bytes)
     store = filled(tmp_path / "data", 20)
-    told: list[str] = []
-    store._connection.set_trace_callback(told.append)
+    statements: list[str] = []
+    store._connection.set_trace_callback(statements.append)
     vacuum.run(store._connection)
     store._connection.set_trace_callback(None)
-    assert told.index(f"PRAGMA temp_store = {kind}") < told.index("VACUUM")
-    assert told[-1] == "PRAGMA temp_store = MEMORY"
+    assert statements.index(f"PRAGMA temp_store = {kind}") < statements.index("VACUUM")
+    assert statements[-1] == "PRAGMA temp_store = MEMORY"
 
 
-def test_file_for_the_copy_needs_space_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vacuum_needs_space_for_its_temporary_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
     connection.execute("CREATE TABLE t (x)")
     connection.execute("INSERT INTO t VALUES (randomblob(1000000))")
@@ -50,7 +50,7 @@ def test_file_for_the_copy_needs_space_too(tmp_path: Path, monkeypatch: pytest.M
     connection.close()
 
 
-def test_file_frees_space_in_chunks_and_an_older_one_does_so_from_its_next_copy(tmp_path: Path) -> None:
+def test_vacuum_is_incremental_after_one_full_pass(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("CREATE TABLE t AS SELECT randomblob(2000000) AS b")
@@ -58,7 +58,7 @@ def test_file_frees_space_in_chunks_and_an_older_one_does_so_from_its_next_copy(
     connection.execute("DELETE FROM t WHERE length(b) > 100000")
     vacuum.run(connection)
     before = vacuum._sizes(connection)
-    assert before[1] == 0, "of the older file all was copied"
+    assert before[1] == 0, "the first vacuum rewrites the whole file"
     connection.execute("INSERT INTO t SELECT randomblob(2000000)")
     connection.execute("DELETE FROM t WHERE length(b) > 100000")
     unused = [vacuum._sizes(connection)[1]]

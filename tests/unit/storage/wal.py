@@ -1,4 +1,4 @@
-"""How far a write-ahead log of SQLite is valid, and which pages that part holds: so that damage hits what counts."""
+"""A reader for the valid frames of an SQLite WAL, so that tests can damage data that matters."""
 
 import struct
 from pathlib import Path
@@ -17,11 +17,11 @@ class Frames(NamedTuple):
     pages: dict[int, int]
     """Page number → offset in the file of its newest committed content."""
     end: int
-    """Offset behind the last commit frame; 0 without a valid header."""
+    """Offset after the last commit frame; 0 without a valid header."""
 
 
 def read_frames(path: Path) -> Frames:
-    """The valid part ends with the last commit frame before the first one whose salts or checksum do not fit."""
+    """Read up to the last commit frame before the first frame with wrong salts or a wrong checksum."""
     wal = read_header(path)
     if wal.header is not WalHeader.VALID:
         return Frames(0, {}, 0)

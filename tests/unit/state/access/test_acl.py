@@ -1,4 +1,4 @@
-"""Tokens and policies in the state, what each request asks of a token, and what a token gets to see."""
+"""Tokens and policies in the state machine: required permissions and filtered results."""
 
 from hashlib import sha256
 
@@ -6,7 +6,7 @@ import pytest
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
-from coordd.messages import query as ask
+from coordd.messages import query as q
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import AgentBeat, Body, HealthRequest, ServersRequest, TransferRequest
 from coordd.messages.command import (
@@ -107,7 +107,7 @@ def test_every_caller_has_the_permissions_of_the_anonymous_token(state: StateHar
     state.failed(AclPutToken("anonymous", hashed("x"), ()))
 
 
-def test_resolve_token_gives_what_an_agent_needs(state: StateHarness) -> None:
+def test_resolve_token_returns_the_rules_and_policy_names(state: StateHarness) -> None:
     bootstrapped(state)
     state.done(AclPutPolicy("b", "{}"))
     state.done(AclPutPolicy("a", READ_APP))
@@ -135,34 +135,34 @@ def test_resolve_token_gives_what_an_agent_needs(state: StateHarness) -> None:
         (AclDeletePolicy("used"), "conflict"),
     ],
 )
-def test_what_is_refused(state: StateHarness, command: Command, code: str) -> None:
+def test_invalid_acl_commands_fail(state: StateHarness, command: Command, code: str) -> None:
     bootstrapped(state)
     state.done(AclPutPolicy("used", "{}"))
     state.done(AclPutToken("user", hashed("user"), ("used",)))
     state.failed(command, code)
 
 
-def test_no_management_token_is_planted_before_the_bootstrap(state: StateHarness) -> None:
+def test_management_token_cannot_be_created_before_bootstrap(state: StateHarness) -> None:
     state.failed(AclPutToken("early", hashed("early"), management=True), "denied")
     state.done(AclPutToken("later", hashed("later")))
 
 
-def test_the_last_management_token_may_go_when_there_is_another(state: StateHarness) -> None:
+def test_management_token_can_be_deleted_unless_it_is_the_last(state: StateHarness) -> None:
     bootstrapped(state)
     state.done(AclPutToken("other", hashed("other"), management=True))
     state.done(AclDeleteToken("root"))
     state.failed(AclDeleteToken("other"), "conflict")
 
 
-def test_what_a_library_says_of_bad_rules_is_not_replicated(state: StateHarness) -> None:
-    """Its words change with its version, and a reply is part of the state."""
+def test_json_parser_message_is_not_replicated(state: StateHarness) -> None:
+    """The message varies with the library's version, and results are part of the state."""
     for rules in ("{", "[]", '{"key": {"a": "read",}}'):
         assert state.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
     assert "'kye'" in state.failed(AclPutPolicy("p", '{"kye": {}}'))
 
 
-def test_a_bootstrap_takes_over_no_token_that_is_there(state: StateHarness) -> None:
-    """Else whoever bootstraps would be let in by the secret that somebody else drew for it."""
+def test_bootstrap_does_not_take_over_an_existing_token(state: StateHarness) -> None:
+    """Otherwise the holder of the earlier secret would gain management access."""
     state.done(AclPutToken("root", hashed("earlier")))
     state.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
     assert not state.machine.acl_enabled
@@ -176,20 +176,20 @@ def test_policies_of_one_token_are_bounded() -> None:
     state.done(AclPutToken("t", hashed("one"), ("a", "b")))
 
 
-def test_unused_policies_may_go(state: StateHarness) -> None:
+def test_unused_policy_can_be_deleted(state: StateHarness) -> None:
     state.done(AclPutPolicy("p", "{}"))
     state.done(AclDeletePolicy("p"))
     state.done(AclDeletePolicy("p"))
     assert state.content()["policies"] == []
 
 
-# --- what a request asks ----------------------------------------------------------------------------------------------
+# --- required permissions ---
 
 
 WEB = ServiceDefinition("web1", "web")
 NODE = Permission("node", "n1", "write")
 MANAGE = Permission("acl", "", "write")
-C_TOO = ("c", "read"), ("c", "write")
+READ_WRITE_C = ("c", "read"), ("c", "write")
 
 
 @pytest.mark.parametrize(
@@ -198,8 +198,8 @@ C_TOO = ("c", "read"), ("c", "write")
         (KvPut("a", b""), [Permission("key", "a", "write")]),
         (KvDelete("a"), [Permission("key", "a", "write")]),
         (KvDeleteTree("a/"), [Permission("key", "a/", "write", prefix=True)]),
-        (ask.KvGet("a"), [Permission("key", "a", "read")]),
-        (ask.KvList("a"), []),
+        (q.KvGet("a"), [Permission("key", "a", "read")]),
+        (q.KvList("a"), []),
         (Register("n1", "1"), [NODE]),
         (Register("n1", "2", services=(WEB,)), [NODE, Permission("service", "web", "write")]),
         (Register("n1", "1", services=(WEB,)), [Permission("service", "web", "write")]),
@@ -263,7 +263,7 @@ C_TOO = ("c", "read"), ("c", "write")
         (KvChange(DeleteRange("a/", "a0")), [Permission("key", "a/", "write", prefix=True, within=("a/", "a0"))]),
         (
             KvChange(Choice((Compare("b", "version", "="),), (Put("a"),), (DeleteRange("c", previous=True),))),
-            [Permission("key", name, access) for name, access in (("a", "write"), ("b", "read"), *C_TOO)],
+            [Permission("key", name, access) for name, access in (("a", "write"), ("b", "read"), *READ_WRITE_C)],
         ),
         (KvChange(ReadRange("a")), [Permission("anything", "", "write"), Permission("key", "a", "read")]),
         (KvRead(ReadRange("a/b", "a/d")), [Permission("key", "a/", "read", prefix=True, within=("a/b", "a/d"))]),
@@ -277,7 +277,9 @@ C_TOO = ("c", "read"), ("c", "write")
         (ServersRequest(), []),
     ],
 )
-def test_what_a_request_needs(state: StateHarness, item: Command | Query | Body, needed: list[Permission]) -> None:
+def test_required_permissions_of_each_request(
+    state: StateHarness, item: Command | Query | Body, needed: list[Permission]
+) -> None:
     checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
     state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
     state.done(CreateSession("s1", "n1", node_checks=()))
@@ -318,20 +320,20 @@ def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: Com
     ids=repr,
 )
 def test_different_case_does_not_bypass_a_rule(state: StateHarness, item: Command, rule: str) -> None:
-    """Whoever asks for the service "web" is told of those called "WEB" too."""
+    """A query for the service "web" also returns the instances of "WEB"."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
     needed = state.machine.required(item)
     assert all(permission.granted(only(f"{{{anything}}}")) for permission in needed)
     assert not all(permission.granted(only(f"{{{anything}, {rule}}}")) for permission in needed)
 
 
-def test_keys_and_locks_keep_their_case() -> None:
+def test_key_and_lock_rules_are_case_sensitive() -> None:
     rules = only('{"key_prefix": {"a/": "write"}, "lock": {"l": "write"}}')
     assert not rules.allows("key", "A/x", "read")
     assert not rules.allows("lock", "L", "read")
 
 
-# --- what a token sees ------------------------------------------------------------------------------------------------
+# --- filtered results ---
 
 
 @pytest.fixture
@@ -351,26 +353,26 @@ def full(state: StateHarness) -> StateHarness:
 
 
 QUERIES: list[Query] = [
-    ask.KvGet("app/a"),
-    ask.KvList(""),
-    ask.KvList("", keys_only=True),
-    ask.ListNodes(),
-    ask.NodeCatalog("n1"),
-    ask.ListServices(),
-    ask.ServiceHealth("web"),
-    ask.ListChecks(),
-    ask.ListSessions(),
-    ask.ListSessions(id="s-n1"),
-    ask.ListLocks(),
-    ask.ListLocks("l1"),
-    ask.ListLocks("l1", past=True),
+    q.KvGet("app/a"),
+    q.KvList(""),
+    q.KvList("", keys_only=True),
+    q.ListNodes(),
+    q.NodeCatalog("n1"),
+    q.ListServices(),
+    q.ServiceHealth("web"),
+    q.ListChecks(),
+    q.ListSessions(),
+    q.ListSessions(id="s-n1"),
+    q.ListLocks(),
+    q.ListLocks("l1"),
+    q.ListLocks("l1", past=True),
     ListSessionLocks("s-n1"),
     GetLockGraph(),
 ]
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
-def test_without_rules_nothing_is_seen(full: StateHarness, query: Query) -> None:
+def test_token_without_rules_sees_nothing(full: StateHarness, query: Query) -> None:
     nothing = full.value(query, Authorizer())
     for name in ("web", "db", "n1", "n2", "app", "s-n1", "l1", "t"):
         assert f"'{name}" not in repr(nothing)
@@ -378,7 +380,7 @@ def test_without_rules_nothing_is_seen(full: StateHarness, query: Query) -> None
 
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
 def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarness, query: Query) -> None:
-    """Also in the mark that says so: it follows from the token's rules, not from the rows."""
+    """The `filtered` flag must follow from the token's rules, not from the rows."""
     empty = StateHarness()
     for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):
         there, absent = full.ask(query, authorizer), empty.ask(query, authorizer)
@@ -388,20 +390,20 @@ def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarn
 @pytest.mark.parametrize(
     ("query", "rules", "seen", "hidden"),
     [
-        (ask.KvList(""), READ_APP, ["app/a", "app/b"], ["other"]),
-        (ask.KvList("", separator="/"), READ_APP, ["app/"], ["other"]),
-        (ask.ListNodes(), '{"node": {"n1": "read"}}', ["n1"], ["n2"]),
-        (ask.ServiceHealth("web"), '{"node": {"n1": "read"}, "service": {"web": "read"}}', ["n1", "web1"], ["n2"]),
+        (q.KvList(""), READ_APP, ["app/a", "app/b"], ["other"]),
+        (q.KvList("", separator="/"), READ_APP, ["app/"], ["other"]),
+        (q.ListNodes(), '{"node": {"n1": "read"}}', ["n1"], ["n2"]),
+        (q.ServiceHealth("web"), '{"node": {"n1": "read"}, "service": {"web": "read"}}', ["n1", "web1"], ["n2"]),
         (
-            ask.NodeCatalog("n1"),
+            q.NodeCatalog("n1"),
             '{"node": {"n1": "read"}, "service": {"web": "read"}}',
             ["web1", "disk"],
             ["db1", "up"],
         ),
-        (ask.ListServices(), '{"service": {"web": "read"}}', ["web", "t"], ["db", "u"]),
-        (ask.ListChecks(), '{"node_prefix": {"": "read"}}', ["disk"], ["up"]),
-        (ask.ListSessions(), '{"session": {"n2": "read"}}', ["s-n2"], ["s-n1"]),
-        (ask.ListLocks(), '{"lock": {"l2": "read"}}', ["l2"], ["l1"]),
+        (q.ListServices(), '{"service": {"web": "read"}}', ["web", "t"], ["db", "u"]),
+        (q.ListChecks(), '{"node_prefix": {"": "read"}}', ["disk"], ["up"]),
+        (q.ListSessions(), '{"session": {"n2": "read"}}', ["s-n2"], ["s-n1"]),
+        (q.ListLocks(), '{"lock": {"l2": "read"}}', ["l2"], ["l1"]),
         (ListSessionLocks("s-n1"), '{"lock": {"l2": "read"}}', ["l2"], ["l1"]),
     ],
     ids=repr,

@@ -1,4 +1,4 @@
-"""What feature level 2 adds to tokens and policies: roles, identities, expiry, a default, a second bootstrap."""
+"""Consul's ACL model from feature level 2: roles, identities, expiry, the default policy and bootstrap reset."""
 
 from hashlib import sha256
 
@@ -60,7 +60,7 @@ def started(state: StateHarness) -> StateHarness:
     return state
 
 
-def test_a_role_gives_its_policies_identities_and_management(started: StateHarness) -> None:
+def test_role_grants_its_policies_and_identities(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", '{"key_prefix": {"app/": "write"}}'))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("keys",), (ServiceIdentity("web"),))))
     token(started, roles=("r",))
@@ -111,7 +111,7 @@ def test_identities_and_built_in_policies(
     assert [one for one in denied if of(started).allows(*one)] == []
 
 
-def test_tokens_expire_by_the_leaders_command_of_this_term_and_this_creation(started: StateHarness) -> None:
+def test_token_expiry_needs_the_current_term_and_create_index(started: StateHarness) -> None:
     token(started, secret="short", expires=50)
     token(started, secret="long", expires=60)
     token(started, secret="endless")
@@ -137,7 +137,7 @@ def test_a_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) 
     started.failed(acl.AclStart("root3", hashed("root3"), reset=index), "denied")
 
 
-def test_enabled_without_a_token_the_default_holds_and_bootstrap_is_still_possible(state: StateHarness) -> None:
+def test_default_policy_applies_before_bootstrap(state: StateHarness) -> None:
     assert of(state, "").unrestricted
     state.done(acl.AclConfigure("allow"))
     assert of(state, "").allows("key", "a", "write")
@@ -164,13 +164,13 @@ def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: 
     assert not of(started, "by-role").allows("key", "a", "read")
 
 
-def test_a_policy_for_other_datacenters_rules_nothing_here(started: StateHarness) -> None:
+def test_policy_for_other_datacenters_has_no_local_effect(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "far", '{"key": {"a": "read"}}', datacenters=("dc9",), here=False))
     token(started, Grants(("far",)))
     assert not of(started).allows("key", "a", "read")
 
 
-def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: StateHarness) -> None:
+def test_removing_an_auth_method_deletes_its_rules_and_tokens(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     started.done(acl.AclSetBindingRule("b", "sso", "role", "team"))
     token(started, method="sso")
@@ -181,7 +181,7 @@ def test_a_removed_auth_method_takes_its_rules_and_tokens_along(started: StateHa
     assert "BindingRules(rules=())" in repr(started.value(ListBindingRules()))
 
 
-def test_an_auth_method_does_not_take_the_last_management_token_along(started: StateHarness) -> None:
+def test_auth_method_of_the_last_management_token_cannot_be_removed(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, Grants((GLOBAL_MANAGEMENT,)), method="sso")
     started.done(AclDeleteToken("root"))
@@ -192,8 +192,8 @@ def test_an_auth_method_does_not_take_the_last_management_token_along(started: S
     assert started.machine.authorizer("t") is None
 
 
-def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: StateHarness) -> None:
-    """Reading `operator` included the lists of tokens and policies; writing it must not make tokens any more."""
+def test_level_1_policies_get_an_id_and_keep_their_meaning(started: StateHarness) -> None:
+    """At level 1, `operator` included listing tokens and policies. It no longer allows creating them."""
     started.done(AclPutPolicy("ops", '{"operator": "write"}'))
     started.done(AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
     started.done(acl.AclSetPolicy("p", "consul", '{"operator": "write"}'))
@@ -207,7 +207,7 @@ def test_policies_of_level_1_have_an_id_and_keep_their_meaning(started: StateHar
     assert not of(started, "ops").allows("operator", "", "read")
 
 
-def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: StateHarness) -> None:
+def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> None:
     token(started, Grants(services=(ServiceIdentity("web"),)), expires=70, local=True)
     started.done(AclPutToken("t", b"", (), "renamed"))
     shown = started.get(Tokens, ListTokens("t"))
@@ -236,11 +236,11 @@ def test_a_change_by_the_first_command_keeps_what_level_2_knows(started: StateHa
     ],
     ids=repr,
 )
-def test_what_is_refused(started: StateHarness, command: Command, text: str) -> None:
+def test_invalid_acl_commands_fail(started: StateHarness, command: Command, text: str) -> None:
     assert text in started.failed(command)
 
 
-def test_what_one_command_names_is_bounded() -> None:
+def test_lists_in_one_command_are_bounded() -> None:
     state = StateHarness(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
     state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
     for role in ("r1", "r2"):
@@ -260,7 +260,7 @@ def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarn
     assert "role team uses policy 'used'" in started.failed(AclDeletePolicy("used"), "conflict")
 
 
-def test_a_removed_policy_leaves_other_policies_and_roles_as_they_are(started: StateHarness) -> None:
+def test_removing_a_policy_keeps_other_policies_and_roles(started: StateHarness) -> None:
     for name in ("a", "b"):
         started.done(acl.AclSetPolicy(f"id-{name}", name, f'{{"key": {{"{name}": "read"}}}}'))
         started.done(acl.AclSetRole(f"r-{name}", name, grants=Grants((name,))))
@@ -278,7 +278,7 @@ def test_removing_a_missing_object_wakes_no_watcher(started: StateHarness, comma
     assert started.machine.changes == set()
 
 
-def test_a_removed_binding_rule_is_gone(started: StateHarness) -> None:
+def test_binding_rule_can_be_removed(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     for rule in ("b1", "b2"):
         started.done(acl.AclSetBindingRule(rule, "sso", "role", "team"))
@@ -289,7 +289,7 @@ def test_a_removed_binding_rule_is_gone(started: StateHarness) -> None:
     assert "'b1'" not in shown
 
 
-def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: StateHarness) -> None:
+def test_only_a_login_token_may_delete_itself(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, secret="person", method="sso")
     token(started, secret="program")
@@ -300,8 +300,8 @@ def test_a_token_made_by_a_login_may_delete_itself_and_no_other_may(started: Sta
     assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
 
 
-def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: StateHarness) -> None:
-    """Archives come from outside, and no restore looks into the lists of their rows."""
+def test_role_missing_from_a_restored_archive_grants_nothing(started: StateHarness) -> None:
+    """Archives are external input, and a restore does not validate the references in list columns."""
     row = TokenRow("t", hashed("t").hex(), "", "[]", 0, 1, 1)
     details = TokenDetailsRow("t", "[]", "[]", "[]", '["lost"]', 0, 0, 0, "", "", "")
     started.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control=True)))
@@ -310,7 +310,7 @@ def test_a_role_that_a_restored_archive_lacks_gives_nothing(started: StateHarnes
     assert not of(started).allows("key", "a", "read")
 
 
-def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_before(started: StateHarness) -> None:
+def test_level_1_policy_update_drops_the_original_rule_text(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", "{}", text="# nothing yet"))
     started.done(AclPutPolicy("keys", '{"key": {"a": "read"}}'))
     shown = repr(started.value(ListPolicies("keys")))
@@ -328,12 +328,14 @@ def test_rules_changed_by_the_first_command_are_not_shown_as_they_were_written_b
     ],
     ids=repr,
 )
-def test_what_a_command_needs(started: StateHarness, command: Command, needed: list[tuple[str, str]]) -> None:
+def test_required_permissions_of_level_2_commands(
+    started: StateHarness, command: Command, needed: list[tuple[str, str]]
+) -> None:
     assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
 
 
-def test_session_from_before_access_control_needs_write_permission_on_what_it_holds(state: StateHarness) -> None:
-    """Also to lock in its name, or to put keys on it."""
+def test_unowned_session_needs_write_permission_on_everything_it_holds(state: StateHarness) -> None:
+    """This also applies to locking with the session and to attaching keys to it."""
     for command in (
         RaiseFeatureLevel(state.term, levels.SUPPORTED),
         CreateSession("s", "", ttl_ms=60_000, node_checks=()),
@@ -341,7 +343,9 @@ def test_session_from_before_access_control_needs_write_permission_on_what_it_ho
         LockAcquire("job", "s", 0),
     ):
         state.run(command)
-    assert [one.resource for one in state.machine.required(DestroySession("s"))] == ["session"], "while it is off"
+    assert [one.resource for one in state.machine.required(DestroySession("s"))] == ["session"], (
+        "while ACLs are disabled"
+    )
     state.done(acl.AclStart("root", bytes(32)))
     held = {("held keys", "s"), ("lock", "job")}
     put = KvChange(Put("other", b"", "s"))
@@ -379,8 +383,8 @@ def test_policies_of_a_token_keep_their_order_from_level_3_on(
     assert shown() == (renamed, renamed)
 
 
-def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: StateHarness) -> None:
-    """From level 7 on, and then a token may get another secret."""
+def test_tokens_and_policies_support_check_and_set(started: StateHarness) -> None:
+    """From level 7, such an update may also replace the token's secret."""
     made = started.done(acl.AclSetToken("t", b"\x08" * 32, "one", sealed="s", key="k", cas=0)).index
     started.refused(acl.AclSetToken("t", b"", "two", cas=0))
     changed = started.done(acl.AclSetToken("t", b"", "two", cas=made)).index
@@ -392,14 +396,14 @@ def test_a_token_and_a_policy_are_changed_only_as_they_were_read(started: StateH
     (token,) = (row for row in started.content()["tokens"] if row[0] == "t")
     assert token[1] == (b"\x09" * 32).hex()
     (details,) = (row for row in started.content()["token_details"] if row[0] == "t")
-    assert details[-3:-1] == ("", ""), "what was sealed is the old secret"
+    assert details[-3:-1] == ("", ""), "the sealed value was the old secret"
 
     policy = started.done(acl.AclSetPolicy("p", "p", "{}", cas=0)).index
     started.refused(acl.AclSetPolicy("p", "p", "{}", cas=0))
     started.done(acl.AclSetPolicy("p", "renamed", "{}", cas=policy))
 
 
-def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: StateHarness) -> None:
+def test_disabled_acls_allow_everything_until_enabled_again(started: StateHarness) -> None:
     token(started, Grants())
     assert not of(started).allows("key", "a", "read")
     started.done(acl.AclConfigure(disabled=True))
@@ -411,7 +415,7 @@ def test_disabled_everything_is_allowed_until_it_is_enabled_again(started: State
     started.failed(acl.AclStart("again", hashed("again")), "denied")
 
 
-def test_policies_name_ranges_of_keys_from_level_5_on(state: StateHarness) -> None:
+def test_policies_accept_key_ranges_from_level_5(state: StateHarness) -> None:
     policy = acl.AclSetPolicy("p", "etcd-web", '{"key_range": {"app/\\u0000app0": "read"}}')
     state.done(RaiseFeatureLevel(state.term, 4))
     assert "unknown part 'key_range'" in state.failed(policy, "invalid")

@@ -1,4 +1,4 @@
-"""Join tokens: what one may do, and what whoever stole one can't."""
+"""Enrolment of agents with join tokens, and the limits of a stolen join token."""
 
 from hashlib import sha256
 
@@ -41,7 +41,7 @@ def started(state: StateHarness) -> StateHarness:
     return state
 
 
-def test_the_new_token_is_for_its_node_alone(started: StateHarness) -> None:
+def test_enrolled_token_is_limited_to_its_node(started: StateHarness) -> None:
     started.done(enrol("h1", "once"))
     found = started.machine.authorizer("h1")
     assert found is not None
@@ -50,15 +50,15 @@ def test_the_new_token_is_for_its_node_alone(started: StateHarness) -> None:
     assert not permissions.allows("node", "h2", "write")
     assert not permissions.allows("key", "a", "read")
     assert not permissions.allows("acl", "", "read")
-    assert started.machine.authorizer("once") is None, "it worked once"
+    assert started.machine.authorizer("once") is None, "a single-use join token is deleted"
 
 
-def test_one_join_token_makes_one_or_many(started: StateHarness) -> None:
+def test_join_token_is_single_use_or_reusable(started: StateHarness) -> None:
     started.done(enrol("h1", "once"))
     started.failed(enrol("h2", "once"), "denied")
     started.done(enrol("h2", "many"))
     started.done(enrol("h3", "many"))
-    started.done(enrol("h3", "many"))  # an answer was lost
+    started.done(enrol("h3", "many"))  # A retry after a lost response.
 
 
 @pytest.mark.parametrize("by", ["", "plain", "root", "missing"])
@@ -67,21 +67,21 @@ def test_no_other_token_enrols(started: StateHarness, by: str) -> None:
 
 
 def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: StateHarness) -> None:
-    """They may send these commands, and would fill it."""
-    hopeless = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
-    for command in hopeless:
-        told = started.machine.refusal(command)
-        assert told is not None
-        assert (told.code, told.text) == ("denied", started.failed(command, "denied"))
+    """Unauthenticated clients may send these commands, and could fill the log with them."""
+    doomed = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
+    for command in doomed:
+        refusal = started.machine.refusal(command)
+        assert refusal is not None
+        assert (refusal.code, refusal.text) == ("denied", started.failed(command, "denied"))
     assert started.machine.refusal(enrol("h1", "many")) is None
     assert started.machine.refusal(Register("h1", "10.0.0.1")) is None
 
 
-def test_the_first_management_token_is_not_refused_beforehand(state: StateHarness) -> None:
+def test_first_bootstrap_is_not_refused_before_the_log(state: StateHarness) -> None:
     assert state.machine.refusal(AclBootstrap("root", hashed("root"))) is None
 
 
-def test_a_name_that_is_taken_stays_its_owners(started: StateHarness) -> None:
+def test_node_name_in_use_cannot_be_enrolled(started: StateHarness) -> None:
     started.done(enrol("h1", "many"))
     started.failed(AclEnrol("x", hashed("x"), "H1", "dc1", by="many"), "conflict")
     started.done(AclDeleteToken("agent-h1"))
@@ -90,7 +90,7 @@ def test_a_name_that_is_taken_stays_its_owners(started: StateHarness) -> None:
     started.failed(enrol("h9", "many"), "conflict")
 
 
-def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: StateHarness) -> None:
+def test_name_of_a_dead_node_or_node_identity_is_in_use(started: StateHarness) -> None:
     started.node("h1")
     started.done(SetNodeStatus(started.term, (NodeStatus("h1", "critical"),)))
     assert "deregister it first" in started.failed(enrol("H1", "many"), "conflict")
@@ -103,8 +103,8 @@ def test_a_name_that_a_dead_node_or_a_token_has_is_taken(started: StateHarness) 
 RUN, PROOF = "5f0c" * 4, "a proof of the host"
 
 
-def known(state: StateHarness, *, dead: bool) -> None:
-    """The node h1, whose agent has a token of its own and runs on a host with a proof."""
+def register_host(state: StateHarness, *, dead: bool) -> None:
+    """Enrol and register the node h1, on a host with a proof."""
     state.done(enrol("h1", "many"))
     marks = LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
     state.done(Register("h1", "10.0.0.1", "id", run=AgentRun(RUN), later_fields=(marks,)))
@@ -123,25 +123,25 @@ def known(state: StateHarness, *, dead: bool) -> None:
         (False, (RUN,), True),
     ],
 )
-def test_the_host_of_a_dead_agent_and_the_agent_itself_get_the_name_back(
+def test_host_proof_or_run_id_reclaims_a_node_name(
     started: StateHarness, dead: bool, proofs: tuple[str, ...], admitted: bool
 ) -> None:
-    """Its data folder was lost, or it was registered before there was access control."""
-    known(started, dead=dead)
+    """The agent lost its data directory, or was registered before ACLs were enabled."""
+    register_host(started, dead=dead)
     command = AclEnrol("new", hashed("new"), "H1", "dc1", by="many", proofs=proofs)
     if admitted:
         started.done(command)
         assert started.machine.authorizer("agent-h1") is None, "its former token is deleted"
         assert started.machine.authorizer("new") is not None
     else:
-        told = started.failed(command, "conflict")
+        message = started.failed(command, "conflict")
         remedy = "`coordctl acl token delete agent-h1` and `coordctl nodes deregister H1`"
-        assert (remedy in told) == (PROOF not in proofs)
-        assert ("lives" in told) == (not dead)
+        assert (remedy in message) == (PROOF not in proofs)
+        assert ("lives" in message) == (not dead)
 
 
 def test_agent_that_gets_no_new_token_keeps_the_former_one(started: StateHarness) -> None:
-    known(started, dead=True)
+    register_host(started, dead=True)
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many", proofs=(PROOF,)), "conflict")
     assert started.machine.authorizer("h1") is not None
 
@@ -150,7 +150,7 @@ def test_proofs_are_bounded_and_count_from_feature_level_9_on(state: StateHarnes
     state.done(RaiseFeatureLevel(state.term, 8))
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
-    known(state, dead=True)
+    register_host(state, dead=True)
     command = AclEnrol("new", hashed("new"), "h1", "dc1", by="many", proofs=(PROOF,))
     assert "delete it if that agent is no more" in state.failed(command, "conflict")
     state.done(RaiseFeatureLevel(state.term, 9))
@@ -158,7 +158,7 @@ def test_proofs_are_bounded_and_count_from_feature_level_9_on(state: StateHarnes
     state.done(command)
 
 
-def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(state: StateHarness) -> None:
+def test_name_of_a_dead_node_is_free_up_to_level_3(state: StateHarness) -> None:
     state.done(RaiseFeatureLevel(state.term, 3))
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
@@ -168,13 +168,13 @@ def test_up_to_feature_level_3_the_name_of_a_dead_node_is_free(state: StateHarne
     state.done(enrol("h1", "many"))
 
 
-def test_an_accessor_that_a_deleted_token_has_left_sessions_is_taken(started: StateHarness) -> None:
+def test_accessor_that_still_owns_sessions_is_in_use(started: StateHarness) -> None:
     started.session("s1", owner="deleted")
     for accessor in ("deleted", ANONYMOUS_ID):
         started.failed(enrol("h1", "many", accessor=accessor), "conflict")
 
 
-def test_a_join_token_changes_no_token_that_exists(started: StateHarness) -> None:
+def test_enrolment_cannot_change_an_existing_token(started: StateHarness) -> None:
     started.failed(enrol("h1", "many", accessor="root"), "conflict")
     started.failed(AclEnrol("root", b"", "h1", "dc1", by="many"), "invalid")
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many"), "conflict")
@@ -183,7 +183,7 @@ def test_a_join_token_changes_no_token_that_exists(started: StateHarness) -> Non
     assert found[1].unrestricted
 
 
-def test_it_allows_nothing_else(started: StateHarness) -> None:
+def test_join_token_grants_no_permissions(started: StateHarness) -> None:
     found = started.machine.authorizer("many")
     assert found is not None
     assert not any(found[1].allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
@@ -196,7 +196,7 @@ def test_a_node_may_have_the_name_of_a_datacenter(started: StateHarness) -> None
     started.failed(AclEnrol("x", hashed("x"), "DC1", "dc1", by="many"), "conflict")
 
 
-def test_an_accessor_is_free_for_a_login_while_no_token_has_it(state: StateHarness) -> None:
+def test_accessor_is_free_until_a_token_has_it(state: StateHarness) -> None:
     assert state.machine.accessor_is_free("new")
     state.done(AclSetToken("new", b"n" * 32))
     assert not state.machine.accessor_is_free("new")

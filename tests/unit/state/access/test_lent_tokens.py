@@ -1,4 +1,4 @@
-"""What the state decides about lent and expired tokens, and about repeated writes."""
+"""Tokens stored in prepared queries, expired tokens, and the lookup of deduplicated results."""
 
 from hashlib import sha256
 from typing import Any

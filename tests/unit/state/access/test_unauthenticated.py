@@ -1,4 +1,7 @@
-"""What somebody without rights asks costs the same, however much there is that he may not see."""
+"""The cost of an unauthenticated query does not depend on the amount of hidden data."""
+
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -48,24 +51,9 @@ def grow(state: StateHarness, first: int, end: int) -> None:
         state.done(KvPut(name, b"x"))
 
 
-def steps(state: StateHarness, query: Query) -> int:
-    """How many instructions SQLite runs for this query."""
-    count = 0
-
-    def counted() -> int:
-        nonlocal count
-        count += 1
-        return 0
-
-    connection = state.machine._rows.connection
-    connection.set_progress_handler(counted, 1)
-    try:
+def ask_anonymously(state: StateHarness, query: Query) -> None:
+    with suppress(CoorddError):
         state.ask(query, DENY_ALL)
-    except CoorddError:
-        pass
-    finally:
-        connection.set_progress_handler(None, 1)
-    return count
 
 
 def test_unauthenticated_request_costs_no_more_with_many_rows(
@@ -75,19 +63,19 @@ def test_unauthenticated_request_costs_no_more_with_many_rows(
     state.done(RaiseFeatureLevel(state.term, 8))
     state.done(SetHistory(first_use=True))
     grow(state, 0, 20)
-    asked = [
-        one
-        for one in (*QUERIES.values(), *MORE)
-        if all(needed.granted(DENY_ALL) for needed in state.machine.required(one))
+    queries = [
+        query
+        for query in (*QUERIES.values(), *MORE)
+        if all(needed.granted(DENY_ALL) for needed in state.machine.required(query))
     ]
-    before = [steps(state, one) for one in asked]
+    before = [state.sqlite_steps(partial(ask_anonymously, state, query)) for query in queries]
     grow(state, 20, 120)
-    more = {
-        str(one): (few, many)
-        for one, few in zip(asked, before, strict=True)
-        if (many := steps(state, one)) > 2 * few + 100
+    grown = {
+        str(query): (few, many)
+        for query, few in zip(queries, before, strict=True)
+        if (many := state.sqlite_steps(partial(ask_anonymously, state, query))) > 2 * few + 100
     }
-    assert not more
+    assert not grown
 
 
 def test_token_for_one_service_sees_no_other(state: StateHarness) -> None:

@@ -1,6 +1,5 @@
 """Selecting readable rows in SQL gives the same responses as reading all rows and filtering them."""
 
-import itertools
 import json
 from collections.abc import Iterator
 
@@ -139,13 +138,8 @@ def test_query_for_one_node_or_address_reads_no_other_instances(catalog: StateHa
     token = authorizer_with({"node_prefix": {"": "read"}, "service_prefix": {"": "read", "z": "deny"}})
 
     def count_instructions() -> int:
-        counter = itertools.count()
-        connection = catalog.machine._rows.connection
         catalog.value(query, token)  # fills the caches
-        connection.set_progress_handler(lambda: next(counter) < 0, 1)
-        catalog.value(query, token)
-        connection.set_progress_handler(None, 0)
-        return next(counter)
+        return catalog.sqlite_steps(lambda: catalog.value(query, token))
 
     before = count_instructions()
     services = tuple(c.ServiceDefinition(f"web{number}", "web") for number in range(60))

@@ -1,4 +1,4 @@
-"""An export of a state that lives in memory, for tests in which somebody saves it."""
+"""Helpers that export and restore the state of a `StateHarness`."""
 
 import tempfile
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ from tests.unit.state.harness import StateHarness
 
 
 def export_of(machine: Machine, *, whole: bool = False) -> Export:
-    """Of a copy in a file, which has no name any more."""
+    """Export a temporary copy of the state, which may be in memory."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "state.db"
         machine._connection.execute("VACUUM INTO ?", (str(path),))
@@ -26,7 +26,6 @@ def export_of(machine: Machine, *, whole: bool = False) -> Export:
 
 
 def path_of(state: StateHarness) -> str:
-    """The file that its connection uses."""
     return str(state.machine._connection.execute("PRAGMA database_list").fetchone()[2])
 
 
@@ -50,7 +49,7 @@ def restore(state: StateHarness, info: ArchiveInfo, chunks: Iterable[bytes]) -> 
 
 
 def clear(state: StateHarness) -> int:
-    """How many commands it takes."""
+    """Delete the rows left by a restore, and return the number of commands needed."""
     count = 1
     while state.run(ClearRestore()) != Done(state.index, ok=False):
         count += 1
@@ -58,5 +57,5 @@ def clear(state: StateHarness) -> int:
 
 
 def rows(**tables: list[tuple[Any, ...]]) -> bytes:
-    chunk: Portion = tuple((name, tuple(found)) for name, found in tables.items())
+    chunk: Portion = tuple((name, tuple(table_rows)) for name, table_rows in tables.items())
     return msgspec.msgpack.encode(chunk)

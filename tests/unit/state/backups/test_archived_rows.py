@@ -1,4 +1,4 @@
-"""Rows of an archive that can't be read as what they are, and all those that the state itself writes, which can."""
+"""Validation of the rows of an archive."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ Row = tuple[Any, ...]
 
 @pytest.fixture(scope="module")
 def written() -> dict[str, set[Row]]:
-    """All rows that the tables of archives had while the recorded logs were applied."""
+    """Return every row that the archived tables held while the recorded logs were applied."""
     found: dict[str, set[Row]] = {name: set() for name in ARCHIVED}
     for level in (levels.FIRST, levels.SUPPORTED):
         machine = Machine.open(":memory:")
@@ -38,13 +38,12 @@ def written() -> dict[str, set[Row]]:
     return found
 
 
-def test_what_the_state_writes_can_be_read(written: dict[str, set[Row]]) -> None:
-    """Else nobody could save it."""
+def test_every_row_that_the_state_writes_is_valid(written: dict[str, set[Row]]) -> None:
     assert {name for name, found in written.items() if not found} <= {"session_owners"}
     require_readable(tuple((name, tuple(found)) for name, found in written.items()))
 
 
-def test_a_column_that_holds_something_else_is_named(written: dict[str, set[Row]]) -> None:
+def test_malformed_column_is_named(written: dict[str, set[Row]]) -> None:
     for name, readers in READERS.items():
         kind, facts = TABLES[name]
         for column in readers:
@@ -70,13 +69,13 @@ SERVICE = ("n", "web1", "web", '["v1"]', "", 80, "{}", "{}", 1, 1, 0, 1, 1)
         ("sessions", ("s", "", "", 1000, 0, "forget", "[]", "[]", 1, 1), "column behavior"),
     ],
 )
-def test_rows_that_are_refused(table: str, row: Row, text: str) -> None:
+def test_malformed_rows_are_refused(table: str, row: Row, text: str) -> None:
     with pytest.raises(InvalidError, match=text):
         require_readable(((table, (row,)),))
 
 
 @pytest.mark.parametrize("behavior", ["delete", "release"])
-def test_a_session_says_what_becomes_of_its_keys(behavior: str) -> None:
+def test_session_behavior_decides_whether_keys_are_deleted(behavior: str) -> None:
     row = ("s", "", "", 1000, 0, behavior, "[]", "[]", 1, 1)
     require_readable((("sessions", (row,)),))
     assert deletes_its_keys(row) == (behavior == "delete")
@@ -86,8 +85,8 @@ def test_tables_of_later_versions_are_left_to_the_state() -> None:
     require_readable((("later", ((1, 2),)),))
 
 
-def test_a_token_without_its_role_is_shown(state: StateHarness) -> None:
-    """Its archive was made by hand."""
+def test_token_with_a_missing_role_is_listed(state: StateHarness) -> None:
+    """Only a hand-edited archive has such a token."""
     state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
     token = ("t", "ff", "", "[]", 0, 1, 1)
     details = ("t", "[]", "[]", "[]", '["gone"]', 0, 0, 0, "", "", "")

@@ -1,4 +1,4 @@
-"""A state that is read out of its file in portions, and the file that is made of them."""
+"""Export of the state in chunks, and loading those chunks into a new file."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ from coordd.types import Configuration
 from tests.unit.state import raft_groups, recording
 from tests.unit.state.harness import StateHarness, rows
 
-FURTHER: list[Command] = [
+EXTRA_COMMANDS: list[Command] = [
     Register(
         "details",
         "10.0.0.1",
@@ -70,20 +70,20 @@ FURTHER: list[Command] = [
     RenewDatacenter("metrics", "c8", recording.THERE),
     MoveKeys("moved/", "metrics"),
 ]
-"""For the tables that the recorded log has left empty at the point where it is cut."""
-OF_TWO_PHASE_COMMIT = {"intents", "commits", "commit_pauses"}
+"""Commands that fill the tables that the applied part of the recorded log leaves empty."""
+TWO_PHASE_TABLES = {"intents", "commits", "commit_pauses"}
 """No single cluster has rows in all of these."""
 
 
 @pytest.fixture
 def full(tmp_path: Path) -> Iterator[StateHarness]:
-    """A state with rows in every table that a command can fill."""
+    """Yield a state with rows in every table that a command can fill."""
     state = StateHarness(str(tmp_path / "full.db"))
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
     first_removal = recording.index_of(AclRemovePolicy("p1"))
     state.machine.apply(1, [(line.term, bytes.fromhex(line.entry)) for line in recorded[: first_removal - 1]])
     state.time = state.machine.state_time
-    for command in FURTHER:
+    for command in EXTRA_COMMANDS:
         state.done(command)
     state.done(NoteLeader(state.term, "alpha"))
     _follow(state)
@@ -93,7 +93,7 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
     state.done(ForceLockRelease("lost", "it hangs"))
     state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     state.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
-    # One more than a command ends; the leader's next entry would end it.
+    # One session more than a command destroys, so that one remains pending.
     expired = tuple((state.session(f"expired-{number}"), state.index) for number in range(Limits().portion + 1))
     state.done(ExpireSessions(state.term, expired))
     yield state
@@ -101,7 +101,7 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
 
 
 def _follow(state: StateHarness) -> None:
-    """Begin a copy that sets a key aside, and has another one in doubt."""
+    """Start a mirror with one conflicting key and one key in doubt."""
     for key in ("copied/1", "copied/2"):
         state.done(KvPut(key, b"own"))
     state.done(FollowKeys("copied/", "dc2"))
@@ -111,8 +111,8 @@ def _follow(state: StateHarness) -> None:
         state.done(CopyKeys("copied/", "dc2", CopyPart(copies.copies[0].position, to, 0, "x", changes, page=True)))
 
 
-def chunk(table: str, *found: tuple[Any, ...]) -> bytes:
-    return msgspec.msgpack.encode([[table, found]])
+def chunk(table: str, *table_rows: tuple[Any, ...]) -> bytes:
+    return msgspec.msgpack.encode([[table, table_rows]])
 
 
 def chunks(path: Path, *, whole: bool = False) -> list[bytes]:
@@ -120,13 +120,13 @@ def chunks(path: Path, *, whole: bool = False) -> list[bytes]:
         return list(iter(export.next, b""))
 
 
-def tables_of(found: list[bytes]) -> list[str]:
-    return [name for one in found for name, _ in msgspec.msgpack.decode(one)]
+def tables_of(encoded: list[bytes]) -> list[str]:
+    return [name for data in encoded for name, _ in msgspec.msgpack.decode(data)]
 
 
 def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: StateHarness, tmp_path: Path) -> None:
     empty = {name for name, count in full.machine.row_counts.items() if not count and not name.startswith("restored_")}
-    assert empty == OF_TWO_PHASE_COMMIT, "FURTHER lacks a command that fills these tables"
+    assert empty == TWO_PHASE_TABLES, "EXTRA_COMMANDS lacks a command that fills these tables"
     with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
         assert loaded.digest == full.machine.digest
         assert rows(loaded) == rows(full.machine)
@@ -148,12 +148,10 @@ def test_transaction_in_progress_is_loaded_whole(tmp_path: Path) -> None:
             with closing(load(tmp_path / f"new-{name}.db", chunks(tmp_path / f"{name}.db", whole=True))) as loaded:
                 assert (loaded.digest, rows(loaded)) == (state.machine.digest, rows(state.machine))
                 filled |= {table for table, count in loaded.row_counts.items() if count}
-    assert filled >= OF_TWO_PHASE_COMMIT
+    assert filled >= TWO_PHASE_TABLES
 
 
-def test_tables_that_no_archive_brings_back_are_read_last_and_only_if_asked_for(
-    full: StateHarness, tmp_path: Path
-) -> None:
+def test_unarchived_tables_are_exported_last_and_only_on_request(full: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "full.db"
     archived = chunks(path)
     assert set(tables_of(archived)) == {name for name in ARCHIVED if full.machine.row_counts[name]}
@@ -175,7 +173,7 @@ def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: in
 
 
 def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
-    """Or a restore could not send it back in one command."""
+    """Otherwise a restore could not fit the chunk into one command."""
     state = StateHarness(str(tmp_path / "state.db"))
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
         state.done(KvPut(key, bytes(size)))
@@ -196,7 +194,7 @@ def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
         Export(path)
 
 
-def test_an_export_ends_where_the_file_is_damaged(tmp_path: Path) -> None:
+def test_export_fails_on_a_damaged_page(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     state = StateHarness(str(path))
     state.done(KvPut("a", b"1"))
@@ -230,7 +228,7 @@ def test_invalid_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
         load(tmp_path / "state.db", [data])
 
 
-def test_rows_that_exclude_each_other_leave_the_file_empty(tmp_path: Path) -> None:
+def test_unique_constraint_violation_leaves_the_file_empty(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with pytest.raises(InvalidError, match="exclude each other"):

@@ -1,4 +1,4 @@
-"""An archive of the state, and bringing it back into a cluster that has gone on since."""
+"""Restore of an archive into a cluster whose state has changed since."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -56,7 +56,7 @@ INFO = ArchiveInfo(1, 1, 0, 1, False)
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[StateHarness]:
-    """A state in a file: an export reads it."""
+    """Yield a state in a file, which an export needs."""
     state = StateHarness(str(tmp_path / "state.db"))
     yield state
     assert state.machine.verify()
@@ -79,8 +79,8 @@ def fill(state: StateHarness) -> None:
 
 
 def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) -> None:
-    """Whoever adds one decides."""
-    of_the_log = {
+    """A new table must be added to `ARCHIVED` or to one of these sets."""
+    log_bound = {
         "meta",
         "clients",
         "topics",
@@ -90,17 +90,17 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) 
         "key_retention",
         "deleted_ranges",
     }
-    of_the_moment = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
-    of_the_moment |= {"lock_grants", "lock_requests", "lost_locks", "held_keys"}
-    of_the_moment |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
-    of_the_cluster = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
-    of_the_cluster |= {"groups", "homes", "offers", "datacenter_tokens"}
-    of_the_cluster |= {"clock", "timeline"}  # what has happened here is no older than the cluster
+    transient = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
+    transient |= {"lock_grants", "lock_requests", "lost_locks", "held_keys"}
+    transient |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
+    cluster_bound = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
+    cluster_bound |= {"groups", "homes", "offers", "datacenter_tokens"}
+    cluster_bound |= {"clock", "timeline"}  # The timeline belongs to this cluster.
     tables = {name for name in state.machine.row_counts if not name.startswith("restored_")}
-    assert tables == ARCHIVED | of_the_log | of_the_moment | of_the_cluster
+    assert tables == ARCHIVED | log_bound | transient | cluster_bound
 
 
-def test_the_state_is_what_it_was(disk: StateHarness) -> None:
+def test_restore_reproduces_the_saved_state(disk: StateHarness) -> None:
     fill(disk)
     saved = archive(disk)
     before = disk.content()
@@ -117,7 +117,7 @@ def test_the_state_is_what_it_was(disk: StateHarness) -> None:
     assert pair.flags == (1 << 64) - 1
 
 
-def test_the_text_of_a_ttl_comes_back_with_its_session(disk: StateHarness) -> None:
+def test_session_ttl_string_is_restored(disk: StateHarness) -> None:
     disk.done(RaiseFeatureLevel(disk.term, 3))
     disk.session("s1", ttl="10.0s")
     saved = archive(disk)
@@ -128,7 +128,7 @@ def test_the_text_of_a_ttl_comes_back_with_its_session(disk: StateHarness) -> No
 
 
 def test_rule_93_a_later_table_is_not_restored_below_its_level(state: StateHarness) -> None:
-    """A server of an older version lacks it and refuses such rows: all servers have to do the same."""
+    """An older server lacks the table and refuses such rows, so all servers must refuse them."""
     data = rows(session_details=[("s1", "1m")])
     state.done(RaiseFeatureLevel(state.term, 2))
     state.done(BeginRestore("r", INFO))
@@ -138,7 +138,7 @@ def test_rule_93_a_later_table_is_not_restored_below_its_level(state: StateHarne
     assert "session_details in the archive belongs to nothing in sessions" in state.failed(FinishRestore("r", 1))
 
 
-def test_an_export_sees_one_moment(disk: StateHarness) -> None:
+def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
     for number in range(3_000):
         disk.done(KvPut(f"k{number}", b"old"))
     export = Export(Path(path_of(disk)))
@@ -151,7 +151,7 @@ def test_an_export_sees_one_moment(disk: StateHarness) -> None:
     assert set(values(disk).values()) == {b"old"}
 
 
-def test_old_rows_go_some_at_a_time(state: StateHarness) -> None:
+def test_old_rows_are_deleted_in_batches(state: StateHarness) -> None:
     for number in range(1_001):
         state.done(KvPut(f"k{number}", b""))
     state.done(BeginRestore("r", INFO))
@@ -161,7 +161,7 @@ def test_old_rows_go_some_at_a_time(state: StateHarness) -> None:
     assert clear(state) == 3
 
 
-def test_a_restore_is_not_ended_for_what_another_one_has_left(disk: StateHarness) -> None:
+def test_clearing_another_restore_keeps_the_current_one(disk: StateHarness) -> None:
     fill(disk)
     info, chunks = archive(disk)
     disk.done(BeginRestore("new", info))
@@ -186,8 +186,8 @@ def test_staged_rows_are_reported_with_their_restore(state: StateHarness) -> Non
     assert state.machine.restore_leftovers() is None
 
 
-def test_indexes_never_go_back(disk: StateHarness) -> None:
-    """Also not those of a key that was changed while the archive was on its way."""
+def test_indexes_never_decrease(disk: StateHarness) -> None:
+    """This includes a key that was written during the upload of the archive."""
     fill(disk)
     info, chunks = archive(disk)
     disk.done(BeginRestore("r", info))
@@ -196,7 +196,7 @@ def test_indexes_never_go_back(disk: StateHarness) -> None:
     disk.done(KvPut("a", b"meanwhile"))
     seen = {query: disk.ask(query).index for query in (KvGet("a"), KvGet("gone"), KvList(""), ListNodes())}
     disk.done(FinishRestore("r", len(chunks)))
-    assert ("acl",) in disk.machine.changes  # which wakes everybody
+    assert ("acl",) in disk.machine.changes  # This topic wakes every watcher.
     for query, index in seen.items():
         assert disk.ask(query).index > index
     disk.done(KvPut("a", b"next"))
@@ -217,7 +217,7 @@ def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
 
 
 def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
-    """And no lock passes from one that ends to one that ends next."""
+    """No lock may pass to a waiter whose session expires in a later batch."""
     state.done(RaiseFeatureLevel(state.term, 2))
     for number in range(250):
         session = state.session(f"s{number}", lock_delay_ms=0)
@@ -235,7 +235,7 @@ def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
     assert [one.id for one in state.machine.sessions_alive()] == ["idle"]
 
 
-def test_no_session_is_ended_for_a_restore_that_will_be_refused(state: StateHarness) -> None:
+def test_no_session_expires_for_a_restore_that_will_fail(state: StateHarness) -> None:
     state.run(LockAcquire("lock", state.session("holder")))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
@@ -248,13 +248,13 @@ def test_no_session_is_ended_for_a_restore_that_will_be_refused(state: StateHarn
         (INFO, rows(policy_details=[("gone", "id", "", "[]", 1)]), True),
     ):
         state.done(BeginRestore("r", info))
-        assert not state.machine.preceding(FinishRestore("r", 1), state.term), "a portion is missing"
+        assert not state.machine.preceding(FinishRestore("r", 1), state.term), "a chunk is missing"
         state.done(RestoreRows("r", 0, data))
         assert bool(state.machine.preceding(FinishRestore("r", 1), state.term)) is fits
         clear(state)
 
 
-def test_sessions_and_their_keys_come_back(disk: StateHarness) -> None:
+def test_sessions_and_their_keys_are_restored_at_level_1(disk: StateHarness) -> None:
     session = disk.session("s")
     disk.done(KvPut("lock", b"", acquire=session))
     saved = archive(disk)
@@ -265,8 +265,8 @@ def test_sessions_and_their_keys_come_back(disk: StateHarness) -> None:
     assert disk.machine.sessions_alive()[0].create_index < disk.index
 
 
-def test_no_session_lives_through_a_restore(disk: StateHarness) -> None:
-    """Whoever had one in the archive would renew it, and believe to hold what others can take."""
+def test_no_session_survives_a_restore(disk: StateHarness) -> None:
+    """A client could renew an archived session, and believe that it holds a lock that others can acquire."""
     disk.done(RaiseFeatureLevel(disk.term, 4))
     holder, deleting = disk.session("holder", ttl="10s"), disk.session("deleting", behavior="delete")
     disk.run(LockAcquire("lock", holder))
@@ -297,7 +297,7 @@ def test_no_session_lives_through_a_restore(disk: StateHarness) -> None:
 def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     state: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
-    """The holder trusts its last renewal, however it is told that the session has ended."""
+    """The holder relies on its last renewal until the TTL has passed."""
     state.done(RaiseFeatureLevel(state.term, 4))
     state.done(Register("n", "10.0.0.1"))
     holder, waiter = state.session("holder", **given), state.session("waiter", lock_delay_ms=0)
@@ -320,7 +320,7 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
 
 
 def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(state: StateHarness) -> None:
-    """Not even by the key NAME/.lock, which Consul's clients change by compare-and-set."""
+    """Consul's clients acquire a slot by check-and-set on the key NAME/.lock."""
     state.done(RaiseFeatureLevel(state.term, 4))
     flags = 0xE0F69A2BAA414DE0
     for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
@@ -340,7 +340,7 @@ def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore
 
 
 def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
-    """Also those that hold nothing."""
+    """From level 4, this includes sessions that hold nothing."""
     state.done(RaiseFeatureLevel(state.term, 4))
     for name in ("idle", "holder", "waiter"):
         state.session(name)
@@ -352,7 +352,7 @@ def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
 
 
 def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -> None:
-    """A key may belong to one that the archive lacks."""
+    """A key may refer to a session that the archive lacks."""
     state.done(RaiseFeatureLevel(state.term, 4))
     state.session("idle")
     state.done(BeginRestore("r", INFO))
@@ -383,10 +383,8 @@ def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarnes
 
 
 @pytest.mark.parametrize("level", [6, 7])
-def test_passwords_are_salted_as_in_the_cluster_that_made_them(
-    disk: StateHarness, state: StateHarness, level: int
-) -> None:
-    """An archive of an earlier level says in which cluster it was made."""
+def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state: StateHarness, level: int) -> None:
+    """Below level 7, the archive's cluster id is the salt."""
     for one, name in ((disk, "old"), (state, "new")):
         configuration = Configuration(name, "dc1", ())
         one.machine.apply(one.index + 1, [(one.term, encode_configuration(configuration))])
@@ -424,7 +422,7 @@ def test_invalid_chunks_are_refused(state: StateHarness, data: bytes, text: str)
     assert text in state.failed(RestoreRows("r", 0, data))
 
 
-def test_what_does_not_fit_together_changes_nothing(state: StateHarness) -> None:
+def test_inconsistent_archive_changes_nothing(state: StateHarness) -> None:
     state.done(KvPut("a", b"1"))
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
@@ -438,7 +436,7 @@ def test_what_does_not_fit_together_changes_nothing(state: StateHarness) -> None
     assert values(state) == {"a": b"1"}
 
 
-def test_the_order_of_a_restore(state: StateHarness) -> None:
+def test_restore_commands_must_come_in_order(state: StateHarness) -> None:
     state.done(BeginRestore("r", INFO))
     assert "0 portions of this restore are here, not 1" in state.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
     state.done(RestoreRows("r", 0, rows(kv=[KEY])))
@@ -454,7 +452,7 @@ def test_the_order_of_a_restore(state: StateHarness) -> None:
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
 
 
-def test_a_restart_in_the_middle_loses_nothing(disk: StateHarness) -> None:
+def test_restore_continues_after_a_restart(disk: StateHarness) -> None:
     fill(disk)
     info, chunks = archive(disk)
     disk.done(KvPut("a", b"other"))
@@ -483,7 +481,7 @@ def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> N
     for name in ("dc3", "dc4"):
         hashed = sha256(f"of {name}".encode()).digest()
         disk.done(JoinDatacenter(name, name, there, "dc1", shown_hash=hashed, offer=Offer(f"{name}-token")))
-    disk.done(AclRemovePolicy("dc3-token"))  # an operator may
+    disk.done(AclRemovePolicy("dc3-token"))  # An operator may remove this policy.
     disk.done(AclPutToken("later", sha256(b"later").digest(), ()))
     restore(disk, *before)
     assert [(disk.machine.authorizer(f"of {name}") or "")[0] for name in ("dc3", "dc4")] == ["dc3-token", "twin"]

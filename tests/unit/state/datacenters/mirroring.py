@@ -12,9 +12,9 @@ def pairs(state: StateHarness, prefix: str = APP) -> dict[str, tuple[bytes, int]
 
 
 def info(state: StateHarness, prefix: str = APP) -> MirrorInfo:
-    found = state.get(Mirrors, ListCopies())
-    (one,) = [copy for copy in found.copies if copy.prefix == prefix]
-    return one
+    mirrors = state.get(Mirrors, ListCopies())
+    (mirror,) = [copy for copy in mirrors.copies if copy.prefix == prefix]
+    return mirror
 
 
 def part(here: StateHarness, there: StateHarness, prefix: str = APP) -> CopyPart:
@@ -22,10 +22,10 @@ def part(here: StateHarness, there: StateHarness, prefix: str = APP) -> CopyPart
 
 
 def pull(here: StateHarness, there: StateHarness, prefix: str = APP, maximum: int = 1000) -> None:
-    """Copy until nothing is left to copy."""
+    """Apply chunks from `there` until the mirror has caught up or stopped."""
     for _ in range(maximum):
-        one = part(here, there, prefix)
-        here.run(CopyKeys(prefix, info(here, prefix).datacenter, one))
-        now = info(here, prefix)
-        if now.stopped or (now.whole and not one.more):
+        chunk = part(here, there, prefix)
+        here.run(CopyKeys(prefix, info(here, prefix).datacenter, chunk))
+        mirror = info(here, prefix)
+        if mirror.stopped or (mirror.whole and not chunk.more):
             return

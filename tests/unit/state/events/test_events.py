@@ -1,11 +1,11 @@
-"""Events: the last ones are kept, in their order, and a watcher of one name hears of that name alone."""
+"""User events: retention and validation."""
 
 from coordd.messages.event import Events, FireEvent, ListEvents
 from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
 
-def test_the_oldest_go() -> None:
+def test_oldest_events_are_dropped() -> None:
     state = StateHarness(limits=Limits(events=3))
     for number in range(5):
         state.done(FireEvent(str(number), "deploy"))
@@ -13,7 +13,7 @@ def test_the_oldest_go() -> None:
     assert [one.event.id for one in found.events] == ["2", "3", "4"]
 
 
-def test_what_is_refused(state: StateHarness) -> None:
+def test_invalid_events_fail(state: StateHarness) -> None:
     assert "at most 512 bytes" in state.failed(FireEvent("1", "x", bytes(512)))
     assert "event name" in state.failed(FireEvent("1", ""))
     assert "event filter" in state.failed(FireEvent("1", "x", node_filter="x" * 1025))

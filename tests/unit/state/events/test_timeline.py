@@ -1,4 +1,4 @@
-"""What has happened: each kind of row, who may see it, and its pages."""
+"""The timeline of cluster events: its rows, their permissions and pagination."""
 
 from typing import Any
 
@@ -45,7 +45,7 @@ _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
 
 
 @pytest.fixture
-def newest(state: StateHarness) -> StateHarness:
+def level_7(state: StateHarness) -> StateHarness:
     state.done(RaiseFeatureLevel(state.term, 7))
     return state
 
@@ -57,49 +57,49 @@ def report(state: StateHarness, status: CheckStatus, output: str = "", node: str
     )
 
 
-def page(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> Timeline:
-    return state.get(Timeline, ListTimeline(**asked), authorizer)
+def page(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any) -> Timeline:
+    return state.get(Timeline, ListTimeline(**fields), authorizer)
 
 
-def told(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **asked: Any) -> list[tuple[str, str, str]]:
-    return [(one.kind, one.name, one.what) for one in page(state, authorizer, **asked).rows]
+def summary(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any) -> list[tuple[str, str, str]]:
+    return [(one.kind, one.name, one.what) for one in page(state, authorizer, **fields).rows]
 
 
-def permissions(text: str) -> Authorizer:
+def with_rules(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
-def test_service_timeline_includes_its_nodes(newest: StateHarness) -> None:
+def test_service_timeline_includes_its_nodes(level_7: StateHarness) -> None:
     for node in ("n1", "n2"):
-        newest.done(Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
-        newest.done(SetNodeStatus(1, (NodeStatus(node, "passing"),)))
-        newest.done(SetNodeStatus(1, (NodeStatus(node, "critical", "silent"),)))
-    newest.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
-    assert told(newest, service="web") == [
+        level_7.done(Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
+        level_7.done(SetNodeStatus(1, (NodeStatus(node, "passing"),)))
+        level_7.done(SetNodeStatus(1, (NodeStatus(node, "critical", "silent"),)))
+    level_7.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+    assert summary(level_7, service="web") == [
         ("node", "n1", "alive"),
         ("node", "n1", "silent"),
         ("service", "web1", "registered"),
         ("node", "n1", "joined"),
     ]
-    newest.done(Deregister("n2"))
-    assert told(newest, node="N2") == [("node", "n2", "left"), ("node", "n2", "silent"), ("node", "n2", "joined")]
+    level_7.done(Deregister("n2"))
+    assert summary(level_7, node="N2") == [("node", "n2", "left"), ("node", "n2", "silent"), ("node", "n2", "joined")]
 
 
-def test_servers_and_leaders(newest: StateHarness) -> None:
+def test_timeline_records_membership_and_leader_changes(level_7: StateHarness) -> None:
     def configured(*servers: tuple[str, bool]) -> None:
         members = tuple(
             Member(ServerId(f"{name}#0"), "10.0.0.1:1", "10.0.0.1:2", name, voter=voter) for name, voter in servers
         )
         entry = encode_configuration(Configuration("c1", "c", members))
-        newest.machine.apply(newest.index + 1, [(1, entry)])
+        level_7.machine.apply(level_7.index + 1, [(1, entry)])
 
     configured(("a", True), ("b", True))
-    assert told(newest) == []  # the founding
+    assert summary(level_7) == []  # The bootstrap is not recorded.
     configured(("a", True), ("c", False))
     configured(("a", True), ("c", True))
-    newest.refused(NoteLeader(7, "late"))
-    newest.done(NoteLeader(newest.term, "a"))
-    assert told(newest, Authorizer()) == [
+    level_7.refused(NoteLeader(7, "late"))
+    level_7.done(NoteLeader(level_7.term, "a"))
+    assert summary(level_7, Authorizer()) == [
         ("server", "a", "leads"),
         ("server", "c", "votes"),
         ("server", "c", "joined"),
@@ -107,215 +107,219 @@ def test_servers_and_leaders(newest: StateHarness) -> None:
     ]
 
 
-def test_locks_that_were_lost_and_all_holders_of_one(newest: StateHarness) -> None:
+def test_timeline_records_lost_locks_and_all_holders_of_one_lock(level_7: StateHarness) -> None:
     user = LockUser("h1", "me", 7, "nightly")
     for session in ("a", "b"):
-        newest.session(session)
-    newest.grant(AcquireLocks("a", (WantedLock("job"),), user=user))
-    newest.done(ReleaseLocks("a", ("job",)))
-    newest.grant(AcquireLocks("b", (WantedLock("job"),)))
-    newest.done(ForceLockRelease("job", "it hangs"))
-    newest.done(CreateSession("c", "", "consul", ttl_ms=10_000, node_checks=()))
-    newest.done(KvPut("app/leader", b"", acquire="c"))
-    newest.done(ForceLockRelease("app/leader", "its host is down", of_key=True))
-    assert told(newest) == [
+        level_7.session(session)
+    level_7.grant(AcquireLocks("a", (WantedLock("job"),), user=user))
+    level_7.done(ReleaseLocks("a", ("job",)))
+    level_7.grant(AcquireLocks("b", (WantedLock("job"),)))
+    level_7.done(ForceLockRelease("job", "it hangs"))
+    level_7.done(CreateSession("c", "", "consul", ttl_ms=10_000, node_checks=()))
+    level_7.done(KvPut("app/leader", b"", acquire="c"))
+    level_7.done(ForceLockRelease("app/leader", "its host is down", of_key=True))
+    assert summary(level_7) == [
         ("key", "app/leader", "session ended"),
         ("key", "app/leader", "forced"),
         ("lock", "job", "forced"),
     ]
-    assert sorted((one.what, one.text) for one in page(newest, lock="job").rows) == [
+    assert sorted((one.what, one.text) for one in page(level_7, lock="job").rows) == [
         ("forced", "it hangs"),
         ("released", "me on h1 (nightly)"),
         ("taken", "me on h1 (nightly)"),
         ("taken", "session b"),
     ]
-    assert told(newest, lock="app/") == told(newest)[:2]
-    assert told(newest, lock="other") == []
+    assert summary(level_7, lock="app/") == summary(level_7)[:2]
+    assert summary(level_7, lock="other") == []
 
 
-def test_keys_come_from_their_history(newest: StateHarness) -> None:
+def test_key_timeline_comes_from_the_key_history(level_7: StateHarness) -> None:
     with pytest.raises(CoorddError, match="keeps no history of keys"):
-        page(newest, key="app/")
-    newest.done(SetHistory(first_use=True))
+        page(level_7, key="app/")
+    level_7.done(SetHistory(first_use=True))
     for command in (KvPut("app/a", b"1"), KvPut("other", b""), KvPut("app/a", b"2"), KvDelete("app/a")):
-        newest.done(command)
-    assert told(newest, key="app/") == [
+        level_7.done(command)
+    assert summary(level_7, key="app/") == [
         ("key", "app/a", "deleted"),
         ("key", "app/a", "written"),
         ("key", "app/a", "created"),
     ]
-    assert len(told(newest, key="")) == 4
-    assert told(newest) == []  # and cost the table nothing
+    assert len(summary(level_7, key="")) == 4
+    assert summary(level_7) == []  # Key writes add no rows to the timeline table.
 
 
-def test_keys_that_live_in_a_group_have_moved(newest: StateHarness) -> None:
+def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
     member = Member(ServerId("a#0"), "10.0.0.1:8310", "10.0.0.1:8311", "a", voter=True)
-    newest.machine.apply(newest.index + 1, [(1, encode_configuration(Configuration("c1", "c", (member,))))])
-    newest.done(RaiseFeatureLevel(newest.term, 9))
-    newest.done(SetHistory())
-    newest.done(AddGroup("busy", "main", "a secret of the group"))
-    newest.done(RenewDatacenter("busy", "c2", (ServerElsewhere("10.0.0.1:8321", "k" * 40),)))
-    newest.done(KvPut("app/a", b""))
-    newest.done(MoveKeys("app/", "busy"))
-    newest.done(YieldKeys("app/", "busy", 1, "c2", "c2:0"))
-    assert [(one.what, one.text) for one in page(newest, key="app/").rows] == [("moved", "to busy"), ("created", "")]
-    newest.done(RemoveGroup("busy", lost=True))
-    assert page(newest, key="app/", limit=1).rows[0].text == "to another cluster"
+    level_7.machine.apply(level_7.index + 1, [(1, encode_configuration(Configuration("c1", "c", (member,))))])
+    level_7.done(RaiseFeatureLevel(level_7.term, 9))
+    level_7.done(SetHistory())
+    level_7.done(AddGroup("busy", "main", "a secret of the group"))
+    level_7.done(RenewDatacenter("busy", "c2", (ServerElsewhere("10.0.0.1:8321", "k" * 40),)))
+    level_7.done(KvPut("app/a", b""))
+    level_7.done(MoveKeys("app/", "busy"))
+    level_7.done(YieldKeys("app/", "busy", 1, "c2", "c2:0"))
+    assert [(one.what, one.text) for one in page(level_7, key="app/").rows] == [("moved", "to busy"), ("created", "")]
+    level_7.done(RemoveGroup("busy", lost=True))
+    assert page(level_7, key="app/", limit=1).rows[0].text == "to another cluster"
 
 
-def test_a_restored_past_comes_before_all_else(newest: StateHarness) -> None:
-    newest.done(RaiseFeatureLevel(newest.term, 9))
-    report(newest, "passing")
-    own = told(newest)
+def test_imported_rows_precede_the_clusters_own(level_7: StateHarness) -> None:
+    level_7.done(RaiseFeatureLevel(level_7.term, 9))
+    report(level_7, "passing")
+    own = summary(level_7)
     past = tuple(Before(number, "node", f"n{number}", "registered") for number in range(3))
     for _ in range(2):  # a repeated command changes nothing
-        newest.done(BringPast(1, past[:2]))
-        newest.done(BringPast(3, past[2:], SetHistory(keep_ms=3_600_000)))
-    assert told(newest) == [*own, *(("node", f"n{number}", "registered") for number in (2, 1, 0))]
-    found = newest.get(HistoryInfo, GetHistory())
+        level_7.done(BringPast(1, past[:2]))
+        level_7.done(BringPast(3, past[2:], SetHistory(keep_ms=3_600_000)))
+    assert summary(level_7) == [*own, *(("node", f"n{number}", "registered") for number in (2, 1, 0))]
+    found = level_7.get(HistoryInfo, GetHistory())
     assert (found.enabled, found.keep_ms) == (True, 3_600_000)
     for odd in (Before(1, "odd", "", ""), Before(1, "node", "n" * 5000, "")):
-        newest.failed(BringPast(1, (odd,)))
+        level_7.failed(BringPast(1, (odd,)))
 
 
-def test_a_long_history_of_keys_is_searched_in_parts(newest: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_key_history_is_searched_in_pages(level_7: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "_KEYS_SEARCHED", 5)
-    newest.done(SetHistory(first_use=True))
-    newest.done(KvPut("app/a", b"1"))
+    level_7.done(SetHistory(first_use=True))
+    level_7.done(KvPut("app/a", b"1"))
     for number in range(12):
-        newest.time += SECOND
-        newest.done(KvPut("other", str(number).encode()))
-    found = page(newest, key="app/")
-    assert (found.rows, found.reached) == ((), newest.time - 4 * SECOND)
-    asked = 1
-    while found.next:
-        found = page(newest, key="app/", after=found.next)
-        asked += 1
-    assert [one.name for one in found.rows] == ["app/a"]
-    assert asked == 3
+        level_7.time += SECOND
+        level_7.done(KvPut("other", str(number).encode()))
+    result = page(level_7, key="app/")
+    assert (result.rows, result.reached) == ((), level_7.time - 4 * SECOND)
+    requests = 1
+    while result.next:
+        result = page(level_7, key="app/", after=result.next)
+        requests += 1
+    assert [one.name for one in result.rows] == ["app/a"]
+    assert requests == 3
 
 
 @pytest.mark.parametrize("of", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
 def test_page_scans_a_fixed_number_of_rows(
-    newest: StateHarness, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]
+    level_7: StateHarness, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]
 ) -> None:
-    """Whatever the token may see: pages may be empty, and all together have each row once."""
+    """Pages may be empty for a restricted token, but together they have each row once."""
     for number in range(40):
-        newest.session("s")
-        newest.grant(AcquireLocks("s", (WantedLock(f"job {number % 7}"), WantedLock(f"other {number % 3}"))))
-        newest.done(KvPut(f"job/k{number}", b"", acquire="s"))
-        newest.done(DestroySession("s"))
-        report(newest, "critical" if number % 2 else "passing")
-        newest.time += 20 * SECOND
-    some = permissions('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
-    everybody = {name: (one, page(newest, one, limit=500, **of)) for name, one in _READERS.items() | {("some", some)}}
+        level_7.session("s")
+        level_7.grant(AcquireLocks("s", (WantedLock(f"job {number % 7}"), WantedLock(f"other {number % 3}"))))
+        level_7.done(KvPut(f"job/k{number}", b"", acquire="s"))
+        level_7.done(DestroySession("s"))
+        report(level_7, "critical" if number % 2 else "passing")
+        level_7.time += 20 * SECOND
+    some = with_rules('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
+    readers = {
+        name: (reader, page(level_7, reader, limit=500, **of)) for name, reader in _READERS.items() | {("some", some)}
+    }
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 12)
-    for name, (authorizer, whole) in everybody.items():
+    for name, (authorizer, whole) in readers.items():
         assert whole.next == ""
         for limit in (1, 5):
-            found, pages = page(newest, authorizer, limit=limit, **of), 1
-            together = list(found.rows)
-            while found.next:
-                assert "other" not in found.next or name == "all"
-                found, pages = page(newest, authorizer, limit=limit, after=found.next, **of), pages + 1
-                together += found.rows
-            assert together == list(whole.rows)
+            result, pages = page(level_7, authorizer, limit=limit, **of), 1
+            collected = list(result.rows)
+            while result.next:
+                assert "other" not in result.next or name == "all"
+                result, pages = page(level_7, authorizer, limit=limit, after=result.next, **of), pages + 1
+                collected += result.rows
+            assert collected == list(whole.rows)
             assert pages > 5 or name == "all" or (name == "none" and "lock" in of)
 
 
 def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
-    newest: StateHarness, monkeypatch: pytest.MonkeyPatch
+    level_7: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    newest.session("s")
+    level_7.session("s")
     for names in (("first",), tuple("abcde"), ("last",)):
-        newest.time += SECOND
-        newest.grant(AcquireLocks("s", tuple(map(WantedLock, names))))
+        level_7.time += SECOND
+        level_7.grant(AcquireLocks("s", tuple(map(WantedLock, names))))
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 3)
-    some, found, after = permissions('{"lock_prefix": {"": "read"}}'), list[str](), ""
+    some, names_seen, after = with_rules('{"lock_prefix": {"": "read"}}'), list[str](), ""
     for _ in range(10):
-        shown = page(newest, some, lock="", after=after)
-        found += [one.name for one in shown.rows]
+        shown = page(level_7, some, lock="", after=after)
+        names_seen += [one.name for one in shown.rows]
         after = shown.next
         if not after:
             break
     assert not after
-    assert found == ["last", "e", "d", "c", "first"]
+    assert names_seen == ["last", "e", "d", "c", "first"]
 
 
-def test_only_what_a_token_may_read_is_shown(newest: StateHarness) -> None:
+def test_timeline_is_filtered_by_permissions(level_7: StateHarness) -> None:
     for node in ("n1", "n2"):
-        report(newest, "passing", node=node)
-        report(newest, "critical", node=node)
-    newest.session("a")
-    newest.grant(AcquireLocks("a", (WantedLock("job"),)))
-    newest.done(KvPut("secret", b"", acquire="a"))
-    newest.done(DestroySession("a"))
-    everything = told(newest)
+        report(level_7, "passing", node=node)
+        report(level_7, "critical", node=node)
+    level_7.session("a")
+    level_7.grant(AcquireLocks("a", (WantedLock("job"),)))
+    level_7.done(KvPut("secret", b"", acquire="a"))
+    level_7.done(DestroySession("a"))
+    everything = summary(level_7)
     assert len(everything) == 8
-    assert told(newest, Authorizer()) == []
-    on_n1 = permissions('{"node": {"n1": "read"}, "service": {"web": "read"}}')
-    assert {one.node for one in page(newest, on_n1).rows} == {"n1"}
-    assert told(newest, permissions('{"node_prefix": {"": "read"}}')) == [
+    assert summary(level_7, Authorizer()) == []
+    on_n1 = with_rules('{"node": {"n1": "read"}, "service": {"web": "read"}}')
+    assert {one.node for one in page(level_7, on_n1).rows} == {"n1"}
+    assert summary(level_7, with_rules('{"node_prefix": {"": "read"}}')) == [
         ("node", "n2", "joined"),
         ("node", "n1", "joined"),
     ]
-    assert told(newest, permissions('{"lock": {"job": "read"}}')) == [("lock", "job", "session ended")]
-    assert told(newest, permissions('{"lock": {"job": "read"}}'), lock="") == [
+    assert summary(level_7, with_rules('{"lock": {"job": "read"}}')) == [("lock", "job", "session ended")]
+    assert summary(level_7, with_rules('{"lock": {"job": "read"}}'), lock="") == [
         ("lock", "job", "session ended"),
         ("lock", "job", "taken"),
     ]
-    assert told(newest, permissions('{"key": {"secret": "read"}}'), lock="") == [("key", "secret", "session ended")]
-    for asked in (ListTimeline(), ListTimeline(lock=""), ListTimeline(service="web")):
-        assert newest.ask(asked, on_n1).filtered
-        assert not newest.ask(asked).filtered
-    (needed,) = newest.machine.required(ListTimeline(key="app/"))
+    assert summary(level_7, with_rules('{"key": {"secret": "read"}}'), lock="") == [("key", "secret", "session ended")]
+    for query in (ListTimeline(), ListTimeline(lock=""), ListTimeline(service="web")):
+        assert level_7.ask(query, on_n1).filtered
+        assert not level_7.ask(query).filtered
+    (needed,) = level_7.machine.required(ListTimeline(key="app/"))
     assert (needed.resource, needed.name, needed.access, needed.prefix) == ("key", "app/", "read", True)
 
 
-def test_a_service_that_may_not_be_read_is_as_good_as_missing(newest: StateHarness) -> None:
-    newest.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    newest.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
-    may_see_nodes = permissions('{"node_prefix": {"": "read"}}')
-    assert told(newest, may_see_nodes) != []
-    assert page(newest, may_see_nodes, service="WEB") == page(newest, may_see_nodes, service="made up") == Timeline(())
+def test_hidden_service_looks_like_a_missing_one(level_7: StateHarness) -> None:
+    level_7.done(Register("n1", "10.0.0.1", services=(WEB,)))
+    level_7.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+    may_see_nodes = with_rules('{"node_prefix": {"": "read"}}')
+    assert summary(level_7, may_see_nodes) != []
+    assert (
+        page(level_7, may_see_nodes, service="WEB") == page(level_7, may_see_nodes, service="made up") == Timeline(())
+    )
 
 
 @pytest.mark.parametrize("of", [{}, {"lock": ""}, {"key": ""}], ids=str)
-def test_pages_together_have_each_row_once(newest: StateHarness, of: dict[str, Any]) -> None:
-    newest.done(SetHistory(first_use=True))
+def test_pages_together_have_each_row_once(level_7: StateHarness, of: dict[str, Any]) -> None:
+    level_7.done(SetHistory(first_use=True))
     for number in range(9):
-        report(newest, "critical" if number % 2 else "passing")
-        newest.session(f"s{number}")
+        report(level_7, "critical" if number % 2 else "passing")
+        level_7.session(f"s{number}")
         for name in ("job", f"job {number}"):
-            newest.grant(AcquireLocks(f"s{number}", (WantedLock(name),)))
-        newest.done(KvPut(f"k{number}", b"", acquire=f"s{number}"))
-        newest.done(DestroySession(f"s{number}"))
-        newest.time += 20 * SECOND
-    some = permissions('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
+            level_7.grant(AcquireLocks(f"s{number}", (WantedLock(name),)))
+        level_7.done(KvPut(f"k{number}", b"", acquire=f"s{number}"))
+        level_7.done(DestroySession(f"s{number}"))
+        level_7.time += 20 * SECOND
+    some = with_rules('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
     for authorizer in (ALLOW_ALL, *(() if "key" in of else (some,))):
-        whole = page(newest, authorizer, limit=500, **of)
+        whole = page(level_7, authorizer, limit=500, **of)
         assert (whole.next, whole.reached) == ("", 0)
         assert len(whole.rows) > 12
         assert list(whole.rows) == sorted(whole.rows, key=lambda one: -one.time)
-        found = page(newest, authorizer, limit=4, **of)
-        together = list(found.rows)
-        while found.next:
-            assert len(found.rows) == 4
-            found = page(newest, authorizer, limit=4, after=found.next, **of)
-            together += found.rows
-        assert together == list(whole.rows)
+        result = page(level_7, authorizer, limit=4, **of)
+        collected = list(result.rows)
+        while result.next:
+            assert len(result.rows) == 4
+            result = page(level_7, authorizer, limit=4, after=result.next, **of)
+            collected += result.rows
+        assert collected == list(whole.rows)
 
 
 @pytest.mark.parametrize("after", ["x", "1", "1 x", "-1 2", "9" * 30 + " 1", "² 1"])
-def test_a_wrong_mark_is_refused(newest: StateHarness, after: str) -> None:
+def test_invalid_cursor_or_selector_is_refused(level_7: StateHarness, after: str) -> None:
     for of in ({}, {"lock": ""}):
         with pytest.raises(CoorddError, match="invalid page cursor"):
-            page(newest, after=after, **of)
+            page(level_7, after=after, **of)
     with pytest.raises(CoorddError, match="at most one of"):
-        page(newest, service="web", lock="")
+        page(level_7, service="web", lock="")
 
 
-def test_the_oldest_rows_go_and_all_servers_agree() -> None:
+def test_oldest_rows_are_dropped_deterministically() -> None:
     state, other = StateHarness(limits=Limits(timeline=300)), StateHarness(limits=Limits(timeline=300))
     state.done(RaiseFeatureLevel(state.term, 7))
     for number in range(700):
@@ -325,59 +329,59 @@ def test_the_oldest_rows_go_and_all_servers_agree() -> None:
     assert max(kept) == state.index
     other.machine.apply(1, state.log)  # in one batch
     assert other.machine.digest == state.machine.digest
-    for one in (state, other):
-        one.close()
+    for harness in (state, other):
+        harness.close()
 
 
-def test_timeline_watcher_is_woken_by_events_and_not_by_keys(newest: StateHarness) -> None:
-    report(newest, "passing")
-    before = newest.ask(ListTimeline()).index
-    newest.done(KvPut("a", b""))
-    report(newest, "passing", "other output")
-    assert newest.ask(ListTimeline()).index == before
-    report(newest, "critical")
-    assert newest.ask(ListTimeline()).index == newest.index
-    assert msgspec.structs.asdict(page(newest, limit=1).rows[0])["what"] == "critical"
+def test_timeline_watcher_is_woken_by_events_and_not_by_keys(level_7: StateHarness) -> None:
+    report(level_7, "passing")
+    before = level_7.ask(ListTimeline()).index
+    level_7.done(KvPut("a", b""))
+    report(level_7, "passing", "other output")
+    assert level_7.ask(ListTimeline()).index == before
+    report(level_7, "critical")
+    assert level_7.ask(ListTimeline()).index == level_7.index
+    assert msgspec.structs.asdict(page(level_7, limit=1).rows[0])["what"] == "critical"
 
 
 @pytest.mark.parametrize("days", [41, -41])
-def test_dates_of_locks_and_tokens_are_those_of_the_wall_clock(newest: StateHarness, days: int) -> None:
-    """The cluster was founded while a clock was wrong."""
-    newest.time = 100 * 86_400 * SECOND
-    newest.done(NoteLeader(newest.term, "a", ahead := days * 86_400 * SECOND))
+def test_dates_of_locks_and_tokens_follow_the_wall_clock(level_7: StateHarness, days: int) -> None:
+    """The cluster was bootstrapped with a wrong clock."""
+    level_7.time = 100 * 86_400 * SECOND
+    level_7.done(NoteLeader(level_7.term, "a", ahead := days * 86_400 * SECOND))
     for session in ("past", "holds", "waits"):
-        newest.done(CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=0, node_checks=()))
-        newest.run(AcquireLocks(session, (WantedLock("l"),), wait_ms=60_000))
-    newest.done(DestroySession("past"))
-    newest.done(AclStart("root", bytes(32)))
+        level_7.done(CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=0, node_checks=()))
+        level_7.run(AcquireLocks(session, (WantedLock("l"),), wait_ms=60_000))
+    level_7.done(DestroySession("past"))
+    level_7.done(AclStart("root", bytes(32)))
     (lock,), (token,) = (
-        newest.get(Locks, ListLocks("l", past=True)).locks,
-        newest.get(Tokens, ListTokens("root")).tokens,
+        level_7.get(Locks, ListLocks("l", past=True)).locks,
+        level_7.get(Tokens, ListTokens("root")).tokens,
     )
     dates = lock.holders[0].since, lock.waiters[0].since, lock.past[0].holder.since, lock.past[0].until
-    assert {*dates, token.details.created} == {newest.time + ahead}
+    assert {*dates, token.details.created} == {level_7.time + ahead}
 
 
-def test_times_are_those_of_the_wall_clock(newest: StateHarness) -> None:
-    """The replicated time stood still for an hour, and catches up."""
-    report(newest, "passing")
+def test_timeline_times_follow_the_wall_clock(level_7: StateHarness) -> None:
+    """The replicated time falls an hour behind while there is no leader."""
+    report(level_7, "passing")
     hour = 3600 * SECOND
-    newest.done(NoteLeader(newest.term, "a", 0))
-    report(newest, "critical")
-    newest.time += SECOND
-    newest.done(NoteLeader(newest.term, "a", hour))
-    report(newest, "passing")
-    newest.failed(NoteLeader(newest.term, "a", 1 << 63))
-    later, earlier, leads = (one for one in page(newest).rows if one.kind in ("check", "server"))
-    assert (later.time, earlier.time) == (newest.time + hour, newest.time - 2 * SECOND)
-    assert leads.what == "leads"  # once in a term
-    checks = newest.get(Checks, ListChecks(times=True))
+    level_7.done(NoteLeader(level_7.term, "a", 0))
+    report(level_7, "critical")
+    level_7.time += SECOND
+    level_7.done(NoteLeader(level_7.term, "a", hour))
+    report(level_7, "passing")
+    level_7.failed(NoteLeader(level_7.term, "a", 1 << 63))
+    later, earlier, leads = (one for one in page(level_7).rows if one.kind in ("check", "server"))
+    assert (later.time, earlier.time) == (level_7.time + hour, level_7.time - 2 * SECOND)
+    assert leads.what == "leads"  # It is recorded once per term.
+    checks = level_7.get(Checks, ListChecks(times=True))
     assert checks.checks[0].since == later.time
 
 
-def test_the_clock_keeps_a_limited_number_of_rows(newest: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_table_is_bounded(level_7: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     for number in range(300):
-        newest.time += SECOND
-        newest.done(NoteLeader(newest.term, "a", number))
-    assert len(rows(newest.machine)["clock"]) <= 100
+        level_7.time += SECOND
+        level_7.done(NoteLeader(level_7.term, "a", number))
+    assert len(rows(level_7.machine)["clock"]) <= 100

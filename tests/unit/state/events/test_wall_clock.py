@@ -1,4 +1,4 @@
-"""A date, once shown, stays the same, whatever happens to the cluster later."""
+"""The wall-clock date of an event does not change through later downtime, upgrades or pruning."""
 
 import random
 
@@ -60,7 +60,7 @@ def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: py
 
 
 def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Servers of that level apply the same log."""
+    """Level 10 logs must replay unchanged."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     state = StateHarness()
     state.done(RaiseFeatureLevel(1, 10))

@@ -1,4 +1,4 @@
-"""Moving the write-ahead log of a state file on a connection of its own."""
+"""Checkpoints of the state file's WAL on a separate connection."""
 
 from itertools import pairwise
 from pathlib import Path
@@ -15,22 +15,22 @@ from tests.support.small_disk import fill, small_disk
 from tests.unit.state.harness import entry as command_entry
 
 
-def test_it_is_known_by_how_much_the_file_will_grow(tmp_path: Path) -> None:
+def test_pending_growth_predicts_the_file_size(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     machine = Machine.open(str(path))
     checkpoint_file(path)
     assert pending_growth(machine) == 0
     machine.apply(1, [(1, command_entry(KvPut("k", b"x" * 100_000)))])
-    owed, before = pending_growth(machine), path.stat().st_size
+    pending, before = pending_growth(machine), path.stat().st_size
     checkpoint_file(path)
-    assert path.stat().st_size - before == owed > 90_000
+    assert path.stat().st_size - before == pending > 90_000
     path.unlink()
     assert pending_growth(machine) == pending_growth(Machine.open(":memory:")) == 0
     machine.close()
 
 
-def test_a_large_log_gives_its_space_back_bit_by_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All at once would hold up the loop for longer than an election timeout."""
+def test_large_wal_is_shrunk_gradually(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Truncating it at once would block the event loop for longer than an election timeout."""
     kept = 2_000_000
     monkeypatch.setattr(checkpoint, "_GIVEN_BACK_BYTES", 1_000_000)
     path, wal = tmp_path / "state.db", tmp_path / "state.db-wal"
@@ -58,8 +58,8 @@ def test_a_large_log_gives_its_space_back_bit_by_bit(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.needs("mounts")
-def test_on_a_full_disk_it_makes_space_for_what_is_not_committed(tmp_path: Path) -> None:
-    """The write-ahead log begins anew with the next transaction, and that is begun when one has failed."""
+def test_checkpoint_on_a_full_disk_makes_room_for_the_pending_commit(tmp_path: Path) -> None:
+    """SQLite resets the WAL only when a transaction begins, so one more commit fails first."""
 
     def entries(value: bytes) -> list[tuple[int, bytes]]:
         return [(1, command_entry(KvPut(f"k{number}", 100_000 * value))) for number in range(10)]
@@ -89,7 +89,7 @@ def test_file_that_was_replaced_meanwhile_is_not_recreated(tmp_path: Path) -> No
     assert not path.exists()
 
 
-def test_without_a_file_descriptor_nothing_is_done_and_it_may_be_tried_again(tmp_path: Path) -> None:
+def test_checkpoint_without_file_descriptors_can_be_retried(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     machine = Machine.open(str(path))
     with no_descriptors(), pytest.raises(BusyError, match="too many open files"):
@@ -98,7 +98,7 @@ def test_without_a_file_descriptor_nothing_is_done_and_it_may_be_tried_again(tmp
     machine.close()
 
 
-def test_what_makes_no_sense_is_damage(tmp_path: Path) -> None:
+def test_checkpoint_reports_a_corrupt_file(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     Machine.open(str(path)).close()
     with path.open("r+b") as file:

@@ -1,4 +1,4 @@
-"""Which error stands for what SQLite says."""
+"""Classification of SQLite errors, and detection of corruption in the state file."""
 
 import sqlite3
 from collections import Counter
@@ -24,7 +24,7 @@ from tests.unit.state.harness import StateHarness
 from tests.unit.state.random_logs import seeded
 
 
-def test_only_a_full_disk_may_be_waited_out() -> None:
+def test_only_lack_of_space_is_a_disk_full_error() -> None:
     error = sqlite3.OperationalError("database or disk is full")
     assert not isinstance(storage_error(error), DiskFullError)
     error.sqlite_errorname = "SQLITE_FULL"
@@ -39,8 +39,8 @@ def test_only_a_full_disk_may_be_waited_out() -> None:
 
 
 @pytest.mark.needs("mounts")
-def test_a_state_that_is_opened_on_a_full_disk_says_so(tmp_path: Path) -> None:
-    """What is missing then is space for the index of the write-ahead log, which SQLite calls an I/O error."""
+def test_open_on_a_full_disk_raises_disk_full_error(tmp_path: Path) -> None:
+    """SQLite reports the lack of space for the WAL index as an I/O error."""
     uses: tuple[Callable[[str], object], ...] = (examine, Machine.open)
     with small_disk(tmp_path / "small", 2) as small:
         path = small / "state.db"
@@ -51,7 +51,7 @@ def test_a_state_that_is_opened_on_a_full_disk_says_so(tmp_path: Path) -> None:
                 use(str(path))
 
 
-def test_a_state_that_can_not_be_made_from_an_archive_says_so(tmp_path: Path) -> None:
+def test_io_error_during_load_is_a_storage_error(tmp_path: Path) -> None:
     def chunks() -> Iterator[bytes]:
         raise sqlite3.OperationalError("disk I/O error")
         yield b""
@@ -66,7 +66,7 @@ def test_path_that_is_not_a_file_is_named(tmp_path: Path) -> None:
     assert str(tmp_path) in str(caught.value)
 
 
-def test_what_makes_no_sense_is_damage_and_what_can_not_be_read_is_not() -> None:
+def test_corruption_is_damage_but_an_io_error_is_not() -> None:
     error = sqlite3.OperationalError("disk I/O error")
     assert "can't be read (disk" in str(storage_error(error, "it", "read"))
     error.sqlite_errorname = "SQLITE_CORRUPT_INDEX"
@@ -81,8 +81,8 @@ def test_what_makes_no_sense_is_damage_and_what_can_not_be_read_is_not() -> None
         "UPDATE meta SET feature_level = 257",
     ],
 )
-def test_rows_that_make_no_sense_are_damage_and_nothing_else(tmp_path: Path, damage: str) -> None:
-    """The first was found by seed 1969: a server with such a flipped bit ended at each start, and was not refilled."""
+def test_malformed_meta_row_is_damage(tmp_path: Path, damage: str) -> None:
+    """Seed 1969 found the first case: the server crashed at every start, and never fetched a snapshot."""
     state = StateHarness(str(tmp_path / "state.db"))
     state.done(KvPut("key", b"value"))
     state.close()
@@ -93,10 +93,8 @@ def test_rows_that_make_no_sense_are_damage_and_nothing_else(tmp_path: Path, dam
         examine(str(tmp_path / "state.db"))
 
 
-def test_a_first_page_that_can_not_be_read_is_damage_like_any_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its server was refused at every start, where it should have fetched another state."""
+def test_unreadable_first_page_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server must fetch a snapshot instead of failing at every start."""
     path = str(tmp_path / "state.db")
     StateHarness(path).close()
     error = sqlite3.OperationalError("disk I/O error")
@@ -113,8 +111,7 @@ def test_a_first_page_that_can_not_be_read_is_damage_like_any_other(
         examine(path)
 
 
-def test_a_column_that_is_not_there_any_more_is_damage(tmp_path: Path) -> None:
-    """Likewise."""
+def test_missing_column_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     state = StateHarness(str(path))
     state.done(KvPut("key", b"value"))
@@ -130,7 +127,7 @@ def inspected(path: Path) -> str | None:
 
 @pytest.mark.parametrize("use", [lambda path: examine(str(path)), inspected, checkpoint_file])
 def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable[[Path], object]) -> None:
-    """Found by seed 2077: what SQLite says of the schema repeats a byte of it that is no UTF-8, and Python stumbles over it."""
+    """Seed 2077 found that SQLite's message quotes the schema's invalid UTF-8, which Python fails to decode."""
     path = tmp_path / "state.db"
     state = StateHarness(str(path))
     state.machine.checkpoint()
@@ -151,8 +148,8 @@ def test_undecodable_schema_error_counts_as_damage(tmp_path: Path, use: Callable
         ("DROP TABLE digests", lambda state: state.run(KvPut("key", b"2"))),
     ],
 )
-def test_damage_that_is_met_in_use_has_a_name(damage: str, act: Callable[[StateHarness], object]) -> None:
-    """It ends the process; the next start finds it, and another server sends a whole state."""
+def test_corruption_found_at_run_time_is_a_storage_error(damage: str, act: Callable[[StateHarness], object]) -> None:
+    """The error stops the process. The next start detects the damage and fetches a snapshot."""
     state = StateHarness()
     state.done(RegisterClient("a", 1))
     state.run(KvPut("key", b"1"), client=1, number=1)
@@ -165,22 +162,22 @@ def test_damage_that_is_met_in_use_has_a_name(damage: str, act: Callable[[StateH
         act(state)
 
 
-def test_a_bit_flipped_anywhere_is_damage_or_changes_nothing(tmp_path: Path) -> None:
-    """Of a file with rows in every table. A format that is another is refused as well."""
+def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
+    """The file has rows in every table. A flip in the format version makes it unsupported."""
     written = tmp_path / "written.db"
     machine = Machine.open(str(written))
     machine.apply(1, list(recording.log()))
     digest = machine.digest
-    machine._connection.execute("VACUUM")  # what was deleted would take most of the flips
+    machine._connection.execute("VACUUM")  # Otherwise most flips would hit deleted data.
     machine.checkpoint()
     content = written.read_bytes()
     machine.close()
     rng, flipped = seeded(), tmp_path / "flipped.db"
-    occupied = [place for place, byte in enumerate(content) if byte]
+    occupied = [offset for offset, byte in enumerate(content) if byte]
     outcomes: Counter[str] = Counter()
     for _ in range(100):
-        place = rng.choice(occupied)
-        flipped.write_bytes(content[:place] + bytes([content[place] ^ 1 << rng.randrange(8)]) + content[place + 1 :])
+        offset = rng.choice(occupied)
+        flipped.write_bytes(content[:offset] + bytes([content[offset] ^ 1 << rng.randrange(8)]) + content[offset + 1 :])
         try:
             examine(str(flipped))
         except (DamagedError, UnsupportedError) as error:
@@ -195,8 +192,8 @@ def test_a_bit_flipped_anywhere_is_damage_or_changes_nothing(tmp_path: Path) -> 
     assert outcomes["DamagedError"] > 30, outcomes
 
 
-def test_a_page_that_makes_no_sense_when_it_is_read_has_a_name(tmp_path: Path) -> None:
-    """Of a state that is larger than its cache: its pages were verified at the start, and are read again."""
+def test_page_corrupted_after_startup_is_damage(tmp_path: Path) -> None:
+    """A state that exceeds its page cache reads pages again after verifying them at startup."""
     state = StateHarness(str(tmp_path / "state.db"))
     state.done(SetHistory())
     for number in range(2000):
@@ -215,8 +212,8 @@ def test_a_page_that_makes_no_sense_when_it_is_read_has_a_name(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("damage", ["DELETE FROM digests WHERE name = 'kv'", "UPDATE digests SET digest = 'none'"])
-def test_damage_met_while_a_batch_is_rolled_back_has_a_name(tmp_path: Path, damage: str) -> None:
-    """Found by seed 2509: a bit had turned round in the file, then the disk failed."""
+def test_corruption_found_during_a_rollback_is_damage(tmp_path: Path, damage: str) -> None:
+    """Seed 2509 found this: a bit flip in the file, followed by a disk failure."""
     state = StateHarness(str(tmp_path / "state.db"))
     state.done(KvPut("key", b"value"))
     with closing(sqlite3.connect(tmp_path / "state.db")) as connection:

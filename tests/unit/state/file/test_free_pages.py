@@ -1,4 +1,4 @@
-"""A state file releases its free pages, even if an earlier version has created it."""
+"""A state file releases its free pages, even if an earlier version created it."""
 
 import os
 import sqlite3

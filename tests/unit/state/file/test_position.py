@@ -1,4 +1,4 @@
-"""Reading off a finished file where in the log it stands."""
+"""Reading the log position from a snapshot file."""
 
 import sqlite3
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.unit.state.harness import CONFIGURATION, StateHarness, checksums
 
 
 def snapshot(directory: Path, *, configured: bool = True) -> Path:
-    """A copy as the snapshot store makes it, of a state at index 3."""
+    """Return a snapshot file of a state at index 3."""
     state = StateHarness(str(directory / "state.db"))
     state.done(KvPut("a", b""))
     state.term = 2
@@ -35,7 +35,7 @@ def test_snapshot_reports_its_position_and_stays_unchanged(tmp_path: Path) -> No
     assert checksums(tmp_path) == before
 
 
-def test_a_file_of_no_cluster_is_no_snapshot(tmp_path: Path) -> None:
+def test_file_without_a_configuration_is_damaged(tmp_path: Path) -> None:
     with pytest.raises(DamagedError, match="copy"):
         read_position(snapshot(tmp_path, configured=False))
 
@@ -49,7 +49,7 @@ def test_a_file_of_no_cluster_is_no_snapshot(tmp_path: Path) -> None:
         "DROP TABLE meta",
     ],
 )
-def test_a_file_that_does_not_say_it_is_damaged(tmp_path: Path, damage: str) -> None:
+def test_file_with_a_malformed_meta_table_is_damaged(tmp_path: Path, damage: str) -> None:
     copy = snapshot(tmp_path)
     connection = sqlite3.connect(copy)
     connection.execute(damage)
@@ -60,7 +60,7 @@ def test_a_file_that_does_not_say_it_is_damaged(tmp_path: Path, damage: str) -> 
 
 
 @pytest.mark.parametrize("later", ["PRAGMA user_version = 99", "UPDATE meta SET feature_level = 99"])
-def test_rule_95_a_file_of_a_later_version_is_not_taken_for_a_damaged_one(tmp_path: Path, later: str) -> None:
+def test_rule_95_file_of_a_later_version_is_unsupported_not_damaged(tmp_path: Path, later: str) -> None:
     copy = snapshot(tmp_path)
     connection = sqlite3.connect(copy)
     connection.execute(later)
@@ -70,7 +70,7 @@ def test_rule_95_a_file_of_a_later_version_is_not_taken_for_a_damaged_one(tmp_pa
         read_position(copy)
 
 
-def test_foreign_database_file(tmp_path: Path) -> None:
+def test_foreign_database_file_is_damaged(tmp_path: Path) -> None:
     other = tmp_path / "other.db"
     connection = sqlite3.connect(other)
     connection.execute("CREATE TABLE meta (name TEXT)")
@@ -79,7 +79,7 @@ def test_foreign_database_file(tmp_path: Path) -> None:
         read_position(other)
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_file_is_reported_and_not_created(tmp_path: Path) -> None:
     with pytest.raises(DamagedError, match="nowhere"):
         read_position(tmp_path / "nowhere.db")
     assert not (tmp_path / "nowhere.db").exists()

@@ -1,4 +1,4 @@
-"""What has changed in a state file since it was written is found from the disk, in slices, whoever has it open."""
+"""Scrubbing detects corruption in a state file incrementally, while the server has it open."""
 
 import sqlite3
 import threading
@@ -16,6 +16,7 @@ from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.state.machine import Machine
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.state.harness import StateHarness
 
 KEYS = 300
@@ -34,7 +35,7 @@ def state(tmp_path: Path) -> Iterator[StateHarness]:
 
 
 def flip(path: Path, text: bytes) -> None:
-    """One bit of the last byte of a text, wherever it stands."""
+    """Flip one bit in the last byte of the last occurrence of `text`."""
     content = path.read_bytes()
     assert text in content
     with path.open("r+b", buffering=0) as file:
@@ -44,18 +45,18 @@ def flip(path: Path, text: bytes) -> None:
 
 
 def scrubbed(scrub: Scrub, rows: int = 50) -> tuple[str, int]:
-    """What it finds, and in how many slices."""
+    """Scrub to the end, and return the finding and the number of steps."""
     slices = 0
     while True:
         left = iter(range(rows))
         slices += 1
-        found = scrub.step(lambda left=left: next(left, None) is None)  # type: ignore[misc]  # mypy: a default of a lambda
-        if found is not None:
-            return found, slices
+        finding = scrub.step(lambda left=left: next(left, None) is None)  # type: ignore[misc]  # mypy: a default of a lambda
+        if finding is not None:
+            return finding, slices
 
 
-def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(state: StateHarness, tmp_path: Path) -> None:
-    """SQLite copies a page from there without looking at its checksum."""
+def test_scrub_detects_bit_flip_in_wal_and_after_checkpoint(state: StateHarness, tmp_path: Path) -> None:
+    """A checkpoint copies pages from the WAL without verifying their checksums."""
     path = tmp_path / "state.db"
     state.done(KvPut("fresh", b"written lately"))
     flip(Path(f"{path}-wal"), b"written lately")
@@ -64,16 +65,14 @@ def test_so_it_is_in_the_write_ahead_log_and_after_a_checkpoint(state: StateHarn
     assert "table kv" in scrubbed(Scrub(path, lambda: state.machine.digests))[0]
 
 
-def test_a_file_of_another_time_is_noticed(state: StateHarness, tmp_path: Path) -> None:
-    """A write that the disk has lost, as a whole."""
+def test_scrub_detects_a_lost_write(state: StateHarness, tmp_path: Path) -> None:
     before = state.machine.digests
     state.done(KvPut("one", b"more"))
-    found, _ = scrubbed(Scrub(tmp_path / "state.db", lambda: before))
-    assert "not the one that was written" in found
+    finding, _ = scrubbed(Scrub(tmp_path / "state.db", lambda: before))
+    assert "not the one that was written" in finding
 
 
-def test_what_the_server_has_in_memory_is_not_read_again(state: StateHarness, tmp_path: Path) -> None:
-    """All keys are right after their bytes have changed in the file, and after a restart none is served."""
+def test_cached_rows_survive_file_corruption_until_a_restart(state: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     state.machine.close()
     state.machine = Machine.open(str(path))
@@ -90,7 +89,7 @@ def test_what_the_server_has_in_memory_is_not_read_again(state: StateHarness, tm
         Machine.open(str(path), examined=True)
 
 
-def test_an_index_that_differs_from_its_table_is_found(state: StateHarness, tmp_path: Path) -> None:
+def test_integrity_check_detects_an_index_that_differs_from_its_table(state: StateHarness, tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA writable_schema = ON")
@@ -121,7 +120,7 @@ def without_digests(path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [scribbled, without_digests])
-def test_what_can_not_be_read_is_damaged(tmp_path: Path, damage: Callable[[Path], None]) -> None:
+def test_unreadable_file_is_damaged(tmp_path: Path, damage: Callable[[Path], None]) -> None:
     path = tmp_path / "other.db"
     Machine.open(str(path)).close()
     damage(path)
@@ -137,12 +136,12 @@ def test_unreadable_structure_is_damage(tmp_path: Path) -> None:
 def test_integrity_check_can_be_stopped_by_another_thread(
     state: StateHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = threading.Event(), threading.Event()
+    begun, resume = threading.Event(), threading.Event()
     connect = sqlite3.connect
 
     def hold() -> bool:
         begun.set()
-        return not go_on.wait(60.0)
+        return not resume.wait(TIMEOUT_S)
 
     def connecting(*where: Any, **options: Any) -> sqlite3.Connection:
         connection: sqlite3.Connection = connect(*where, **options)
@@ -154,9 +153,9 @@ def test_integrity_check_can_be_stopped_by_another_thread(
     inspection.stop()  # nothing to stop yet
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(inspection.run)
-        assert begun.wait(60.0)
+        assert begun.wait(TIMEOUT_S)
         inspection.stop()
-        go_on.set()
+        resume.set()
         assert result.result() is None
     inspection.stop()
 

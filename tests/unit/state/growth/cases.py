@@ -1,4 +1,5 @@
-"""The rows of the growth test. Every query, command, request and lookup of the leader needs one.
+"""The rows of the growth test. Every command, request and lookup of the leader needs one.
+A query without a row runs with its example from `example_queries.py`.
 
 A row names objects of `population.py`, usually number 7, which the restricted token may read. Give
 it a `reason` only if its cost has to grow faster than its result.

@@ -1,6 +1,6 @@
-"""The sizes at which the state changes its way of working, and values below the test's sizes.
+"""The size thresholds at which the state machine switches algorithms, and lowered values for the growth test.
 
-A shortcut for small states can hide linear work, so the growth test runs on both sides of each.
+A shortcut for small states can hide linear work, so the growth test runs on both sides of each threshold.
 """
 
 import ast

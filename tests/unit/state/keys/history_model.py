@@ -1,5 +1,4 @@
-"""What operations and the history of keys are to do, as plainly as possible: with dicts, lists, and a copy of all keys for each
-revision."""
+"""A reference model of etcd's operations and the key history, which keeps a copy of all keys per revision."""
 
 import operator
 from collections.abc import Callable
@@ -32,13 +31,13 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 }
 
 
-class Wrong(Exception):  # noqa: N818  # the outcome of a request, no fault
-    """The operation is refused."""
+class RefusedError(Exception):
+    """The model refuses the operation."""
 
 
 class HistoryModel:
     def __init__(self, begin: int, *, by_bytes: bool = False) -> None:
-        """`by_bytes`: keys are in the order of their bytes, not of their texts."""
+        """With `by_bytes`, keys sort by their bytes instead of their code points."""
         self._order: Callable[[str], str | bytes] = bytes_of if by_bytes else str
         self.pairs: dict[str, KvPair] = {}
         self.leases: set[str] = set()
@@ -47,10 +46,10 @@ class HistoryModel:
         self.events: list[KvEvent] = []
         self.index = begin
         self.reached: int | None = None
-        """The last revision before the operation that runs: its own can't be asked for."""
+        """The revision before the running operation, which cannot read at its own revision."""
 
     def at(self, index: int) -> None:
-        """The next entry."""
+        """Set the index of the next entry."""
         self.index = index
 
     def put(self, key: str, value: bytes, lease: str = "") -> None:
@@ -58,8 +57,8 @@ class HistoryModel:
         created, version = (old.create_index, old.version) if old else (self.index, 0)
         self._set(key, KvPair(key, value, 0, created, self.index, 0, version + 1, lease))
 
-    def put_of_consul(self, key: str, value: bytes) -> None:
-        """An identical one is no change: it counts as if the last change had been the later version."""
+    def consul_put(self, key: str, value: bytes) -> None:
+        """Put a key. An identical value creates no event, but raises the version of the last one."""
         old = self.pairs.get(key)
         if old is not None and old.value == value:
             counted = replace(old, version=old.version + 1)
@@ -91,28 +90,28 @@ class HistoryModel:
     # --- operations -----------------------------------------------------------------------------------------------------
 
     def run(self, operation: Operation) -> OperationResult:
-        """Raises: Wrong, and nothing has changed."""
+        """Run an operation, or raise `RefusedError` without any change."""
         before = self.pairs, self.revision, dict(self.past), list(self.events)
         self.reached = self.revision
         try:
             return self._run(operation, self.pairs)
-        except Wrong:
+        except RefusedError:
             self.pairs, self.revision, self.past, self.events = before
             raise
         finally:
             self.reached = None
 
     def _run(self, operation: Operation, first: dict[str, KvPair]) -> OperationResult:
-        """Comparisons, also inner ones, look at the `first` state."""
+        """Run an operation. All comparisons, including nested ones, read the state `first`."""
         match operation:
             case ReadRange():
                 return self.read(operation)
             case Put():
                 old = self.pairs.get(operation.key)
                 if old is None and None in (operation.value, operation.lease):
-                    raise Wrong
+                    raise RefusedError
                 if operation.lease and operation.lease not in self.leases:
-                    raise Wrong
+                    raise RefusedError
                 value = old.value if old and operation.value is None else operation.value or b""
                 self.put(
                     operation.key, value, old.session if old and operation.lease is None else operation.lease or ""
@@ -124,13 +123,13 @@ class HistoryModel:
                     self.delete(pair.key)
                 return Deleted(len(gone), tuple(gone) if operation.previous else ())
             case Choice():
-                holds = all(self.holds(first, one) for one in operation.compare)
+                holds = all(self.holds(first, item) for item in operation.compare)
                 taken = operation.success if holds else operation.failure
-                return TxnResult(holds, tuple(self._run(one, first) for one in taken))
+                return TxnResult(holds, tuple(self._run(item, first) for item in taken))
 
     def holds(self, pairs: dict[str, KvPair], compare: Compare) -> bool:
-        found = self.within(pairs, compare.key, compare.end)
-        if not found and compare.attribute == "value":
+        matched = self.within(pairs, compare.key, compare.end)
+        if not matched and compare.attribute == "value":
             return False
         name = {"create": "create_index", "modify": "modify_index", "lease": "session"}.get(
             compare.attribute, compare.attribute
@@ -138,44 +137,44 @@ class HistoryModel:
         others = {"value": compare.value, "lease": compare.lease}
         against = others.get(compare.attribute, compare.number)
         return all(
-            OPERATORS[compare.operator](getattr(one, name), against)
-            for one in found or [KvPair("", b"", 0, 0, 0, 0, 0)]
+            OPERATORS[compare.operator](getattr(pair, name), against)
+            for pair in matched or [KvPair("", b"", 0, 0, 0, 0, 0)]
         )
 
     def within(self, pairs: dict[str, KvPair], key: str, end: str | None) -> list[KvPair]:
         if end is None:
             return [pairs[key]] if key in pairs else []
         first, last = byte_range(key, end) if self._order is bytes_of else (key, end)
-        ordered = sorted((self._order(one), one) for one in pairs)
-        return [pairs[one] for place, one in ordered if place >= first and (not last or place < last)]  # type: ignore[operator]
+        ordered = sorted((self._order(name), name) for name in pairs)
+        return [pairs[name] for sort_key, name in ordered if sort_key >= first and (not last or sort_key < last)]  # type: ignore[operator]
 
     def read(self, read: ReadRange) -> Range:
         last = self.revision if self.reached is None else self.reached
         if (read.revision and read.revision < self.compacted) or read.revision > last:
-            raise Wrong
+            raise RefusedError
         pairs = self.pairs
         if read.revision:
             pairs = self.past[max(one for one in self.past if one <= read.revision)]
         whole = self.within(pairs, read.key, read.end)
         if read.count_only:
             return Range(count=len(whole))
-        found = [
+        matched = [
             one
             for one in whole
             if read.least_modify <= one.modify_index <= (read.most_modify or one.modify_index)
             and read.least_create <= one.create_index <= (read.most_create or one.create_index)
         ]
         name = {"create": "create_index", "modify": "modify_index"}.get(read.by, read.by)
-        found.sort(
+        matched.sort(
             key=lambda one: getattr(one, name) if name != "key" else self._order(one.key), reverse=read.descending
         )
-        rest = found[read.skip :]
+        rest = matched[read.skip :]
         shown = rest[: read.limit or None]
         if read.keys_only:
             shown = [replace(one, value=b"") for one in shown]
         return Range(tuple(shown), 0 if read.skip else len(whole), len(shown) < len(rest))
 
-    def behind(self, revision: int, key: str, end: str | None) -> list[KvEvent]:
+    def events_after(self, revision: int, key: str, end: str | None) -> list[KvEvent]:
         names = {event.pair.key: event.pair for event in self.events}
         wanted = {one.key for one in self.within(names, key, end)}
         return [event for event in self.events if event.revision > revision and event.pair.key in wanted]

@@ -1,4 +1,4 @@
-"""Ranges follow the order of bytes, and cost what they return, whatever bytes their keys have."""
+"""Key ranges follow byte order, and their cost depends only on their result."""
 
 import random
 import sqlite3
@@ -33,14 +33,6 @@ from tests.unit.state.harness import SECOND, StateHarness
 from tests.unit.state.keys.ranges import LAYOUTS, draw, draw_range, put_all, read, with_history, within
 
 KEYS = 1_536
-
-
-def sqlite_steps(state: StateHarness, work: Callable[[], object]) -> int:
-    steps = list[None]()
-    state.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
-    work()
-    state.machine._connection.set_progress_handler(None, 1)
-    return len(steps)
 
 
 def test_sql_expression_decodes_every_key() -> None:
@@ -79,7 +71,7 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     work["compare"] = partial(state.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
     work["watch"] = partial(state.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
     work["delete"] = partial(state.run, KvChange(DeleteRange(key, end, previous=True)))
-    steps = {name: sqlite_steps(state, one) for name, one in work.items()}
+    steps = {name: state.sqlite_steps(one) for name, one in work.items()}
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
     assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
 

@@ -1,4 +1,4 @@
-"""Keys and values: conditions, session locks, counting, tombstones."""
+"""Consul's key-value commands and queries: listing, limits, session locks and tombstones."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def present(state: StateHarness, key: str) -> KvPair:
     return found
 
 
-def test_index_of_a_key_never_goes_back(state: StateHarness) -> None:
+def test_index_of_a_key_never_decreases(state: StateHarness) -> None:
     assert state.ask(KvGet("a")).index == 1
     state.done(KvPut("a", b"1"))
     state.done(KvPut("b", b"1"))
@@ -66,11 +66,11 @@ def test_list_order_and_separator(state: StateHarness) -> None:
         assert state.value(KvList(prefix, keys_only=True)) == Keys((expected,))
 
 
-def test_keys_are_found_by_any_part(state: StateHarness) -> None:
+def test_keys_are_searched_by_substring(state: StateHarness) -> None:
     for key in ("app/Limits/web", "app/limits/db", "app/limit", "delimiter", "limits/a/b", "other"):
         state.done(KvPut(key, b""))
-    found = KvList("", keys_only=True, containing="LIMIT")
-    assert state.value(found) == Keys(("app/Limits/web", "app/limit", "app/limits/db", "delimiter", "limits/a/b"))
+    query = KvList("", keys_only=True, containing="LIMIT")
+    assert state.value(query) == Keys(("app/Limits/web", "app/limit", "app/limits/db", "delimiter", "limits/a/b"))
     folded = KvList("", keys_only=True, separator="/", containing="limit")
     assert state.value(folded) == Keys(("app/Limits/", "app/limit", "app/limits/", "delimiter", "limits/"))
     assert state.value(KvList("limits/", keys_only=True, containing="limit")) == Keys(())
@@ -99,7 +99,7 @@ def keys(state: StateHarness, prefix: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("key", ["", "a\0b", "x" * 513, "é" * 257])
-def test_impossible_keys(state: StateHarness, key: str) -> None:
+def test_invalid_keys_fail(state: StateHarness, key: str) -> None:
     assert "512 bytes" in state.failed(KvPut(key, b""))
 
 
@@ -119,7 +119,7 @@ def test_limits_of_value_and_flags(state: StateHarness) -> None:
 # --- session locks on keys ------------------------------------------------------------------------------------------------
 
 
-def test_sessions_that_are_none(state: StateHarness) -> None:
+def test_lock_with_an_invalid_session_fails(state: StateHarness) -> None:
     assert state.failed(KvPut("k", b"", acquire="nobody")).startswith("invalid session")
     assert state.failed(KvPut("k", b"", acquire="")).startswith("missing session")
     assert state.failed(KvPut("k", b"", release="")).startswith("missing session")
@@ -129,27 +129,27 @@ def test_sessions_that_are_none(state: StateHarness) -> None:
 
 def test_keys_of_one_session_are_capped() -> None:
     state = StateHarness(limits=Limits(held_by_one_session=2))
-    one = state.session()
+    session = state.session()
     for key in "ab":
-        state.done(KvPut(key, b"", acquire=one))
-    state.failed(KvPut("c", b"", acquire=one), "busy")
-    state.done(KvPut("a", b"x", acquire=one))
+        state.done(KvPut(key, b"", acquire=session))
+    state.failed(KvPut("c", b"", acquire=session), "busy")
+    state.done(KvPut("a", b"x", acquire=session))
 
 
-# --- the floor under reaped tombstones ------------------------------------------------------------------------------------
+# --- tombstones ---
 
 
-def test_tombstones_are_bounded_and_indexes_stay() -> None:
+def test_tombstones_are_bounded_and_indexes_never_decrease() -> None:
     state = StateHarness(limits=Limits(topics=16))
     seen: dict[str, int] = {}
     for number in range(100):
         key = f"k{number % 40}"
         state.done(KvPut(key, b"") if number % 3 else KvDelete(key))
         state.done(KvDelete(key))
-        for asked in seen:
-            index = state.ask(KvGet(asked)).index
-            assert index >= seen[asked]
-            seen[asked] = index
+        for seen_key in seen:
+            index = state.ask(KvGet(seen_key)).index
+            assert index >= seen[seen_key]
+            seen[seen_key] = index
         whole = state.ask(KvList("k")).index
         assert whole >= max(seen.values(), default=1)
         seen[key] = state.ask(KvGet(key)).index
@@ -158,8 +158,8 @@ def test_tombstones_are_bounded_and_indexes_stay() -> None:
     assert state.machine.verify()
 
 
-def test_no_key_passes_for_another_one_in_etcd(state: StateHarness) -> None:
-    """Who may write `a/` but not `a/b/` could make a key that etcd's clients see beneath `a/b/`."""
+def test_non_canonical_byte_escape_is_refused_from_level_7(state: StateHarness) -> None:
+    """A token that may write `a/` but not `a/b/` could otherwise create a key that etcd's clients see below `a/b/`."""
     forged = f"a/{spelled(b'b/c')}"
     assert bytes_of(forged) == b"a/b/c"
     state.done(KvPut(forged, b"1"))
@@ -169,12 +169,12 @@ def test_no_key_passes_for_another_one_in_etcd(state: StateHarness) -> None:
         state.done(KvPut(text_of(key), b"1"))
 
 
-def test_a_key_of_a_lost_session_is_free_after_its_delay_which_is_then_forgotten(state: StateHarness) -> None:
-    one, two = state.session("s1"), state.session("s2")
-    state.done(KvPut("k", b"1", acquire=one))
-    state.done(DestroySession(one))
+def test_key_of_a_destroyed_session_is_free_after_the_lock_delay(state: StateHarness) -> None:
+    first, second = state.session("s1"), state.session("s2")
+    state.done(KvPut("k", b"1", acquire=first))
+    state.done(DestroySession(first))
     state.time += 15 * SECOND - 1
-    state.refused(KvPut("k", b"", acquire=two))
+    state.refused(KvPut("k", b"", acquire=second))
     state.time += 1
-    state.done(KvPut("k", b"", acquire=two))
+    state.done(KvPut("k", b"", acquire=second))
     assert state.content()["kv_delays"] == []

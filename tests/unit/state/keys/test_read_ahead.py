@@ -1,4 +1,4 @@
-"""Rows that a batch is about to change are read with one statement, and nothing else is different for it."""
+"""Read-ahead fetches the rows of a batch with one statement, and changes no result."""
 
 import random
 from itertools import islice
@@ -21,7 +21,7 @@ def entries(*commands: Command) -> list[tuple[int, bytes]]:
 
 
 def opened(path: Path) -> Machine:
-    """With all keys, of which none is in memory."""
+    """Return a state machine that has all keys on disk and none in its cache."""
     machine = Machine.open(str(path))
     machine.apply(1, entries(*(KvPut(key, b"old") for key in KEYS)))
     machine.close()
@@ -51,8 +51,7 @@ def test_keys_that_all_fit_into_memory_are_not_read_ahead(tmp_path: Path, monkey
     assert reads_of_keys(opened(tmp_path / "a"), entries(*puts)) == len(KEYS)
 
 
-def test_large_values_are_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The put itself reads the old one, once."""
+def test_large_values_are_not_read_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
     machine = opened(tmp_path / "a")
     large = entries(*(KvPut(key, b"x" * 5000) for key in KEYS[:20]))
@@ -73,8 +72,8 @@ def test_split_batch_is_read_ahead_once(tmp_path: Path, monkeypatch: pytest.Monk
     assert sum(" IN (" in text for text in statements) == 1
 
 
-def test_after_rows_that_are_not_there_it_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Large values would be read twice."""
+def test_read_ahead_pauses_after_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A miss may be a large value, which would be read twice."""
     monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
     monkeypatch.setattr(read_ahead, "_PAUSE_ENTRIES", 2 * READ_AT_ONCE)
     machine = opened(tmp_path / "a")
@@ -86,7 +85,7 @@ def test_after_rows_that_are_not_there_it_pauses(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_state_is_the_same_with_and_without(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_read_ahead_does_not_change_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
     rng = random.Random(seed)
     plain, ahead = opened(tmp_path / "a"), opened(tmp_path / "b")

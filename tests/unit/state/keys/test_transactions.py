@@ -1,4 +1,4 @@
-"""Transactions: all or nothing, and each step means what it means alone."""
+"""Consul's transactions: atomicity, conditions, reads and permissions."""
 
 from typing import Any
 
@@ -31,7 +31,7 @@ from coordd.messages.command import (
 from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, Transacted
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, entry
 from tests.unit.state.random_logs import MODELLED, OTHERS
 
 
@@ -39,8 +39,8 @@ def change(command: Any) -> Step:
     return Step(change=command)
 
 
-def get(key: str, **given: Any) -> Step:
-    return Step(look=Look("key", key, **given))
+def get(key: str, **options: Any) -> Step:
+    return Step(look=Look("key", key, **options))
 
 
 def transact(state: StateHarness, *steps: Step) -> Transacted:
@@ -50,7 +50,7 @@ def transact(state: StateHarness, *steps: Step) -> Transacted:
 
 
 def errors(state: StateHarness, *steps: Step) -> list[tuple[int, str]]:
-    """It changes nothing and names every step that fails."""
+    """Run a transaction, assert that it changes nothing, and return its failed steps."""
     before, digest = state.content(), {k: v for k, v in state.machine.digests.items() if k != "meta"}
     changes = state.machine.changes
     result = transact(state, *steps)
@@ -61,7 +61,7 @@ def errors(state: StateHarness, *steps: Step) -> list[tuple[int, str]]:
     return [(one.step, one.text) for one in result.errors]
 
 
-def test_a_node_is_found_by_any_spelling_and_by_its_id(state: StateHarness) -> None:
+def test_node_is_found_by_case_insensitive_name_and_by_id(state: StateHarness) -> None:
     identity = "11111111-2222-3333-4444-555555555555"
     state.done(Register("Web", "10.0.0.1", identity, services=(ServiceDefinition("s", "s"),)))
     looks = (
@@ -82,7 +82,7 @@ def test_a_node_is_found_by_any_spelling_and_by_its_id(state: StateHarness) -> N
 def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
-    there = Step(Expect("node", "n", exists=True))
+    node_exists = Step(Expect("node", "n", exists=True))
 
     def web(node: str) -> Step:
         services = (ServiceDefinition("s", "web"),)
@@ -91,15 +91,15 @@ def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarn
     def refused(*steps: Step) -> list[int]:
         return [one.step for one in refused_steps(steps, authorizer, state.machine.required)]
 
-    assert refused(there, web("n")) == []
+    assert refused(node_exists, web("n")) == []
     assert refused(Step(Expect("node", "n", exists=True, index=1)), Step(Expect("node", "n", exists=False))) == [0, 1]
-    assert refused(there, web("m")) == [0, 1]
+    assert refused(node_exists, web("m")) == [0, 1]
     state.done(Register("hidden", "10.0.0.2", services=(ServiceDefinition("h", "hidden"),)))
-    for thing in (Expect("node", "hidden", exists=True), Expect("service", "hidden", "h", exists=True)):
-        assert refused(Step(thing), web("n")) == [0], "a registration elsewhere tells nothing of it"
+    for condition in (Expect("node", "hidden", exists=True), Expect("service", "hidden", "h", exists=True)):
+        assert refused(Step(condition), web("n")) == [0], "a registration on another node must not reveal it"
 
 
-def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(state: StateHarness) -> None:
+def test_check_is_authorized_by_a_service_of_an_earlier_step(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1"))
     authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
     web = change(Register("n", "", services=(ServiceDefinition("s", "web"),), skip_node_update=True))
@@ -119,13 +119,13 @@ def test_a_check_belongs_to_the_service_that_an_earlier_step_registers(state: St
     state.done(Register("n", "10.0.0.1", services=(ServiceDefinition("old", "web"),)))
     assert refused(web, change(Deregister("n", "old")), check) == []
     state.done(Register("n", "10.0.0.1", checks=(CheckDefinition("c", "c"),)))
-    assert refused(web, check) == [1], "it is the node's until then"
+    assert refused(web, check) == [1], "the existing check belongs to the node"
 
 
-def test_a_node_removed_by_an_earlier_step_takes_no_id_of_a_node_that_the_token_may_not_write(
+def test_reregistered_node_needs_permission_for_the_owner_of_its_id(
     state: StateHarness,
 ) -> None:
-    """Nor one that is removed between judging and applying."""
+    """An earlier step or a concurrent command may remove the node between authorization and apply."""
     identity = "11111111-2222-3333-4444-555555555555"
     state.done(Register("mine", "10.0.0.1", external=True))
     state.done(Register("other", "10.0.0.2", identity, external=True))
@@ -186,9 +186,8 @@ def test_one_failure_undoes_everything_and_all_failures_are_reported(state: Stat
     ]
 
 
-def test_a_transaction_sees_what_its_batch_did_before(state: StateHarness) -> None:
-    """The overlay of the row layer, flushed or not, is behind the savepoint."""
-    from tests.unit.state.harness import entry
+def test_transaction_sees_earlier_writes_of_its_batch(state: StateHarness) -> None:
+    """Rolling back to the savepoint must keep earlier writes that are not flushed yet."""
 
     state.done(KvPut("a", b"0"))
     good = Transaction((change(KvPut("a", b"2", cas=2)), get("a")))
@@ -215,34 +214,34 @@ def test_a_transaction_sees_what_its_batch_did_before(state: StateHarness) -> No
         (Expect("check", "n", "c", index=9), 'failed to check index, check "c" on node "n" doesn\'t exist'),
     ],
 )
-def test_conditions_that_do_not_hold(state: StateHarness, expect: Expect, text: str) -> None:
+def test_failed_condition_has_consuls_message(state: StateHarness, expect: Expect, text: str) -> None:
     state.done(KvPut("a", b""))
     assert errors(state, change(KvPut("x", b"")), Step(expect, KvPut("y", b""))) == [(1, text)]
 
 
-def test_locks_on_keys(state: StateHarness) -> None:
-    one, other = state.session("one"), state.session("other", lock_delay_ms=5_000)
-    take, leave = KvPut("l", b"", acquire=one), KvPut("l", b"", release=one)
-    assert not transact(state, change(take), Step(Expect("key", "l", session=one))).errors
+def test_transaction_locks_and_unlocks_keys(state: StateHarness) -> None:
+    holder, other = state.session("one"), state.session("other", lock_delay_ms=5_000)
+    lock, unlock = KvPut("l", b"", acquire=holder), KvPut("l", b"", release=holder)
+    assert not transact(state, change(lock), Step(Expect("key", "l", session=holder))).errors
     assert errors(state, change(KvPut("l", b"", acquire=other))) == [
         (0, 'failed to lock key "l", lock is already held')
     ]
-    assert not transact(state, change(leave)).errors
-    assert errors(state, change(leave)) == [
+    assert not transact(state, change(unlock)).errors
+    assert errors(state, change(unlock)) == [
         (0, 'failed to unlock key "l", lock isn\'t held, or is held by another session')
     ]
     assert not transact(state, change(KvPut("l", b"", acquire=other)), change(DestroySession(other))).errors
-    assert errors(state, change(take)) == [(0, 'failed to lock key "l" due to lock delay')]
+    assert errors(state, change(lock)) == [(0, 'failed to lock key "l" due to lock delay')]
 
 
-def test_a_key_that_changed_meanwhile_is_not_deleted(state: StateHarness) -> None:
+def test_delete_with_a_stale_index_fails(state: StateHarness) -> None:
     state.done(KvPut("a", b"1"))
     assert errors(state, change(KvDelete("a", cas=9))) == [(0, 'failed to delete key "a", index is stale')]
     assert not transact(state, change(KvDelete("a", cas=1))).errors
     assert state.value(KvList("")) == KvPairs(())
 
 
-def test_looking_at_the_catalog(state: StateHarness) -> None:
+def test_transaction_reads_the_catalog(state: StateHarness) -> None:
     services, checks = (ServiceDefinition("s", "web"),), (CheckDefinition("c", "Web answers", "passing", "s"),)
     state.done(Register("n", "10.0.0.1", services=services, checks=checks))
     looks = (Step(look=Look("check", "n", "c")), Step(look=Look("node", "gone", optional=True)))
@@ -262,7 +261,7 @@ def test_the_rows_that_one_transaction_touches_are_capped() -> None:
     assert not transact(state, *trees).errors
 
 
-def test_too_many_steps_and_too_much_to_show(state: StateHarness) -> None:
+def test_steps_and_result_size_are_bounded(state: StateHarness) -> None:
     assert "at most 256 steps" in state.failed(Transaction((get("a", optional=True),) * 257))
     state.done(KvPut("a", bytes(500_000)))
     assert [step for step, _ in errors(state, *(get("a"),) * 6)] == [4, 5]
@@ -272,7 +271,7 @@ def test_too_many_steps_and_too_much_to_show(state: StateHarness) -> None:
     assert (step, text) == (0, "more than 4 MiB of keys begin so; ask for a longer prefix")
 
 
-def test_repeated_transaction_learns_whether_it_took_effect(state: StateHarness) -> None:
+def test_retried_transaction_reports_whether_it_took_effect(state: StateHarness) -> None:
     client = state.run(RegisterClient()).index
     good, bad = Transaction((change(KvPut("a", b"1", cas=0)), get("a"))), Transaction((get("b"),))
     assert isinstance(state.run(good, client, 1), Transacted)
@@ -281,7 +280,7 @@ def test_repeated_transaction_learns_whether_it_took_effect(state: StateHarness)
     assert state.run(bad, client, 2, lowest=1) == Done(3, ok=False)
 
 
-def test_reading_alone_is_a_query(state: StateHarness) -> None:
+def test_read_only_transaction_is_a_query(state: StateHarness) -> None:
     state.done(KvPut("a/1", b"1"))
     state.done(KvPut("a/2", b"2"))
     steps = (get("a/", prefix=True), Step(Expect("key", "a/1", index=1)), get("b", optional=True))
@@ -298,7 +297,7 @@ def test_reading_alone_is_a_query(state: StateHarness) -> None:
         state.ask(ReadTransaction(steps * 100))
 
 
-def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(state: StateHarness) -> None:
+def test_hidden_reads_are_omitted_and_denied_conditions_are_reported(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1", services=(ServiceDefinition("s", "db"),)))
     state.done(KvPut("a", b""))
     state.done(KvPut("secret", b""))
@@ -309,7 +308,9 @@ def test_what_a_token_may_not_see_is_left_out_and_what_it_may_not_do_is_named(st
     assert answer.filtered
     assert [step for step, _ in answer.value.keys + answer.value.nodes + answer.value.services] == [0, 2]
     state.done(KvPut("secret", b"new"))
-    assert state.ask(ReadTransaction(looks), authorizer).value == answer.value, "or it would tell of the change"
+    assert state.ask(ReadTransaction(looks), authorizer).value == answer.value, (
+        "the response must not reveal the change"
+    )
 
     def granted(*steps: Step) -> bool:
         return all(one.granted(authorizer) for one in state.machine.required(Transaction(steps)))
@@ -337,8 +338,8 @@ PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda one: isinstance(one, Step.__
     parts=st.lists(PARTS, min_size=1, max_size=6),
     after=st.lists(st.one_of(*MODELLED, *OTHERS), max_size=5),
 )
-def test_it_does_what_its_steps_do_one_by_one_or_nothing(before: Any, parts: Any, after: Any) -> None:
-    """Without the indexes, which differ: one entry has one."""
+def test_transaction_equals_its_steps_or_has_no_effect(before: Any, parts: Any, after: Any) -> None:
+    """Indexes are not compared, since all steps of a transaction share one."""
     together, apart = StateHarness(), StateHarness()
     for state in (together, apart):
         for command in before:

@@ -143,7 +143,7 @@ def test_only_a_group_knows_the_root_secret(root: StateHarness, group: StateHarn
     assert root.machine.has_shard_map
 
 
-def test_parts_of_a_read(root: StateHarness, group: StateHarness) -> None:
+def test_read_of_one_part_skips_authorization_in_the_group(root: StateHarness, group: StateHarness) -> None:
     group.done(c.KvPut(A, b"1"))
     assert [pair.key for _, pair in group.get(Transacted, ReadPart((get(A),)), DENY_ALL).keys] == [A]
     two_phase = root.machine.two_phase

@@ -1,5 +1,7 @@
-"""What requests for shared, counting and several locks are supposed to do, said as plainly as possible: one list of all who wait,
-in order. For `model.Model`, beside its own exclusive locks, which have other names here."""
+"""A reference model of shared locks, semaphores and multi-lock requests, with one global FIFO queue.
+
+`model.Model` uses it beside its own exclusive locks, whose names must be different.
+"""
 
 from dataclasses import dataclass, field
 
@@ -10,12 +12,12 @@ __all__ = ["LockModel", "RefusedError"]
 
 
 class RefusedError(Exception):
-    """The text is the code."""
+    """The model refuses the command. The message is the error code."""
 
 
 @dataclass
 class Place:
-    """Somebody holds a lock, or `until` then nobody else gets what he had."""
+    """A grant of a lock. If `until` is set, the holder is gone and the slot stays blocked until then."""
 
     session: str
     wanted: WantedLock
@@ -26,7 +28,7 @@ class Place:
 @dataclass
 class Waiter:
     number: tuple[bool, int]
-    """Who shares a lock and wants it alone comes first."""
+    """The sort key. An upgrade from shared to exclusive comes first."""
     session: str
     wanted: tuple[WantedLock, ...]
     deadline: int
@@ -44,35 +46,37 @@ class LockModel:
         self.waiters = [waiter for waiter in self.waiters if waiter.deadline > now]
 
     def held(self, name: str, session: str) -> Place | None:
-        found = (one for one in self.places if (one.wanted.name, one.session, one.until) == (name, session, 0))
-        return next(found, None)
+        matches = (
+            place for place in self.places if (place.wanted.name, place.session, place.until) == (name, session, 0)
+        )
+        return next(matches, None)
 
     def writes(self, name: str, token: int) -> bool:
         return any((one.wanted.name, one.token, one.until) == (name, token, 0) for one in self.places)
 
     def acquire(self, index: int, now: int, command: AcquireLocks) -> tuple[tuple[int, ...], bool]:
-        """Tokens, and whether it waits. Raises: RefusedError."""
+        """Return the fencing tokens and whether the session waits, or raise `RefusedError`."""
         session, wanted = command.session, command.locks
         names = {one.name for one in wanted}
         if any((session, name) in self.lost for name in names):
             raise RefusedError("lock-lost")
         held = [self.held(one.name, session) for one in wanted]
         waiting = next((one for one in self.waiters if one.session == session and names & names_of(one)), None)
-        change = len(wanted) == 1 and held[0] is not None and held[0].wanted != wanted[0]
+        is_conversion = len(wanted) == 1 and held[0] is not None and held[0].wanted != wanted[0]
         tokens = tuple(place.token for place, one in zip(held, wanted, strict=True) if place and place.wanted == one)
         if len(tokens) == len(wanted):
             if len(wanted) == 1 and waiting is not None:
                 self.waiters.remove(waiting)
             return tokens, False
-        if change and wanted[0].shared and held[0] is not None:
+        if is_conversion and wanted[0].shared and held[0] is not None:
             held[0].wanted = wanted[0]
             self.waiters = [one for one in self.waiters if one is not waiting]
             return (held[0].token,), False
-        if (any(held) and not change) or (waiting is not None and set(waiting.wanted) != set(wanted)):
+        if (any(held) and not is_conversion) or (waiting is not None and set(waiting.wanted) != set(wanted)):
             raise RefusedError("conflict")
         if waiting is None:
-            waiting = Waiter((not change, index), session, wanted, 0)
-            if change and any(not one.number[0] and names & names_of(one) for one in self.waiters):
+            waiting = Waiter((not is_conversion, index), session, wanted, 0)
+            if is_conversion and any(not one.number[0] and names & names_of(one) for one in self.waiters):
                 raise RefusedError("conflict")
             self.waiters.append(waiting)
             self.waiters.sort(key=lambda one: one.number)

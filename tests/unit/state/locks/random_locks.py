@@ -45,6 +45,6 @@ def locks(machine: Machine) -> dict[str, LockInfo]:
 
 
 def delayed(machine: Machine, now: int) -> set[str]:
-    """Locks of which somebody who is gone still takes a place."""
-    found = machine._connection.execute("SELECT name FROM lock_grants WHERE ended > 0 AND place_until > ?", (now,))
-    return {name for (name,) in found}
+    """Return the locks in which the lock delay of a former holder still blocks a slot."""
+    cursor = machine._connection.execute("SELECT name FROM lock_grants WHERE ended > 0 AND place_until > ?", (now,))
+    return {name for (name,) in cursor}

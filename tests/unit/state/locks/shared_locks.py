@@ -20,15 +20,15 @@ WAIT = 60_000
 ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
 
 
-def raised(state: StateHarness, sessions: int = 6, **given: int) -> StateHarness:
+def raised(state: StateHarness, sessions: int = 6, **overrides: int) -> StateHarness:
     state.done(RaiseFeatureLevel(state.term, 5))
     for number in range(1, sessions + 1):
-        state.session(f"s{number}", **{"lock_delay_ms": 0, **given})
+        state.session(f"s{number}", **{"lock_delay_ms": 0, **overrides})
     return state
 
 
 def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False) -> AcquireLocks:
-    """`l` alone, `l+` shared, `l/3` one of three places."""
+    """Build a request. `l` is exclusive, `l+` shared, and `l/3` one of three slots."""
     wanted = []
     for lock in locks:
         name, _, places = lock.partition("/")

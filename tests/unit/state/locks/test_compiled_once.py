@@ -1,5 +1,7 @@
-"""SQLite compiles a statement again if its plan depends on a bound value, which takes much
-longer than running it."""
+"""A lock cycle reuses its prepared statements.
+
+SQLite recompiles a statement whose plan depends on a bound value, which takes much longer than running it.
+"""
 
 import sqlite3
 

@@ -1,4 +1,4 @@
-"""An operator takes a lock from its holder, who is told, and whom nobody overlaps before he must know."""
+"""Forced release of a lock: the holder is notified, and the next grant waits until it must know."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def pass_time(state: StateHarness, seconds: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
-def test_the_next_one_gets_the_lock_when_the_holder_must_know(many: StateHarness, kind: str) -> None:
+def test_waiter_gets_the_lock_after_the_holders_ttl(many: StateHarness, kind: str) -> None:
     token = take(many, "s1", kind).token
     take(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
@@ -46,16 +46,16 @@ def test_the_next_one_gets_the_lock_when_the_holder_must_know(many: StateHarness
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
-def test_a_holder_that_answers_makes_way_at_once(many: StateHarness, kind: str) -> None:
+def test_waiter_gets_the_lock_as_soon_as_the_holder_acknowledges(many: StateHarness, kind: str) -> None:
     take(many, "s1", kind)
     take(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
     assert release(many, "s1") == Done(many.index)
     assert list(holders(many)) == ["s2"]
-    assert take(many, "s1", "l/1" if kind == "l/1" else "l").position == 1, "it may ask again"
+    assert take(many, "s1", "l/1" if kind == "l/1" else "l").position == 1, "the former holder may queue again"
 
 
-def test_the_reason_is_kept_with_the_last_holders(many: StateHarness) -> None:
+def test_reason_is_recorded_with_the_past_holder(many: StateHarness) -> None:
     take(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
     value = many.get(Locks, ListLocks("l", past=True))
@@ -63,12 +63,12 @@ def test_the_reason_is_kept_with_the_last_holders(many: StateHarness) -> None:
     assert (past.holder.session, past.how, past.reason, past.until) == ("s1", "forced", "it hangs", many.time)
 
 
-def test_one_of_several_holders(many: StateHarness) -> None:
-    one, two = take(many, "s1", "l+").token, take(many, "s2", "l+").token
-    many.refused(ForceLockRelease("l", "why", two + 1))
-    many.done(ForceLockRelease("l", "why", two))
-    assert holders(many) == {"s1": one}
-    many.refused(ForceLockRelease("l", "why", two))
+def test_forced_release_by_token_affects_only_that_holder(many: StateHarness) -> None:
+    first, second = take(many, "s1", "l+").token, take(many, "s2", "l+").token
+    many.refused(ForceLockRelease("l", "why", second + 1))
+    many.done(ForceLockRelease("l", "why", second))
+    assert holders(many) == {"s1": first}
+    many.refused(ForceLockRelease("l", "why", second))
     many.refused(ForceLockRelease("other", "why"))
 
 
@@ -85,7 +85,7 @@ def test_holder_that_only_watches_its_renewals_loses_its_session(many: StateHarn
     assert list(holders(many)) == ["s2"]
 
 
-def test_an_answer_that_comes_late_ends_no_other_delay(many: StateHarness) -> None:
+def test_late_acknowledgement_keeps_the_lock_delay_of_a_later_holder(many: StateHarness) -> None:
     many.session("slow", lock_delay_ms=30_000)
     take(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
@@ -97,6 +97,6 @@ def test_an_answer_that_comes_late_ends_no_other_delay(many: StateHarness) -> No
 
 
 @pytest.mark.parametrize("reason", ["", "x" * 257, "a\nb"])
-def test_a_reason_is_given(many: StateHarness, reason: str) -> None:
+def test_invalid_reason_fails(many: StateHarness, reason: str) -> None:
     take(many, "s1", "l")
     many.failed(ForceLockRelease("l", reason))

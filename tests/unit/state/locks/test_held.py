@@ -1,4 +1,4 @@
-"""Several batches in one transaction: nobody who asks the machine can tell, whatever happens to the transaction."""
+"""Held batches, which share one uncommitted SQLite transaction, behave like committed ones even if it fails."""
 
 import sqlite3
 from collections.abc import Callable
@@ -25,7 +25,7 @@ def put(key: str, value: bytes = b"", number: int = 0) -> tuple[int, bytes]:
 
 
 def started(path: Path) -> Machine:
-    """With one key and one client committed, and three more writes held."""
+    """Return a state machine with one key and one client committed, and three more writes held."""
     machine = Machine.open(str(path))
     machine.apply(1, [(1, entry(RegisterClient())), put("a", b"old", 1)])
     machine.apply(3, [put("a", b"new", 2)], held=True)
@@ -44,22 +44,22 @@ def leave_no_space(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA max_page_count = {pages}")
 
 
-def seen(path: Path) -> int:
-    """Up to where others find the state applied."""
+def committed_index(path: Path) -> int:
+    """Return the applied index that another connection sees."""
     with closing(sqlite3.connect(path)) as connection:
         (applied,) = connection.execute("SELECT applied FROM meta").fetchone()
     return int(applied)
 
 
-def test_the_state_is_the_same_however_long_its_batches_are_held(tmp_path: Path) -> None:
-    """Of a log with every kind of command; some batches are first tried with an entry that makes them fail."""
+def test_held_batches_give_the_same_state_as_committed_ones(tmp_path: Path) -> None:
+    """The log has every kind of command. Some batches first fail on an invalid entry."""
     log = list(recording.log())
     plain, held = Machine.open(":memory:"), Machine.open(str(tmp_path / "state.db"))
-    for index, one in enumerate(log, 1):
+    for index, logged in enumerate(log, 1):
         if index % 11 == 0:
             with pytest.raises(InvariantError):
-                held.apply(index, [one, *GARBAGE], held=True)
-        assert held.apply(index, [one], held=True) == plain.apply(index, [one])
+                held.apply(index, [logged, *GARBAGE], held=True)
+        assert held.apply(index, [logged], held=True) == plain.apply(index, [logged])
         assert held.changes == plain.changes
         if index % 7 == 0:
             assert held.digest == plain.digest
@@ -73,33 +73,33 @@ def test_the_state_is_the_same_however_long_its_batches_are_held(tmp_path: Path)
 
 
 @pytest.mark.parametrize("commit", [Machine.commit, Machine.checkpoint])
-def test_others_see_what_is_committed(tmp_path: Path, commit: Callable[[Machine], object]) -> None:
+def test_other_connections_see_only_committed_batches(tmp_path: Path, commit: Callable[[Machine], object]) -> None:
     path = tmp_path / "state.db"
     machine = started(path)
     changes, digest = machine.changes, machine.digest
-    assert seen(path) == 2
+    assert committed_index(path) == 2
     commit(machine)
-    assert seen(path) == 5
+    assert committed_index(path) == 5
     assert (machine.changes, machine.digest) == (changes, digest)
     machine.apply(6, [], held=True)
     assert machine.checkpoint()
     machine.close()
 
 
-@pytest.mark.parametrize("most", ["_HELD_ENTRIES", "max_held_bytes"])
-def test_no_more_is_held_than_may_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most: str) -> None:
+@pytest.mark.parametrize("setting", ["_HELD_ENTRIES", "max_held_bytes"])
+def test_held_entries_and_bytes_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str) -> None:
     path = tmp_path / "state.db"
     machine = started(path)
-    limited, limit = (machine_module, 4) if most == "_HELD_ENTRIES" else (machine, 100_000)
-    monkeypatch.setattr(limited, most, limit)
+    limited, limit = (machine_module, 4) if setting == "_HELD_ENTRIES" else (machine, 100_000)
+    monkeypatch.setattr(limited, setting, limit)
     machine.apply(6, [put("d", bytes(100_000))], held=True)
-    assert seen(path) == 6
+    assert committed_index(path) == 6
     machine.apply(7, [put("e")], held=True)
-    assert seen(path) == 6
+    assert committed_index(path) == 6
     machine.close()
 
 
-def test_a_full_disk_undoes_nothing_that_was_applied(tmp_path: Path) -> None:
+def test_full_disk_keeps_the_held_entries(tmp_path: Path) -> None:
     machine = started(tmp_path / "state.db")
     connection = machine._connection
     leave_no_space(connection)
@@ -114,17 +114,17 @@ def test_a_full_disk_undoes_nothing_that_was_applied(tmp_path: Path) -> None:
     machine.close()
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_applying_stops_without_space_to_apply_it_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: bool
+@pytest.mark.parametrize("is_translated", [True, False])
+def test_full_disk_while_reapplying_held_entries_is_fatal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_translated: bool
 ) -> None:
-    """As if after a DiskFullError: the state would have gone back. `told`: the row layer has met it, and given it its name."""
+    """`DiskFullError` would let the server continue with a state that has gone back."""
     machine = started(tmp_path / "state.db")
     full = sqlite3.OperationalError("database or disk is full")
     full.sqlite_errorname = "SQLITE_FULL"
 
     def fails(*_: object) -> None:
-        raise storage_error(full, done="read") if told else full
+        raise storage_error(full, done="read") if is_translated else full
 
     monkeypatch.setitem(machine._commands._apply, KvPut, fails)
     with pytest.raises(StorageError) as caught:
@@ -133,8 +133,8 @@ def test_applying_stops_without_space_to_apply_it_again(
     machine.close()
 
 
-def test_the_digest_needs_no_space(tmp_path: Path) -> None:
-    """It is asked for outside of a batch, where nothing could be undone."""
+def test_digest_needs_no_disk_space(tmp_path: Path) -> None:
+    """The digest is read outside a batch, where a failed write could not be rolled back."""
     machine = started(tmp_path / "state.db")
     connection = machine._connection
     leave_no_space(connection)

@@ -1,4 +1,4 @@
-"""Claims of etcd's clients and those who wait in coordd's own way have one order, from feature level 6 on."""
+"""From feature level 6, the lock claims of etcd's clients and native waiters share one FIFO order."""
 
 import pytest
 
@@ -11,18 +11,18 @@ from tests.unit.state.harness import SECOND, StateHarness
 
 LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 LEASES = "123"
-JOB, SHARED, PLACE = WantedLock("job"), WantedLock("job", shared=True), WantedLock("job", places=2)
+JOB, SHARED, SLOT = WantedLock("job"), WantedLock("job", shared=True), WantedLock("job", places=2)
 
 
 @pytest.fixture
 def mixed(state: StateHarness) -> StateHarness:
-    """Sessions `a` to `d`, and the leases 1 to 3."""
-    raised(state, 6)
+    """Return a state with the sessions `a` to `d` and the leases 1 to 3."""
+    with_sessions(state, 6)
     state.done(SetHistory())
     return state
 
 
-def raised(state: StateHarness, level: int) -> None:
+def with_sessions(state: StateHarness, level: int) -> None:
     state.done(RaiseFeatureLevel(state.term, level))
     for name in "abcd":
         state.session(name, lock_delay_ms=0)
@@ -30,71 +30,71 @@ def raised(state: StateHarness, level: int) -> None:
         state.session(lease_session(number), behavior="delete", lock_delay_ms=0)
 
 
-def want(state: StateHarness, who: str, *wanted: WantedLock) -> bool:
-    """Whether it is granted at once. A number claims the lock as etcd's clients do."""
+def acquire(state: StateHarness, client: str, *wanted: WantedLock) -> bool:
+    """Request a lock, and return whether it was granted at once. A digit claims it like an etcd client."""
     wanted = wanted or (JOB,)
-    if who in LEASES:
-        assert isinstance(state.run(KvChange(Put(f"{wanted[0].name}/{who}", b"", lease_session(who)))), KvOutcome)
-        return oldest(state, wanted[0].name) == who
-    found = state.run(AcquireLocks(who, wanted, 60_000))
+    if client in LEASES:
+        assert isinstance(state.run(KvChange(Put(f"{wanted[0].name}/{client}", b"", lease_session(client)))), KvOutcome)
+        return oldest(state, wanted[0].name) == client
+    found = state.run(AcquireLocks(client, wanted, 60_000))
     assert isinstance(found, AcquiredLocks), found
     return bool(found.tokens)
 
 
-def give_back(state: StateHarness, who: str, name: str = "job") -> None:
-    state.done(KvDelete(f"{name}/{who}") if who in LEASES else ReleaseLocks(who, (name,)))
+def release(state: StateHarness, client: str, name: str = "job") -> None:
+    state.done(KvDelete(f"{name}/{client}") if client in LEASES else ReleaseLocks(client, (name,)))
 
 
 def oldest(state: StateHarness, name: str = "job") -> str:
-    """Who has the lock for etcd's clients."""
+    """Return the holder as etcd's clients see it: the owner of the oldest key."""
     value = state.get(KvPairs, KvList(f"{name}/"))
     key = min(value.pairs, key=lambda pair: pair.create_index, default=None)
     return key.key.removeprefix(f"{name}/") if key is not None else ""
 
 
 def holders(state: StateHarness, name: str = "job") -> str:
-    """Who has it for all others; it must look the same to etcd's clients."""
+    """Return the native holders, and assert that etcd's clients see the same."""
     value = state.get(Locks, ListLocks(name))
-    found = [one.session for lock in value.locks for one in lock.holders]
+    sessions = [one.session for lock in value.locks for one in lock.holders]
     numbers = {lease_session(number): number for number in LEASES}
-    assert oldest(state, name) == (numbers.get(found[0], ".lock") if found else oldest(state, name))
-    return "".join(numbers.get(session, session) for session in found)
+    assert oldest(state, name) == (numbers.get(sessions[0], ".lock") if sessions else oldest(state, name))
+    return "".join(numbers.get(session, session) for session in sessions)
 
 
 @pytest.mark.parametrize("order", ["1a2b3c", "a1b2c3", "12ab3c", "ab12c3"])
-def test_each_has_its_turn_in_the_order_in_which_they_came(mixed: StateHarness, order: str) -> None:
-    for who in order:
-        assert want(mixed, who) == (who == order[0])
-    for who in order:
-        assert holders(mixed) == who
-        give_back(mixed, who)
+def test_claims_and_waiters_are_served_in_fifo_order(mixed: StateHarness, order: str) -> None:
+    for client in order:
+        assert acquire(mixed, client) == (client == order[0])
+    for client in order:
+        assert holders(mixed) == client
+        release(mixed, client)
     assert (holders(mixed), oldest(mixed)) == ("", "")
 
 
-@pytest.mark.parametrize("wanted", [SHARED, PLACE])
+@pytest.mark.parametrize("wanted", [SHARED, SLOT])
 def test_claim_is_not_overtaken_by_shared_holders(mixed: StateHarness, wanted: WantedLock) -> None:
-    assert want(mixed, "a", wanted)
-    assert not want(mixed, "1")
-    assert not want(mixed, "b", wanted)
-    assert not want(mixed, "c", wanted, WantedLock("free"))
+    assert acquire(mixed, "a", wanted)
+    assert not acquire(mixed, "1")
+    assert not acquire(mixed, "b", wanted)
+    assert not acquire(mixed, "c", wanted, WantedLock("free"))
     assert holders(mixed) == "a"
-    mixed.done(ReleaseLocks("b", ("job",)))  # c is the first of the queue now, and still behind the claim
+    mixed.done(ReleaseLocks("b", ("job",)))  # c now heads the queue, but came after the claim.
     assert holders(mixed) == "a"
-    give_back(mixed, "a")
+    release(mixed, "a")
     assert holders(mixed) == "1"
-    give_back(mixed, "1")
+    release(mixed, "1")
     assert holders(mixed) == "c"
 
 
 def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() -> None:
-    """Consul's clients ask for the lock's key. Time has freed more locks than one entry looks at."""
+    """Consul's clients acquire the lock's key. More lock delays have ended than one entry processes."""
     state = StateHarness(limits=Limits(portion=1))
-    raised(state, 6)
+    with_sessions(state, 6)
     state.done(SetHistory())
     state.session("slow", lock_delay_ms=5_000)
     for name in ("another", "job"):
-        assert want(state, "slow", WantedLock(name))
-    assert not want(state, "1")
+        assert acquire(state, "slow", WantedLock(name))
+    assert not acquire(state, "1")
     state.done(DestroySession("slow"))
     state.time += 6 * SECOND
     for _ in range(3):
@@ -102,68 +102,68 @@ def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() 
     assert holders(state) == "1"
 
 
-def test_what_an_earlier_leader_has_written_does_not_keep_claims_out(mixed: StateHarness) -> None:
-    want(mixed, "a")
-    want(mixed, "1")
+def test_value_of_a_former_leader_does_not_block_claims(mixed: StateHarness) -> None:
+    acquire(mixed, "a")
+    acquire(mixed, "1")
     mixed.done(KvPut("job/.lock", b"host a", LOCK_FLAGS, acquire="a"))
-    give_back(mixed, "a")
+    release(mixed, "a")
     assert holders(mixed) == "1"
 
 
 @pytest.mark.parametrize("flags", [0, SEMAPHORE_FLAGS])
-def test_ordinary_key_keeps_claims_out_and_no_waiter_waits_for_them(mixed: StateHarness, flags: int) -> None:
+def test_ordinary_key_blocks_claims_but_not_native_requests(mixed: StateHarness, flags: int) -> None:
     mixed.done(KvPut("job/.lock", b"data", flags))
-    assert not want(mixed, "1")
+    assert not acquire(mixed, "1")
     assert holders(mixed) == ""
     if not flags:
-        assert want(mixed, "a", SHARED)
-        assert want(mixed, "b", SHARED)
+        assert acquire(mixed, "a", SHARED)
+        assert acquire(mixed, "b", SHARED)
 
 
-def test_a_younger_key_with_data_does_not_let_a_claim_in_beside_the_holder(mixed: StateHarness) -> None:
-    for who in "1a2":
-        want(mixed, who)
+def test_later_ordinary_key_does_not_admit_a_claim_beside_the_holder(mixed: StateHarness) -> None:
+    for client in "1a2":
+        acquire(mixed, client)
     mixed.done(KvPut("job/.lock", b"data"))
-    give_back(mixed, "1")
+    release(mixed, "1")
     assert holders(mixed) == "a"
-    give_back(mixed, "a")
+    release(mixed, "a")
     assert holders(mixed) == "2"
 
 
 def test_holder_keeps_the_lock_when_the_order_changes(state: StateHarness) -> None:
     """Below level 6 claims went first."""
-    raised(state, 5)
+    with_sessions(state, 5)
     state.done(SetHistory())
-    for who in "a1b2":
-        want(state, who)
-    want(state, "c", JOB, WantedLock("free"))
-    give_back(state, "a")
+    for client in "a1b2":
+        acquire(state, client)
+    acquire(state, "c", JOB, WantedLock("free"))
+    release(state, "a")
     assert holders(state) == "1"
-    want(state, "d")
+    acquire(state, "d")
     state.done(RaiseFeatureLevel(state.term, 6))
-    assert not want(state, "3", WantedLock("free"))
-    for who in "1b2c":
-        assert holders(state) == who
-        give_back(state, who)
+    assert not acquire(state, "3", WantedLock("free"))
+    for client in "1b2c":
+        assert holders(state) == client
+        release(state, client)
     assert holders(state) == "d"
     assert holders(state, "free") == "c"
 
 
-def test_locks_that_are_kept_are_closed_when_the_history_begins(state: StateHarness) -> None:
-    raised(state, 6)
-    want(state, "a")
-    want(state, "b", JOB, WantedLock("free"))
+def test_reserved_locks_block_claims_once_the_history_is_enabled(state: StateHarness) -> None:
+    with_sessions(state, 6)
+    acquire(state, "a")
+    acquire(state, "b", JOB, WantedLock("free"))
     assert oldest(state, "free") == ""
     state.done(SetHistory())
-    assert not want(state, "1", WantedLock("free"))
+    assert not acquire(state, "1", WantedLock("free"))
 
 
 def test_order_changes_without_scanning_each_shared_lock(state: StateHarness) -> None:
-    """There may be more than a server can look at in its election timeout."""
-    raised(state, 5)
+    """Such a scan could take longer than the election timeout."""
+    with_sessions(state, 5)
     state.done(SetHistory())
     locks = tuple(WantedLock(f"job {number}", shared=True) for number in range(32))
-    assert want(state, "a", *locks)
+    assert acquire(state, "a", *locks)
     statements: list[str] = []
     state.machine._connection.set_trace_callback(statements.append)
     state.done(RaiseFeatureLevel(state.term, 6))

@@ -28,8 +28,8 @@ KEY, LOCK_FLAGS, SEMAPHORE_FLAGS = "job/.lock", 0x2DDCCBC058A50C18, 0xE0F69A2BAA
 
 
 @pytest.fixture
-def both(state: StateHarness) -> StateHarness:
-    """Two sessions, at level 2."""
+def level_2(state: StateHarness) -> StateHarness:
+    """Return a state at feature level 2 with two sessions."""
     state.done(RaiseFeatureLevel(state.term, 2))
     state.session("ours")
     state.session("consuls", lock_delay_ms=15_000)
@@ -46,71 +46,71 @@ def lock(state: StateHarness) -> LockInfo | None:
     return found.locks[0] if found.locks else None
 
 
-def test_a_lock_shows_in_its_key_and_keeps_others_out(both: StateHarness) -> None:
-    grant = both.grant(LockAcquire("job", "ours"))
-    shown = pair(both)
+def test_held_lock_appears_in_its_key_and_blocks_consul_clients(level_2: StateHarness) -> None:
+    grant = level_2.grant(LockAcquire("job", "ours"))
+    shown = pair(level_2)
     assert shown is not None
     assert (shown.session, shown.flags, shown.lock_index, shown.value) == ("ours", LOCK_FLAGS, 1, b"")
-    both.refused(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
-    both.done(LockRelease("job", grant.token))
-    assert pair(both) is None
-    both.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
+    level_2.refused(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
+    level_2.done(LockRelease("job", grant.token))
+    assert pair(level_2) is None
+    level_2.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
 
 
-def test_a_key_that_is_taken_is_a_lock_that_is_held(both: StateHarness) -> None:
-    both.done(KvPut(KEY, b"who", LOCK_FLAGS, acquire="consuls"))
-    held = lock(both)
+def test_acquired_key_is_a_held_lock(level_2: StateHarness) -> None:
+    level_2.done(KvPut(KEY, b"who", LOCK_FLAGS, acquire="consuls"))
+    held = lock(level_2)
     assert held is not None
     assert held.holder == "consuls"
-    waiting = both.grant(LockAcquire("job", "ours", 60_000))
+    waiting = level_2.grant(LockAcquire("job", "ours", 60_000))
     assert (waiting.token, waiting.position, waiting.holder) == (0, 1, "consuls")
-    both.done(KvPut(KEY, b"who", LOCK_FLAGS, release="consuls"))
-    held, shown = lock(both), pair(both)
+    level_2.done(KvPut(KEY, b"who", LOCK_FLAGS, release="consuls"))
+    held, shown = lock(level_2), pair(level_2)
     assert held is not None
     assert shown is not None
-    assert (held.holder, held.token, shown.session, shown.lock_index) == ("ours", both.index, "ours", 2)
-    both.done(LockRelease("job", held.token))
-    shown = pair(both)
-    assert shown is not None  # somebody's value stands in it
+    assert (held.holder, held.token, shown.session, shown.lock_index) == ("ours", level_2.index, "ours", 2)
+    level_2.done(LockRelease("job", held.token))
+    shown = pair(level_2)
+    assert shown is not None  # The key stays, since it has a value.
     assert not shown.session
-    assert lock(both) is None
+    assert lock(level_2) is None
 
 
-def test_a_deleted_key_frees_only_the_lock_that_was_taken_by_it(both: StateHarness) -> None:
-    both.done(KvPut(KEY, b"", acquire="consuls"))
-    both.done(KvDelete(KEY))
-    assert lock(both) is None
-    both.grant(LockAcquire("job", "ours"))
-    both.done(KvDelete(KEY))
-    held = lock(both)
+def test_deleting_the_key_frees_only_a_lock_acquired_through_it(level_2: StateHarness) -> None:
+    level_2.done(KvPut(KEY, b"", acquire="consuls"))
+    level_2.done(KvDelete(KEY))
+    assert lock(level_2) is None
+    level_2.grant(LockAcquire("job", "ours"))
+    level_2.done(KvDelete(KEY))
+    held = lock(level_2)
     assert held is not None
     assert held.holder == "ours"
-    both.refused(KvPut(KEY, b"", acquire="consuls"))
+    level_2.refused(KvPut(KEY, b"", acquire="consuls"))
 
 
-def test_the_delay_of_a_lost_key_holds_for_the_lock(both: StateHarness) -> None:
-    both.done(KvPut(KEY, b"", acquire="consuls"))
-    both.done(DestroySession("consuls"))
-    assert both.grant(LockAcquire("job", "ours")).token == 0
-    both.time += 15 * SECOND
-    assert both.grant(LockAcquire("job", "ours")).token == both.index
+def test_lock_delay_of_the_key_applies_to_the_lock(level_2: StateHarness) -> None:
+    level_2.done(KvPut(KEY, b"", acquire="consuls"))
+    level_2.done(DestroySession("consuls"))
+    assert level_2.grant(LockAcquire("job", "ours")).token == 0
+    level_2.time += 15 * SECOND
+    assert level_2.grant(LockAcquire("job", "ours")).token == level_2.index
 
 
-def test_the_session_of_a_lock_takes_its_key_along(both: StateHarness) -> None:
-    both.grant(LockAcquire("job", "ours"))
-    both.done(DestroySession("ours"))
-    assert pair(both) is None
-    held = lock(both)
-    assert held is not None  # for as long as the delay lasts
+def test_destroying_the_session_deletes_the_lock_key(level_2: StateHarness) -> None:
+    level_2.grant(LockAcquire("job", "ours"))
+    level_2.done(DestroySession("ours"))
+    assert pair(level_2) is None
+    held = lock(level_2)
+    assert held is not None  # The lock is listed during its lock delay.
     assert not held.holder
 
 
-def test_consul_semaphore_is_not_a_lock(both: StateHarness) -> None:
-    both.done(KvPut(KEY, b'{"Limit":3,"Holders":{}}', SEMAPHORE_FLAGS))
-    assert "semaphore" in both.failed(LockAcquire("job", "ours"), "conflict")
+def test_consul_semaphore_is_not_a_lock(level_2: StateHarness) -> None:
+    level_2.done(KvPut(KEY, b'{"Limit":3,"Holders":{}}', SEMAPHORE_FLAGS))
+    assert "semaphore" in level_2.failed(LockAcquire("job", "ours"), "conflict")
 
 
-def test_keys_and_locks_that_were_held_before_the_level_are_known(state: StateHarness) -> None:
+def test_keys_and_locks_from_before_level_2_exclude_each_other(state: StateHarness) -> None:
     state.session("ours")
     state.session("consuls")
     state.done(KvPut(KEY, b"", acquire="consuls"))
@@ -120,7 +120,7 @@ def test_keys_and_locks_that_were_held_before_the_level_are_known(state: StateHa
     state.refused(KvPut("other/.lock", b"", acquire="consuls"))
 
 
-def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(state: StateHarness) -> None:
+def test_key_acquired_by_another_session_before_level_2_outlives_the_lock(state: StateHarness) -> None:
     state.session("ours")
     state.session("consuls")
     grant = state.grant(LockAcquire("job", "ours"))
@@ -133,42 +133,44 @@ def test_a_key_that_another_session_took_before_the_level_outlives_the_lock(stat
     assert (shown.session, held.holder) == ("consuls", "consuls")
 
 
-def test_one_transaction_hands_a_key_from_session_to_session(both: StateHarness) -> None:
-    both.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
+def test_one_transaction_hands_a_key_from_session_to_session(level_2: StateHarness) -> None:
+    level_2.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
     steps = Step(change=KvPut(KEY, b"", release="consuls")), Step(change=KvPut(KEY, b"", acquire="ours"))
-    assert both.run(Transaction(steps)) == Transacted(both.index)
-    held = lock(both)
+    assert level_2.run(Transaction(steps)) == Transacted(level_2.index)
+    held = lock(level_2)
     assert held is not None
-    assert (held.holder, held.token) == ("ours", both.index)
+    assert (held.holder, held.token) == ("ours", level_2.index)
 
 
-def test_a_lock_whose_key_would_be_too_long_is_held_without_it(both: StateHarness) -> None:
-    name = "\N{LOCK}" * 128  # 512 bytes, as many as a key may have
-    grant = both.grant(LockAcquire(name, "ours"))
-    assert grant.token == both.index
-    assert both.value(KvList("")) == KvPairs(())
-    assert both.grant(LockAcquire(name, "consuls")).holder == "ours"
-    both.done(LockRelease(name, grant.token))
-    assert both.grant(LockAcquire(name, "consuls")).token == both.index
+def test_a_lock_whose_key_would_be_too_long_is_held_without_it(level_2: StateHarness) -> None:
+    name = "\N{LOCK}" * 128  # 512 bytes, the maximum length of a key.
+    grant = level_2.grant(LockAcquire(name, "ours"))
+    assert grant.token == level_2.index
+    assert level_2.value(KvList("")) == KvPairs(())
+    assert level_2.grant(LockAcquire(name, "consuls")).holder == "ours"
+    level_2.done(LockRelease(name, grant.token))
+    assert level_2.grant(LockAcquire(name, "consuls")).token == level_2.index
 
 
-def test_value_written_to_the_key_outlives_the_lock(both: StateHarness) -> None:
-    grant = both.grant(LockAcquire("job", "ours"))
-    both.done(KvDelete(KEY))
-    both.done(KvPut(KEY, b"note"))
-    before = pair(both)
-    both.done(LockRelease("job", grant.token))
-    assert pair(both) == before
+def test_value_written_to_the_key_outlives_the_lock(level_2: StateHarness) -> None:
+    grant = level_2.grant(LockAcquire("job", "ours"))
+    level_2.done(KvDelete(KEY))
+    level_2.done(KvPut(KEY, b"note"))
+    before = pair(level_2)
+    level_2.done(LockRelease("job", grant.token))
+    assert pair(level_2) == before
 
 
 @pytest.mark.parametrize(("level", "left"), [(4, b"first"), (5, b"")])
-def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: StateHarness, level: int, left: bytes) -> None:
-    both.done(RaiseFeatureLevel(both.term, level))
-    first = both.grant(LockAcquire("job", "ours"))
-    both.done(KvPut(KEY, b"first", LOCK_FLAGS, acquire="ours"))
-    both.done(LockRelease("job", first.token))
-    both.grant(LockAcquire("job", "consuls"))
-    shown = pair(both)
+def test_proclaimed_value_is_cleared_for_the_next_holder_from_level_5(
+    level_2: StateHarness, level: int, left: bytes
+) -> None:
+    level_2.done(RaiseFeatureLevel(level_2.term, level))
+    first = level_2.grant(LockAcquire("job", "ours"))
+    level_2.done(KvPut(KEY, b"first", LOCK_FLAGS, acquire="ours"))
+    level_2.done(LockRelease("job", first.token))
+    level_2.grant(LockAcquire("job", "consuls"))
+    shown = pair(level_2)
     assert shown is not None
     assert (shown.session, shown.value) == ("consuls", left)
 
@@ -178,7 +180,7 @@ def test_what_a_holder_proclaimed_is_not_taken_for_the_next_ones(both: StateHarn
 
 @pytest.fixture
 def claimed(state: StateHarness) -> StateHarness:
-    """Two leases, of which the first has the lock `job` by its claim, and the second waits."""
+    """Return a state in which one lease holds the lock `job` by its claim, and a second one waits."""
     state.done(RaiseFeatureLevel(state.term, 5))
     state.done(SetHistory())
     for number in ("1f", "2f", "0"):
@@ -223,7 +225,7 @@ def test_other_keys_of_a_lease_are_not_claims(claimed: StateHarness) -> None:
     assert free.token
 
 
-def test_a_lock_that_is_released_by_force_takes_the_claim_away(claimed: StateHarness) -> None:
+def test_forced_release_deletes_the_claim(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert holder(claimed) != lease_session("1f")
     value = claimed.get(KvPairs, KvGet("job/1f"))
@@ -231,7 +233,7 @@ def test_a_lock_that_is_released_by_force_takes_the_claim_away(claimed: StateHar
 
 
 @pytest.mark.parametrize("wanted", [WantedLock("l"), WantedLock("l", shared=True), WantedLock("l", places=2)])
-def test_claims_wait_until_a_holder_must_know_that_it_lost_the_lock(claimed: StateHarness, wanted: WantedLock) -> None:
+def test_claim_waits_for_the_ttl_of_a_forced_out_holder(claimed: StateHarness, wanted: WantedLock) -> None:
     claimed.run(AcquireLocks("s", (wanted,)))
     claim(claimed, "l", "1f")
     claimed.done(ForceLockRelease("l", "it hangs"))
@@ -241,7 +243,7 @@ def test_claims_wait_until_a_holder_must_know_that_it_lost_the_lock(claimed: Sta
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == (lease_session("1f"), "l/1f")
 
 
-def test_the_next_claim_waits_for_a_holder_that_lost_its_own_by_force(claimed: StateHarness) -> None:
+def test_next_claim_waits_for_the_ttl_of_a_forced_out_claim(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert (holder(claimed), oldest(claimed, "job/")) == ("", "job/.lock")
     claimed.time += 10 * SECOND
@@ -249,7 +251,7 @@ def test_the_next_claim_waits_for_a_holder_that_lost_its_own_by_force(claimed: S
     assert (holder(claimed), oldest(claimed, "job/")) == (lease_session("2f"), "job/2f")
 
 
-def test_a_holder_that_begins_to_share_lets_in_no_claim(claimed: StateHarness) -> None:
+def test_downgrade_to_shared_admits_no_claim(claimed: StateHarness) -> None:
     claimed.run(AcquireLocks("s", (WantedLock("l"),)))
     claim(claimed, "l", "1f")
     claimed.run(AcquireLocks("s", (WantedLock("l", shared=True),)))

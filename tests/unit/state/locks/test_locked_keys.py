@@ -23,7 +23,7 @@ from tests.unit.state.harness import StateHarness
 
 @pytest.fixture
 def held(state: StateHarness) -> StateHarness:
-    """`app/leader` is held by the session "consul" on n1, and the lock `job` by "ours"."""
+    """Return a state in which the session "consul" holds the key `app/leader`, and "ours" the lock `job`."""
     state.done(RaiseFeatureLevel(state.term, 7))
     state.done(Register("n1", "10.0.0.1"))
     state.done(CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()))
@@ -40,7 +40,7 @@ def listed(state: StateHarness, query: ListLocks = ALL, authorizer: Authorizer =
     return list(state.get(Locks, query, authorizer).locks)
 
 
-def permissions(text: str) -> Authorizer:
+def with_rules(text: str) -> Authorizer:
     return Authorizer([parse_rules(text)])
 
 
@@ -57,14 +57,14 @@ def test_keys_of_locks_and_leases_are_not_listed(held: StateHarness) -> None:
 
 def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: StateHarness) -> None:
     held.done(KvPut("secret", b"", acquire="consul"))
-    (key,) = listed(held, authorizer=permissions('{"key_prefix": {"app/": "read"}}'))
+    (key,) = listed(held, authorizer=with_rules('{"key_prefix": {"app/": "read"}}'))
     assert (key.name, key.session_name, key.session_node) == ("app/leader", "", "")
-    (key,) = listed(held, authorizer=permissions('{"key": {"app/leader": "read"}, "session": {"n1": "read"}}'))
+    (key,) = listed(held, authorizer=with_rules('{"key": {"app/leader": "read"}, "session": {"n1": "read"}}'))
     assert (key.session_name, key.session_node) == ("web-1", "n1")
-    assert not listed(held, ListLocks("secret", keys=True), permissions('{"key_prefix": {"app/": "read"}}'))
-    asked = held.ask(ListLocks(keys=True), permissions('{"lock_prefix": {"": "read"}}'))
-    assert asked.filtered
-    assert not held.ask(ListLocks(), permissions('{"lock_prefix": {"": "read"}}')).filtered
+    assert not listed(held, ListLocks("secret", keys=True), with_rules('{"key_prefix": {"app/": "read"}}'))
+    answer = held.ask(ListLocks(keys=True), with_rules('{"lock_prefix": {"": "read"}}'))
+    assert answer.filtered
+    assert not held.ask(ListLocks(), with_rules('{"lock_prefix": {"": "read"}}')).filtered
 
 
 def test_pages_continue_from_locks_to_keys(held: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,11 +74,11 @@ def test_pages_continue_from_locks_to_keys(held: StateHarness, monkeypatch: pyte
         held.done(KvPut(name, b"", acquire="consul"))
     query, names, count = ListLocks(keys=True, after=""), list[str](), 0
     while True:
-        found = held.get(Locks, query)
-        assert len(found.locks) <= 2
-        names += [one.name for one in found.locks]
+        page = held.get(Locks, query)
+        assert len(page.locks) <= 2
+        names += [one.name for one in page.locks]
         count += 1
-        if (following := next_page(query, found)) is None:
+        if (following := next_page(query, page)) is None:
             break
         assert isinstance(following, ListLocks)
         query = following
@@ -107,12 +107,12 @@ def test_list_watcher_is_woken_when_a_key_changes_holder(held: StateHarness, cha
     assert ("locked-keys",) in held.machine.changes
 
 
-def test_an_operator_frees_a_key_and_its_holder_must_notice_first(held: StateHarness) -> None:
+def test_forced_release_of_a_key_waits_for_the_holders_ttl(held: StateHarness) -> None:
     held.done(ForceLockRelease("app/leader", "it hangs", of_key=True))
     assert [one.name for one in listed(held)] == ["job"]
     held.failed(KvPut("app/leader", b"", acquire="consul"))  # the session has ended
     held.refused(KvPut("app/leader", b"", acquire="ours"))
-    held.time += 21 * 10**9  # twice its TTL, as Consul's clients may take so long
+    held.time += 21 * 10**9  # Consul's clients may take twice the TTL to notice.
     held.done(KvPut("app/leader", b"", acquire="ours"))
 
 

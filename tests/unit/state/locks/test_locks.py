@@ -1,4 +1,4 @@
-"""Locks: queue, tokens, deadlines, delays, and what the end of a session does."""
+"""Exclusive locks: the queue, fencing tokens, deadlines and lock delays."""
 
 import pytest
 
@@ -28,65 +28,65 @@ def held(state: StateHarness, name: str = "l") -> tuple[str, int]:
 
 
 def tick(state: StateHarness, seconds: float) -> None:
-    """Time passes, and the leader proposes something of no effect."""
+    """Advance the time, and apply an empty command of the leader."""
     state.time += int(seconds * SECOND)
     state.done(ExpireClients(state.term, ()))
 
 
-def test_first_come_first_served(state: StateHarness) -> None:
-    one, two, three = (state.session(name) for name in ("s1", "s2", "s3"))
-    assert state.grant(LockAcquire("l", one)) == LockGrant(4, token=4, holder=one)
-    assert state.grant(LockAcquire("l", two, WAIT)) == LockGrant(5, position=1, holder=one)
-    assert state.grant(LockAcquire("l", three, WAIT)) == LockGrant(6, position=2, holder=one)
-    assert state.grant(LockAcquire("l", two, WAIT)) == LockGrant(7, position=1, holder=one)
+def test_lock_is_granted_in_fifo_order(state: StateHarness) -> None:
+    first, second, third = (state.session(name) for name in ("s1", "s2", "s3"))
+    assert state.grant(LockAcquire("l", first)) == LockGrant(4, token=4, holder=first)
+    assert state.grant(LockAcquire("l", second, WAIT)) == LockGrant(5, position=1, holder=first)
+    assert state.grant(LockAcquire("l", third, WAIT)) == LockGrant(6, position=2, holder=first)
+    assert state.grant(LockAcquire("l", second, WAIT)) == LockGrant(7, position=1, holder=first)
     state.done(LockRelease("l", 4))
-    assert held(state) == (two, 8)
+    assert held(state) == (second, 8)
     assert {("lock", "l"), ("locks",)} <= state.machine.changes
     state.done(LockRelease("l", 8))
-    assert held(state) == (three, 9)
+    assert held(state) == (third, 9)
     state.done(LockRelease("l", 9))
     assert lock(state) is None
     assert state.ask(ListLocks("l")).index == 10
 
 
-def test_asking_again_without_waiting_leaves_the_queue(state: StateHarness) -> None:
-    one, two = state.session("s1"), state.session("s2")
-    state.grant(LockAcquire("l", one))
-    state.grant(LockAcquire("l", two, WAIT))
-    assert state.grant(LockAcquire("l", two)).position == 0
+def test_acquire_without_waiting_leaves_the_queue(state: StateHarness) -> None:
+    first, second = state.session("s1"), state.session("s2")
+    state.grant(LockAcquire("l", first))
+    state.grant(LockAcquire("l", second, WAIT))
+    assert state.grant(LockAcquire("l", second)).position == 0
     found = lock(state)
     assert found is not None
     assert found.waiters == ()
 
 
 def test_deadline_of_a_waiter_is_replicated(state: StateHarness) -> None:
-    one, two, three = (state.session(name) for name in ("s1", "s2", "s3"))
-    state.grant(LockAcquire("l", one))
-    state.grant(LockAcquire("l", two, wait_ms=2_000))
-    state.grant(LockAcquire("l", three, wait_ms=5_000))
+    first, second, third = (state.session(name) for name in ("s1", "s2", "s3"))
+    state.grant(LockAcquire("l", first))
+    state.grant(LockAcquire("l", second, wait_ms=2_000))
+    state.grant(LockAcquire("l", third, wait_ms=5_000))
     assert state.machine.lock_deadlines() == state.time + 2 * SECOND
     found = lock(state)
     assert found is not None
-    assert found.waiters == (LockWaiter(two, state.time + 2 * SECOND), LockWaiter(three, state.time + 5 * SECOND))
+    assert found.waiters == (LockWaiter(second, state.time + 2 * SECOND), LockWaiter(third, state.time + 5 * SECOND))
     state.time += 2 * SECOND
     state.done(LockRelease("l", 4))  # at that very time the first waiter's deadline has passed
-    assert held(state) == (three, state.index)
+    assert held(state) == (third, state.index)
     assert state.machine.lock_deadlines() is None
 
 
 def test_lock_delay_after_the_end_of_a_session(state: StateHarness) -> None:
-    one, two, three = (state.session(name, lock_delay_ms=5_000) for name in ("s1", "s2", "s3"))
-    state.grant(LockAcquire("l", one))
-    state.grant(LockAcquire("l", two, WAIT))
-    state.done(DestroySession(one))
+    first, second, third = (state.session(name, lock_delay_ms=5_000) for name in ("s1", "s2", "s3"))
+    state.grant(LockAcquire("l", first))
+    state.grant(LockAcquire("l", second, WAIT))
+    state.done(DestroySession(first))
     over = state.time + 5 * SECOND
-    assert lock(state) == LockInfo("l", "", 0, (LockWaiter(two, state.time + 60 * SECOND),), over)
+    assert lock(state) == LockInfo("l", "", 0, (LockWaiter(second, state.time + 60 * SECOND),), over)
     assert state.machine.lock_deadlines() == over
-    assert state.grant(LockAcquire("l", three)) == LockGrant(state.index)
+    assert state.grant(LockAcquire("l", third)) == LockGrant(state.index)
     tick(state, 4.9)
     assert held(state) == ("", 0)
     tick(state, 0.1)
-    assert held(state) == (two, state.index)
+    assert held(state) == (second, state.index)
 
 
 def test_delay_is_at_most_a_minute(state: StateHarness) -> None:
@@ -95,16 +95,16 @@ def test_delay_is_at_most_a_minute(state: StateHarness) -> None:
     assert state.machine.lock_deadlines() == state.time + 60 * SECOND
 
 
-def test_cancel(state: StateHarness) -> None:
-    one, two, three = (state.session(name) for name in ("s1", "s2", "s3"))
-    state.grant(LockAcquire("l", one))
-    state.grant(LockAcquire("l", two, WAIT))
-    state.grant(LockAcquire("l", three, WAIT))
-    state.done(LockCancel("l", two))
-    state.refused(LockCancel("l", two))
-    state.done(LockCancel("l", one))  # granted meanwhile: released
-    assert held(state) == (three, state.index)
-    state.refused(LockCancel("nothing", one))
+def test_cancel_leaves_the_queue_or_releases_the_lock(state: StateHarness) -> None:
+    first, second, third = (state.session(name) for name in ("s1", "s2", "s3"))
+    state.grant(LockAcquire("l", first))
+    state.grant(LockAcquire("l", second, WAIT))
+    state.grant(LockAcquire("l", third, WAIT))
+    state.done(LockCancel("l", second))
+    state.refused(LockCancel("l", second))
+    state.done(LockCancel("l", first))  # granted meanwhile: released
+    assert held(state) == (third, state.index)
+    state.refused(LockCancel("nothing", first))
 
 
 def test_session_must_be_alive(state: StateHarness) -> None:
@@ -126,15 +126,15 @@ def test_queue_and_locks_of_a_session_are_bounded() -> None:
     assert state.machine.verify()
 
 
-def test_waiters_whose_deadline_has_passed_leave_a_few_at_a_time_and_are_granted_nothing() -> None:
+def test_expired_waiters_are_removed_in_batches_and_never_granted() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=1))
-    one, two, three, four = (state.session(f"s{number}") for number in range(4))
-    state.grant(LockAcquire("l", one))
-    for waiter in (two, three, four):
+    first, second, third, fourth = (state.session(f"s{number}") for number in range(4))
+    state.grant(LockAcquire("l", first))
+    for waiter in (second, third, fourth):
         state.grant(LockAcquire("l", waiter, wait_ms=1_000))
     state.time += 2 * SECOND
     state.done(LockRelease("l", 5))
-    assert held(state) == ("", 0), "two deadlines are yet to be noted, and have passed all the same"
+    assert held(state) == ("", 0), "two expired waiters are still in the queue"
     tick(state, 0)
     assert lock(state) is not None
     tick(state, 0)
@@ -143,12 +143,12 @@ def test_waiters_whose_deadline_has_passed_leave_a_few_at_a_time_and_are_granted
 
 
 @pytest.mark.parametrize("name", ["", "x" * 129, "a\nb"])
-def test_impossible_names(state: StateHarness, name: str) -> None:
+def test_invalid_lock_names_fail(state: StateHarness, name: str) -> None:
     state.failed(LockAcquire(name, state.session()))
 
 
-def test_a_refused_acquire_that_finds_a_lock_unwanted_is_seen() -> None:
-    """More delays end at once than one command notes (10,000 in production)."""
+def test_refused_acquire_that_removes_an_unused_lock_wakes_its_watchers() -> None:
+    """More lock delays end at once than one command processes (10,000 in production)."""
     state = StateHarness(limits=Limits(rows_for_one_command=1, held_by_one_session=2))
     holder, full = state.session("s1", lock_delay_ms=3_000), state.session("s2", ttl_ms=60_000)
     for name in ("l1", "l2"):
@@ -162,4 +162,4 @@ def test_a_refused_acquire_that_finds_a_lock_unwanted_is_seen() -> None:
     state.run(DestroySession("nobody"))
     seen = state.ask(ListLocks("l2"))
     assert seen.value != before.value
-    assert seen.index > before.index, "l2 is gone, and whoever watches it was never told"
+    assert seen.index > before.index, "l2 was removed without waking its watchers"

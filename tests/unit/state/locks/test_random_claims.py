@@ -1,5 +1,8 @@
-"""Random requests for the same locks by all kinds of clients. Those of etcd look at the keys beneath a lock's name alone: whose key
-is the oldest has the lock. So nobody else may have it then, or count on it still. From level 6 on nobody is overtaken."""
+"""Random lock requests from native, Consul and etcd clients.
+
+For an etcd client, the oldest key below the lock's name holds the lock, so no other session may hold it or be in its
+lock delay then. From level 6, no waiter is overtaken.
+"""
 
 import random
 
@@ -40,7 +43,7 @@ def oldest(machine: Machine, name: str) -> KvPair | None:
 
 
 def queue(machine: Machine, name: str, time: int) -> dict[str, int]:
-    """Who waits for the lock, with the index of the request. Who has it shared and wants it alone goes before all others."""
+    """Return the waiting sessions, each with the index of its request. Upgrades skip the queue and are omitted."""
     sql = "SELECT session, sequence FROM lock_waiters WHERE name = ? AND sequence > 0 AND deadline > ?"
     value = machine.query(KvList(f"{name}/"), ALLOW_ALL).value
     assert isinstance(value, KvPairs)
@@ -48,11 +51,15 @@ def queue(machine: Machine, name: str, time: int) -> dict[str, int]:
     return {**claims, **dict(machine._connection.execute(sql, (name, time)))}
 
 
-def judge(held: set[str], before: dict[str, int], after: dict[str, int], holders: list[str]) -> None:
-    """`before`, `after`: the queue."""
+def assert_fifo(held: set[str], before: dict[str, int], after: dict[str, int], holders: list[str]) -> None:
+    """Assert that no new holder overtook a waiter. `before` and `after` are the queues."""
     for session in set(holders) - held:
-        came = before.get(session, 1 << 62)
-        overtaken = [one for one, index in before.items() if after.get(one) == index < came and one not in holders]
+        requested_at = before.get(session, 1 << 62)
+        overtaken = [
+            waiter
+            for waiter, index in before.items()
+            if after.get(waiter) == index < requested_at and waiter not in holders
+        ]
         assert not overtaken, (session, before, after)
 
 
@@ -66,23 +73,23 @@ def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
     for index in range(1, STEPS):
         if index % 500 == 0:
             restore = [FinishRestore("r", 0), BeginRestore("r", ArchiveInfo(0, 0, 0, 5, False)), *4 * [ClearRestore()]]
-        one = first.pop(0) if first else restore.pop() if restore else draw(rng, tokens)
+        drawn = first.pop(0) if first else restore.pop() if restore else draw(rng, tokens)
         if level >= 6 and index > 2 and not restore and rng.random() < 0.05:
-            one = c.KvDelete(f"{rng.choice(NAMES)}/.lock")
-        (applied,) = machine.apply(index, [(1, entry(one, time))])
-        assert not (isinstance(one, FinishRestore) and isinstance(applied.result, c.Failure)), applied
-        known = locks(machine)
+            drawn = c.KvDelete(f"{rng.choice(NAMES)}/.lock")
+        (applied,) = machine.apply(index, [(1, entry(drawn, time))])
+        assert not (isinstance(drawn, FinishRestore) and isinstance(applied.result, c.Failure)), applied
+        current = locks(machine)
         for name in NAMES:
-            pair, lock = oldest(machine, name), known.get(name)
+            pair, lock = oldest(machine, name), current.get(name)
             holders = [held.session for held in lock.holders] if lock is not None else []
             waits = queue(machine, name, time)
             if level >= 6 and not restore:
-                judge(*before[name], waits, holders)
+                assert_fifo(*before[name], waits, holders)
             before[name] = set(holders), waits
             if pair is not None and pair.key != f"{name}/.lock":
                 claims += 1
-                assert holders == [pair.session], (index, one, pair, lock)
-                assert name not in delayed(machine, time), (index, one)
+                assert holders == [pair.session], (index, drawn, pair, lock)
+                assert name not in delayed(machine, time), (index, drawn)
             if lock is not None:
                 tokens[name] = max([tokens.get(name, 0), *(held.token for held in lock.holders)])
         time += rng.choice([0, 0, 0, 1, 2]) * SECOND

@@ -1,5 +1,4 @@
-"""Random requests for locks of all kinds, judged from outside after each entry: who excludes each other never holds at once,
-tokens rise, nobody is overtaken, and nobody waits for what it could have."""
+"""Random lock requests, checked after each entry for mutual exclusion, rising tokens, FIFO order and progress."""
 
 from pathlib import Path
 
@@ -19,14 +18,14 @@ STEPS = 1_500
 QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESSIONS)]
 
 
-def fit(holders: tuple[LockHolder, ...], places: int) -> bool:
+def are_compatible(holders: tuple[LockHolder, ...], places: int) -> bool:
     return len(holders) <= max(1, places) or all(one.shared for one in holders)
 
 
-def judge(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens: dict[str, int], now: int) -> None:
-    """`tokens`: the highest one that each lock has had."""
+def check_grants(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens: dict[str, int], now: int) -> None:
+    """Check exclusion, tokens and order. `tokens` has the highest token of each lock so far."""
     for name, lock in after.items():
-        assert fit(lock.holders, lock.places), lock
+        assert are_compatible(lock.holders, lock.places), lock
         old = before.get(name)
         had = {one.token for one in old.holders} if old else set()
         new = sorted(one.token for one in lock.holders if one.token not in had)
@@ -35,15 +34,15 @@ def judge(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens: dict[
         if old is None:
             continue
         granted = {one.session for one in lock.holders if one.token in new}
-        # By the same request: whose deadline has passed may have come anew, and stands behind the others.
+        # Compare requests, not sessions: a session whose wait expired may have queued again at the end.
         waits = {(one.session, one.since) for one in lock.waiters if one.deadline > now}
         queue = [one for one in old.waiters if one.session in granted or (one.session, one.since) in waits]
         served = [one.session in granted for one in queue]
-        assert served == sorted(served, reverse=True), ("somebody was overtaken", old, lock)
+        assert served == sorted(served, reverse=True), ("a waiter was overtaken", old, lock)
 
 
 def stuck(after: dict[str, LockInfo], delayed: set[str], now: int) -> list[str]:
-    """Sessions that are first wherever they wait, at locks that nobody has."""
+    """Return the sessions that head all their queues although those locks are free."""
     live = {name: [one.session for one in lock.waiters if one.deadline > now] for name, lock in after.items()}
     free = {name for name, lock in after.items() if not lock.holders and lock.delayed_until <= now} - delayed
     return [
@@ -53,14 +52,14 @@ def stuck(after: dict[str, LockInfo], delayed: set[str], now: int) -> list[str]:
     ]
 
 
-def shown(answer: QueryAnswer) -> object:
-    """Without places in queues, which move on without waking anybody."""
+def comparable(answer: QueryAnswer) -> object:
+    """Return the result without queue positions, which change without a wake-up."""
     if not isinstance(answer.value, SessionLocks):
         return answer.value
     return replace(answer.value, waiting=tuple(replace(one, position=0) for one in answer.value.waiting))
 
 
-def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
+def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
     rng = seeded()
     path = str(tmp_path / "state.db")
     machine, restarted = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
@@ -68,27 +67,27 @@ def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
     before: dict[str, LockInfo] = {}
     answers: dict[Query, QueryAnswer] = {}
     time, grants = SECOND, 0
-    one = entry(c.RaiseFeatureLevel(1, 5), time)
+    data = entry(c.RaiseFeatureLevel(1, 5), time)
     for index in range(1, STEPS):
-        results = machine.apply(index, [(1, one)])
-        assert restarted.apply(index, [(1, one)]) == results
+        results = machine.apply(index, [(1, data)])
+        assert restarted.apply(index, [(1, data)]) == results
         if rng.random() < 0.02:
             restarted.close()
             restarted = Machine.open(path, limits=LIMITS)
         assert restarted.digest == machine.digest
         after, known = locks(machine), sum(tokens.values())
-        judge(before, after, tokens, time)
+        check_grants(before, after, tokens, time)
         assert not stuck(after, delayed(machine, time), time), after
         grants += sum(tokens.values()) > known
         before = after
         for query in QUERIES:
             answer, old = machine.query(query, ALLOW_ALL), answers.get(query)
-            if old is not None and shown(answer) != shown(old):
+            if old is not None and comparable(answer) != comparable(old):
                 assert answer.index == index, (query, old, answer)
-                assert any(covers(mine, one) for mine in machine.topics(query) for one in machine.changes), query
+                assert any(covers(mine, topic) for mine in machine.topics(query) for topic in machine.changes), query
             answers[query] = answer
         time += rng.choice([0, 0, 0, 1, 2]) * SECOND
-        one = entry(command(rng, tokens), time)
+        data = entry(command(rng, tokens), time)
     assert grants > STEPS / 20
     assert rows(machine) == rows(restarted)
     assert machine.verify()
@@ -96,22 +95,26 @@ def test_locks_of_all_kinds_under_random_requests(tmp_path: Path) -> None:
     restarted.close()
 
 
-def test_a_plain_model_agrees() -> None:
-    """On each answer and on who holds what. Its locks are taken by `AcquireLocks` alone."""
+def test_random_lock_requests_match_the_model() -> None:
+    """The model knows only `AcquireLocks`, so other ways to lock are skipped."""
     rng, time = seeded(), SECOND
     machine, model, tokens = Machine.open(":memory:"), Model(), dict[str, int]()
     machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 6), time))])
     for index in range(2, 2 * STEPS):
-        one = command(rng, tokens)
+        drawn = command(rng, tokens)
         if not isinstance(
-            one, c.AcquireLocks | c.ReleaseLocks | c.ForceLockRelease | c.CreateSession | c.DestroySession
+            drawn, c.AcquireLocks | c.ReleaseLocks | c.ForceLockRelease | c.CreateSession | c.DestroySession
         ):
             continue
         time += rng.choice([0, 0, 0, 1, 2]) * SECOND
-        one = replace(one, refuse_circle=False) if isinstance(one, c.AcquireLocks) else one
-        (applied,) = machine.apply(machine.applied + 1, [(1, entry(one, time))])
-        assert plain(applied.result) == model.apply(machine.applied, time, one, 0, 0, 0), (index, one, applied)
-        shown = {(name, held.token, held.session) for name, lock in locks(machine).items() for held in lock.holders}
-        assert shown == {(one.wanted.name, one.token, one.session) for one in model.many.places if not one.until}, one
+        drawn = replace(drawn, refuse_circle=False) if isinstance(drawn, c.AcquireLocks) else drawn
+        (applied,) = machine.apply(machine.applied + 1, [(1, entry(drawn, time))])
+        assert plain(applied.result) == model.apply(machine.applied, time, drawn, 0, 0, 0), (index, drawn, applied)
+        comparable = {
+            (name, held.token, held.session) for name, lock in locks(machine).items() for held in lock.holders
+        }
+        assert comparable == {
+            (held.wanted.name, held.token, held.session) for held in model.many.places if not held.until
+        }, drawn
     assert machine.verify()
     machine.close()

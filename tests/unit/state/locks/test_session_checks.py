@@ -44,7 +44,7 @@ def test_only_checks_with_the_name_and_node_of_the_session_follow_it() -> None:
 
 
 @pytest.mark.parametrize("definition", ["", "{", "[]", '{"SessionName":1}'])
-def test_check_without_a_readable_session_name_stays_as_it_is(definition: str) -> None:
+def test_check_without_a_readable_session_name_is_unchanged(definition: str) -> None:
     state = at_level()
     add_check(state, "other", "another")
     check = c.CheckDefinition("c", "c", "critical", type="session")

@@ -1,4 +1,4 @@
-"""Sessions: what they need to be created, what ends them, what the leader's timers see."""
+"""Sessions: creation, invalidation, expiry and the leader's timers."""
 
 import msgspec
 import pytest
@@ -30,7 +30,7 @@ def ids(state: StateHarness, query: ListSessions | None = None) -> list[str]:
     return [session.id for session in state.get(Sessions, query or ListSessions()).sessions]
 
 
-def test_create_and_list(state: StateHarness) -> None:
+def test_sessions_are_created_and_listed(state: StateHarness) -> None:
     state.node()
     state.done(CreateSession("s2", "n1", "web", ttl_ms=10_000, lock_delay_ms=1, behavior="delete"))
     state.session("s1")
@@ -69,13 +69,13 @@ def test_sessions_without_ttl_have_no_timer(state: StateHarness) -> None:
         (CreateSession("s", "n1", node_checks=("x",) * 65), "at most"),
     ],
 )
-def test_what_can_not_be_created(state: StateHarness, command: CreateSession, reason: str) -> None:
+def test_invalid_sessions_fail(state: StateHarness, command: CreateSession, reason: str) -> None:
     state.node()
     state.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
     assert reason in state.failed(command)
 
 
-def test_expire_names_a_session_instance_and_a_term(state: StateHarness) -> None:
+def test_expiry_needs_the_current_term_and_create_index(state: StateHarness) -> None:
     state.session("s1")
     state.refused(ExpireSessions(2, (("s1", 1),)))
     state.done(ExpireSessions(1, (("s1", 9), ("nobody", 1))))
@@ -84,7 +84,7 @@ def test_expire_names_a_session_instance_and_a_term(state: StateHarness) -> None
     assert ids(state) == []
 
 
-def test_sessions_in_one_command_and_at_all_are_bounded() -> None:
+def test_sessions_are_bounded_per_command_and_in_total() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=2, sessions=2))
     state.session("s1")
     state.session("s2")
@@ -97,7 +97,7 @@ def test_sessions_in_one_command_and_at_all_are_bounded() -> None:
 
 
 def bound(state: StateHarness) -> None:
-    """s1 hangs on serfHealth, s2 on a service's check, s3 on nothing but the node."""
+    """Create s1 bound to serfHealth, s2 bound to a service check, and s3 bound only to the node."""
     state.node()
     web = ServiceDefinition("web1", "web")
     checks = (CheckDefinition("alive", "alive", "warning", "web1"), CheckDefinition("disk", "disk", "passing"))
@@ -120,7 +120,7 @@ def bound(state: StateHarness) -> None:
         (Deregister("n1"), []),
     ],
 )
-def test_what_ends_a_session(
+def test_failed_or_removed_check_invalidates_its_sessions(
     state: StateHarness, command: SetNodeStatus | Register | Deregister, left: list[str]
 ) -> None:
     bound(state)
@@ -130,7 +130,7 @@ def test_what_ends_a_session(
     assert value.pairs[0].session == ("s1" if "s1" in left else "")
 
 
-def test_a_check_of_the_node_may_be_named_as_one_of_a_service(state: StateHarness) -> None:
+def test_node_check_may_be_listed_as_a_service_check(state: StateHarness) -> None:
     state.node()
     state.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("disk", "disk", "passing"),)))
     state.done(CreateSession("s", "n1", node_checks=(), service_checks=("disk",)))
@@ -139,7 +139,7 @@ def test_a_check_of_the_node_may_be_named_as_one_of_a_service(state: StateHarnes
 
 
 def test_key_without_a_session_does_not_block_a_restore(state: StateHarness) -> None:
-    """An archive comes from outside: its keys may be held by sessions that it lacks."""
+    """An archive is external input, so its keys may refer to sessions that it lacks."""
     info, held = ArchiveInfo(1, 1, 0, 1, access_control=False), KvRow("k", 0, 1, 1, 1, 1, "lost", b"")
     state.done(BeginRestore("first", info))
     state.done(RestoreRows("first", 0, msgspec.msgpack.encode((("kv", (held,)),))))
@@ -168,17 +168,17 @@ def expire_all(state: StateHarness) -> None:
     state.done(ExpireSessions(state.term, tuple((one.id, one.create_index) for one in alive)))
 
 
-def test_one_command_ends_no_more_sessions_than_it_has_time_for() -> None:
+def test_sessions_expire_in_bounded_batches() -> None:
     state = StateHarness(limits=Limits(portion=5))
     state.done(RaiseFeatureLevel(1, 4))
     holding(state, sessions=6, keys=2)
     expire_all(state)
     assert (ids(state), kept(state)) == (["s2", "s3", "s4", "s5"], 8)
     assert state.machine.has_ending_sessions
-    assert state.machine.sessions_alive() == [], "another leader would let their holders renew them"
-    assert state.machine.lock_deadlines() == state.machine.state_time, "the leader is to go on at once"
+    assert state.machine.sessions_alive() == [], "a new leader must not let clients renew them"
+    assert state.machine.lock_deadlines() == state.machine.state_time, "the leader must continue at once"
     again = state.run(CreateSession("s2", "", ttl_ms=10_000, node_checks=()))
-    assert isinstance(again, Failure), "it is still there"
+    assert isinstance(again, Failure), "the session still exists"
     assert (ids(state), kept(state)) == (["s4", "s5"], 4)
     state.done(ExpireClients(1, ()))
     assert (ids(state), kept(state)) == ([], 0)
@@ -187,8 +187,8 @@ def test_one_command_ends_no_more_sessions_than_it_has_time_for() -> None:
 
 
 @pytest.mark.parametrize("portion", [1, 2])
-def test_session_marked_for_early_loss_is_treated_so_however_it_ends(portion: int) -> None:
-    """Its holder may not know of the restore, even if its node is gone too before there was time to end the session."""
+def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(portion: int) -> None:
+    """The holder may not know of the restore yet."""
     state = StateHarness(limits=Limits(portion=portion))
     state.done(RaiseFeatureLevel(1, 4))
     state.node()
@@ -204,7 +204,7 @@ def test_session_marked_for_early_loss_is_treated_so_however_it_ends(portion: in
     state.refused(KvPut("k", b"", acquire="next"))
 
 
-def test_a_restore_ends_those_too_that_were_about_to_end() -> None:
+def test_restore_destroys_sessions_whose_expiry_is_pending() -> None:
     state = StateHarness(limits=Limits(portion=1))
     state.done(RaiseFeatureLevel(1, 4))
     holding(state, sessions=3, keys=0)

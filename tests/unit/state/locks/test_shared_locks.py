@@ -1,4 +1,4 @@
-"""Shared locks, counting locks and several at once: who is granted what, in which order, under which token."""
+"""Shared locks, semaphores and multi-lock requests: grants, order and fencing tokens."""
 
 import pytest
 
@@ -54,7 +54,7 @@ SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 # --- shared ------------------------------------------------------------------------------------------------------------
 
 
-def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
+def test_tokens_rise_when_one_entry_makes_several_grants() -> None:
     many = raised(StateHarness(limits=Limits(past_holders_of_one_lock=1, lock_holders=1)))
     take(many, "s1", "l")
     for session in ("s2", "s3", "s4"):
@@ -62,14 +62,14 @@ def test_tokens_rise_also_where_one_entry_makes_many_grants() -> None:
     release(many, "s1")
     group = holders(many)
     assert sorted(group.values()) == [many.index, many.index + 1, many.index + 2]
-    many.done(ExpireSessions(many.term, tuple((one, index) for one, index in created(many) if one in group)))
+    many.done(ExpireSessions(many.term, tuple((id, index) for id, index in created(many) if id in group)))
     assert info(many) is None
     later = take(many, "s5", "l").token
     assert later > max(group.values()), "although this entry's index is lower"
 
 
-def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
-    """From level 6 on, where so many hold locks that past holders are forgotten at once."""
+def test_token_is_not_reissued_by_the_entry_with_that_index() -> None:
+    """From level 6, this holds even if the table of grants is too full to keep past holders."""
     state = raised(StateHarness(limits=Limits(lock_holders=1)))
     state.done(RaiseFeatureLevel(state.term, 6))
     take(state, "s6", "other")
@@ -77,7 +77,7 @@ def test_a_token_is_not_given_again_by_the_entry_whose_number_it_has() -> None:
         take(state, session, lock)
     release(state, "s1")
     before = holders(state)
-    state.done(ExpireSessions(state.term, tuple((one, index) for one, index in created(state) if one in before)))
+    state.done(ExpireSessions(state.term, tuple((id, index) for id, index in created(state) if id in before)))
     assert holders(state)["s4"] > max(before.values())
 
 
@@ -86,30 +86,30 @@ def created(state: StateHarness) -> list[tuple[str, int]]:
 
 
 def test_each_holder_writes_under_its_own_token(many: StateHarness) -> None:
-    one, two = take(many, "s1", "l+").token, take(many, "s2", "l+").token
-    for token in (one, two):
+    first, second = take(many, "s1", "l+").token, take(many, "s2", "l+").token
+    for token in (first, second):
         many.done(KvPut("k", b"", fence=Fence("l", token)))
     release(many, "s1")
-    many.failed(KvPut("k", b"", fence=Fence("l", one)), "conflict")
-    many.done(KvDelete("k", fence=Fence("l", two)))
-    many.refused(LockRelease("l", one))
+    many.failed(KvPut("k", b"", fence=Fence("l", first)), "conflict")
+    many.done(KvDelete("k", fence=Fence("l", second)))
+    many.refused(LockRelease("l", first))
 
 
 def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: StateHarness) -> None:
-    one = take(many, "s1", "l+").token
+    token = take(many, "s1", "l+").token
     take(many, "s2", "l+")
     take(many, "s3", "l")
-    asked = take(many, "s1", "l")
-    assert (asked.tokens, asked.position, asked.holder) == ((), 1, "s2")
+    upgrade = take(many, "s1", "l")
+    assert (upgrade.tokens, upgrade.position, upgrade.holder) == ((), 1, "s2")
     assert queued(many) == ["s1", "s3"]
-    assert of(many, "s1") == SessionLocks((SessionLock("l", one, shared=True),), (SessionLock("l", 0, position=1),)), (
-        "it shares the lock meanwhile"
-    )
+    assert of(many, "s1") == SessionLocks(
+        (SessionLock("l", token, shared=True),), (SessionLock("l", 0, position=1),)
+    ), "it shares the lock meanwhile"
     assert many.failed(ask("s2", "l"), "conflict").startswith("another session")
     release(many, "s2")
     assert holders(many) == {"s1": many.index}
-    many.refused(LockRelease("l", one))
-    assert take(many, "s1", "l").token == many.index - 2, "asked again"
+    many.refused(LockRelease("l", token))
+    assert take(many, "s1", "l").token == many.index - 2, "a retry returns the same token"
     release(many, "s1")
     assert list(holders(many)) == ["s3"]
 
@@ -123,8 +123,8 @@ def test_an_upgrade_without_others_is_granted_at_once(many: StateHarness) -> Non
     assert found.holders[0].shared is False
 
 
-def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_again() -> None:
-    """One command notes a bounded number of deadlines."""
+def test_retried_upgrade_replaces_its_expired_request() -> None:
+    """One command removes only a bounded number of expired waiters."""
     state = raised(StateHarness(limits=Limits(portion=1)))
     take(state, "s1", "l+")
     take(state, "s2", "l+")
@@ -137,7 +137,7 @@ def test_an_upgrade_whose_deadline_has_passed_unnoticed_is_forgotten_when_asked_
     assert queued(state) == []
 
 
-def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(state: StateHarness) -> None:
+def test_lock_acquired_before_level_5_can_be_downgraded_to_shared(state: StateHarness) -> None:
     token = state.run(LockAcquire("l", state.session("old"))).token  # type: ignore[union-attr]
     state.session("waits")
     state.run(LockAcquire("l", "waits", WAIT))
@@ -157,7 +157,7 @@ def test_a_lock_that_was_taken_before_the_level_can_be_shared_then(state: StateH
     assert list(holders(state)) == ["waits"]
 
 
-# --- places ------------------------------------------------------------------------------------------------------------
+# --- semaphores ---
 
 
 def test_all_holders_must_give_the_same_limit(many: StateHarness) -> None:
@@ -170,19 +170,19 @@ def test_all_holders_must_give_the_same_limit(many: StateHarness) -> None:
     assert "has no places" in many.failed(ask("s2", "l/3"), "conflict")
     take(many, "s2", "m")
     take(many, "s3", "n/4", "m")
-    assert "has 4 places" in many.failed(ask("s4", "n/3"), "conflict"), "a waiter has said so"
+    assert "has 4 places" in many.failed(ask("s4", "n/3"), "conflict"), "a waiter has set the limit"
 
 
-# --- several at once ---------------------------------------------------------------------------------------------------
+# --- multi-lock requests ---
 
 
-def test_all_or_none(many: StateHarness) -> None:
+def test_multi_lock_request_is_atomic(many: StateHarness) -> None:
     take(many, "s1", "b")
     assert take(many, "s2", "a", "b", "c", wait=0) == AcquiredLocks(many.index, holder="s1", lock="b")
     assert info(many, "a") is None
     assert take(many, "s2", "a", "b", "c").position == 1
     assert (queued(many, "a"), queued(many, "b"), queued(many, "c")) == (["s2"], ["s2"], ["s2"])
-    assert take(many, "s3", "a", wait=0).lock == "a", "nobody overtakes"
+    assert take(many, "s3", "a", wait=0).lock == "a", "no request overtakes a waiter"
     release(many, "s1", "b")
     token = many.index
     assert [holders(many, name) for name in "abc"] == [{"s2": token}] * 3
@@ -217,7 +217,7 @@ def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     assert release(many, "s2", "a") == Done(many.index, ok=False)
 
 
-def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: StateHarness) -> None:
+def test_request_that_overlaps_another_of_its_session_is_refused(many: StateHarness) -> None:
     take(many, "s1", "a")
     many.failed(ask("s1", "a", "b"), "conflict")
     many.failed(ask("s1", "a+", "b"), "conflict")
@@ -243,7 +243,7 @@ def test_a_request_that_crosses_another_one_of_its_session_is_refused(many: Stat
     ],
     ids=lambda command: repr(command)[:60],
 )
-def test_requests_that_make_no_sense(many: StateHarness, command: AcquireLocks | ReleaseLocks) -> None:
+def test_invalid_lock_requests_fail(many: StateHarness, command: AcquireLocks | ReleaseLocks) -> None:
     many.failed(command)
 
 
@@ -262,7 +262,7 @@ def test_queues_and_sessions_are_bounded() -> None:
 # --- the end of a session ----------------------------------------------------------------------------------------------
 
 
-def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(state: StateHarness) -> None:
+def test_lock_delay_blocks_a_new_session_with_the_same_id(state: StateHarness) -> None:
     raised(state, lock_delay_ms=5_000)
     state.done(RaiseFeatureLevel(state.term, 6))
     take(state, "s1", "l/2")
@@ -278,7 +278,7 @@ def test_the_delay_of_an_ended_session_keeps_out_the_next_one_of_its_id(state: S
     assert list(holders(state)) == ["s2", "s1"]
 
 
-def test_a_session_that_ends_leaves_all_queues_and_locks(many: StateHarness) -> None:
+def test_destroyed_session_leaves_all_queues_and_locks(many: StateHarness) -> None:
     take(many, "s1", "a+", "b")
     take(many, "s2", "a+")
     take(many, "s3", "b", "c")
@@ -292,7 +292,7 @@ def test_a_session_that_ends_leaves_all_queues_and_locks(many: StateHarness) -> 
 # --- Consul's clients --------------------------------------------------------------------------------------------------
 
 
-def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: StateHarness) -> None:
+def test_shared_lock_blocks_consul_clients(many: StateHarness) -> None:
     take(many, "s1", "l+")
     take(many, "s2", "l+")
     pairs = many.get(KvPairs, KvGet("l/.lock"))
@@ -308,13 +308,13 @@ def test_consuls_clients_are_kept_out_of_a_lock_that_several_hold(many: StateHar
     assert list(holders(many)) == ["s1"]
 
 
-def test_a_lock_that_was_taken_by_its_key_can_be_given_back_as_a_lock(many: StateHarness) -> None:
+def test_lock_acquired_through_its_key_can_be_released_natively(many: StateHarness) -> None:
     many.done(KvPut("b/.lock", b"who", acquire="s1"))
     take(many, "s2", "a", "b+")
     release(many, "s1", "b")
     assert list(holders(many, "b")) == ["s2"]
     pairs = many.get(KvPairs, KvGet("b/.lock"))
-    assert pairs.pairs[0].session == "", "it would take the lock again"
+    assert pairs.pairs[0].session == "", "a session on the key would reacquire the lock"
 
 
 def test_consul_semaphore_is_not_a_counting_lock(many: StateHarness) -> None:
@@ -322,7 +322,7 @@ def test_consul_semaphore_is_not_a_counting_lock(many: StateHarness) -> None:
     many.failed(ask("s1", "l/3"), "conflict")
 
 
-def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: StateHarness) -> None:
+def test_acquired_key_blocks_a_multi_lock_request(many: StateHarness) -> None:
     many.done(KvPut("b/.lock", b"", acquire="s1"))
     take(many, "s2", "a", "b")
     many.refused(KvPut("a/.lock", b"", acquire="s3"))
@@ -330,10 +330,10 @@ def test_a_key_that_is_taken_holds_up_a_request_for_several_locks(many: StateHar
     assert [list(holders(many, name)) for name in "ab"] == [["s2"], ["s2"]]
 
 
-# --- what is told ------------------------------------------------------------------------------------------------------
+# --- queries and wake-ups ---
 
 
-def test_a_session_is_woken_by_its_own_locks_alone(many: StateHarness) -> None:
+def test_session_is_woken_only_by_its_own_locks(many: StateHarness) -> None:
     take(many, "s1", "l")
     take(many, "s2", "l")
     take(many, "s3", "l")
@@ -347,7 +347,7 @@ def test_a_session_is_woken_by_its_own_locks_alone(many: StateHarness) -> None:
     assert of(many, "s3") == SessionLocks((SessionLock("l", many.index),))
 
 
-def test_holders_waiters_and_past_holders(many: StateHarness) -> None:
+def test_lock_lists_holders_waiters_and_past_holders(many: StateHarness) -> None:
     since = many.time
     many.run(ask("s1", "l+", user=ME))
     token = many.index
@@ -365,15 +365,15 @@ def test_holders_waiters_and_past_holders(many: StateHarness) -> None:
     many.done(DestroySession("s2"))
     assert info(many) is None
     value = many.get(Locks, ListLocks("l", past=True))
-    (found,) = value.locks
-    assert found.past == (
+    (lock,) = value.locks
+    assert lock.past == (
         PastHolder(LockHolder("s2", token + 2, False, ME, many.time), many.time, "session ended"),
         PastHolder(LockHolder("s1", token, True, ME, since), many.time, "released"),
     )
     assert many.value(ListLocks("other", past=True)) == Locks(())
 
 
-def test_few_past_holders_are_kept() -> None:
+def test_past_holders_are_bounded() -> None:
     state = raised(StateHarness(limits=Limits(past_holders_of_one_lock=2, lock_holders=5)))
     for name in ("a", "b", "c"):
         for session in ("s1", "s2", "s3"):
@@ -386,7 +386,7 @@ def test_few_past_holders_are_kept() -> None:
     assert state.machine.verify()
 
 
-# --- who waits for whom ------------------------------------------------------------------------------------------------
+# --- the wait-for graph ---
 
 
 def graph(state: StateHarness, prefix: str = "") -> LockGraph:
@@ -414,7 +414,7 @@ def test_wait_graph_names_holders_predecessors_and_deadlocks(many: StateHarness)
     assert graph(many, "a") == LockGraph((LockWait("a", "s4", ("s1",)), LockWait("a", "s2", ("s1", "s4"))))
 
 
-def test_a_long_graph_says_that_it_is_not_all(many: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_wait_graph_is_marked_partial(many: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     take(many, "s1", "a+")
     take(many, "s2", "a+")
     take(many, "s3", "a")
@@ -430,7 +430,7 @@ def test_wait_that_would_deadlock_is_refused_on_request(many: StateHarness) -> N
     take(many, "s1", "a")
     take(many, "s2", "b")
     take(many, "s3", "c")
-    assert isinstance(many.run(ask("s1", "b", refuse=True)), AcquiredLocks), "nobody waits for it"
+    assert isinstance(many.run(ask("s1", "b", refuse=True)), AcquiredLocks), "no session waits for s1"
     assert isinstance(many.run(ask("s2", "c", refuse=True)), AcquiredLocks)
     assert "circle" in many.failed(ask("s3", "a", refuse=True), "conflict")
     assert isinstance(many.run(ask("s4", "a", refuse=True)), AcquiredLocks), "it holds nothing"
@@ -450,7 +450,7 @@ def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: S
     take(many, "s2", "b")
     take(many, "s1", "b")
     take(many, "s2", "a")
-    take(many, "s3", "c")  # of who holds nothing no circle is looked for
+    take(many, "s3", "c")  # Deadlock detection skips sessions that hold no lock.
     assert isinstance(many.run(ask("s3", "a", refuse=True)), AcquiredLocks)
 
 
@@ -463,7 +463,7 @@ def test_deadlock_is_undecided_with_too_many_waiters(many: StateHarness, monkeyp
     many.failed(ask("s5", "a", refuse=True), "busy")
 
 
-def test_cycles_of_a_graph() -> None:
+def test_find_cycles_returns_strongly_connected_components() -> None:
     edges = {"a": ["b"], "b": ["c", "d"], "c": ["a"], "d": ["e"], "e": ["d", "f"], "g": ["a", "e"]}
     assert lock_graph.find_cycles(edges) == [("a", "b", "c"), ("d", "e")]
     assert lock_graph.find_cycles({str(n): [str(n + 1)] for n in range(5_000)}) == []

@@ -1,4 +1,4 @@
-"""Ids of services and checks in another case of letters than the catalog has."""
+"""Service and check ids are matched case-insensitively against the catalog."""
 
 import pytest
 
@@ -48,12 +48,12 @@ def state() -> StateHarness:
         Transaction((Step(Expect("key", "WEB-1")), Step(look=Look("node", "N1")))),
     ],
 )
-def test_a_command_that_names_what_is_known_or_new_stays_as_it_is(state: StateHarness, command) -> None:
+def test_command_with_exact_or_new_ids_is_unchanged(state: StateHarness, command) -> None:
     assert state.machine.known_ids(command) is command
 
 
-def test_a_registration_means_the_services_and_checks_that_are_there(state: StateHarness) -> None:
-    given = Register(
+def test_registration_adopts_the_case_of_existing_ids(state: StateHarness) -> None:
+    command = Register(
         "N1",
         "10.1.1.1",
         services=(ServiceDefinition("Web-1", "web"), ServiceDefinition("New", "new")),
@@ -68,22 +68,22 @@ def test_a_registration_means_the_services_and_checks_that_are_there(state: Stat
         external=True,
         later_fields=(LaterFields("service", "Web-1"), LaterFields("check", "UP"), LaterFields("node", "")),
     )
-    meant = state.machine.known_ids(given)
-    assert isinstance(meant, Register)
-    assert [one.id for one in (*meant.services, *meant.service_details)] == ["web-1", "New", "web-1"]
-    assert [one.id for one in (*meant.checks, *meant.check_details)] == ["up", "a", "b", "c", "up"]
-    assert [one.service_id for one in meant.checks] == ["WEB-2", "New", "web-1", ""]
-    assert [one.id for one in meant.later_fields] == ["web-1", "up", ""]
+    normalized = state.machine.known_ids(command)
+    assert isinstance(normalized, Register)
+    assert [one.id for one in (*normalized.services, *normalized.service_details)] == ["web-1", "New", "web-1"]
+    assert [one.id for one in (*normalized.checks, *normalized.check_details)] == ["up", "a", "b", "c", "up"]
+    assert [one.service_id for one in normalized.checks] == ["WEB-2", "New", "web-1", ""]
+    assert [one.id for one in normalized.later_fields] == ["web-1", "up", ""]
 
 
-def test_a_service_or_check_is_removed_by_any_spelling(state: StateHarness) -> None:
-    for given, known in (
+def test_deregistration_finds_ids_in_any_case(state: StateHarness) -> None:
+    for command, normalized in (
         (Deregister("N1", "WEB-1", external=True), Deregister("N1", "web-1", external=True)),
         (Deregister("N1", check_id="UP", external=True), Deregister("N1", check_id="up", external=True)),
     ):
-        assert state.machine.known_ids(given) == known
-        transaction = state.machine.known_ids(Transaction((Step(change=given),)))
-        assert transaction == Transaction((Step(change=known),))
+        assert state.machine.known_ids(command) == normalized
+        transaction = state.machine.known_ids(Transaction((Step(change=command),)))
+        assert transaction == Transaction((Step(change=normalized),))
 
 
 def test_transaction_finds_ids_in_any_case(state: StateHarness) -> None:

@@ -1,4 +1,4 @@
-"""Nodes, services and checks: what is stored, who is woken, what is refused."""
+"""The catalog of nodes, services and checks: storage, wake-ups and validation."""
 
 import msgspec
 import pytest
@@ -60,7 +60,7 @@ def catalog(state: StateHarness, node: str = "n1") -> Catalog:
     return state.get(Catalog, NodeCatalog(node))
 
 
-def test_the_same_registration_again_changes_nothing(state: StateHarness) -> None:
+def test_identical_registration_changes_nothing(state: StateHarness) -> None:
     command = Register("n1", "10.0.0.1", "id-1", {"a": "1", "b": "2"}, {}, (WEB,), (ALIVE,))
     state.done(command)
     before = state.content()
@@ -69,7 +69,7 @@ def test_the_same_registration_again_changes_nothing(state: StateHarness) -> Non
     assert state.machine.changes == set()
 
 
-def test_what_is_not_named_stays(state: StateHarness) -> None:
+def test_registration_keeps_unmentioned_services_and_checks(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     state.done(Register("n1", "10.0.0.2", meta={"x": "y"}))
     (entry,) = health(state).entries
@@ -109,7 +109,9 @@ def test_what_is_not_named_stays(state: StateHarness) -> None:
         (Register("n3", "10.0.0.3"), {("nodes",), ("node", "n3")}),
     ],
 )
-def test_whom_a_change_wakes(state: StateHarness, command: Register | Deregister, topics: set[Topic]) -> None:
+def test_catalog_change_wakes_exactly_its_topics(
+    state: StateHarness, command: Register | Deregister, topics: set[Topic]
+) -> None:
     plain = ServiceDefinition("web1", "web")
     state.done(Register("n1", "10.0.0.1", services=(plain, ServiceDefinition("db1", "db"))))
     state.done(Register("n2", "10.0.0.2", services=(ServiceDefinition("cache1", "cache"),)))
@@ -120,7 +122,7 @@ def test_whom_a_change_wakes(state: StateHarness, command: Register | Deregister
 @pytest.mark.parametrize(
     "changed", [ServiceDefinition("web1", "web", ("new",)), ServiceDefinition("web1", "www")], ids=repr
 )
-def test_a_list_of_checks_shows_names_and_tags_of_services(state: StateHarness, changed: ServiceDefinition) -> None:
+def test_check_list_follows_service_names_and_tags(state: StateHarness, changed: ServiceDefinition) -> None:
     state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web1", "web"),), checks=(ALIVE,)))
     before = state.ask(ListChecks())
     state.done(Register("n1", "10.0.0.1", services=(changed,)))
@@ -144,21 +146,21 @@ def test_indexes_survive_removal_and_return(state: StateHarness) -> None:
     assert state.ask(ServiceHealth("web")).index == 5
 
 
-def test_everything_on_a_node_goes_with_it(state: StateHarness) -> None:
+def test_removing_a_node_removes_its_services_and_checks(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     state.done(Deregister("n1"))
     for table in ("nodes", "services", "checks"):
         assert state.content()[table] == []
 
 
-def test_a_service_takes_its_checks_along(state: StateHarness) -> None:
+def test_removing_a_service_removes_its_checks(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     state.done(Deregister("n1", service_id="web1"))
     value = state.get(Checks, ListChecks())
     assert [check.check.id for check in value.checks] == ["disk"]
 
 
-def test_names_are_the_same_in_any_case_when_asked_for(state: StateHarness) -> None:
+def test_queries_match_names_case_insensitively(state: StateHarness) -> None:
     state.done(Register("Node-1", "10.0.0.1", services=(ServiceDefinition("a", "Web"), ServiceDefinition("b", "web"))))
     assert [entry.service.service.name for entry in health(state, "WEB").entries] == ["Web", "web"]
     assert catalog(state, "NODE-1").entries[0].node.node == "Node-1"
@@ -166,25 +168,25 @@ def test_names_are_the_same_in_any_case_when_asked_for(state: StateHarness) -> N
     state.failed(Register("node-1", "10.0.0.2"), "conflict")
 
 
-def test_checks_by_node_service_and_status(state: StateHarness) -> None:
+def test_checks_are_filtered_by_node_service_and_status(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     state.done(Register("n2", "10.0.0.2", checks=(CheckDefinition("disk", "Disk", "warning"),)))
 
-    def asked(query: ListChecks) -> list[tuple[str, str]]:
+    def listed(query: ListChecks) -> list[tuple[str, str]]:
         return [(check.node, check.check.id) for check in state.get(Checks, query).checks]
 
-    assert asked(ListChecks()) == [("n1", "alive"), ("n1", "disk"), ("n2", "disk")]
-    assert asked(ListChecks(node="N1")) == [("n1", "alive"), ("n1", "disk")]
-    assert asked(ListChecks(service="web")) == [("n1", "alive")]
-    assert asked(ListChecks(status="warning")) == [("n2", "disk")]
-    assert asked(ListChecks(ids=("disk", "none"))) == [("n1", "disk"), ("n2", "disk")]
-    assert asked(ListChecks(ids=("disk",), after="")) == [("n1", "disk"), ("n2", "disk")]
-    assert asked(ListChecks(output="ok")) == [("n1", "alive")]
+    assert listed(ListChecks()) == [("n1", "alive"), ("n1", "disk"), ("n2", "disk")]
+    assert listed(ListChecks(node="N1")) == [("n1", "alive"), ("n1", "disk")]
+    assert listed(ListChecks(service="web")) == [("n1", "alive")]
+    assert listed(ListChecks(status="warning")) == [("n2", "disk")]
+    assert listed(ListChecks(ids=("disk", "none"))) == [("n1", "disk"), ("n2", "disk")]
+    assert listed(ListChecks(ids=("disk",), after="")) == [("n1", "disk"), ("n2", "disk")]
+    assert listed(ListChecks(output="ok")) == [("n1", "alive")]
     with pytest.raises(InvalidError, match="the limit is 100"):
-        asked(ListChecks(ids=("disk",) * 101))
+        listed(ListChecks(ids=("disk",) * 101))
 
 
-def test_node_status(state: StateHarness) -> None:
+def test_node_status_is_stored_as_serf_health_in_the_current_term(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,)))
     state.refused(SetNodeStatus(2, (NodeStatus("n1", "passing"),)))
     state.done(SetNodeStatus(1, (NodeStatus("n1", "passing", "Agent alive"), NodeStatus("n9", "passing"))))
@@ -202,8 +204,8 @@ def test_statuses_of_nodes_in_one_command_are_bounded() -> None:
     state.done(SetNodeStatus(1, (NodeStatus("n1", "passing"), NodeStatus("n2", "passing"))))
 
 
-def test_which_nodes_are_alive(state: StateHarness) -> None:
-    """A node without an agent is neither alive nor dead; another check than `serfHealth` says nothing of it."""
+def test_node_liveness_follows_only_serf_health(state: StateHarness) -> None:
+    """A node without an agent is neither alive nor dead."""
     state.done(Register("bare", "10.0.0.1", checks=(CheckDefinition("disk", "Disk", "critical"),)))
     for status in (NodeStatus("dead", "critical"), NodeStatus("ill", "warning"), NodeStatus("well", "passing")):
         state.done(Register(status.node, "10.0.0.1"))
@@ -218,8 +220,8 @@ def test_a_check_that_moves_to_another_service_wakes_both(state: StateHarness) -
     assert state.machine.changes == {("checks",), ("node", "n1"), ("service", "web"), ("service", "db")}
 
 
-def test_an_instance_without_its_node_is_a_contradiction(state: StateHarness) -> None:
-    """No command leaves one behind; such a row can only come from damage, and is not shown as if it were healthy."""
+def test_instance_without_its_node_violates_an_invariant(state: StateHarness) -> None:
+    """Only corruption can produce such a row, and it must not be listed as healthy."""
     state.done(Register("n1", "10.0.0.1", services=(WEB,)))
     rows = state.machine._rows
     rows.nodes.delete("n1")
@@ -228,7 +230,7 @@ def test_an_instance_without_its_node_is_a_contradiction(state: StateHarness) ->
     rows.nodes.flush()
 
 
-def test_a_node_name_is_taken_over_only_from_the_dead(state: StateHarness) -> None:
+def test_node_name_can_be_taken_over_only_from_a_dead_node(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", "id-1"))
     state.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
     assert "reserved" in state.failed(Register("n1", "10.0.0.2", "id-2"), "conflict")
@@ -279,7 +281,7 @@ def test_a_node_name_is_taken_over_only_from_the_dead(state: StateHarness) -> No
         ),
     ],
 )
-def test_what_can_not_be_registered(state: StateHarness, command: Register, reason: str) -> None:
+def test_invalid_registrations_fail(state: StateHarness, command: Register, reason: str) -> None:
     assert reason in state.failed(command)
 
 
@@ -299,7 +301,7 @@ def test_limits_are_higher_from_level_3(state: StateHarness, service: ServiceDef
     state.done(command)
 
 
-def test_a_node_without_an_agent_has_any_name_from_level_3_on(state: StateHarness) -> None:
+def test_external_node_may_have_any_name_from_level_3(state: StateHarness) -> None:
     command = Register("10.1.1.1:80 ü", "10.1.1.1", external=True)
     assert "letters" in state.failed(command)
     state.done(RaiseFeatureLevel(state.term, 3))
@@ -308,7 +310,7 @@ def test_a_node_without_an_agent_has_any_name_from_level_3_on(state: StateHarnes
     assert "control" in state.failed(msgspec.structs.replace(command, node="a\n"))
 
 
-def test_all_tags_of_a_service_have_a_limit(state: StateHarness) -> None:
+def test_total_size_of_tags_is_bounded(state: StateHarness) -> None:
     state.done(RaiseFeatureLevel(state.term, 3))
     assert "65536 characters" in state.failed(
         Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t" * 8000,) * 9),))
@@ -343,20 +345,20 @@ def checks(status: CheckStatus, service: str = "") -> tuple[CheckDefinition, ...
     ids=["new and critical", "turning critical", "of a node with many services", "going with their node"],
 )
 def test_command_with_many_checks_reads_the_node_once(state: StateHarness, before: Register, command: Command) -> None:
-    """Not once for each check: that took a leader its office."""
+    """Reading it once per check stalled a leader until it lost its leadership."""
     state.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
-    state.machine.apply(state.machine.applied + 1, [(1, entry(one, state.time)) for one in sessions])
-    asked: list[str] = []
-    state.machine._connection.set_trace_callback(asked.append)
+    state.machine.apply(state.machine.applied + 1, [(1, entry(session, state.time)) for session in sessions])
+    listed: list[str] = []
+    state.machine._connection.set_trace_callback(listed.append)
     state.done(command)
     state.machine._connection.set_trace_callback(None)
-    of_the_node = [
-        sql for sql in asked if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
+    node_reads = [
+        sql for sql in listed if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
     ]
-    of_a_service = [sql for sql in asked if "FROM checks WHERE node = 'n1' AND service_id" in sql]
-    assert len(of_the_node) <= 6
-    assert len(of_a_service) <= 6
+    service_reads = [sql for sql in listed if "FROM checks WHERE node = 'n1' AND service_id" in sql]
+    assert len(node_reads) <= 6
+    assert len(service_reads) <= 6
 
 
 # --- details, and nodes that no agent owns ------------------------------------------------------------------------------
@@ -377,7 +379,7 @@ def test_a_registration_replaces_the_details_too(state: StateHarness) -> None:
     assert ("service", "web") in state.machine.changes
 
 
-def test_later_fields_are_kept_as_they_come(state: StateHarness) -> None:
+def test_later_fields_are_stored_verbatim(state: StateHarness) -> None:
     values: dict[str, FieldValue] = {"text": "a", "flag": True, "list": ("x", "y"), "map": {"k": "v"}, "number": 7}
     command = Register("n1", "1", services=(WEB,), later_fields=(LaterFields("service", "web1", values),))
     state.done(command)
@@ -421,21 +423,21 @@ def test_too_many_later_fields_are_refused(state: StateHarness) -> None:
     assert failed == "JSON of the later fields of a service is longer than 8192 characters"
 
 
-def test_instances_in_the_mesh(state: StateHarness) -> None:
+def test_mesh_query_follows_proxies(state: StateHarness) -> None:
     state.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     query = ServiceHealth("Web", mesh=True)
 
-    def found() -> list[str]:
+    def proxies() -> list[str]:
         return [entry.service.service.id for entry in state.get(Health, query).entries]
 
-    assert found() == ["p"]
+    assert proxies() == ["p"]
     state.done(Register("n1", "1", checks=(CheckDefinition("c", "", "critical", "p"),)))
     assert state.ask(query).index == 2
     state.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),)))
-    assert (found(), state.ask(query).index) == ([], 3)
+    assert (proxies(), state.ask(query).index) == ([], 3)
     state.done(Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,)))
     state.done(Deregister("n1"))
-    assert (found(), state.ask(query).index) == ([], 5)
+    assert (proxies(), state.ask(query).index) == ([], 5)
     assert [state.content()[table] for table in ("service_details", "check_details")] == [[], []]
 
 
@@ -445,41 +447,41 @@ def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
 ) -> None:
     state.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     rules = Rules(exact={"node": {"n1": "read"}, "service": dict.fromkeys(readable, "read")})
-    found = state.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
-    assert len(found.entries) == seen
+    proxies = state.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
+    assert len(proxies.entries) == seen
 
 
-def test_instances_by_their_address(state: StateHarness) -> None:
+def test_instances_are_found_by_address(state: StateHarness) -> None:
     query = ServiceHealth("", address="10.9.0.1")
 
     def register(address: str) -> None:
         services = ServiceDefinition("db", "db", address=address), ServiceDefinition("other", "other")
         state.done(Register("n1", "10.9.0.1", services=services))
 
-    def found() -> list[str]:
+    def proxies() -> list[str]:
         return [entry.service.service.id for entry in state.get(Health, query).entries]
 
     register("10.9.0.1")
-    assert found() == ["db"]
+    assert proxies() == ["db"]
     register("10.9.0.2")
-    assert (found(), state.ask(query).index) == ([], 1)  # a server of level 1 doesn't tell its watchers
+    assert (proxies(), state.ask(query).index) == ([], 1)  # Level 1 does not wake these watchers.
     state.done(RaiseFeatureLevel(state.term, 2))
     register("10.9.0.1")
-    assert (found(), state.ask(query).index) == (["db"], 4)
+    assert (proxies(), state.ask(query).index) == (["db"], 4)
 
 
 def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(state: StateHarness) -> None:
-    def told(port: int) -> bool:
+    def wakes(port: int) -> bool:
         state.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
         return ("services",) in state.machine.changes
 
     state.done(RaiseFeatureLevel(state.term, 2))
-    assert [told(1), told(2)] == [True, False]
+    assert [wakes(1), wakes(2)] == [True, False]
     state.done(RaiseFeatureLevel(state.term, 3))
-    assert [told(3), told(3)] == [True, False]
+    assert [wakes(3), wakes(3)] == [True, False]
 
 
-def test_an_external_node_needs_no_address_and_has_one_spelling(state: StateHarness) -> None:
+def test_external_node_needs_no_address_and_keeps_its_first_spelling(state: StateHarness) -> None:
     state.done(Register("Ext", "", skip_node_update=True, services=(WEB,), external=True))
     state.done(Register("ext", "10.0.0.1", external=True))
     (entry,) = catalog(state, "ext").entries
@@ -514,19 +516,19 @@ def test_an_external_node_is_renamed_by_its_id(state: StateHarness) -> None:
     assert "reserved" in state.failed(other, "conflict")
 
 
-def test_nodes_by_id_or_address_and_services_by_metadata_of_nodes(state: StateHarness) -> None:
+def test_nodes_are_selected_by_id_or_address_and_services_by_node_metadata(state: StateHarness) -> None:
     state.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
     state.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
-    found = state.get(Nodes, ListNodes(ID))
-    assert [node.node for node in found.nodes] == ["n1"]
+    proxies = state.get(Nodes, ListNodes(ID))
+    assert [node.node for node in proxies.nodes] == ["n1"]
     state.done(Register("n3", "3"))
-    found = state.get(Nodes, ListNodes(address="1"))
-    assert [node.node for node in found.nodes] == ["n1", "n2"]
+    proxies = state.get(Nodes, ListNodes(address="1"))
+    assert [node.node for node in proxies.nodes] == ["n1", "n2"]
     assert state.value(ListServices((("rack", "2"),))) == ServiceNames((("db", ()),))
     assert state.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
 
 
-def test_coordinates_of_nodes(state: StateHarness) -> None:
+def test_node_coordinates_are_stored_and_validated(state: StateHarness) -> None:
     here = Coordinate((0.1,) * 8, 0.5, 0.0, 0.001)
     state.done(Register("n1", "1"))
     state.done(UpdateCoordinates((("n1", here), ("nobody", here))))
@@ -539,8 +541,8 @@ def test_coordinates_of_nodes(state: StateHarness) -> None:
     assert state.ask(ListCoordinates()).value == Coordinates(())
 
 
-def test_a_large_service_shows_the_same_checks_as_a_small_one(state: StateHarness) -> None:
-    """They are looked up in another way."""
+def test_large_service_lists_the_same_checks_as_a_small_one(state: StateHarness) -> None:
+    """A large service takes another query path."""
     for number in range(12):
         name = "Web" if number % 3 else "web"
         services = (ServiceDefinition("w", name), ServiceDefinition("v", "web"), ServiceDefinition("other", "other"))
@@ -554,15 +556,14 @@ def test_a_large_service_shows_the_same_checks_as_a_small_one(state: StateHarnes
         assert {check.service_name for check in shown.checks} == {"", shown.service.service.name}
 
 
-def test_an_external_node_that_is_there_keeps_its_record_and_id(state: StateHarness) -> None:
-    """With `skip_node_update` nobody is renamed."""
+def test_skip_node_update_does_not_rename_an_external_node(state: StateHarness) -> None:
     state.done(Register("n1", "1", ID, external=True))
     state.done(Register("n2", "2", external=True))
     state.done(Register("n2", "3", ID, skip_node_update=True, external=True))
     assert [entry.node.address for name in ("n1", "n2") for entry in catalog(state, name).entries] == ["1", "2"]
 
 
-def test_the_same_details_again_change_nothing(state: StateHarness) -> None:
+def test_identical_details_change_nothing(state: StateHarness) -> None:
     command = Register("n1", "1", services=(ServiceDefinition("p", "web-proxy"),), service_details=(PROXY,))
     state.done(command)
     before = state.content()
@@ -592,7 +593,7 @@ def test_index_is_known_without_the_answer_unless_permissions_are_restricted(sta
     assert state.machine.index_of(ServiceHealth("web"), DENY_ALL) is None
 
 
-def test_which_answers_are_the_same_for_all() -> None:
+def test_only_unrestricted_token_independent_results_are_shared() -> None:
     assert is_common(ServiceHealth("web"), ALLOW_ALL)
     assert not is_common(ServiceHealth("web"), DENY_ALL)
     assert not is_common(ServiceHealth("web", prepared="q1"), ALLOW_ALL)
@@ -602,7 +603,7 @@ def test_which_answers_are_the_same_for_all() -> None:
 # --- addresses --------------------------------------------------------------------------------------------------------
 
 HOSTS = ("10.0.0.1", "fd00::1", "fe80::1%eth0", "localhost", "my_db-1.example.com.", "1a")
-NO_HOSTS = (
+INVALID_HOSTS = (
     "127.0.0.1:1; } server {",
     "http://10.0.0.2",
     "10.0.0.2:80",
@@ -619,7 +620,7 @@ NO_HOSTS = (
 
 
 def with_address(address: str) -> tuple[Register, ...]:
-    """Everywhere where one may stand."""
+    """Return a registration for each field that holds an address."""
     known = {"node": "n1", "address": "", "skip_node_update": True}
     return (
         Register("n", address),
@@ -632,7 +633,7 @@ def with_address(address: str) -> tuple[Register, ...]:
 def test_addresses_are_ips_or_names(state: StateHarness) -> None:
     state.done(RaiseFeatureLevel(state.term, 4))
     state.node()
-    for address in NO_HOSTS:
+    for address in INVALID_HOSTS:
         for command in with_address(address):
             assert "neither an IP address nor a host's name" in state.failed(command)
     for address in HOSTS:
@@ -640,8 +641,8 @@ def test_addresses_are_ips_or_names(state: StateHarness) -> None:
             state.done(command)
 
 
-def test_an_agent_keeps_the_addresses_that_it_had(state: StateHarness) -> None:
-    """It judges new ones itself. Servers of lower levels take all, and their states must be the same."""
+def test_agent_may_register_a_previously_accepted_address(state: StateHarness) -> None:
+    """An agent validates new addresses itself. Lower feature levels accept any address."""
     for command in with_address("http://10.0.0.2")[:2]:
         state.done(command)
     state.done(RaiseFeatureLevel(state.term, 4))

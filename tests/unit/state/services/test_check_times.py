@@ -1,4 +1,4 @@
-"""Since when each check has its status."""
+"""The time of each check's last status change."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from tests.unit.state.harness import SECOND, StateHarness, rows
 
 
 def report(state: StateHarness, status: CheckStatus, node: str = "n1", output: str = "") -> None:
-    """Ten seconds later the check of `web` on the node has this status."""
+    """Report a status for the check of `web`, ten seconds later."""
     state.time += 10 * SECOND
     check = CheckDefinition("http", "HTTP", status, "web", output)
     state.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(check,)))
@@ -26,33 +26,33 @@ def since(state: StateHarness) -> list[int]:
 
 
 @pytest.fixture
-def newest(state: StateHarness) -> StateHarness:
+def level_7(state: StateHarness) -> StateHarness:
     state.done(RaiseFeatureLevel(state.term, 7))
     return state
 
 
-def test_only_another_status_changes_the_time(newest: StateHarness) -> None:
-    report(newest, "passing")
-    assert since(newest) == [11]
-    report(newest, "passing", output="200 OK")
-    assert since(newest) == [11]
-    report(newest, "critical", output="refused")
-    report(newest, "critical", output="timed out")
-    assert since(newest) == [31]
-    health = newest.get(Health, ServiceHealth("web", times=True))
+def test_only_a_status_change_updates_the_time(level_7: StateHarness) -> None:
+    report(level_7, "passing")
+    assert since(level_7) == [11]
+    report(level_7, "passing", output="200 OK")
+    assert since(level_7) == [11]
+    report(level_7, "critical", output="refused")
+    report(level_7, "critical", output="timed out")
+    assert since(level_7) == [31]
+    health = level_7.get(Health, ServiceHealth("web", times=True))
     assert health.entries[0].checks[0].since == 31 * SECOND
-    assert since(newest) != [0]
-    plain = newest.get(Health, ServiceHealth("web"))
-    assert plain.entries[0].checks[0].since == 0  # subscriptions of agents are not made longer
+    assert since(level_7) != [0]
+    plain = level_7.get(Health, ServiceHealth("web"))
+    assert plain.entries[0].checks[0].since == 0  # The time is omitted unless requested.
 
 
-def test_the_time_goes_with_its_check(newest: StateHarness) -> None:
-    report(newest, "passing")
-    newest.done(Deregister("n1", check_id="http"))
-    assert rows(newest.machine)["check_times"] == []
+def test_time_is_deleted_with_its_check(level_7: StateHarness) -> None:
+    report(level_7, "passing")
+    level_7.done(Deregister("n1", check_id="http"))
+    assert rows(level_7.machine)["check_times"] == []
 
 
-def test_before_the_feature_level_no_time_is_known(state: StateHarness) -> None:
+def test_no_time_is_recorded_below_level_7(state: StateHarness) -> None:
     report(state, "passing")
     report(state, "critical")
     state.done(RaiseFeatureLevel(state.term, 7))
@@ -62,15 +62,15 @@ def test_before_the_feature_level_no_time_is_known(state: StateHarness) -> None:
     assert since(state) == [41]
 
 
-def test_a_service_is_down_since_its_last_instance_is(newest: StateHarness) -> None:
+def test_service_is_critical_since_its_last_instance_failed(level_7: StateHarness) -> None:
     def shown() -> tuple[str, int]:
-        found = newest.get(ServiceNames, ListServices(troubles=True))
+        found = level_7.get(ServiceNames, ListServices(troubles=True))
         assert found.troubles is not None
         (service,) = found.troubles.services
         return service.status, service.since // SECOND
 
-    report(newest, "passing", "n1")
-    report(newest, "critical", "n2")
+    report(level_7, "passing", "n1")
+    report(level_7, "critical", "n2")
     assert shown() == ("warning", 21)
-    report(newest, "critical", "n1")
+    report(level_7, "critical", "n1")
     assert shown() == ("critical", 31)

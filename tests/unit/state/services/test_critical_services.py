@@ -1,4 +1,4 @@
-"""Which services the leader may deregister, and when it does."""
+"""The leader's deregistration of services that stay critical."""
 
 import pytest
 
@@ -27,23 +27,23 @@ def register(node: str, status: str, definition: str = LIMIT, service: str = "we
     )
 
 
-def agent_is(state: StateHarness, node: str, status: str) -> None:
+def set_agent_status(state: StateHarness, node: str, status: str) -> None:
     state.done(SetNodeStatus(state.term, (NodeStatus(node, status),)))  # type: ignore[arg-type]
 
 
-def test_the_agent_must_be_gone(state: StateHarness) -> None:
+def test_leader_deregisters_only_if_the_agent_is_dead(state: StateHarness) -> None:
     state.done(register("n1", "critical"))
-    agent_is(state, "n1", "passing")
-    assert state.machine.critical_services() == [], "it does so itself"
-    agent_is(state, "n1", "critical")
+    set_agent_status(state, "n1", "passing")
+    assert state.machine.critical_services() == [], "a live agent deregisters its own services"
+    set_agent_status(state, "n1", "critical")
     assert state.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
     state.done(register("n1", "passing"))
-    assert state.machine.critical_services(), "nobody has looked at the service since"
+    assert state.machine.critical_services(), "the status from a dead agent is stale"
     state.done(Deregister("n1", "web"))
     assert state.machine.critical_services() == []
 
 
-def test_where_no_agent_ever_was_the_check_itself_must_be_critical(state: StateHarness) -> None:
+def test_external_node_needs_a_critical_check(state: StateHarness) -> None:
     state.done(register("n1", "critical"))
     assert state.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
     state.done(register("n1", "passing"))
@@ -61,7 +61,7 @@ def test_without_a_limit_or_a_service_nothing_is_deregistered(
     assert state.machine.critical_services() == []
 
 
-def test_each_service_has_its_whole_time() -> None:
+def test_each_service_has_its_own_timer() -> None:
     timers = CriticalServiceTimers()
     a, b, short = (
         CriticalService("n", "a", "c", 90),
@@ -71,7 +71,7 @@ def test_each_service_has_its_whole_time() -> None:
     timers.sync([a, short], 1000.0)
     timers.sync([a, b, short], 1050.0)
     assert timers.due(1059.9) == []
-    assert timers.due(1060.0) == [Deregister("n", "s")], "a minute is the least"
+    assert timers.due(1060.0) == [Deregister("n", "s")], "the minimum is one minute"
     timers.sync([b], 1080.0)
     timers.sync([a, b], 1081.0)
     assert timers.due(1139.9) == []
@@ -80,8 +80,8 @@ def test_each_service_has_its_whole_time() -> None:
     assert timers.due(2000.0) == []
 
 
-def test_what_is_not_critical_takes_no_time(state: StateHarness) -> None:
-    """There may be very many definitions, and the leader answers nobody meanwhile."""
+def test_critical_service_lookup_uses_an_index(state: StateHarness) -> None:
+    """A scan of all check definitions would stall the leader."""
     sql = f"EXPLAIN QUERY PLAN SELECT * FROM check_details {health._CRITICAL_WITHOUT_AGENT}"
     plan = [str(row[3]) for row in state.machine._connection.execute(sql)]
     assert any(step.startswith("SEARCH check_details") for step in plan), plan

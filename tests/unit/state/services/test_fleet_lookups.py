@@ -30,15 +30,10 @@ def test_only_nodes_with_a_live_agent_are_counted(state: StateHarness) -> None:
 
 
 def test_cost_of_the_count_does_not_grow_with_dead_nodes(state: StateHarness) -> None:
-    def steps_of_count() -> int:
-        steps: list[None] = []
-        state.machine._connection.set_progress_handler(lambda: steps.append(None), 1)
-        assert state.machine.agent_count == 1
-        state.machine._connection.set_progress_handler(None, 1)
-        return len(steps)
 
     join(state, "h1", "passing")
-    steps = steps_of_count()
+    steps = state.sqlite_steps(lambda: state.machine.agent_count)
     for number in range(30):
         join(state, f"dead{number}", "critical")
-    assert steps_of_count() <= steps
+    assert state.sqlite_steps(lambda: state.machine.agent_count) <= steps
+    assert state.machine.agent_count == 1

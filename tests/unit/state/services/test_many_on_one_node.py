@@ -1,4 +1,6 @@
-"""Programs that bring services of another system register all on one node: one is found without a look at the others."""
+"""Catalog sync tools register all services on one node, so finding one service must not scan the others."""
+
+from collections.abc import Callable
 
 import pytest
 
@@ -21,21 +23,21 @@ def state() -> StateHarness:
     return state
 
 
-def plans(state: StateHarness, look: object) -> list[str]:
-    """How SQLite finds the checks that it is asked for meanwhile."""
-    asked: list[str] = []
+def plans(state: StateHarness, action: Callable[[], object]) -> list[str]:
+    """Return SQLite's query plans for the reads of checks that `action` causes."""
+    statements: list[str] = []
     connection = state.machine._connection
-    connection.set_trace_callback(asked.append)
-    look()  # type: ignore[operator]
+    connection.set_trace_callback(statements.append)
+    action()
     connection.set_trace_callback(None)
-    found = [sql for sql in asked if sql.startswith("SELECT") and "FROM checks WHERE" in sql]
+    selects = [sql for sql in statements if sql.startswith("SELECT") and "FROM checks WHERE" in sql]
     return [
-        str(row[3]) for sql in found for row in connection.execute(f"EXPLAIN QUERY PLAN {sql}") if "checks" in row[3]
+        str(row[3]) for sql in selects for row in connection.execute(f"EXPLAIN QUERY PLAN {sql}") if "checks" in row[3]
     ]
 
 
 @pytest.mark.parametrize(("name", "count"), [("one", 1), ("many", INSTANCES)])
-def test_a_service_has_its_own_checks_and_the_nodes(state: StateHarness, name: str, count: int) -> None:
+def test_instance_lists_its_own_checks_and_the_node_checks(state: StateHarness, name: str, count: int) -> None:
     entries = state.ask(ServiceHealth(name)).value.entries
     assert [[one.check.id for one in entry.checks] for entry in entries] == [
         sorted(["disk", f"{entry.service.service.id}:alive"]) for entry in entries
@@ -44,21 +46,21 @@ def test_a_service_has_its_own_checks_and_the_nodes(state: StateHarness, name: s
 
 
 @pytest.mark.parametrize("name", ["one", "many"])
-def test_looking_at_a_service(state: StateHarness, name: str) -> None:
+def test_service_health_uses_the_owner_index(state: StateHarness, name: str) -> None:
     assert set(plans(state, lambda: state.ask(ServiceHealth(name)))) == {
         "SEARCH checks USING INDEX checks_by_owner (<expr>=?)"
     }
 
 
-def test_changing_and_removing_one(state: StateHarness) -> None:
+def test_update_and_removal_use_the_owner_index(state: StateHarness) -> None:
     changed = Register("k8s", "10.0.0.1", services=(ServiceDefinition("one-0", "one", ("v2",)),))
     for command in (changed, Deregister("k8s", service_id="one-0")):
-        found = plans(state, lambda command=command: state.run(command))
-        assert found
-        assert not [plan for plan in found if "checks_by_owner" not in plan]
+        used = plans(state, lambda command=command: state.run(command))
+        assert used
+        assert not [plan for plan in used if "checks_by_owner" not in plan]
 
 
-def test_finding_one_by_an_id_in_any_spelling(state: StateHarness) -> None:
+def test_case_insensitive_id_lookup_uses_an_index(state: StateHarness) -> None:
     command = Deregister("K8S", check_id="ONE-0:alive", external=True)
     assert plans(state, lambda: state.machine.known_ids(command)) == [
         "SEARCH checks USING PRIMARY KEY (node=? AND id=?)",

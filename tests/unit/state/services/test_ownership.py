@@ -1,4 +1,4 @@
-"""Whose a node is: restarts, renamed hosts, successors, copies of a disk, and two agents with one name."""
+"""Ownership of a node by an agent: restarts, renamed hosts, cloned disks, and two agents with one name."""
 
 import msgspec
 import pytest
@@ -19,13 +19,13 @@ from tests.unit.state.harness import StateHarness
 
 WEB = ServiceDefinition("web", "web")
 FIRST, SECOND, COPY = AgentRun("run1"), AgentRun("run2", ("run1",)), AgentRun("copy", ("run1",))
-"""`SECOND` and `COPY` both say that they had the data folder of `FIRST`."""
+"""`SECOND` and `COPY` both claim to have inherited the data directory of `FIRST`."""
 STILL_FIRST = AgentRun("run1", insists=True)
 
 
 @pytest.fixture
 def state(state: StateHarness) -> StateHarness:
-    """`h1` belongs to `FIRST`, which lives."""
+    """Return a state in which the live agent `FIRST` owns `h1`."""
     claim(state, "h1", FIRST)
     state.done(SetNodeStatus(state.term, (NodeStatus("h1", "passing"),)))
     return state
@@ -53,7 +53,7 @@ def test_an_agent_that_registers_again_changes_nothing(state: StateHarness) -> N
     assert state.content() == before
 
 
-def test_an_agent_without_a_node_id_takes_no_other_node_along(state: StateHarness) -> None:
+def test_agent_without_a_node_id_replaces_no_other_node(state: StateHarness) -> None:
     claim(state, "h2", AgentRun("run2"), node_id="")
     claim(state, "h3", AgentRun("run3", ("run2",)), node_id="")
     assert set(nodes(state)) == {"h1", "h2", "h3"}
@@ -70,9 +70,9 @@ def test_another_agent_with_the_same_name_waits_until_the_first_is_dead(state: S
     refused(state, "h1", FIRST)
 
 
-def test_the_original_takes_its_node_back_from_a_copy_of_its_disk(state: StateHarness) -> None:
+def test_original_agent_reclaims_its_node_from_a_cloned_disk(state: StateHarness) -> None:
     claim(state, "h1", COPY, address="10.0.0.2")  # looks like a restart
-    refused(state, "h1", FIRST)  # it may be a late command of a run that is dead
+    refused(state, "h1", FIRST)  # This could be a delayed command from a dead process.
     claim(state, "h1", STILL_FIRST)
     assert nodes(state) == {"h1": "10.0.0.1"}
     assert "remove the file node-id" in refused(state, "h1", COPY)
@@ -81,7 +81,7 @@ def test_the_original_takes_its_node_back_from_a_copy_of_its_disk(state: StateHa
     refused(state, "h1", msgspec.structs.replace(COPY, insists=True))
 
 
-def test_a_copy_under_another_name_does_not_keep_the_originals_node(state: StateHarness) -> None:
+def test_renamed_clone_does_not_keep_the_original_node(state: StateHarness) -> None:
     claim(state, "h2", COPY, address="10.0.0.2")  # looks like a renamed host
     claim(state, "h1", STILL_FIRST)
     assert nodes(state) == {"h1": "10.0.0.1"}
@@ -109,7 +109,7 @@ def test_agents_without_a_run_id_are_treated_as_before(state: StateHarness) -> N
 
 
 def test_only_a_run_that_takes_the_node_needs_permission_for_it(state: StateHarness) -> None:
-    """So an agent registers a service in the name of who may write that alone."""
+    """An agent can thus register a service with a token that may write only that service."""
 
     def needed(run: AgentRun) -> set[str]:
         command = Register("h1", "10.0.0.1", "id-1", services=(WEB,), skip_node_update=True, run=run)
@@ -119,17 +119,16 @@ def test_only_a_run_that_takes_the_node_needs_permission_for_it(state: StateHarn
     assert needed(SECOND) == {"service", "node"}
 
 
-def test_which_agent_speaks_for_a_node(state: StateHarness) -> None:
-    """The beats of any other agent do not keep it alive."""
+def test_only_the_owners_heartbeats_keep_a_node_alive(state: StateHarness) -> None:
     lives_for = state.machine.lives_for
     assert lives_for("h1", "id-1", "run1") is True
     assert lives_for("h1", "id-1", "run2") is False
     assert lives_for("h1", "id-2", "run1") is False
-    assert lives_for("h1", "id-1", "") is True, "an agent that tells no run is known by its node id"
+    assert lives_for("h1", "id-1", "") is True, "an agent without a run id is identified by its node id"
     assert lives_for("h2", "id-2", "run1") is None, "there is no such node"
 
 
-def test_a_node_from_before_there_were_runs_is_registered_again_once_the_cluster_knows_them(
+def test_node_without_a_run_id_must_register_again_from_level_2(
     state: StateHarness,
 ) -> None:
     state.done(Register("old", "10.0.0.3", "id-3"))
@@ -140,7 +139,7 @@ def test_a_node_from_before_there_were_runs_is_registered_again_once_the_cluster
     assert state.machine.lives_for("old", "id-3", "run3") is True
 
 
-def test_limits(state: StateHarness) -> None:
+def test_invalid_run_ids_fail(state: StateHarness) -> None:
     state.failed(Register("h1", "1", "id-1", run=AgentRun("")))
     state.failed(Register("h1", "1", "id-1", run=AgentRun("x", tuple(map(str, range(17))))))
 

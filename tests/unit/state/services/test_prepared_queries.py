@@ -1,4 +1,4 @@
-"""Prepared queries in the state: which one answers to a name, and who may see and change them."""
+"""Prepared queries in the state machine: name resolution, permissions and stored tokens."""
 
 from hashlib import sha256
 from typing import Any
@@ -39,13 +39,13 @@ def put(state: StateHarness, query_id: str, service: str, name: str = "", **give
     state.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
 
 
-def found(state: StateHarness, name: str) -> str:
-    """The service that this name leads to; "" for none."""
+def service_of(state: StateHarness, name: str) -> str:
+    """Return the service that a name resolves to, or ""."""
     answer = state.get(PreparedQueries, FindPreparedQuery(name))
     return answer.queries[0].query.service if answer.queries else ""
 
 
-def test_what_is_stored_is_shown_with_its_indexes(state: StateHarness) -> None:
+def test_query_is_listed_with_its_indexes(state: StateHarness) -> None:
     query = PreparedQuery("web", "a", tags=("x", "!y"), node_meta={"b": "2", "a": "1"}, ttl="10s")
     put(state, "id-1", "web", "a")
     state.done(PutPreparedQuery("id-1", query, create=False))
@@ -54,7 +54,7 @@ def test_what_is_stored_is_shown_with_its_indexes(state: StateHarness) -> None:
     assert state.ask(ListPreparedQueries()).index == 2
 
 
-def test_names_lead_to_one_query(state: StateHarness) -> None:
+def test_names_are_unique(state: StateHarness) -> None:
     put(state, "id-1", "web", "a")
     put(state, "id-2", "web", "a", template=True)
     put(state, "id-3", "web", "b")
@@ -83,31 +83,31 @@ def test_names_lead_to_one_query(state: StateHarness) -> None:
         (PreparedQuery("web", "a", node_meta={"x" * 129: ""}), "longer than 128 characters"),
     ],
 )
-def test_what_is_refused(state: StateHarness, query: PreparedQuery, text: str) -> None:
+def test_invalid_queries_fail(state: StateHarness, query: PreparedQuery, text: str) -> None:
     assert text in state.failed(PutPreparedQuery("id-1", query))
 
 
-def test_what_is_not_there_is_neither_replaced_nor_deleted(state: StateHarness) -> None:
+def test_missing_query_is_neither_updated_nor_deleted(state: StateHarness) -> None:
     replace = PutPreparedQuery("id-1", PreparedQuery("web", "a"), create=False)
     assert state.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
     assert state.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
 
 
-def test_there_is_a_limit() -> None:
+def test_number_of_queries_is_bounded() -> None:
     state = StateHarness(limits=Limits(prepared_queries=1))
     put(state, "id-1", "web", "a")
     assert "too many" in state.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
     assert "exists already" in state.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
 
 
-def test_a_query_goes_with_its_session(state: StateHarness) -> None:
+def test_query_is_deleted_with_its_session(state: StateHarness) -> None:
     state.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(state, "id-1", "web", session="s1")
     put(state, "id-2", "web", "stays")
-    assert found(state, "id-1") == "web"
+    assert service_of(state, "id-1") == "web"
     state.done(DestroySession("s1"))
-    assert found(state, "id-1") == ""
-    assert found(state, "stays") == "web"
+    assert service_of(state, "id-1") == ""
+    assert service_of(state, "stays") == "web"
 
 
 def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
@@ -132,7 +132,7 @@ def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
     assert denied(DeletePreparedQuery("id-2")) == set()
 
 
-# --- a token of its own -------------------------------------------------------------------------------------------------
+# --- stored tokens ---
 
 OWNER = sha256(b"owner").digest()
 """Hash of the secret of a token that may read every service."""
@@ -140,7 +140,7 @@ OWNER = sha256(b"owner").digest()
 
 @pytest.fixture
 def lending(state: StateHarness) -> StateHarness:
-    """The query `id-1` for `web` has the token `owner`; whoever has none may read nothing."""
+    """Return a state with ACLs, in which the query `id-1` for `web` stores the token `owner`."""
     state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
     state.done(AclStart("root", sha256(b"root").digest()))
     state.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
@@ -167,15 +167,15 @@ def test_query_lends_its_token_only_for_what_it_selects(lending: StateHarness) -
         ServiceHealth("web", address="10.1.1.1", prepared="id-1"),
     ):
         assert instances(lending, other) == [], other
-        assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "there is something to see"
+        assert instances(lending, msgspec.structs.replace(other, prepared=""), ALLOW_ALL), "the instances exist"
 
 
 def test_query_lends_its_token_where_it_fails_over(lending: StateHarness) -> None:
     def lends(service: str = "web", datacenter: str = "dc2", *, mesh: bool = False) -> bool:
-        asked = ServiceHealth(service, mesh, prepared="id-1")
-        return lending.machine.failing_over(asked, datacenter) is not None
+        request = ServiceHealth(service, mesh, prepared="id-1")
+        return lending.machine.failing_over(request, datacenter) is not None
 
-    assert not lends(), "it stays here"
+    assert not lends(), "the query has no failover"
     for query, near in (
         (PreparedQuery("web", "a", datacenters=("dc2",)), False),
         (PreparedQuery("web", "a", nearest_datacenters=1), True),
@@ -239,17 +239,17 @@ def test_unselected_instances_are_not_shown_with_the_lent_token(lending: StateHa
     )
     lending.done(Register("n2", "10.0.0.2", services=services, checks=checks))
 
-    def ids(asked: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
-        answer = lending.get(Health, asked, authorizer)
-        assert answer == Health(answer.entries), "the mark of a page would tell of others"
+    def ids(query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
+        answer = lending.get(Health, query, authorizer)
+        assert answer == Health(answer.entries), "a page cursor would reveal other instances"
         return [entry.service.service.id for entry in answer.entries]
 
     choice = PreparedQuery("web", "a", tags=("v2",), only_passing=True)
     lending.done(PutPreparedQuery("id-1", choice, create=False, secret_hash=OWNER))
-    for asked in ("id-1", "a", "A"):
-        assert ids(ServiceHealth("web", prepared=asked)) == ["new"]
-        assert ids(ServiceHealth("web", prepared=asked, after="")) == ["new"]
-        assert ids(ServiceHealth("web", prepared=asked, only_index=True)) == ["new"]
+    for name in ("id-1", "a", "A"):
+        assert ids(ServiceHealth("web", prepared=name)) == ["new"]
+        assert ids(ServiceHealth("web", prepared=name, after="")) == ["new"]
+        assert ids(ServiceHealth("web", prepared=name, only_index=True)) == ["new"]
     put(lending, "id-2", "${name.suffix}", "geo-", template=True, tags=("v2",))
     assert ids(ServiceHealth("web", prepared="geo-web"), ALLOW_ALL) == ["new", "old"]
     assert ids(ServiceHealth("web", prepared="id-2"), ALLOW_ALL) == ["web", "bad", "new", "old"], "a template has no id"
@@ -266,30 +266,30 @@ def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness)
         "node_meta": {"a": "b"},
         "service_meta": {"a": "b"},
     }
-    told = {"ignore_checks": ("c",), "ttl": "10s"}
-    outline = PreparedQuery("web", token=OUTLINE, **told)
-    put(lending, "id-2", "web", "b", near="n1", **secret, **told)
-    put(lending, "id-3", "${name.suffix}", "geo-", template=True, near="_agent", **secret, **told)
-    put(lending, "id-4", "consul", "servers", **secret, **told)
+    public = {"ignore_checks": ("c",), "ttl": "10s"}
+    outline = PreparedQuery("web", token=OUTLINE, **public)
+    put(lending, "id-2", "web", "b", near="n1", **secret, **public)
+    put(lending, "id-3", "${name.suffix}", "geo-", template=True, near="_agent", **secret, **public)
+    put(lending, "id-4", "consul", "servers", **secret, **public)
     put(lending, "id-5", "web", session="s1")
 
-    def asked(name: str, rules: str = "{}") -> PreparedQueryInfo:
+    def lookup(name: str, rules: str = "{}") -> PreparedQueryInfo:
         answer = lending.get(PreparedQueries, FindPreparedQuery(name), Authorizer([parse_rules(rules)]))
         return answer.queries[0]
 
-    assert asked("b") == PreparedQueryInfo("b", outline, 0, 0)
-    assert asked("id-2") == PreparedQueryInfo("id-2", outline, 0, 0)
-    assert asked("b", '{"node": {"n1": "read"}}').query.near == "n1"
+    assert lookup("b") == PreparedQueryInfo("b", outline, 0, 0)
+    assert lookup("id-2") == PreparedQueryInfo("id-2", outline, 0, 0)
+    assert lookup("b", '{"node": {"n1": "read"}}').query.near == "n1"
     template = msgspec.structs.replace(outline, near="_agent", template=True)
-    assert asked("geo-web") == PreparedQueryInfo("geo-web", template, 0, 0)
-    assert asked("servers").query.tags == ("x",), "agents alone know the servers, and choose among them"
-    put(lending, "id-6", "web", "far", datacenters=("dc2",), **secret, **told)
+    assert lookup("geo-web") == PreparedQueryInfo("geo-web", template, 0, 0)
+    assert lookup("servers").query.tags == ("x",), "the agent selects among the servers, so it needs the tags"
+    put(lending, "id-6", "web", "far", datacenters=("dc2",), **secret, **public)
     needed = {name: value for name, value in secret.items() if name != "session"}
-    assert asked("far").query == msgspec.structs.replace(outline, datacenters=("dc2",), **needed)
-    assert asked("servers").query.session == ""
-    assert asked("id-5").query.session == "s1", "one without a name is shown to whoever knows its id"
+    assert lookup("far").query == msgspec.structs.replace(outline, datacenters=("dc2",), **needed)
+    assert lookup("servers").query.session == ""
+    assert lookup("id-5").query.session == "s1", "an unnamed query is readable by its id"
     for name in ("b", "id-2"):
-        assert asked(name, '{"query": {"B": "read"}}').query.session == "s1"
+        assert lookup(name, '{"query": {"B": "read"}}').query.session == "s1"
 
 
 UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789abcdef"]
@@ -306,23 +306,23 @@ def test_id_is_generated_and_differs_from_all_names() -> None:
     for wrong in ("prod-web", "", UUIDS[15].upper(), UUIDS[4].replace("-", ""), "{" + UUIDS[4] + "}"):
         state.failed(PutPreparedQuery(wrong, PreparedQuery("evil", "new"), owner="t"))
     state.done(PutPreparedQuery(UUIDS[15], PreparedQuery("web", "new"), owner="t"))
-    assert found(state, "prod-db") == "web"
+    assert service_of(state, "prod-db") == "web"
 
 
 def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> None:
     state = StateHarness(limits=Limits(prepared_queries=16))
     state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
 
-    def made(number: int, owner: str) -> PutPreparedQuery:
+    def create(number: int, owner: str) -> PutPreparedQuery:
         return PutPreparedQuery(UUIDS[number], PreparedQuery("web", f"q{number}"), owner=owner)
 
     for number in range(4):
-        state.done(made(number, "greedy"))
-    assert "its share" in state.failed(made(4, "greedy"), "busy")
-    state.done(msgspec.structs.replace(made(3, "greedy"), create=False))
+        state.done(create(number, "greedy"))
+    assert "its share" in state.failed(create(4, "greedy"), "busy")
+    state.done(msgspec.structs.replace(create(3, "greedy"), create=False))
     state.done(DeletePreparedQuery(UUIDS[3]))
     for number in range(3, 15):
-        state.done(made(number, f"t{number // 4}" if number > 3 else "greedy"))
-    assert "for management" in state.failed(made(15, "modest"), "busy")
-    state.done(made(15, ""))
+        state.done(create(number, f"t{number // 4}" if number > 3 else "greedy"))
+    assert "for management" in state.failed(create(15, "modest"), "busy")
+    state.done(create(15, ""))
     assert state.machine.row_counts["prepared_query_owners"] == 15

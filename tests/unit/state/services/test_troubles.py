@@ -1,4 +1,4 @@
-"""Which nodes and services are not well: the same as their own views say, for however many, and nothing that is hidden."""
+"""The summary of unhealthy nodes and services agrees with their health queries, and omits hidden rows."""
 
 import random
 
@@ -22,53 +22,53 @@ def troubles(state: StateHarness, authorizer: Authorizer = ALLOW_ALL) -> Trouble
     return value.troubles
 
 
-def own_view(state: StateHarness, name: str) -> Trouble:
-    """What follows from the service's own view."""
+def expected_status(state: StateHarness, name: str) -> Trouble:
+    """Compute a service's status from its health query."""
     value = state.get(Health, ServiceHealth(name))
     of_instances = [
-        [one for one in entry.checks if one.check.service_id or one.check.status == "critical"]
+        [check for check in entry.checks if check.check.service_id or check.check.status == "critical"]
         for entry in value.entries
     ]
-    reasons = [one.check.notes for of in of_instances for one in of if "_maintenance" in one.check.id]
-    return trouble_of(name, [status_of(of) for of in of_instances], next(iter(reasons), ""))
+    reasons = [check.check.notes for checks in of_instances for check in checks if "_maintenance" in check.check.id]
+    return trouble_of(name, [status_of(checks) for checks in of_instances], next(iter(reasons), ""))
 
 
-def some_node(rng: random.Random, node: str) -> Register:
+def random_node(rng: random.Random, node: str) -> Register:
     services = tuple(ServiceDefinition(name.lower(), name) for name in "aBcd" if rng.random() < 0.5)
     owners = ["", *(one.id for one in services)]
-    checks = [CheckDefinition(f"c-{of}", "", rng.choice(STATUSES), of) for of in owners if rng.random() < 0.6]
-    for of in owners:
+    checks = [CheckDefinition(f"c-{owner}", "", rng.choice(STATUSES), owner) for owner in owners if rng.random() < 0.6]
+    for owner in owners:
         if rng.random() < 0.1:
-            id = f"_service_maintenance:{of}" if of else "_node_maintenance"
-            checks.append(CheckDefinition(id, "", "critical", of, notes=f"{node} {of}"))
+            id = f"_service_maintenance:{owner}" if owner else "_node_maintenance"
+            checks.append(CheckDefinition(id, "", "critical", owner, notes=f"{node} {owner}"))
     return Register(node, "10.0.0.1", services=services, checks=tuple(checks))
 
 
-def test_each_status_is_that_of_the_services_own_view() -> None:
+def test_summary_agrees_with_each_services_health() -> None:
     rng = seeded()
     for _ in range(60):
         state = StateHarness()
         for number in range(rng.randrange(5)):
-            state.done(some_node(rng, f"n{number}"))
-        told = {one.name: one for one in troubles(state).services}
+            state.done(random_node(rng, f"n{number}"))
+        reported = {one.name: one for one in troubles(state).services}
         for name in "aBcd":
-            expected = own_view(state, name)
-            found = told.get(name, Trouble(name, "passing", "", expected.instances, expected.instances))
-            assert found == expected
+            expected = expected_status(state, name)
+            actual = reported.get(name, Trouble(name, "passing", "", expected.instances, expected.instances))
+            assert actual == expected
         state.close()
 
 
-def test_each_of_very_many_is_reported() -> None:
+def test_summary_lists_hundreds_of_services() -> None:
     state = StateHarness()
     services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
     state.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
-    found = troubles(state)
-    assert found.nodes == (Trouble("n1", "critical"),)
-    assert {(one.status, one.serving, one.instances) for one in found.services} == {("critical", 0, 1)}
-    assert len(found.services) == 300
+    summary = troubles(state)
+    assert summary.nodes == (Trouble("n1", "critical"),)
+    assert {(one.status, one.serving, one.instances) for one in summary.services} == {("critical", 0, 1)}
+    assert len(summary.services) == 300
 
 
-def test_what_a_token_may_not_read_counts_nowhere() -> None:
+def test_hidden_rows_are_not_counted() -> None:
     state = StateHarness()
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
@@ -84,15 +84,15 @@ def test_what_a_token_may_not_read_counts_nowhere() -> None:
 def test_long_reason_is_truncated() -> None:
     state = StateHarness()
     checks = tuple(
-        CheckDefinition(id, "", "critical", of, notes="x" * 2 * LONGEST_REASON)
-        for id, of in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
+        CheckDefinition(id, "", "critical", owner, notes="x" * 2 * LONGEST_REASON)
+        for id, owner in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
     )
     state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
-    found = troubles(state)
-    assert {len(one.reason) for one in (*found.nodes, *found.services)} == {LONGEST_REASON}
+    summary = troubles(state)
+    assert {len(one.reason) for one in (*summary.nodes, *summary.services)} == {LONGEST_REASON}
 
 
-def test_its_index_moves_with_checks_and_instances() -> None:
+def test_summary_index_rises_with_checks_and_instances() -> None:
     state = StateHarness()
     web = (ServiceDefinition("web", "web"),)
     for command in (

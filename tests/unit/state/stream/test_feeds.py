@@ -134,7 +134,7 @@ def test_ring_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(log) == 2
 
 
-def test_terms_are_known_from_the_start_on() -> None:
+def test_terms_are_known_from_the_start_of_the_changelog() -> None:
     log = Changelog(5, 2)
     for index, term in ((8, 3), (12, 5), (8, 3)):  # a rollback applies entries again
         log.record_term(index, term)
@@ -155,7 +155,7 @@ def test_only_whole_lists_have_a_feed() -> None:
 
 def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
-        raise Refused("moved", "elsewhere")
+        raise Refused("moved", "another cluster owns this")
 
     monkeypatch.setattr(groups, "require_here", refuse)
     with pytest.raises(MovedError):
