@@ -5,7 +5,6 @@ if that file is out of date. "some" means that the response omits rows that the 
 """
 
 import asyncio
-import hashlib
 import json
 import logging
 import re
@@ -72,10 +71,12 @@ from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.gateway import Gateway
 from tests.unit.agent.support.proxy import accept_membership_changes
 from tests.unit.agent.support.socket_loop import SocketLoop
-from tests.unit.server.requests import test_api as native
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.acl_setup import ROOT, secured
+from tests.unit.server.builders import write
+from tests.unit.server.requests import examples
+from tests.unit.server.support import RequestHarness, code
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed
 
 PAGE = Path(__file__).with_suffix(".md")
 ROLE, POLICY, TOKEN, QUERY, SESSION, RULE = (f"{n}0000000-0000-0000-0000-00000000000{n}" for n in range(1, 7))
@@ -239,26 +240,30 @@ def _content() -> Iterator[c.Command]:
 
 
 def _tokens(secret_prefix: str = "") -> Iterator[c.Command]:
-    yield acl.AclStart("root", _hash(f"{secret_prefix}root"))
+    yield acl.AclStart("root", hashed(f"{secret_prefix}root"))
     yield acl.AclSetPolicy(POLICY, "keys", KEYS)
     yield acl.AclSetPolicy(POLICY.replace("2", "9"), "operate", OPERATE)
     yield acl.AclSetRole(ROLE, "team")
     yield acl.AclSetMethod("sso", "jwt", config='{"JWTValidationPubKeys": ["key"]}')
     yield acl.AclSetBindingRule(RULE, "sso", "role", "team")
-    yield acl.AclSetToken(TOKEN, _hash(f"{secret_prefix}any"))
+    yield acl.AclSetToken(TOKEN, hashed(f"{secret_prefix}any"))
     for name, token in TOKENS.items():
         if token is not None:
             yield acl.AclSetToken(
                 token.accessor,
-                _hash(secret_prefix + name),
+                hashed(secret_prefix + name),
                 management=token.management,
                 grants=token.grants,
                 roles=token.roles,
             )
 
 
-def _hash(secret: str) -> bytes:
-    return hashlib.sha256(secret.encode()).digest()
+def secret_of(name: str) -> str:
+    return name if TOKENS[name] is not None else ""
+
+
+def headers_of(name: str) -> dict[str, str]:
+    return {"X-Consul-Token": name} if secret_of(name) else {}
 
 
 def target(endpoint: Endpoint) -> str:
@@ -270,10 +275,6 @@ def target(endpoint: Endpoint) -> str:
     value = ARGUMENTS[max(known, key=len)] if known else "n1" if "/node" in head or "{node" in endpoint.path else "web"
     path = shape.replace("{}", quote(value, safe="/:"))
     return path + PARAMETERS.get((endpoint.method, endpoint.path), "")
-
-
-async def _ask(api: Served, endpoint: Endpoint, name: str) -> Got:
-    return await request(api, endpoint, "", name if TOKENS[name] is not None else "")
 
 
 async def request(api: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
@@ -291,9 +292,9 @@ async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
         access = endpoint.access
         if access.by != "agent":
             return ["-"] * len(TOKENS)
-        permissions = [_authorizer((await agents.get()).cluster.world, name) for name in TOKENS]
+        permissions = [(await agents.get()).cluster.world.authorizer(secret_of(name)) for name in TOKENS]
         return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in permissions]
-    answers = [await _ask(await agents.get(), endpoint, name) for name in TOKENS]
+    answers = [await request(await agents.get(), endpoint, "", secret_of(name)) for name in TOKENS]
     full = answers[0]
     assert full.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {full}"
     assert full.body not in (b"[]", b"{}", b"null"), (
@@ -342,8 +343,8 @@ def _native() -> Iterator[tuple[str, list[str]]]:
     state = StateHarness()
     for command in (c.RaiseFeatureLevel(state.term, levels.SUPPORTED), *_content(), *_tokens()):
         state.run(command)
-    authorizers = [_authorizer(state, name) for name in TOKENS]
-    for kind, item in sorted((native.COMMANDS | QUERIES).items(), key=lambda one: one[0].__name__):
+    authorizers = [state.authorizer(secret_of(name)) for name in TOKENS]
+    for kind, item in sorted((examples.COMMANDS | QUERIES).items(), key=lambda one: one[0].__name__):
         needed = state.machine.required(item)
         row = []
         for authorizer in authorizers:
@@ -360,23 +361,17 @@ def _is_filtered(state: StateHarness, query: Any, authorizer: Authorizer) -> boo
     return is_restricted(query, authorizer) or state.value(query, authorizer) != state.value(query)
 
 
-def _authorizer(state: StateHarness, name: str) -> Authorizer:
-    found = state.machine.authorizer(name if TOKENS[name] is not None else "")
-    assert found is not None
-    return found[1]
-
-
 def _other_requests() -> Iterator[tuple[str, list[str]]]:
     """Yield a row for each request to a leader that is neither a command nor a query."""
     with tempfile.TemporaryDirectory() as directory:
         server = RequestHarness(Path(directory) / "server", 3)
         try:
-            server.lead()
-            native.secured(lambda: server)
+            server.become_leader()
+            secured(lambda: server)
             for command in _tokens():
                 if not isinstance(command, acl.AclStart):
-                    server.ask(native.write(command), token=native.ROOT)
-            for kind, (body, _) in sorted(native.BODIES.items(), key=lambda one: one[0].__name__):
+                    server.send(write(command), token=ROOT)
+            for kind, (body, _) in sorted(examples.BODIES.items(), key=lambda one: one[0].__name__):
                 if kind not in (Write, Read, Subscribe, Login):
                     yield kind.__name__, [_allowed(server, body, name) for name in TOKENS]
         finally:
@@ -384,8 +379,8 @@ def _other_requests() -> Iterator[tuple[str, list[str]]]:
 
 
 def _allowed(server: RequestHarness, body: Body, name: str) -> str:
-    replies = server.told.to(server.ask(body, token=name if TOKENS[name] is not None else ""))
-    return "no" if any(native.code(reply) == "denied" for reply in replies) else "yes"
+    replies = server.replies.to(server.send(body, token=secret_of(name)))
+    return "no" if any(code(reply) == "denied" for reply in replies) else "yes"
 
 
 AGENT_REQUESTS: tuple[LocalBody | Body, ...] = (
@@ -411,7 +406,7 @@ async def _agent_rows(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[s
         for name in TOKENS:
             if isinstance(body, DeregisterService):  # A deregistered service has no owner to authorize against.
                 api = await agents.get()
-            headers = {"X-Consul-Token": name} if TOKENS[name] is not None else {}
+            headers = headers_of(name)
             answers.append(decode_reply((await api.ask("POST", "/v1/coordd/request", asked, headers)).body))
         bodies = [one.body for one in answers]
         yield type(body).__name__, [_agent_verdict(one, bodies[0]) for one in bodies]
@@ -438,20 +433,20 @@ _SERVICE = {"ID": TAKEN, "Name": "web"}
 _LOCAL = LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, RegisterService(c.ServiceDefinition(TAKEN, "web")))
 
 CLAIMS: tuple[tuple[str, Body], ...] = (
-    ("`AclEnrol` with a join token for a node that is down", native.write(acl.AclEnrol("new", bytes(32), "down"))),
+    ("`AclEnrol` with a join token for a node that is down", write(acl.AclEnrol("new", bytes(32), "down"))),
     (
         "`PutPreparedQuery` with a query's name as id",
-        native.write(PutPreparedQuery("lent", PreparedQuery("web", "new"))),
+        write(PutPreparedQuery("lent", PreparedQuery("web", "new"))),
     ),
     (
         "`PutPreparedQuery` for another service that keeps the token",
-        native.write(PutPreparedQuery(LENT, PreparedQuery("db", "lent", token="root"), create=False)),
+        write(PutPreparedQuery(LENT, PreparedQuery("db", "lent", token="root"), create=False)),
     ),
     ("`FindPreparedQuery`", Read(FindPreparedQuery("lent"))),
     ("`ServiceHealth` by a query with a token", Read(ServiceHealth("web", prepared="lent"))),
     ("`ReadTransaction` that gets a key", Read(ReadTransaction((_GET,)))),
-    ("`Transaction` that gets a key", native.write(c.Transaction((_GET, c.Step(change=c.KvPut("other/b", b"")))))),
-    ("`Register` under a service's id", native.write(_AS_DB)),
+    ("`Transaction` that gets a key", write(c.Transaction((_GET, c.Step(change=c.KvPut("other/b", b"")))))),
+    ("`Register` under a service's id", write(_AS_DB)),
 )
 """Native requests that read or take over the objects of `_foreign_objects`."""
 HTTP_CLAIMS: tuple[tuple[str, str, str, object], ...] = (
@@ -476,7 +471,7 @@ def _foreign_objects() -> Iterator[c.Command]:
     yield c.Register("n1", "", services=(c.ServiceDefinition(TAKEN, "db"),), skip_node_update=True)
     dead = c.CheckDefinition("serfHealth", "", "critical")
     yield c.Register("down", "10.0.0.9", checks=(dead,), external=True)
-    yield acl.AclSetToken("join", _hash("join"), method=JOIN)
+    yield acl.AclSetToken("join", hashed("join"), method=JOIN)
 
 
 def _claims() -> Iterator[tuple[str, list[str]]]:
@@ -489,24 +484,23 @@ def _claims() -> Iterator[tuple[str, list[str]]]:
             _prepare(server)
             joins = "join token" in label
             replies = {
-                name: server.answer(body, token="join" if joins else name if TOKENS[name] is not None else "")
-                for name in reversed(TOKENS)
+                name: server.request(body, token="join" if joins else secret_of(name)) for name in reversed(TOKENS)
             }
             yield label, [_native_verdict(replies[name], replies["management"]) for name in TOKENS]
 
 
 def _prepare(server: RequestHarness) -> None:
-    server.lead()
-    native.secured(lambda: server)
-    lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent", tags=()), secret_hash=_hash(native.ROOT))
+    server.become_leader()
+    secured(lambda: server)
+    lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent", tags=()), secret_hash=hashed(ROOT))
     for command in (*_tokens(), *_foreign_objects(), lent):
         if not isinstance(command, acl.AclStart):
-            server.ask(native.write(command), token=native.ROOT)
+            server.send(write(command), token=ROOT)
 
 
 def _native_verdict(reply: ReplyBody, full: ReplyBody) -> str:
     refused = isinstance(reply, Error) or (isinstance(reply, Written) and isinstance(reply.result, c.Failure))
-    if refused or native.code(reply) in ("denied", "conflict", "not-found"):
+    if refused or code(reply) in ("denied", "conflict", "not-found"):
         return "no"
     if isinstance(reply, ReadResult) and isinstance(full, ReadResult):
         return "yes" if reply.value == full.value else "some"
@@ -519,7 +513,7 @@ async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[
     """Yield a row for each of `HTTP_CLAIMS`, like `_claims`."""
     for label, method, path, body in HTTP_CLAIMS:
         api, responses = await agents.get(), {}
-        lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent"), secret_hash=_hash("root"))
+        lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent"), secret_hash=hashed("root"))
         for command in (*_foreign_objects(), lent):
             api.cluster.world.done(command)
         own = await api.ask(
@@ -527,7 +521,7 @@ async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[
         )
         assert own.status == 200
         for name in reversed(TOKENS):
-            headers = {"X-Consul-Token": name} if TOKENS[name] is not None else {}
+            headers = headers_of(name)
             responses[name] = await api.ask(method, path, body, headers)
         shown = path.replace(LENT, "{id}").replace("lent", "{id}")
         label = f"{label} at an agent" if path.endswith("request") else f"`{method} {shown}` {label}".rstrip()
@@ -575,7 +569,7 @@ async def page() -> str:
         (
             "etcd's API",
             etcd_api.NOTE,
-            [row async for row in etcd_api.rows(_tokens, {name: name if TOKENS[name] else "" for name in TOKENS})],
+            [row async for row in etcd_api.rows(_tokens, {name: secret_of(name) for name in TOKENS})],
         ),
         (
             "Commands and queries, from the native API and all other listeners",

@@ -67,4 +67,4 @@ def test_removed_tokens_release_their_bytes() -> None:
         cache.put("ключ", rules)
         msgspec.msgpack.encode(rules)
         cache.remove("ключ")
-    assert cache._bytes == 0
+    assert (cache._tokens.size, cache._tokens.max_size) == (0, cache._max_bytes)

@@ -81,7 +81,7 @@ KNOWN_BY_NAME = ("/v1/query/{id}/execute", "/v1/query/{id}/explain")
 @pytest.mark.parametrize("name", ["none", "operator", "service web", "keys other/"])
 async def test_hidden_object_looks_like_a_missing_object(api: Served, name: str) -> None:
     """Status, headers and body must be equal. `test_filtered_index.py` checks the index."""
-    headers = {"X-Consul-Token": name} if permission_matrix.TOKENS[name] is not None else {}
+    headers = permission_matrix.headers_of(name)
     compared = 0
     for endpoint in permission_matrix.ENDPOINTS:
         path = permission_matrix.target(endpoint)

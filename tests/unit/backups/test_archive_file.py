@@ -82,7 +82,7 @@ def test_archived_keys_lose_their_sessions() -> None:
 
     assert tables(others=False) == {"kv": ["a "]}
     assert tables(others=True) == {"kv": ["a alive", "b ends"], "sessions": ["alive 1", "ends 1"]}
-    assert {pack.key: pack.lasting for pack in list(archive.keys())} == {"a": True, "b": False, "c": True}
+    assert {key.key: key.lasting for key in list(archive.keys())} == {"a": True, "b": False, "c": True}
 
 
 def test_unreadable_rows_are_refused() -> None:

@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,17 @@ def put(value: bytes, time: int) -> tuple[int, bytes]:
 LOG = [put(b"1", 100), put(b"2", 200), (1, NOOP_ENTRY), put(b"3", 300), put(b"4", 300), put(b"5", 500)]
 
 
+def write_log(backup: Path, *batches: tuple[list[tuple[int, bytes]], int]) -> None:
+    """Write the log of a backup at index 1. Each batch has entries and the offset of the leader's clock."""
+    with closing(BackupLog(log_of(backup), Start(1, 1, "c1"))) as log:
+        for entries, offset in batches:
+            log.append(entries, offset)
+
+
+def with_clock_offsets(offsets: tuple[int, ...]) -> list[tuple[list[tuple[int, bytes]], int]]:
+    return [([put(b"%d" % index, index * 10 * SECOND)], offset) for index, offset in enumerate(offsets, start=2)]
+
+
 @pytest.fixture
 def machine() -> Iterator[Machine]:
     """Yield a state machine that has applied the first entry."""
@@ -56,10 +68,7 @@ def backup(machine: Machine, tmp_path: Path) -> Path:
     """Return a backup after the first entry, with the other entries in its log."""
     file = tmp_path / "a.snap"
     saved(machine, file)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    log.append(LOG[1:3], 0)
-    log.append(LOG[3:], 0)
-    log.close()
+    write_log(file, (LOG[1:3], 0), (LOG[3:], 0))
     return file
 
 
@@ -106,9 +115,7 @@ def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
     """A restore decides by the cluster's id whether to import the timeline, and reports the time."""
     file = tmp_path / "a.snap"
     archive = saved(machine, file, ahead=HOUR)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    log.append(LOG[1:], HOUR)
-    log.close()
+    write_log(file, (LOG[1:], HOUR))
     rebuilt = state_at(moment, file, archive, tmp_path, io.BytesIO())
     machine.apply(2, LOG[1:index])
     assert rebuilt.meta == saved(machine, tmp_path / "b.snap", ahead=HOUR).meta
@@ -118,10 +125,7 @@ def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
 def test_temporary_clock_error_does_not_affect_the_restore(machine: Machine, tmp_path: Path, ahead: int) -> None:
     file = tmp_path / "a.snap"
     archive = saved(machine, file)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    for number, lag in enumerate((0, ahead, ahead, 0, 0), start=2):
-        log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
-    log.close()
+    write_log(file, *with_clock_offsets((0, ahead, ahead, 0, 0)))
     for number in range(2, 6):
         (directory := tmp_path / str(number)).mkdir()
         assert value_at(Moment(time=number * 10 * SECOND), file, directory) == (number, b"%d" % number)
@@ -144,10 +148,7 @@ def test_time_skipped_by_a_clock_jump_is_refused(
 ) -> None:
     file = tmp_path / "a.snap"
     saved(machine, file)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    for number, lag in enumerate(lags, start=2):
-        log.append([put(b"%d" % number, number * 10 * SECOND)], lag)
-    log.close()
+    write_log(file, *with_clock_offsets(lags))
     for number, time in enumerate(unknown):
         (directory := tmp_path / str(number)).mkdir()
         with pytest.raises(InvalidError, match=r"clock jumped after index .* give an index"):
@@ -174,10 +175,7 @@ def test_backup_dated_by_a_fast_clock_is_chosen_by_its_index(machine: Machine, t
 def test_leaderless_period_is_not_a_clock_jump(machine: Machine, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     saved(machine, file)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    log.append([put(b"2", 10 * SECOND)], 0)
-    log.append([(2, put(b"3", 11 * SECOND)[1])], HOUR)
-    log.close()
+    write_log(file, ([put(b"2", 10 * SECOND)], 0), ([(2, put(b"3", 11 * SECOND)[1])], HOUR))
     assert value_at(Moment(time=HOUR // 2), file, tmp_path) == (2, b"2")
 
 
@@ -199,9 +197,7 @@ def test_damaged_log_is_refused(backup: Path, tmp_path: Path) -> None:
 def test_index_after_a_backup_that_a_fast_clock_dated_has_its_own_time(machine: Machine, tmp_path: Path) -> None:
     file = tmp_path / "a.snap"
     archive = saved(machine, file, ahead=HOUR)
-    log = BackupLog(log_of(file), Start(1, 1, "c1"))
-    log.append([put(b"2", 10 * SECOND)], 0)
-    log.close()
+    write_log(file, ([put(b"2", 10 * SECOND)], 0))
     assert state_at(Moment(index=2), file, archive, tmp_path, io.BytesIO()).meta.time == 10 * SECOND
 
 

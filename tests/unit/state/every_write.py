@@ -7,22 +7,17 @@ from typing import TypeAlias
 import msgspec
 
 from coordd.messages import acl as a
-from coordd.messages import acl_query as aq
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import levels
 from coordd.messages import query as q
-from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.event import FireEvent, ListEvents
-from coordd.messages.groups import ListGroups
-from coordd.messages.lock import GetLockGraph, ListSessionLocks
-from coordd.messages.mirror import CopiedTo, ListAside, ListCopies, ReadCopy
-from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQuery, PutPreparedQuery
+from coordd.messages.lock import ListSessionLocks
+from coordd.messages.mirror import CopiedTo, ListAside, ReadCopy
+from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
 from coordd.messages.timeline import ListTimeline
-from coordd.messages.two_phase import ListIntents
-from coordd.messages.usage import GetUsage
 from coordd.types import Term
 from tests.unit.state import recording
 from tests.unit.state.example_queries import with_examples
@@ -143,7 +138,6 @@ _VARIANTS: list[q.Query] = [
     q.KvList("moved/"),
     k.KvRead(k.ReadRange("h/", "h0")),
     k.ListKvEvents("h/", "h0"),
-    k.GetHistory(),
     q.ListNodes(),
     q.ListNodes(NODE_ID),
     q.ListNodes(address="10.1.0.1"),
@@ -172,15 +166,7 @@ _VARIANTS: list[q.Query] = [
     q.ListLocks(prefix="a"),
     *(q.ListLocks(name, past=True, keys=True) for name in ("a", "l", "k", "a5", "b5", "c5", "d5", "e6", "f6", "g6")),
     *(ListSessionLocks(session) for session in ("s3", "s4", "l0", "l1", "l2", "l3", "l4")),
-    GetLockGraph(),
-    q.ListPolicies(),
-    q.ListTokens(),
     q.ResolveToken(with_names=True),
-    aq.OwnToken(),
-    aq.ListRoles(),
-    aq.ExplainTokens(),
-    aq.ListAuthMethods(),
-    aq.ListBindingRules(),
     *(
         q.ReadTransaction((c.Step(look=look),))
         for look in (
@@ -190,17 +176,11 @@ _VARIANTS: list[q.Query] = [
             c.Look("check", "n1", "alive"),
         )
     ),
-    ListPreparedQueries(),
     FindPreparedQuery("all"),
     ListEvents(),
     ListEvents("deploy"),
-    GetAutopilot(),
-    GetUsage(),
     ReadCopy("ten/", CopiedTo()),
-    ListCopies(),
     ListAside("copied/"),
-    ListGroups(),
-    ListIntents(),
     q.ReadPart((c.Step(look=c.Look("key", "own/1", optional=True)),)),
     ListTimeline(limit=5),
     ListTimeline(service="web", limit=5),

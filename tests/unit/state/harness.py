@@ -1,6 +1,8 @@
 """The test harness of the state machine, and helpers that the state tests share."""
 
+import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -31,6 +33,9 @@ from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Configuration, Member, ServerId
 
 SECOND = 1_000_000_000
+CONFIGURATION = Configuration(
+    "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
+)
 T = TypeVar("T")
 
 
@@ -54,12 +59,14 @@ class StateHarness:
 
     opened: ClassVar[WeakSet["StateHarness"]] = WeakSet()
 
-    def __init__(self, path: str = ":memory:", limits: Limits | None = None) -> None:
+    def __init__(self, path: str = ":memory:", limits: Limits | None = None, level: int = levels.FIRST) -> None:
         self.opened.add(self)
         self.machine = Machine.open(path, limits=limits)
         self.time = SECOND
         self.term = 1
         self.log: list[tuple[int, bytes]] = []
+        if level != levels.FIRST:
+            self.raise_level(level)
 
     @property
     def index(self) -> int:
@@ -116,9 +123,7 @@ class StateHarness:
 
     def get(self, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
         """Run a query, and assert that its result has the type `kind`."""
-        value = self.value(query, authorizer)
-        assert isinstance(value, kind), value
-        return value
+        return result_of(self.machine, kind, query, authorizer)
 
     def authorizer(self, secret: str) -> Authorizer:
         """Return the authorizer of a token, which must exist."""
@@ -155,6 +160,18 @@ class StateHarness:
         self.machine.close()
 
 
+def result_of(machine: Machine, kind: type[T], query: Query, authorizer: Authorizer = ALLOW_ALL) -> T:
+    value = machine.query(query, authorizer).value
+    assert isinstance(value, kind), value
+    return value
+
+
+def execute_sql(path: Path, sql: str) -> None:
+    """Change a database file on a separate connection."""
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute(sql)
+
+
 def rows(machine: Machine) -> dict[str, list[tuple[Any, ...]]]:
     """Return the rows of all tables except `digests`, bypassing the caches."""
     connection = machine._connection
@@ -173,11 +190,6 @@ def covers(watched: Topic, changed: Topic) -> bool:
     if watched[0] == KV_PREFIX:
         return changed[0] == KV and changed[1].startswith(watched[1])
     return watched == changed
-
-
-CONFIGURATION = Configuration(
-    "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
-)
 
 
 def checksums(directory: Path) -> dict[str, str]:

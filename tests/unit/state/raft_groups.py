@@ -4,16 +4,8 @@ from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.entry import encode_configuration
-from coordd.messages.groups import (
-    AddGroup,
-    BelongTo,
-    EndMove,
-    MoveKeys,
-)
-from coordd.messages.mirror import (
-    FollowKeys,
-    UnfollowKeys,
-)
+from coordd.messages.groups import AddGroup, BelongTo, EndMove, MoveKeys
+from coordd.messages.mirror import FollowKeys, UnfollowKeys
 from coordd.messages.query import Transacted
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
@@ -33,7 +25,7 @@ def member(number: int, *, voter: bool = True) -> Member:
 def cluster(name: str, *members: Member, limits: Limits | None = None) -> StateHarness:
     state = StateHarness(limits=limits)
     state.machine.apply(1, [(1, encode_configuration(Configuration(f"id-of-{name}", name, members)))])
-    state.done(c.RaiseFeatureLevel(1, 8))
+    state.raise_level(8)
     return state
 
 
@@ -79,7 +71,7 @@ def clusters(level: int = 12) -> tuple[StateHarness, StateHarness]:
     group.done(BelongTo("main", "id-of-main", (ServerElsewhere("10.0.0.1:8311", "1" * 40),), "metrics", SECRET))
     for state in (root, group):
         state.done(k.SetHistory())
-        state.done(c.RaiseFeatureLevel(1, level))
+        state.raise_level(level)
     move(root, group, "main", "metrics")
     return root, group
 

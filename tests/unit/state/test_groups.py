@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
 from coordd.errors import ConflictError, MovedError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
@@ -40,7 +39,7 @@ from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
 from tests.unit.state.datacenters.mirroring import info, pairs, part, pull
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 from tests.unit.state.raft_groups import ADD, GROUPS_SERVER, SECRET, P, cluster, code, member, move, told
 
 
@@ -122,7 +121,7 @@ def test_invalid_group_commands_fail(main: StateHarness, command: c.Command, exp
 
 
 def test_no_datacenter_joins_under_the_name_of_a_group(main: StateHarness) -> None:
-    main.done(c.RaiseFeatureLevel(main.term, 9))
+    main.raise_level(9)
     join = JoinDatacenter("metrics", "id-of-metrics", (GROUPS_SERVER,), "main")
     assert "runs on the servers" in main.failed(join, "conflict")
     ((needed,),) = (main.machine.required(RenewDatacenter("metrics", "another", (GROUPS_SERVER,))),)
@@ -183,7 +182,7 @@ def test_group_secret_only_authorizes_moving_keys(main: StateHarness) -> None:
     for item in (KvGet(f"{P}a"), c.KvPut(f"{P}a", b""), ListAside(P), GetUsage(), c.Deregister("n1")):
         assert not may(item)
     # A forged claim would delete keys that are not copied yet.
-    writer = Authorizer([parse_rules('{"key_prefix": {"": "write"}}')])
+    writer = with_rules('{"key_prefix": {"": "write"}}')
     assert not all(one.granted(writer) for one in main.machine.required(claim))
     assert main.machine.authorizer("a guess") is None
     main.done(RemoveGroup("metrics"))

@@ -31,8 +31,7 @@ def varied(value: Any, number: int) -> Iterator[Any]:
                 yield (*value[:position], part, *value[position + 1 :])
 
 
-def test_large_numbers_do_not_crash_the_state_machine() -> None:
-    state = StateHarness()
+def test_large_numbers_do_not_crash_the_state_machine(state: StateHarness) -> None:
     tried = 0
     for command in STORY:
         for number in LARGE if not isinstance(command, NOT_VARIED) else ():

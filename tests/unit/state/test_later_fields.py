@@ -7,15 +7,7 @@ import pytest
 
 from coordd.errors import InvariantError
 from coordd.messages import levels
-from coordd.messages.command import (
-    LaterFields,
-    Register,
-    ServiceDefinition,
-    Step,
-    Transaction,
-    command_decoder,
-    encode,
-)
+from coordd.messages.command import LaterFields, Register, ServiceDefinition, Step, Transaction, command_decoder, encode
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.versioned_fields import fields_level, since, without_dispensable
 from tests.unit.state import recording

@@ -5,7 +5,6 @@ from coordd.messages.command import (
     CheckDefinition,
     CreateSession,
     DestroySession,
-    RaiseFeatureLevel,
     Register,
     RegisterClient,
     ServiceDefinition,
@@ -20,7 +19,7 @@ from tests.unit.state.harness import StateHarness
 def test_sessions_owners_and_clients_are_listed(state: StateHarness) -> None:
     machine = state.machine
     assert (machine.session_ids(), machine.clients_alive(), machine.session_owners()) == ([], [], {})
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.node()
     state.session("s1", owner="a1")
     state.session("s2", node="n1")
@@ -34,7 +33,7 @@ def test_sessions_owners_and_clients_are_listed(state: StateHarness) -> None:
 
 
 def test_session_without_a_node_is_destroyed_with_its_owners_permission(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.node()
     state.session("s1", owner="a1")
     state.session("s2", node="n1")

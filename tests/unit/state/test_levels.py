@@ -23,7 +23,7 @@ def test_every_kind_of_command_has_a_level_that_this_version_supports() -> None:
 def test_feature_level_is_raised_and_never_lowered(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "SUPPORTED", NEXT)
     before = state.machine.digest
-    state.done(RaiseFeatureLevel(state.term, NEXT))
+    state.raise_level(NEXT)
     assert state.machine.feature_level == NEXT
     assert state.machine.digest != before
     for level in (NEXT, NEXT - 1, 0, -1):
@@ -56,8 +56,7 @@ def test_rule_95_a_state_of_a_level_that_is_not_known_is_not_opened(
     path = str(tmp_path / "state.db")
     with monkeypatch.context() as later:
         later.setattr(levels, "SUPPORTED", NEXT)
-        state = StateHarness(path)
-        state.done(RaiseFeatureLevel(1, NEXT))
+        state = StateHarness(path, level=NEXT)
         state.close()
     content = Path(path).read_bytes()
     for refuse in (examine, Machine.open):

@@ -13,17 +13,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import CoorddError, DamagedError, DiskFullError, InvariantError, StorageError, UnsupportedError
-from coordd.messages.command import (
-    DestroySession,
-    Done,
-    Failure,
-    KvPut,
-    LockAcquire,
-    RaiseFeatureLevel,
-    RegisterClient,
-    Step,
-    Transaction,
-)
+from coordd.messages.command import DestroySession, Done, Failure, KvPut, LockAcquire, RegisterClient, Step, Transaction
 from coordd.messages.entry import NOOP_ENTRY, encode_configuration
 from coordd.messages.lock import AcquireLocks, WantedLock
 from coordd.messages.query import KvGet, KvList, KvPairs, ListLocks, Locks
@@ -35,7 +25,7 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
 from coordd.types import Configuration
-from tests.unit.state.harness import CONFIGURATION, SECOND, StateHarness, checksums, entry, rows
+from tests.unit.state.harness import CONFIGURATION, SECOND, StateHarness, checksums, entry, execute_sql, result_of, rows
 
 
 def filled(path: str) -> StateHarness:
@@ -109,15 +99,12 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
         machine.apply(applied + 1, [(1, entry(Transaction((Step(change=KvPut("bug", b"")),))))])
     assert (rows(machine), machine.digest, machine.applied) == (before, digest, applied)
     assert machine.verify()
-    value = machine.query(KvGet("k1"), ALLOW_ALL).value
-    assert isinstance(value, KvPairs)
+    value = result_of(machine, KvPairs, KvGet("k1"))
     assert value.pairs[0].value != b"lost"
     machine.apply(applied + 1, batch[:1])
     assert machine.verify()
-    value = machine.query(KvGet("k1"), ALLOW_ALL).value
-    assert isinstance(value, KvPairs)
+    value = result_of(machine, KvPairs, KvGet("k1"))
     assert value.pairs[0].value == b"lost", "the rollback must also forget the sequence number"
-    state.close()
 
 
 def test_command_that_hits_an_internal_error_is_rolled_back_alone(
@@ -156,7 +143,7 @@ def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
     def breaks(table: Rows, command: KvPut) -> object:
         raise RecursionError
 
-    state.done(RaiseFeatureLevel(state.term, 5))
+    state.raise_level(5)
     for name in "ab":
         state.session(name, lock_delay_ms=1_000)
     assert state.grant(LockAcquire("l", "a")).token
@@ -173,8 +160,7 @@ def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
         for entries in cuts:
             applied = machine.apply(machine.applied + 1, entries)
         assert isinstance(applied[-1].result, Failure)
-        value = machine.query(ListLocks("l"), ALLOW_ALL).value
-        assert isinstance(value, Locks)
+        value = result_of(machine, Locks, ListLocks("l"))
         assert [(lock.holder, lock.token) for lock in value.locks] == [("b", machine.applied)]
         digests.add(machine.digest)
         machine.close()
@@ -211,16 +197,16 @@ def _empty(path: Path) -> None:
 
 
 def _received(path: Path) -> None:
-    _change(path, "PRAGMA journal_mode = DELETE")
+    execute_sql(path, "PRAGMA journal_mode = DELETE")
 
 
 def _of_an_older_version(path: Path) -> None:
-    _change(path, "DROP TABLE settings")
-    _change(path, "DELETE FROM digests WHERE name = 'settings'")
+    execute_sql(path, "DROP TABLE settings")
+    execute_sql(path, "DELETE FROM digests WHERE name = 'settings'")
 
 
 def _without_an_index(path: Path) -> None:
-    _change(path, "DROP INDEX kv_of_bytes")
+    execute_sql(path, "DROP INDEX kv_of_bytes")
 
 
 @pytest.mark.parametrize(
@@ -261,7 +247,7 @@ def test_inspecting_a_missing_state_creates_nothing(tmp_path: Path) -> None:
 
 def test_crash_during_file_creation_leaves_an_empty_state(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
-    _change(path, "PRAGMA journal_mode = WAL")
+    execute_sql(path, "PRAGMA journal_mode = WAL")
     assert path.stat().st_size > 0
     machine = Machine.open(str(path))
     assert machine.applied == 0
@@ -274,7 +260,7 @@ def test_open_creates_no_rollback_journal(tmp_path: Path, received: bool) -> Non
     path = tmp_path / "state.db".rjust(os.pathconf(tmp_path, "PC_NAME_MAX") - len("-wal"), "x")
     if received:
         filled(str(tmp_path / "sent.db")).close()
-        _change(tmp_path / "sent.db", "PRAGMA journal_mode = DELETE")
+        execute_sql(tmp_path / "sent.db", "PRAGMA journal_mode = DELETE")
         (tmp_path / "sent.db").rename(path)
     machine = Machine.open(str(path), examined=True)
     assert bool(machine.applied) == received
@@ -287,7 +273,7 @@ def test_hot_rollback_journal_is_rolled_back(tmp_path: Path) -> None:
     path, copy = tmp_path / "state.db", tmp_path / "copy.db"
     state = filled(str(path))
     state.close()
-    _change(path, "PRAGMA journal_mode = DELETE")
+    execute_sql(path, "PRAGMA journal_mode = DELETE")
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA cache_size = 1")  # This forces writes to the file before the commit.
         connection.execute("BEGIN")
@@ -314,7 +300,6 @@ def test_the_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) 
     assert shell("SELECT name, holder, mode FROM locks") == "l|s1|exclusive"
     state.done(KvPut("seen", b"at once"))
     assert shell("SELECT value FROM kv WHERE key = 'seen'") == "at once"
-    state.close()
 
 
 def scribbled(path: Path) -> None:
@@ -322,26 +307,19 @@ def scribbled(path: Path) -> None:
 
 
 def without_rows(path: Path) -> None:
-    _change(path, "DROP TABLE kv")
+    execute_sql(path, "DROP TABLE kv")
 
 
 def without_digests(path: Path) -> None:
-    _change(path, "DELETE FROM digests")
+    execute_sql(path, "DELETE FROM digests")
 
 
 def with_odd_digests(path: Path) -> None:
-    _change(path, "UPDATE digests SET digest = 'odd'")
+    execute_sql(path, "UPDATE digests SET digest = 'odd'")
 
 
 def of_another_version(path: Path) -> None:
-    _change(path, "PRAGMA user_version = 99")
-
-
-def _change(path: Path, sql: str) -> None:
-    connection = sqlite3.connect(path)
-    connection.execute(sql)
-    connection.commit()
-    connection.close()
+    execute_sql(path, "PRAGMA user_version = 99")
 
 
 @pytest.mark.parametrize(
@@ -368,7 +346,7 @@ def test_unusable_file_is_refused_unchanged(
 
 def test_foreign_database_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
-    _change(path, "CREATE TABLE theirs (x)")
+    execute_sql(path, "CREATE TABLE theirs (x)")
     before = checksums(tmp_path)
     with pytest.raises(DamagedError, match="no replicated state"):
         Machine.open(str(path))
@@ -410,7 +388,6 @@ def test_read_only_file_is_a_storage_error(tmp_path: Path) -> None:
         state.machine.apply(applied + 1, [(1, entry(KvPut("k", b"")))])
     assert not isinstance(raised.value, DiskFullError)
     assert state.machine.applied == applied
-    state.close()
 
 
 def test_failed_checkpoint_is_a_storage_error(tmp_path: Path) -> None:
@@ -420,7 +397,6 @@ def test_failed_checkpoint_is_a_storage_error(tmp_path: Path) -> None:
         state.machine.checkpoint()
     state.machine._connection.execute("ROLLBACK")
     assert state.machine.checkpoint()
-    state.close()
 
 
 def test_corrupted_value_is_never_returned(tmp_path: Path) -> None:
@@ -453,7 +429,7 @@ def test_corrupted_value_is_never_returned(tmp_path: Path) -> None:
 def test_corrupted_checksum_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     filled(str(path)).machine.close()
-    _change(path, "UPDATE kv SET checksum = checksum + 1")
+    execute_sql(path, "UPDATE kv SET checksum = checksum + 1")
     with pytest.raises(DamagedError):
         Machine.open(str(path))
 
@@ -529,6 +505,6 @@ def test_a_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path
 def test_missing_level_1_table_is_damage(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     Machine.open(str(path)).close()
-    _change(path, "DROP TABLE kv")
+    execute_sql(path, "DROP TABLE kv")
     with pytest.raises(DamagedError):
         Machine.open(str(path))

@@ -35,14 +35,10 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd.state import pages, topics, views
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
-SOME = Authorizer(
-    [
-        parse_rules(
-            '{"key_prefix": {"a/": "read"}, "node": {"n1": "read"}, "service_prefix": {"": "read"}, "lock": {"a1": "read"}}'
-        )
-    ]
+SOME = with_rules(
+    '{"key_prefix": {"a/": "read"}, "node": {"n1": "read"}, "service_prefix": {"": "read"}, "lock": {"a1": "read"}}'
 )
 
 
@@ -136,7 +132,7 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness)
 def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
     """Neither the cursors nor the page sizes depend on hidden keys."""
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
-    authorizer = Authorizer([parse_rules(rules)])
+    authorizer = with_rules(rules)
 
     def answers() -> list[QueryResult]:
         results = []
@@ -227,8 +223,8 @@ def test_range_skipping_equals_per_key_authorization(state: StateHarness) -> Non
 def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:
     """Users of etcd's API have range rules, which apply to every API."""
     ranges = {"b\0c": "read", "d": "write", "e\0": "write-only"}
-    seen = Authorizer([parse_rules(json.dumps({"key_range": ranges}))])
-    from_first = Authorizer([parse_rules(json.dumps({"key_range": {"\0b": "read"}}))])
+    seen = with_rules(json.dumps({"key_range": ranges}))
+    from_first = with_rules(json.dumps({"key_range": {"\0b": "read"}}))
     for key in ("a", "b", "b/1", "c", "d", "d1", "e"):
         state.done(KvPut(key, b""))
     listed = state.get(Keys, KvList("", keys_only=True), seen)

@@ -1,7 +1,7 @@
 """The commands that a leader proposes before a large command, to keep each one short."""
 
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken
-from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RaiseFeatureLevel, RegisterClient
+from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RegisterClient
 from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness
 
@@ -15,7 +15,7 @@ def test_keys_are_deleted_in_batches_from_level_4() -> None:
     for key in range(12):
         state.done(KvPut(f"k/{key}", b""))
     assert preceding(state, KvDeleteTree("k/")) == []
-    state.done(RaiseFeatureLevel(1, 4))
+    state.raise_level(4)
     part = KvDeleteTree("k/", in_parts=True)
     assert preceding(state, KvDeleteTree("k/")) == [part, part]
     assert preceding(state, part) == []
@@ -26,8 +26,7 @@ def test_keys_are_deleted_in_batches_from_level_4() -> None:
 
 
 def test_tokens_of_an_auth_method_are_expired_in_batches_first() -> None:
-    state = StateHarness(limits=Limits(portion=2))
-    state.done(RaiseFeatureLevel(1, 4))
+    state = StateHarness(limits=Limits(portion=2), level=4)
     state.done(AclBootstrap("root", b"\1" * 32))
     state.done(AclSetMethod("m", "jwt"))
     created = [(f"t{n}", state.done(AclSetToken(f"t{n}", bytes([n + 2]) * 32, method="m")).index) for n in range(3)]

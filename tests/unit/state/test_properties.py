@@ -13,17 +13,11 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import levels
-from coordd.messages.command import (
-    Command,
-    Failure,
-    RaiseFeatureLevel,
-    RegisterClient,
-)
+from coordd.messages.command import Command, Failure, RaiseFeatureLevel, RegisterClient
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.machine import Machine
-from tests.unit.state.harness import SECOND, entry, rows
+from tests.unit.state.harness import SECOND, entry, result_of, rows
 from tests.unit.state.model import Model, plain
 from tests.unit.state.random_logs import (
     HEADERS,
@@ -44,7 +38,14 @@ from tests.unit.state.random_logs import (
     sizes=st.lists(st.integers(1, 12), min_size=1, max_size=5),
 )
 def test_batching_of_the_log_does_not_matter(steps: list[Any], sizes: list[int]) -> None:
-    log = make_log(steps)
+    compare_batchings(make_log(steps), sizes)
+
+
+def test_batching_of_a_long_log_does_not_matter() -> None:
+    compare_batchings(make_log(random_steps(seeded(), 3_000, random_command)), [256, 7, 64])
+
+
+def compare_batchings(log: list[tuple[int, bytes]], sizes: list[int]) -> None:
     single, one_by_one = applied_in(log, [1])
     other, in_batches = applied_in(log, sizes)
     assert in_batches == one_by_one
@@ -80,14 +81,12 @@ def compare_with_model(steps: Sequence[tuple[Command, tuple[int, int, int, int]]
         (applied,) = machine.apply(machine.applied + 1, [(term, data)])
         expected = model.apply(applied.index, time, command, client, number, max(0, number - below))
         assert plain(applied.result) == expected
-        pairs = machine.query(KvList(""), ALLOW_ALL).value
-        assert isinstance(pairs, KvPairs)
+        pairs = result_of(machine, KvPairs, KvList(""))
         assert {
             pair.key: (pair.value, pair.flags, pair.modify_index, pair.lock_index, pair.version, pair.session)
             for pair in pairs.pairs
         } == {key: pair.shown() for key, pair in model.pairs.items()}
-        locks = machine.query(ListLocks(), ALLOW_ALL).value
-        assert isinstance(locks, Locks)
+        locks = result_of(machine, Locks, ListLocks())
         shown = {lock.name: (lock.holder, lock.token, [w.session for w in lock.waiters]) for lock in locks.locks}
         assert shown == model.shown_locks()
     assert machine.verify()
@@ -162,18 +161,6 @@ def test_no_command_makes_apply_fail(commands: list[tuple[Command, int, int, int
         machine.required(command)
     assert machine.verify()
     machine.close()
-
-
-def test_batching_of_a_long_log_does_not_matter() -> None:
-    log = make_log(random_steps(seeded(), 3_000, random_command))
-    single, results = applied_in(log, [1])
-    other, in_batches = applied_in(log, [256, 7, 64])
-    assert in_batches == results
-    assert rows(single) == rows(other)
-    assert single.digest == other.digest
-    assert single.verify()
-    single.close()
-    other.close()
 
 
 DIGEST_PROGRAM = """

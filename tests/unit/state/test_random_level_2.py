@@ -10,8 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
+from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
 from coordd.messages import acl as a
 from coordd.messages import acl_query as aq
@@ -32,10 +31,10 @@ from coordd.messages.prepared_query import (
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
-from tests.unit.state.harness import SECOND, covers, entry, rows
+from tests.unit.state.harness import SECOND, covers, entry, rows, with_rules
 from tests.unit.state.random_logs import seeded
 
-SOME = Authorizer([parse_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')])
+SOME = with_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')
 LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
 STEPS = 1_500
 
@@ -281,13 +280,9 @@ def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
     machine.close()
 
 
-LIMITED = Authorizer(
-    [
-        parse_rules(
-            '{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service": {"a": "read"}, "session": {"a": "read"},'
-            ' "lock": {"a": "read"}, "event": {"a": "read"}, "query": {"a": "read"}}'
-        )
-    ]
+LIMITED = with_rules(
+    '{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service": {"a": "read"}, "session": {"a": "read"},'
+    ' "lock": {"a": "read"}, "event": {"a": "read"}, "query": {"a": "read"}}'
 )
 
 

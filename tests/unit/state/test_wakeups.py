@@ -4,8 +4,7 @@ from typing import get_args
 
 from msgspec.structs import replace
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
+from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import CompactedError, RequestError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
@@ -28,7 +27,7 @@ from tests.unit.state.every_write import (
     field_changes,
 )
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 
 def content(query: q.Query, value: object) -> object:
@@ -116,10 +115,9 @@ def test_every_change_of_a_result_raises_the_index_and_wakes_the_subscription() 
     assert changed == set(WATCHED_QUERIES), "no write changes these results, so they test nothing"
 
 
-def test_service_list_of_a_restricted_token_changes_with_readable_instances_only() -> None:
+def test_service_list_of_a_restricted_token_changes_with_readable_instances_only(state: StateHarness) -> None:
     """Servers derive the index of a restricted result from its content."""
-    state = StateHarness()
-    authorizer = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
+    authorizer = with_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')
 
     def after(node: str, service: str, env: str, rack: str = "1") -> q.QueryResult:
         instance = c.ServiceDefinition(service, service, meta={"env": env})

@@ -61,6 +61,17 @@ def reopen(store: LogStore, directory: Path) -> LogStore:
     return LogStore.open(directory, NAME)
 
 
+def run_upkeep(log: LogStore | JournaledLog) -> None:
+    while log.upkeep_due:
+        log.upkeep()
+
+
+def limit_growth(connection: sqlite3.Connection, pages: int = 0) -> None:
+    """Make the database full once it has grown by this many pages."""
+    (used,) = connection.execute("PRAGMA page_count").fetchone()
+    connection.execute(f"PRAGMA max_page_count = {used + pages}")
+
+
 def mark_of(directory: Path) -> Mark:
     mark = read_mark(directory / "high_water")
     assert mark is not None

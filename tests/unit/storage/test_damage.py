@@ -21,6 +21,7 @@ from coordd.storage.high_water import HighWater, Mark, read_mark
 from coordd.storage.log_store import LogStore
 from coordd.storage.wal import WalHeader, read_header
 from coordd.types import Base, HardState, LogSlice, LogWrite, ServerId
+from tests.unit.state.harness import execute_sql
 from tests.unit.storage.support import (
     CANDIDATE,
     NAME,
@@ -387,9 +388,7 @@ def test_files_are_synced_before_they_are_read(crashed: Path, monkeypatch: pytes
     ],
 )
 def test_a_changed_row_is_refused(stopped: Path, change: str) -> None:
-    with closing(sqlite3.connect(stopped / "raft.db")) as connection:
-        connection.execute(change)
-        connection.commit()
+    execute_sql(stopped / "raft.db", change)
     assert_refused(
         stopped,
         "raft.db is damaged.*entry 7 is missing"

@@ -19,7 +19,18 @@ from coordd.storage.log_store import LogStore
 from coordd.storage.reserve import Reserve
 from coordd.types import Base, HardState
 from tests.support.small_disk import fill, free, small_disk
-from tests.unit.storage.support import CANDIDATE, NAME, append, contents, copy_of, entry, filled, reopen
+from tests.unit.storage.support import (
+    CANDIDATE,
+    NAME,
+    append,
+    contents,
+    copy_of,
+    entry,
+    filled,
+    limit_growth,
+    reopen,
+    run_upkeep,
+)
 
 
 @pytest.fixture
@@ -32,8 +43,7 @@ def small(tmp_path: Path) -> Iterator[Path]:
 def test_a_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 10)
     mark = read_mark(tmp_path / "data" / "high_water")
-    pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
-    store._connection.execute(f"PRAGMA max_page_count = {pages}")
+    limit_growth(store._connection)
     write = append(11, 4, ["big"] * 100, term=2, vote=CANDIDATE, size=4000)
     with pytest.raises(DiskFullError):
         store.write([write])
@@ -94,8 +104,7 @@ def test_log_that_filled_its_disk_frees_the_space_when_compacted(tmp_path: Path)
         reserve.give_up()
         last = store.last
         store.set_base(Base(last - 10))
-        while store.upkeep_due:
-            store.upkeep()
+        run_upkeep(store)
         reserve.renew(3.0)
         assert reserve.whole
         assert len(contents(store)) == 10
@@ -171,8 +180,7 @@ def test_compaction_needs_little_free_space(tmp_path: Path) -> None:
         store.recover()
         while free(small) > 5 << 20:
             store.write([append(store.last + 1, store.last + 1, ["e"], size=3000)])
-            while store.upkeep_due:
-                store.upkeep()
+            run_upkeep(store)
         store.set_base(Base(store.last // 3))
         while store.upkeep_due:
             with suppress(DiskFullError):  # The writer thread does the same.

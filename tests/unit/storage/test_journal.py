@@ -33,6 +33,7 @@ from tests.unit.storage.support import (
     entry,
     filled,
     mark_of,
+    run_upkeep,
     scribble,
 )
 
@@ -47,11 +48,6 @@ def journaled(directory: Path, count: int = 0, stored: int = 0, full_bytes: int 
     for index in range(stored + 1, count + 1):
         log.write([append(index, index, [f"e{index}"])])
     return log
-
-
-def run_upkeep(log: JournaledLog) -> None:
-    while log.upkeep_due:
-        log.upkeep()
 
 
 def expected(count: int) -> list[bytes]:
@@ -72,14 +68,14 @@ def assert_complete(directory: Path, count: int = 8) -> None:
     recovered = store.recover()
     assert contents(store) == expected(count)
     assert recovered.promised == count
-    assert not recovered.assert_amnesia
+    assert not recovered.forgot
     store.close()
 
 
 def assert_amnesia(directory: Path, last: int, promised: int = 8) -> None:
     store = LogStore.open(directory, NAME)
     recovered = store.recover()
-    assert recovered.assert_amnesia
+    assert recovered.forgot
     assert (recovered.promised, contents(store)) == (promised, expected(last))
     store.close()
 
@@ -329,7 +325,7 @@ def test_power_loss_at_any_write_loses_nothing_acked(tmp_path: Path, monkeypatch
         recovered = store.recover()
         hard = recovered.hard_state
         assert State(store.base.index, tuple(contents(store)), hard.term, hard.vote) in allowed, directory
-        assert not recovered.assert_amnesia, directory
+        assert not recovered.forgot, directory
         store.close()
         shutil.rmtree(directory)
 
@@ -472,7 +468,7 @@ def test_write_can_be_retried_after_enospc(tmp_path: Path, monkeypatch: pytest.M
                 assert contents(log) == expected(last)
                 left[0] = 100
                 recovered = LogStore.open(copy_of(tmp_path / "data"), NAME).recover()
-                assert not recovered.assert_amnesia
+                assert not recovered.forgot
                 assert recovered.tail.last in (last, last + 1), "one copy of an unacked record may exist"
                 left[0] = 100
                 step()

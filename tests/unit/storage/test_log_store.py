@@ -14,7 +14,18 @@ from coordd.storage.checksum import chain_of
 from coordd.storage.high_water import read_mark
 from coordd.storage.log_store import LogStore
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite
-from tests.unit.storage.support import CANDIDATE, NAME, append, contents, entry, filled, mark_of, reopen, rows
+from tests.unit.storage.support import (
+    CANDIDATE,
+    NAME,
+    append,
+    contents,
+    entry,
+    filled,
+    mark_of,
+    reopen,
+    rows,
+    run_upkeep,
+)
 
 CONFIGURATION = Configuration("c1", "test", ())
 
@@ -107,8 +118,7 @@ def test_interrupted_compaction_is_finished_later(directory: Path) -> None:
     store.set_base(Base(1900))
     again = reopen(store, directory)
     assert again.recover().tail.first == 1901
-    while again.upkeep_due:
-        again.upkeep()
+    run_upkeep(again)
     again.close()
     assert rows(directory / "raft.db", "SELECT min(idx) FROM entries") == [(1901,)]
 
@@ -128,8 +138,7 @@ def test_repeated_compaction_reuses_the_space(directory: Path) -> None:
         first = turn * 1000 + 1
         store.write([append(turn, first, [str(index) for index in range(1000)], size=1000)])
         store.compact(Base(first + 899))
-        while store.upkeep_due:
-            store.upkeep()
+        run_upkeep(store)
         sizes.append(sum(path.stat().st_size for path in directory.iterdir()))
     assert max(sizes[10:]) <= max(sizes[:5]) * 1.2, sizes
 

@@ -12,7 +12,7 @@ from coordd.storage.journaled_log import JournaledLog
 from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
 from coordd.types import Base, HardState, LogSlice, LogWrite
-from tests.unit.storage.support import CANDIDATE, NAME, contents, copy_of, entry
+from tests.unit.storage.support import CANDIDATE, NAME, contents, copy_of, entry, run_upkeep
 
 
 class LogHistory(RuleBasedStateMachine):
@@ -141,8 +141,7 @@ class JournaledHistory(LogHistory):
 
     def compact_fully(self, base: Base) -> Base:
         new_base = self.log.set_base(base)
-        while self.log.upkeep_due:
-            self.log.upkeep()
+        run_upkeep(self.log)
         return new_base
 
 

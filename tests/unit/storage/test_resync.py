@@ -1,7 +1,5 @@
 """`--resync` discards a damaged log but keeps its term, vote and acked index, and refuses if they are uncertain."""
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ from coordd.storage.log_store import LogStore
 from coordd.storage.resync import KEPT, discard_log
 from coordd.types import Configuration, HardState, LogSlice, LogWrite, make_server_id
 from tests.unit.server.support import member
+from tests.unit.state.harness import execute_sql
 from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled, fingerprint, reopen, scribble
 
 
@@ -24,8 +23,7 @@ def damaged(tmp_path: Path) -> Path:
     store = filled(directory, 9)
     store.write([LogWrite(10, HardState(3, CANDIDATE), None)])
     store.close()
-    with closing(sqlite3.connect(directory / "raft.db")) as connection, connection:
-        connection.execute("UPDATE entries SET data = x'0178' WHERE idx = 5")
+    execute_sql(directory / "raft.db", "UPDATE entries SET data = x'0178' WHERE idx = 5")
     (directory / "state-7-0123456789abcdef0123456789abcdef.db").write_bytes(b"state")
     return directory
 

@@ -20,6 +20,8 @@ from coordd.types import Configuration, SnapshotMeta
 from tests.support.descriptors import no_descriptors
 from tests.unit.storage.support import rows, scribble
 
+LiveFile = tuple[str, sqlite3.Connection]
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> SnapshotStore:
@@ -27,7 +29,7 @@ def store(tmp_path: Path) -> SnapshotStore:
 
 
 @pytest.fixture
-def live(store: SnapshotStore) -> Iterator[tuple[str, sqlite3.Connection]]:
+def live(store: SnapshotStore) -> Iterator[LiveFile]:
     """Yield a live state file with part of its content still in the WAL."""
     name = store.new_name(7)
     with closing(sqlite3.connect(store.path(name), isolation_level=None)) as connection:
@@ -37,6 +39,12 @@ def live(store: SnapshotStore) -> Iterator[tuple[str, sqlite3.Connection]]:
         connection.execute("CREATE TABLE kv (key INTEGER PRIMARY KEY, value BLOB)")
         connection.executemany("INSERT INTO kv VALUES (?, randomblob(500))", ((key,) for key in range(2000)))
         yield name, connection
+
+
+@pytest.fixture
+def other(tmp_path: Path) -> SnapshotStore:
+    (tmp_path / "other").mkdir()
+    return SnapshotStore(tmp_path / "other")
 
 
 def meta(file: SnapshotFile) -> SnapshotMeta:
@@ -50,7 +58,7 @@ def send(store: SnapshotStore, file: SnapshotFile, other: SnapshotStore, chunk: 
     return incoming.finish()
 
 
-def test_build_contains_only_committed_data(store: SnapshotStore, live: tuple[str, sqlite3.Connection]) -> None:
+def test_build_contains_only_committed_data(store: SnapshotStore, live: LiveFile) -> None:
     name, connection = live
     connection.execute("BEGIN")
     connection.execute("DELETE FROM kv")
@@ -62,9 +70,7 @@ def test_build_contains_only_committed_data(store: SnapshotStore, live: tuple[st
     assert rows(path, "SELECT count(*) FROM kv") == [(2000,)]
 
 
-def test_build_is_aborted_when_the_wal_grows_too_large(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
-) -> None:
+def test_build_is_aborted_when_the_wal_grows_too_large(tmp_path: Path, live: LiveFile, frequent_progress: None) -> None:
     outgrow_caches(live[1])
     store = SnapshotStore(tmp_path, WritingClock(live[1]).throttle(1_000_000))
     with pytest.raises(StorageError, match="given up: its log of changes grew too large"):
@@ -73,7 +79,7 @@ def test_build_is_aborted_when_the_wal_grows_too_large(
 
 
 def test_large_earlier_wal_does_not_abort_a_build(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], frequent_progress: None
+    store: SnapshotStore, live: LiveFile, frequent_progress: None
 ) -> None:
     """A checkpointed WAL keeps its size until the next write, which once kept an idle leader from making a snapshot."""
     name, connection = live
@@ -89,7 +95,7 @@ def test_a_build_of_a_missing_file_leaves_nothing(store: SnapshotStore) -> None:
 
 
 def test_failed_sync_of_the_copy_is_a_disk_error(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], frequent_progress: None, monkeypatch: pytest.MonkeyPatch
+    store: SnapshotStore, live: LiveFile, frequent_progress: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It must not be reported as a WAL that grew too large."""
     name, connection = live
@@ -100,9 +106,7 @@ def test_failed_sync_of_the_copy_is_a_disk_error(
         store.build(name)
 
 
-def test_corruption_error_names_the_state_and_the_copy(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection]
-) -> None:
+def test_corruption_error_names_the_state_and_the_copy(store: SnapshotStore, live: LiveFile) -> None:
     name, connection = live
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     path = store.path(name)
@@ -130,7 +134,7 @@ def test_a_damaged_index_is_not_copied(store: SnapshotStore) -> None:
 
 
 def test_writeback_is_started_for_the_wal_of_a_live_state(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
+    store: SnapshotStore, live: LiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`tests/e2e/disks/test_unwritable_blocks.py` shows the effect on a failing disk."""
     begun = list[Path]()
@@ -139,14 +143,14 @@ def test_writeback_is_started_for_the_wal_of_a_live_state(
     assert begun == [Path(f"{store.path(live[0])}-wal")]
 
 
-def test_failed_writeback_is_ignored(store: SnapshotStore, live: tuple[str, object]) -> None:
+def test_failed_writeback_is_ignored(store: SnapshotStore, live: LiveFile) -> None:
     store.start_writeback(store.new_name(7))  # it has no WAL
     with no_descriptors():
         store.start_writeback(live[0])
 
 
 def test_live_state_is_synced_and_stays_locked(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
+    store: SnapshotStore, live: LiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without the lock, an external reader would consider itself the last connection and delete the WAL."""
     name, connection = live
@@ -166,18 +170,14 @@ def test_live_state_is_synced_and_stays_locked(
         os.fstat(synced[0])
 
 
-def test_sync_of_a_state_that_cannot_be_opened_is_skipped(store: SnapshotStore, live: tuple[str, object]) -> None:
+def test_sync_of_a_state_that_cannot_be_opened_is_skipped(store: SnapshotStore, live: LiveFile) -> None:
     store.sync_state(store.new_name(7))
     with no_descriptors():
         store.sync_state(live[0])
 
 
-def test_a_snapshot_arrives_whole_under_a_new_name(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], tmp_path: Path
-) -> None:
+def test_a_snapshot_arrives_whole_under_a_new_name(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
     built = store.build(live[0])
-    (tmp_path / "other").mkdir()
-    other = SnapshotStore(tmp_path / "other")
     name = send(store, built, other)
     assert name is not None
     assert name.startswith("state-7-")
@@ -187,13 +187,9 @@ def test_a_snapshot_arrives_whole_under_a_new_name(
     assert send(store, built, other) != name
 
 
-def test_transfer_resumes_after_a_restart(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], tmp_path: Path
-) -> None:
+def test_transfer_resumes_after_a_restart(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
     built = store.build(live[0])
     content = store.path(built.name).read_bytes()
-    (tmp_path / "other").mkdir()
-    other = SnapshotStore(tmp_path / "other")
     first = other.receive(meta(built))
     assert first.write(0, content[:1000])
     assert not first.write(0, content[:1000]), "a repeated chunk is not the next one"
@@ -227,13 +223,9 @@ def test_only_the_missing_part_of_a_snapshot_needs_space(store: SnapshotStore, m
     assert list(store.directory.iterdir()) == []
 
 
-def test_snapshot_with_a_wrong_digest_is_deleted(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], tmp_path: Path
-) -> None:
+def test_snapshot_with_a_wrong_digest_is_deleted(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
     built = store.build(live[0])
     scribble(store.path(built.name), built.size // 2)
-    (tmp_path / "other").mkdir()
-    other = SnapshotStore(tmp_path / "other")
     assert send(store, built, other) is None
     assert list(other.directory.iterdir()) == []
 
@@ -314,7 +306,7 @@ def frequent_progress(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_rule_100_copy_keeps_to_the_rate(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, live: LiveFile, frequent_progress: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd.storage.snapshot_store._SYNC_BYTES", 100_000)
     synced: list[int] = []
@@ -328,7 +320,7 @@ def test_rule_100_copy_keeps_to_the_rate(
     assert len(synced) >= 10
 
 
-def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: tuple[str, sqlite3.Connection]) -> None:
+def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: LiveFile) -> None:
     path = store.path(store.build(live[0]).name)
     clock = FakeClock()
     digest_of(path, clock.throttle(100_000))
@@ -337,9 +329,7 @@ def test_rule_100_reading_a_file_keeps_to_the_rate(store: SnapshotStore, live: t
     )
 
 
-def test_rule_100_copy_speeds_up_when_the_wal_grows(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
-) -> None:
+def test_rule_100_copy_speeds_up_when_the_wal_grows(tmp_path: Path, live: LiveFile, frequent_progress: None) -> None:
     outgrow_caches(live[1])
     clock = WritingClock(live[1])
     store = SnapshotStore(tmp_path, clock.throttle(1_000))
@@ -349,9 +339,7 @@ def test_rule_100_copy_speeds_up_when_the_wal_grows(
     assert 100.0 < clock.now < 105.0 < 100.0 + size / 1_000
 
 
-def test_throttled_work_is_cancelled_at_shutdown(
-    tmp_path: Path, live: tuple[str, sqlite3.Connection], frequent_progress: None
-) -> None:
+def test_throttled_work_is_cancelled_at_shutdown(tmp_path: Path, live: LiveFile, frequent_progress: None) -> None:
     store = SnapshotStore(tmp_path)
     whole = store.path(store.build(live[0]).name)
     throttle = Throttle(1.0)
@@ -364,7 +352,7 @@ def test_throttled_work_is_cancelled_at_shutdown(
 
 
 def test_copy_needs_space_for_the_live_data_not_for_the_file_size(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
+    store: SnapshotStore, live: LiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, connection = live
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -375,7 +363,7 @@ def test_copy_needs_space_for_the_live_data_not_for_the_file_size(
 
 
 def test_copy_needs_space_for_data_in_the_wal(
-    store: SnapshotStore, live: tuple[str, sqlite3.Connection], monkeypatch: pytest.MonkeyPatch
+    store: SnapshotStore, live: LiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SnapshotStore, "room", lambda store: 500_000)
     with pytest.raises(DiskFullError, match="no space left"):

@@ -30,7 +30,7 @@ from coordd.storage.writer import (
 )
 from coordd.types import Base, LogSlice, LogWrite, ServerId
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.storage.support import NAME, append, contents, entry, filled
+from tests.unit.storage.support import NAME, append, contents, entry, filled, limit_growth
 
 PEER = ServerId("s2#" + "2" * 32)
 LARGER_THAN_JOURNAL = 2 * COPY_BYTES
@@ -178,9 +178,8 @@ def test_compacted_prefix_is_deleted_in_the_background(gated: GatedWriter) -> No
 
 
 def test_full_disk_blocks_only_writes(gated: GatedWriter) -> None:
-    limit = gated.store._connection
-    pages = limit.execute("PRAGMA page_count").fetchone()[0]
-    limit.execute(f"PRAGMA max_page_count = {pages + 2}")
+    connection = gated.store._connection
+    limit_growth(connection, 2)
     gated.writer.submit(append(4, 4, ["big"] * 50, size=LARGER_THAN_JOURNAL // 50))
     gated.writer.submit(append(5, 54, ["small"]))
     seen = gated.completed(DiskFull)
@@ -194,7 +193,7 @@ def test_full_disk_blocks_only_writes(gated: GatedWriter) -> None:
     assert waiting(gated)
     wait_for(lambda: gated.attempts > 3)
     assert gated.checkpoints > 1, "the writer tries to free space with checkpoints"
-    limit.execute("PRAGMA max_page_count = 1000000")
+    connection.execute("PRAGMA max_page_count = 1000000")
     seen = gated.written(5)
     assert sum(isinstance(done, DiskFull) for done in seen) == 1
     assert gated.close()
@@ -208,9 +207,8 @@ def reopened(gated: GatedWriter) -> LogStore:
 
 
 def test_close_drops_writes_that_do_not_fit(gated: GatedWriter) -> None:
-    limit = gated.store._connection
-    pages = limit.execute("PRAGMA page_count").fetchone()[0]
-    limit.execute(f"PRAGMA max_page_count = {pages}")
+    connection = gated.store._connection
+    limit_growth(connection)
     gated.writer.submit(append(4, 2, ["big"] * 50, term=2, size=4000))  # A truncation bypasses the journal.
     gated.writer.submit(append(5, 52, ["never"], term=2))
     gated.completed(DiskFull)
@@ -319,13 +317,12 @@ def test_thread_runs_the_upkeep_after_inline_writes(gated: GatedWriter) -> None:
 
 def test_writer_thread_takes_over_small_writes_on_a_full_disk(gated: GatedWriter) -> None:
     idle(gated)
-    limit = gated.store._connection
-    pages = limit.execute("PRAGMA page_count").fetchone()[0]
-    limit.execute(f"PRAGMA max_page_count = {pages}")
+    connection = gated.store._connection
+    limit_growth(connection)
     assert not gated.writer.write_at_once([append(4, 4, ["big"] * 50, size=LARGER_THAN_JOURNAL // 50)])
     gated.completed(DiskFull)
     assert waiting(gated)
-    limit.execute("PRAGMA max_page_count = 1000000")
+    connection.execute("PRAGMA max_page_count = 1000000")
     gated.written(4)
     assert not waiting(gated)
 

@@ -1,11 +1,8 @@
 """Tokens and policies in the state machine: required permissions and filtered results."""
 
-from hashlib import sha256
-
 import pytest
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.rules import parse_rules
 from coordd.messages import query as q
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import AgentBeat, Body, HealthRequest, ServersRequest, TransferRequest
@@ -43,27 +40,13 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
 from coordd.state.access.permissions import Permission
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed, with_rules
 
 READ_APP = '{"key_prefix": {"app/": "read"}}'
 
 
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
-
-
 def bootstrapped(state: StateHarness) -> None:
     state.done(AclBootstrap("root", hashed("root-secret")))
-
-
-def authorizer(state: StateHarness, secret: str) -> Authorizer:
-    found = state.machine.authorizer(secret)
-    assert found is not None
-    return found[1]
-
-
-def only(rules: str) -> Authorizer:
-    return Authorizer([parse_rules(rules)])
 
 
 # --- tokens and policies ----------------------------------------------------------------------------------------------
@@ -72,7 +55,7 @@ def only(rules: str) -> Authorizer:
 def test_everything_is_allowed_before_bootstrap(state: StateHarness) -> None:
     assert not state.machine.acl_enabled
     for secret in ("", "anything"):
-        assert authorizer(state, secret).allows("operator", "", "write")
+        assert state.authorizer(secret).allows("operator", "", "write")
     assert state.value(ResolveToken()) == TokenRules("", enabled=False, management=False, rules=())
 
 
@@ -85,12 +68,12 @@ def test_token_permissions_follow_its_policies(state: StateHarness) -> None:
     bootstrapped(state)
     state.done(AclPutPolicy("app", READ_APP))
     state.done(AclPutToken("t1", hashed("one"), ("app",)))
-    assert authorizer(state, "one").allows("key", "app/x", "read")
-    assert not authorizer(state, "one").allows("key", "app/x", "write")
+    assert state.authorizer("one").allows("key", "app/x", "read")
+    assert not state.authorizer("one").allows("key", "app/x", "write")
     state.done(AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
-    assert authorizer(state, "one").allows("key", "app/x", "write")
+    assert state.authorizer("one").allows("key", "app/x", "write")
     state.done(AclPutToken("t1", b"", ()))
-    assert not authorizer(state, "one").allows("key", "app/x", "read")
+    assert not state.authorizer("one").allows("key", "app/x", "read")
     state.done(AclDeleteToken("t1"))
     assert state.machine.authorizer("one") is None
     state.done(AclDeleteToken("t1"))
@@ -101,7 +84,7 @@ def test_every_caller_has_the_permissions_of_the_anonymous_token(state: StateHar
     state.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
     state.done(AclPutToken("anonymous", b"", ("dns",)))
     assert state.machine.authorizer("")[0] == ""  # type: ignore[index]
-    assert authorizer(state, "").allows("service", "web", "read")
+    assert state.authorizer("").allows("service", "web", "read")
     assert state.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
     state.failed(AclPutToken("anonymous", b"", (), management=True))
     state.failed(AclPutToken("anonymous", hashed("x"), ()))
@@ -299,7 +282,7 @@ def test_permission_to_remove_a_node_covers_its_contents(state: StateHarness, ru
     check = CheckDefinition("up", "", "passing", "db1")
     state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
     for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
-        assert all(one.granted(only(rules)) for one in state.machine.required(item)) is allowed
+        assert all(one.granted(with_rules(rules)) for one in state.machine.required(item)) is allowed
 
 
 @pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
@@ -323,12 +306,12 @@ def test_different_case_does_not_bypass_a_rule(state: StateHarness, item: Comman
     """A query for the service "web" also returns the instances of "WEB"."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
     needed = state.machine.required(item)
-    assert all(permission.granted(only(f"{{{anything}}}")) for permission in needed)
-    assert not all(permission.granted(only(f"{{{anything}, {rule}}}")) for permission in needed)
+    assert all(permission.granted(with_rules(f"{{{anything}}}")) for permission in needed)
+    assert not all(permission.granted(with_rules(f"{{{anything}, {rule}}}")) for permission in needed)
 
 
 def test_key_and_lock_rules_are_case_sensitive() -> None:
-    rules = only('{"key_prefix": {"a/": "write"}, "lock": {"l": "write"}}')
+    rules = with_rules('{"key_prefix": {"a/": "write"}, "lock": {"l": "write"}}')
     assert not rules.allows("key", "A/x", "read")
     assert not rules.allows("lock", "L", "read")
 
@@ -382,7 +365,7 @@ def test_token_without_rules_sees_nothing(full: StateHarness, query: Query) -> N
 def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarness, query: Query) -> None:
     """The `filtered` flag must follow from the token's rules, not from the rows."""
     empty = StateHarness()
-    for authorizer in (Authorizer(), only('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):
+    for authorizer in (Authorizer(), with_rules('{"key": {"app/none": "read"}, "node": {"n9": "read"}}')):
         there, absent = full.ask(query, authorizer), empty.ask(query, authorizer)
         assert (there.value, there.filtered) == (absent.value, absent.filtered)
 
@@ -411,7 +394,7 @@ def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarn
 def test_lists_show_what_the_rules_allow(
     full: StateHarness, query: Query, rules: str, seen: list[str], hidden: list[str]
 ) -> None:
-    answer = full.ask(query, only(rules))
+    answer = full.ask(query, with_rules(rules))
     assert answer.filtered
     for name in seen:
         assert repr(name) in repr(answer.value)

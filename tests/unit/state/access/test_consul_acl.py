@@ -1,11 +1,9 @@
 """Consul's ACL model from feature level 2: roles, identities, expiry, the default policy and bootstrap reset."""
 
-from hashlib import sha256
-
 import msgspec
 import pytest
 
-from coordd.access.authorizer import Access, Authorizer
+from coordd.access.authorizer import Access
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import DeniedError
 from coordd.messages import acl, levels
@@ -34,19 +32,9 @@ from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
 from coordd.state.access.permissions import Permission
 from coordd.state.access.schema import TokenDetailsRow, TokenRow
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed
 
 NOTHING = Grants()
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
-
-
-def of(state: StateHarness, secret: str = "t") -> Authorizer:
-    found = state.machine.authorizer(secret)
-    assert found is not None
-    return found[1]
 
 
 def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
@@ -55,7 +43,7 @@ def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", *
 
 @pytest.fixture
 def started(state: StateHarness) -> StateHarness:
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
     state.done(acl.AclStart("root", hashed("root"), "Bootstrap Token"))
     return state
 
@@ -64,12 +52,12 @@ def test_role_grants_its_policies_and_identities(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", '{"key_prefix": {"app/": "write"}}'))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("keys",), (ServiceIdentity("web"),))))
     token(started, roles=("r",))
-    assert of(started).allows("key", "app/x", "write")
-    assert of(started).allows("service", "web", "write")
+    assert started.authorizer("t").allows("key", "app/x", "write")
+    assert started.authorizer("t").allows("service", "web", "write")
     started.done(acl.AclSetRole("r", "team", grants=Grants((GLOBAL_MANAGEMENT,))))
-    assert of(started).unrestricted
+    assert started.authorizer("t").unrestricted
     started.done(acl.AclRemoveRole("r"))
-    assert not of(started).allows("key", "app/x", "read")
+    assert not started.authorizer("t").allows("key", "app/x", "read")
     assert started.value(ListRoles()) == Roles(())
 
 
@@ -107,8 +95,8 @@ def test_identities_and_built_in_policies(
     started: StateHarness, grants: Grants, allowed: list[tuple[str, str, Access]], denied: list[tuple[str, str, Access]]
 ) -> None:
     token(started, grants)
-    assert [one for one in allowed if not of(started).allows(*one)] == []
-    assert [one for one in denied if of(started).allows(*one)] == []
+    assert [one for one in allowed if not started.authorizer("t").allows(*one)] == []
+    assert [one for one in denied if started.authorizer("t").allows(*one)] == []
 
 
 def test_token_expiry_needs_the_current_term_and_create_index(started: StateHarness) -> None:
@@ -132,22 +120,22 @@ def test_a_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) 
     assert f"(reset index: {index})" in started.failed(again, "denied")
     started.failed(AclBootstrap("root2", hashed("root2")), "denied")
     started.done(acl.AclStart("root2", hashed("root2"), reset=index))
-    assert of(started, "root").unrestricted
-    assert of(started, "root2").unrestricted
+    assert started.authorizer("root").unrestricted
+    assert started.authorizer("root2").unrestricted
     started.failed(acl.AclStart("root3", hashed("root3"), reset=index), "denied")
 
 
 def test_default_policy_applies_before_bootstrap(state: StateHarness) -> None:
-    assert of(state, "").unrestricted
+    assert state.authorizer("").unrestricted
     state.done(acl.AclConfigure("allow"))
-    assert of(state, "").allows("key", "a", "write")
-    assert not of(state, "").allows("acl", "", "read")
+    assert state.authorizer("").allows("key", "a", "write")
+    assert not state.authorizer("").allows("acl", "", "read")
     assert state.machine.authorizer("unknown") is None
     state.done(acl.AclConfigure("deny"))
-    assert not of(state, "").allows("key", "a", "read")
+    assert not state.authorizer("").allows("key", "a", "read")
     state.failed(acl.AclSetToken("t", hashed("t"), management=True), "denied")
     state.done(AclBootstrap("root", hashed("root")))
-    assert of(state, "root").unrestricted
+    assert state.authorizer("root").unrestricted
 
 
 def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: StateHarness) -> None:
@@ -156,18 +144,18 @@ def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: 
     token(started, Grants(("old",)))
     token(started, secret="by-role", roles=("r",))
     started.done(acl.AclSetPolicy("p", "new", '{"key": {"a": "read"}}'))
-    assert of(started).allows("key", "a", "read")
-    assert of(started, "by-role").allows("key", "a", "read")
+    assert started.authorizer("t").allows("key", "a", "read")
+    assert started.authorizer("by-role").allows("key", "a", "read")
     started.failed(AclDeletePolicy("new"), "conflict")
     started.done(acl.AclRemovePolicy("p"))
-    assert not of(started).allows("key", "a", "read")
-    assert not of(started, "by-role").allows("key", "a", "read")
+    assert not started.authorizer("t").allows("key", "a", "read")
+    assert not started.authorizer("by-role").allows("key", "a", "read")
 
 
 def test_policy_for_other_datacenters_has_no_local_effect(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "far", '{"key": {"a": "read"}}', datacenters=("dc9",), here=False))
     token(started, Grants(("far",)))
-    assert not of(started).allows("key", "a", "read")
+    assert not started.authorizer("t").allows("key", "a", "read")
 
 
 def test_removing_an_auth_method_deletes_its_rules_and_tokens(started: StateHarness) -> None:
@@ -186,7 +174,7 @@ def test_auth_method_of_the_last_management_token_cannot_be_removed(started: Sta
     token(started, Grants((GLOBAL_MANAGEMENT,)), method="sso")
     started.done(AclDeleteToken("root"))
     assert "last management token" in started.failed(acl.AclRemoveMethod("sso"), "conflict")
-    assert of(started).unrestricted
+    assert started.authorizer("t").unrestricted
     token(started, Grants((GLOBAL_MANAGEMENT,)), secret="other")
     started.done(acl.AclRemoveMethod("sso"))
     assert started.machine.authorizer("t") is None
@@ -199,12 +187,12 @@ def test_level_1_policies_get_an_id_and_keep_their_meaning(started: StateHarness
     started.done(acl.AclSetPolicy("p", "consul", '{"operator": "write"}'))
     for name, reads in (("ops", True), ("blind", False), ("consul", False)):
         started.done(AclPutToken(name, hashed(name), (name,)))
-        assert of(started, name).allows("operator", "", "write")
-        assert of(started, name).allows("acl", "", "read") == reads
-        assert not of(started, name).allows("acl", "", "write")
+        assert started.authorizer(name).allows("operator", "", "write")
+        assert started.authorizer(name).allows("acl", "", "read") == reads
+        assert not started.authorizer(name).allows("acl", "", "write")
     shown = started.get(Policies, ListPolicies("ops"))
     started.done(acl.AclSetPolicy(shown.policies[0].id, "operators", "{}"))
-    assert not of(started, "ops").allows("operator", "", "read")
+    assert not started.authorizer("ops").allows("operator", "", "read")
 
 
 def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> None:
@@ -213,7 +201,7 @@ def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> Non
     shown = started.get(Tokens, ListTokens("t"))
     details = shown.tokens[0].details
     assert (shown.tokens[0].description, details.expires, details.local) == ("renamed", 70, True)
-    assert of(started).allows("service", "web", "write")
+    assert started.authorizer("t").allows("service", "web", "write")
 
 
 @pytest.mark.parametrize(
@@ -242,7 +230,7 @@ def test_invalid_acl_commands_fail(started: StateHarness, command: Command, text
 
 def test_lists_in_one_command_are_bounded() -> None:
     state = StateHarness(limits=Limits(policies_for_one_token=1, rows_for_one_command=1))
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
     for role in ("r1", "r2"):
         state.done(acl.AclSetRole(role, role))
     assert "at most 1 roles" in state.failed(acl.AclSetToken("t", hashed("t"), roles=("r1", "r2")))
@@ -266,8 +254,8 @@ def test_removing_a_policy_keeps_other_policies_and_roles(started: StateHarness)
         started.done(acl.AclSetRole(f"r-{name}", name, grants=Grants((name,))))
         token(started, secret=name, roles=(f"r-{name}",))
     started.done(acl.AclRemovePolicy("id-b"))
-    assert of(started, "a").allows("key", "a", "read")
-    assert not of(started, "b").allows("key", "b", "read")
+    assert started.authorizer("a").allows("key", "a", "read")
+    assert not started.authorizer("b").allows("key", "b", "read")
 
 
 @pytest.mark.parametrize(
@@ -294,9 +282,9 @@ def test_only_a_login_token_may_delete_itself(started: StateHarness) -> None:
     token(started, secret="person", method="sso")
     token(started, secret="program")
     (logout,) = started.machine.required(AclDeleteToken("person"))
-    logout.require(of(started, "person"))
+    logout.require(started.authorizer("person"))
     with pytest.raises(DeniedError, match="'program'"):
-        logout.require(of(started, "program"))
+        logout.require(started.authorizer("program"))
     assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
 
 
@@ -307,7 +295,7 @@ def test_role_missing_from_a_restored_archive_grants_nothing(started: StateHarne
     started.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control=True)))
     started.done(RestoreRows("r", 0, msgspec.msgpack.encode((("tokens", (row,)), ("token_details", (details,))))))
     started.done(FinishRestore("r", 1))
-    assert not of(started).allows("key", "a", "read")
+    assert not started.authorizer("t").allows("key", "a", "read")
 
 
 def test_level_1_policy_update_drops_the_original_rule_text(started: StateHarness) -> None:
@@ -365,8 +353,7 @@ def test_any_client_may_enable_access_control_while_it_is_off(state: StateHarnes
 def test_policies_of_a_token_keep_their_order_from_level_3_on(
     level: int, given: tuple[str, ...], renamed: tuple[str, ...]
 ) -> None:
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(state.term, level))
+    state = StateHarness(level=level)
     state.done(acl.AclStart("root", b"\1" * 32))
     for name in given:
         state.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
@@ -405,22 +392,22 @@ def test_tokens_and_policies_support_check_and_set(started: StateHarness) -> Non
 
 def test_disabled_acls_allow_everything_until_enabled_again(started: StateHarness) -> None:
     token(started, Grants())
-    assert not of(started).allows("key", "a", "read")
+    assert not started.authorizer("t").allows("key", "a", "read")
     started.done(acl.AclConfigure(disabled=True))
-    assert of(started).allows("acl", "", "write")
-    assert of(started, "never heard of").unrestricted
+    assert started.authorizer("t").allows("acl", "", "write")
+    assert started.authorizer("never heard of").unrestricted
     started.done(acl.AclConfigure())
-    assert not of(started).allows("key", "a", "read")
+    assert not started.authorizer("t").allows("key", "a", "read")
     assert started.machine.authorizer("never heard of") is None
     started.failed(acl.AclStart("again", hashed("again")), "denied")
 
 
 def test_policies_accept_key_ranges_from_level_5(state: StateHarness) -> None:
     policy = acl.AclSetPolicy("p", "etcd-web", '{"key_range": {"app/\\u0000app0": "read"}}')
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     assert "unknown part 'key_range'" in state.failed(policy, "invalid")
-    state.done(RaiseFeatureLevel(state.term, 5))
+    state.raise_level(5)
     state.done(policy)
     state.done(AclBootstrap("root", hashed("root")))
     token(state, Grants(("etcd-web",)))
-    assert of(state).allows("key", "app/a", "read")
+    assert state.authorizer("t").allows("key", "app/a", "read")

@@ -1,13 +1,10 @@
 """Enrolment of agents with join tokens, and the limits of a stolen join token."""
 
-from hashlib import sha256
-
 import msgspec
 import pytest
 
 from coordd.access.builtin import AGENT, ANONYMOUS_ID, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
-from coordd.messages import levels
 from coordd.messages.acl import AclEnrol, AclSetToken, AclStart, Grants, NodeIdentity
 from coordd.messages.command import (
     AclBootstrap,
@@ -16,15 +13,10 @@ from coordd.messages.command import (
     Deregister,
     LaterFields,
     NodeStatus,
-    RaiseFeatureLevel,
     Register,
     SetNodeStatus,
 )
-from tests.unit.state.harness import StateHarness
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
+from tests.unit.state.harness import StateHarness, hashed
 
 
 def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:
@@ -33,7 +25,7 @@ def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:
 
 @pytest.fixture
 def started(state: StateHarness) -> StateHarness:
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("once", hashed("once"), method=JOIN_ONCE))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
@@ -43,9 +35,7 @@ def started(state: StateHarness) -> StateHarness:
 
 def test_enrolled_token_is_limited_to_its_node(started: StateHarness) -> None:
     started.done(enrol("h1", "once"))
-    found = started.machine.authorizer("h1")
-    assert found is not None
-    _, permissions = found
+    permissions = started.authorizer("h1")
     assert permissions.allows("node", "h1", "write")
     assert not permissions.allows("node", "h2", "write")
     assert not permissions.allows("key", "a", "read")
@@ -147,19 +137,19 @@ def test_agent_that_gets_no_new_token_keeps_the_former_one(started: StateHarness
 
 
 def test_proofs_are_bounded_and_count_from_feature_level_9_on(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 8))
+    state.raise_level(8)
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
     register_host(state, dead=True)
     command = AclEnrol("new", hashed("new"), "h1", "dc1", by="many", proofs=(PROOF,))
     assert "delete it if that agent is no more" in state.failed(command, "conflict")
-    state.done(RaiseFeatureLevel(state.term, 9))
+    state.raise_level(9)
     state.failed(msgspec.structs.replace(command, proofs=(PROOF,) * 21), "invalid")
     state.done(command)
 
 
 def test_name_of_a_dead_node_is_free_up_to_level_3(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
     state.node("h1")
@@ -178,15 +168,12 @@ def test_enrolment_cannot_change_an_existing_token(started: StateHarness) -> Non
     started.failed(enrol("h1", "many", accessor="root"), "conflict")
     started.failed(AclEnrol("root", b"", "h1", "dc1", by="many"), "invalid")
     started.failed(AclEnrol("new", hashed("root"), "h1", "dc1", by="many"), "conflict")
-    found = started.machine.authorizer("root")
-    assert found is not None
-    assert found[1].unrestricted
+    assert started.authorizer("root").unrestricted
 
 
 def test_join_token_grants_no_permissions(started: StateHarness) -> None:
-    found = started.machine.authorizer("many")
-    assert found is not None
-    assert not any(found[1].allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
+    authorizer = started.authorizer("many")
+    assert not any(authorizer.allows(kind, "a", "read") for kind in ("key", "node", "service", "session", "acl"))
     assert AGENT not in (JOIN, JOIN_ONCE)
 
 

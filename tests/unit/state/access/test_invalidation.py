@@ -1,7 +1,6 @@
 """A command reports the tokens that it affects, and only those lose their cached authorizers."""
 
 import random
-from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -9,19 +8,14 @@ import pytest
 from coordd.access.token_changes import changed_since, fingerprint
 from coordd.messages import acl as a
 from coordd.messages import command as c
-from coordd.messages import levels
 from coordd.messages.acl_query import ListBindingRules, ListRoles
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenRules, Tokens
 from coordd.state.access import invalidation, lookups
 from coordd.state.topics import ALL_TOKENS, PERMISSIONS, token_topic
-from tests.unit.state.harness import StateHarness, entry
+from tests.unit.state.harness import StateHarness, entry, hashed
 
 NAMES = ("a", "b", "c", "d")
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
 
 
 def rules(key: str) -> str:
@@ -33,7 +27,7 @@ def token(name: str, *policies: str, roles: tuple[str, ...] = ()) -> a.AclSetTok
 
 
 def start(state: StateHarness) -> StateHarness:
-    state.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.raise_level()
     state.done(a.AclStart("root", hashed("root")))
     state.done(a.AclSetPolicy("p1", "web", rules("web")))
     state.done(a.AclSetRole("r1", "team", grants=a.Grants(("web",))))

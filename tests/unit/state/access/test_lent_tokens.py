@@ -1,19 +1,18 @@
 """Tokens stored in prepared queries, expired tokens, and the lookup of deduplicated results."""
 
-from hashlib import sha256
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from coordd.messages.acl import AclSetToken, Grants
-from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RaiseFeatureLevel, RegisterClient
+from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RegisterClient
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd.state.access.permissions import ACL_WRITE
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed
 
-SECRET_HASH = sha256(b"lent").digest()
+SECRET_HASH = hashed("lent")
 RULES = '{"service": {"web": "read"}}'
 EXPIRES = 5_000_000_000
 QUERY = PreparedQuery("web", "q", datacenters=("dc2",), token="lent")
@@ -25,7 +24,7 @@ EXTENDED: tuple[dict[str, Any], ...] = (
 
 
 def lend(state: StateHarness, level: int) -> None:
-    state.done(RaiseFeatureLevel(state.term, level))
+    state.raise_level(level)
     state.done(AclBootstrap("root", bytes(32)))
     state.done(AclPutPolicy("web", RULES))
     state.done(AclSetToken("lent", SECRET_HASH, grants=Grants(("web",)), expires=EXPIRES))

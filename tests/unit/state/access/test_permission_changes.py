@@ -20,8 +20,7 @@ def role(name: str, *policies: str) -> acl.AclSetRole:
 
 
 def prepared(level: int = SUPPORTED) -> StateHarness:
-    state = StateHarness()
-    state.done(c.RaiseFeatureLevel(state.term, level))
+    state = StateHarness(level=level)
     state.done(c.AclBootstrap("root", bytes(32)))
     for name, rules in (("own", DENY), ("of-role", DENY), ("unused", READ)):
         state.done(policy(name, rules))

@@ -5,18 +5,9 @@ from functools import partial
 
 import pytest
 
-from coordd.access.authorizer import DENY_ALL, Authorizer
-from coordd.access.rules import parse_rules
+from coordd.access.authorizer import DENY_ALL
 from coordd.errors import CoorddError
-from coordd.messages.command import (
-    AcquireLocks,
-    CheckDefinition,
-    KvPut,
-    RaiseFeatureLevel,
-    Register,
-    ServiceDefinition,
-    UpdateCoordinates,
-)
+from coordd.messages.command import AcquireLocks, CheckDefinition, KvPut, Register, ServiceDefinition, UpdateCoordinates
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import ListSessionLocks, WantedLock
@@ -24,7 +15,7 @@ from coordd.messages.query import ListChecks, ListLocks, ListServices, Query, Se
 from coordd.messages.timeline import ListTimeline
 from coordd.state.events import timeline
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 MORE = (
     ListServices(troubles=True),
@@ -60,7 +51,7 @@ def test_unauthenticated_request_costs_no_more_with_many_rows(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 10)
-    state.done(RaiseFeatureLevel(state.term, 8))
+    state.raise_level(8)
     state.done(SetHistory(first_use=True))
     grow(state, 0, 20)
     queries = [
@@ -81,6 +72,4 @@ def test_unauthenticated_request_costs_no_more_with_many_rows(
 def test_token_for_one_service_sees_no_other(state: StateHarness) -> None:
     services = tuple(ServiceDefinition(name, name) for name in ("web", "db"))
     state.done(Register("n1", "10.0.0.1", services=services))
-    assert state.value(ListServices(), Authorizer([parse_rules('{"service": {"web": "read"}}')])) == ServiceNames(
-        (("web", ()),)
-    )
+    assert state.value(ListServices(), with_rules('{"service": {"web": "read"}}')) == ServiceNames((("web", ()),))

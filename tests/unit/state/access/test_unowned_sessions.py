@@ -1,6 +1,5 @@
 """A session from before ACLs were enabled requires write permission on everything that it holds."""
 
-import hashlib
 import json
 import random
 from collections.abc import Iterable
@@ -11,9 +10,8 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
-from coordd.messages.levels import SUPPORTED
 from coordd.state.access import permissions
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed
 
 LEASE = lease_session("1")
 PUT = KvChange(Put("a/new", b"", LEASE))
@@ -21,22 +19,20 @@ PUT = KvChange(Put("a/new", b"", LEASE))
 
 def with_lease(keys: Iterable[str]) -> StateHarness:
     state, puts = StateHarness(), [Put(key, b"", LEASE) for key in keys]
-    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    state.raise_level()
     state.done(SetHistory())
     state.session(LEASE, behavior="delete", lock_delay_ms=0)
     for start in range(0, len(puts), 100):
         assert not isinstance(state.run(KvChange(Choice(success=tuple(puts[start : start + 100])))), c.Failure)
-    state.done(c.AclBootstrap("root", hashlib.sha256(b"root").digest()))
+    state.done(c.AclBootstrap("root", hashed("root")))
     return state
 
 
 def token_with(state: StateHarness, prefixes: dict[str, str], keys: dict[str, str] | None = None) -> Authorizer:
     rules = {"session_prefix": {"": "write"}, "key_prefix": prefixes, "key": keys or {}}
     state.done(c.AclPutPolicy("policy", json.dumps(rules)))
-    state.done(c.AclPutToken("token", hashlib.sha256(b"token").digest(), ("policy",)))
-    identity = state.machine.authorizer("token")
-    assert identity is not None
-    return identity[1]
+    state.done(c.AclPutToken("token", hashed("token"), ("policy",)))
+    return state.authorizer("token")
 
 
 def authorize(state: StateHarness, command: c.Command, authorizer: Authorizer) -> None:
@@ -84,8 +80,7 @@ def test_key_of_a_held_lock_needs_only_the_permission_for_the_lock() -> None:
     state = with_lease([])
     state.grant(c.LockAcquire("job", LEASE, 0))
     state.done(c.AclPutPolicy("job", '{"lock": {"job": "write"}}'))
-    state.done(c.AclPutToken("job", hashlib.sha256(b"job").digest(), ("job",)))
-    identity = state.machine.authorizer("job")
-    assert identity is not None
-    assert not identity[1].allows("key", "job/.lock", "write")
-    assert all(need.granted(identity[1]) for need in state.machine.required(c.LockAcquire("job", LEASE, 0)))
+    state.done(c.AclPutToken("job", hashed("job"), ("job",)))
+    authorizer = state.authorizer("job")
+    assert not authorizer.allows("key", "job/.lock", "write")
+    assert all(need.granted(authorizer) for need in state.machine.required(c.LockAcquire("job", LEASE, 0)))

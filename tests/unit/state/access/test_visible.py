@@ -9,17 +9,15 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.rules import parse_rules
 from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import Events, FireEvent, ListEvents
-from coordd.messages.levels import SUPPORTED
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries, PreparedQuery, PutPreparedQuery
 from coordd.state.access import visible
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys import transactions
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 NAMES = ("a", "A@", "a@x", "a[", "a_", "aa", "Ab", "abc", "b", "Z", "z1", "é")
 KINDS = ("key", "node", "service", "session", "event", "query")
@@ -28,13 +26,13 @@ RULES = st.fixed_dictionaries({f"{kind}{suffix}": LEVELS for kind in KINDS for s
 
 
 def authorizer_with(rules: object) -> Authorizer:
-    return Authorizer([parse_rules(json.dumps(rules))])
+    return with_rules(json.dumps(rules))
 
 
 @pytest.fixture
 def catalog(state: StateHarness) -> StateHarness:
     """Return a state in which each of `NAMES` names a row of each kind, and runs on each node."""
-    state.done(c.RaiseFeatureLevel(state.term, SUPPORTED))
+    state.raise_level()
     services = tuple(c.ServiceDefinition(name, name, address="10.0.0.9") for name in NAMES)
     details = tuple(c.ServiceDetails(name, "connect-proxy", "a", "{}") for name in NAMES)
     checks = (c.CheckDefinition("disk", "", "warning"), *(c.CheckDefinition(one, "", "critical", one) for one in NAMES))
@@ -177,7 +175,7 @@ def test_transaction_without_partly_hidden_prefixes_needs_no_later_feature_level
 def test_transaction_stops_at_the_first_step_beyond_its_budget(
     state: StateHarness, level: int, failed: list[int]
 ) -> None:
-    state.done(c.RaiseFeatureLevel(state.term, level))
+    state.raise_level(level)
     state.done(c.KvPut("a", bytes(500_000)))
     steps = (c.Step(look=c.Look("key", "a")),) * 6
     logged = state.run(c.Transaction(steps))

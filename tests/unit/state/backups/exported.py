@@ -8,9 +8,7 @@ from typing import Any
 import msgspec
 
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, Portion, RestoreRows
-from coordd.messages.command import (
-    Done,
-)
+from coordd.messages.command import Done
 from coordd.state.backups.export import Export
 from coordd.state.machine import Machine
 from coordd.state.topics import Topic

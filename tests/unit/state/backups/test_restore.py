@@ -1,7 +1,6 @@
 """Restore of an archive into a cluster whose state has changed since."""
 
 from collections.abc import Iterator
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,6 @@ from coordd.messages.command import (
     KvDelete,
     KvPut,
     LockAcquire,
-    RaiseFeatureLevel,
     Register,
     RegisterClient,
     ServiceDefinition,
@@ -49,7 +47,7 @@ from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
 from coordd.types import Configuration
 from tests.unit.state.backups.exported import archive, clear, path_of, restore, rows
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import SECOND, StateHarness, hashed
 
 INFO = ArchiveInfo(1, 1, 0, 1, False)
 
@@ -118,7 +116,7 @@ def test_restore_reproduces_the_saved_state(disk: StateHarness) -> None:
 
 
 def test_session_ttl_string_is_restored(disk: StateHarness) -> None:
-    disk.done(RaiseFeatureLevel(disk.term, 3))
+    disk.raise_level(3)
     disk.session("s1", ttl="10.0s")
     saved = archive(disk)
     disk.done(DestroySession("s1"))
@@ -130,10 +128,10 @@ def test_session_ttl_string_is_restored(disk: StateHarness) -> None:
 def test_rule_93_a_later_table_is_not_restored_below_its_level(state: StateHarness) -> None:
     """An older server lacks the table and refuses such rows, so all servers must refuse them."""
     data = rows(session_details=[("s1", "1m")])
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.done(BeginRestore("r", INFO))
     assert state.failed(RestoreRows("r", 0, data)) == "an archive holds no table 'session_details'"
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(RestoreRows("r", 0, data))
     assert "session_details in the archive belongs to nothing in sessions" in state.failed(FinishRestore("r", 1))
 
@@ -218,7 +216,7 @@ def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
 
 def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
     """No lock may pass to a waiter whose session expires in a later batch."""
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     for number in range(250):
         session = state.session(f"s{number}", lock_delay_ms=0)
         state.run(LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
@@ -267,7 +265,7 @@ def test_sessions_and_their_keys_are_restored_at_level_1(disk: StateHarness) -> 
 
 def test_no_session_survives_a_restore(disk: StateHarness) -> None:
     """A client could renew an archived session, and believe that it holds a lock that others can acquire."""
-    disk.done(RaiseFeatureLevel(disk.term, 4))
+    disk.raise_level(4)
     holder, deleting = disk.session("holder", ttl="10s"), disk.session("deleting", behavior="delete")
     disk.run(LockAcquire("lock", holder))
     disk.done(KvPut("held", b"1", acquire=holder))
@@ -298,7 +296,7 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     state: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
     """The holder relies on its last renewal until the TTL has passed."""
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     state.done(Register("n", "10.0.0.1"))
     holder, waiter = state.session("holder", **given), state.session("waiter", lock_delay_ms=0)
     state.run(LockAcquire("lock", holder))
@@ -321,7 +319,7 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
 
 def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(state: StateHarness) -> None:
     """Consul's clients acquire a slot by check-and-set on the key NAME/.lock."""
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     flags = 0xE0F69A2BAA414DE0
     for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
         state.session(name, ttl_ms=ttl_ms, behavior="delete")
@@ -341,7 +339,7 @@ def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore
 
 def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
     """From level 4, this includes sessions that hold nothing."""
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     for name in ("idle", "holder", "waiter"):
         state.session(name)
     state.run(LockAcquire("lock", "holder"))
@@ -353,7 +351,7 @@ def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
 
 def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -> None:
     """A key may refer to a session that the archive lacks."""
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     state.session("idle")
     state.done(BeginRestore("r", INFO))
     state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
@@ -388,9 +386,9 @@ def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state
     for one, name in ((disk, "old"), (state, "new")):
         configuration = Configuration(name, "dc1", ())
         one.machine.apply(one.index + 1, [(one.term, encode_configuration(configuration))])
-    disk.done(RaiseFeatureLevel(disk.term, level))
+    disk.raise_level(level)
     disk.done(AclBootstrap("root", bytes(32)))
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     assert salt(state) == "new"
     info, chunks = archive(disk)
     restore(state, msgspec.structs.replace(info, cluster_id="old"), chunks)
@@ -448,7 +446,7 @@ def test_restore_commands_must_come_in_order(state: StateHarness) -> None:
     assert "upgrade it first" in state.failed(
         BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)), "conflict"
     )
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)))
 
 
@@ -471,29 +469,28 @@ def test_restore_continues_after_a_restart(disk: StateHarness) -> None:
 
 
 def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> None:
-    disk.done(RaiseFeatureLevel(disk.term, 9))
-    disk.done(AclBootstrap("root", sha256(b"root").digest()))
-    disk.done(AclPutToken("twin", sha256(b"of dc4").digest(), ()))
+    disk.raise_level(9)
+    disk.done(AclBootstrap("root", hashed("root")))
+    disk.done(AclPutToken("twin", hashed("of dc4"), ()))
     before = archive(disk)
     disk.done(AclDeleteToken("twin"))
     offer, there = Offer("abcdef01", '{"key": {"a": "read"}}'), (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
-    disk.done(JoinDatacenter("dc2", "c2", there, "dc1", shown_hash=sha256(b"shown").digest(), offer=offer))
+    disk.done(JoinDatacenter("dc2", "c2", there, "dc1", shown_hash=hashed("shown"), offer=offer))
     for name in ("dc3", "dc4"):
-        hashed = sha256(f"of {name}".encode()).digest()
-        disk.done(JoinDatacenter(name, name, there, "dc1", shown_hash=hashed, offer=Offer(f"{name}-token")))
+        disk.done(
+            JoinDatacenter(name, name, there, "dc1", shown_hash=hashed(f"of {name}"), offer=Offer(f"{name}-token"))
+        )
     disk.done(AclRemovePolicy("dc3-token"))  # An operator may remove this policy.
-    disk.done(AclPutToken("later", sha256(b"later").digest(), ()))
+    disk.done(AclPutToken("later", hashed("later"), ()))
     restore(disk, *before)
     assert [(disk.machine.authorizer(f"of {name}") or "")[0] for name in ("dc3", "dc4")] == ["dc3-token", "twin"]
     assert disk.machine.authorizer("later") is None
-    found = disk.machine.authorizer("shown")
-    assert found is not None
-    assert found[1].allows("key", "a", "read")
+    assert disk.authorizer("shown").allows("key", "a", "read")
 
 
 @pytest.mark.parametrize(("level", "owned"), [(12, ["archived", "later"]), (13, ["archived"])])
 def test_node_that_the_archive_lacks_loses_its_owner(disk: StateHarness, level: int, owned: list[str]) -> None:
-    disk.done(RaiseFeatureLevel(disk.term, level))
+    disk.raise_level(level)
     disk.done(Register("archived", "10.0.0.1", run=AgentRun("run1")))
     saved = archive(disk)
     disk.done(Register("later", "10.0.0.2", run=AgentRun("run2")))

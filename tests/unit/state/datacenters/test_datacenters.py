@@ -9,7 +9,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.access.rules import parse_rules
 from coordd.errors import DeniedError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, Grants
-from coordd.messages.command import AclBootstrap, AclDeleteToken, Command, Done, Failure, NoteLeader, RaiseFeatureLevel
+from coordd.messages.command import AclBootstrap, AclDeleteToken, Command, Done, Failure, NoteLeader
 from coordd.messages.datacenter import (
     InviteDatacenter,
     JoinDatacenter,
@@ -23,7 +23,7 @@ from coordd.messages.mirror import CopiedTo, FollowKeys, ListCopies, PromoteKeys
 from coordd.messages.query import ListPolicies, ListTokens
 from coordd.state.datacenters.datacenters import join_permissions
 from coordd.types import Configuration
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import SECOND, StateHarness, hashed
 
 KEY, OTHER = "k" * 40, "o" * 40
 SECRET = b"secret"
@@ -144,8 +144,8 @@ OFFER = Offer(ACCESSOR, '{"key_prefix": {"app/": "write"}}')
 def inviter(state: StateHarness) -> StateHarness:
     """Return a cluster named dc1, with ACLs and an open invitation."""
     state.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
-    state.done(RaiseFeatureLevel(state.term, 9))
-    state.done(AclBootstrap("root", sha256(b"root").digest()))
+    state.raise_level(9)
+    state.done(AclBootstrap("root", hashed("root")))
     state.done(InviteDatacenter(sha256(SECRET).digest(), state.time + 10 * SECOND, OFFER))
     return state
 
@@ -154,27 +154,20 @@ def guest(name: str = "dc2", **given: Any) -> JoinDatacenter:
     return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **given})
 
 
-def permissions(state: StateHarness, token: bytes) -> Authorizer | None:
-    """Return the token's authorizer, or None if there is no such token."""
-    found = state.machine.authorizer(token.decode())
-    return found[1] if found is not None else None
-
-
 def accessors(state: StateHarness) -> list[str]:
     return [token.accessor for token in state.ask(ListTokens()).value.tokens]
 
 
 def test_token_of_a_joined_datacenter_lives_from_join_to_leave(inviter: StateHarness) -> None:
-    assert permissions(inviter, SECRET) is None
+    assert inviter.machine.authorizer(SECRET.decode()) is None
     assert accessors(inviter) == ["root"]  # An open invitation creates no token.
     inviter.done(guest())
-    assert permissions(inviter, SECRET) is None  # The invitation's secret never becomes a token.
-    found = permissions(inviter, SHOWN)
-    assert found is not None
-    assert (found.allows("key", "app/a", "read"), found.allows("key", "b", "read")) == (True, False)
+    assert inviter.machine.authorizer(SECRET.decode()) is None  # The invitation's secret never becomes a token.
+    token = inviter.authorizer(SHOWN.decode())
+    assert (token.allows("key", "app/a", "read"), token.allows("key", "b", "read")) == (True, False)
     inviter.done(guest())  # A retry after a lost response.
     inviter.done(LeaveDatacenter("dc2"))
-    assert permissions(inviter, SHOWN) is None
+    assert inviter.machine.authorizer(SHOWN.decode()) is None
     assert accessors(inviter) == ["root"]
     assert not [policy for policy in inviter.ask(ListPolicies()).value.policies if "datacenter" in policy.name]
 
@@ -193,19 +186,19 @@ def test_invitation_expires_by_the_wall_clock(inviter: StateHarness) -> None:
     month = 30 * 24 * 3600 * SECOND
     inviter.done(NoteLeader(inviter.term, "s1", month))
     today = inviter.time + month
-    inviter.failed(InviteDatacenter(sha256(b"over").digest(), today - SECOND))
-    inviter.done(InviteDatacenter(sha256(b"new").digest(), today + 3600 * SECOND))
+    inviter.failed(InviteDatacenter(hashed("over"), today - SECOND))
+    inviter.done(InviteDatacenter(hashed("new"), today + 3600 * SECOND))
     inviter.done(guest(secret=b"new"))
 
 
 def test_older_guest_uses_the_invitation_secret_as_its_token(inviter: StateHarness) -> None:
     inviter.done(guest(shown_hash=b""))
-    assert permissions(inviter, SECRET) is not None
+    assert inviter.machine.authorizer(SECRET.decode()) is not None
 
 
 def test_token_of_an_invitation_from_before_the_upgrade_is_kept(inviter: StateHarness) -> None:
     earlier = "12345678-0000-0000-0000-000000000000"
-    inviter.done(InviteDatacenter(sha256(b"earlier").digest(), inviter.time + 10 * SECOND))
+    inviter.done(InviteDatacenter(hashed("earlier"), inviter.time + 10 * SECOND))
     inviter.done(AclSetPolicy(earlier, "datacenter-12345678", "{}"))
     inviter.done(AclSetToken(earlier, bytes(32), grants=Grants(("datacenter-12345678",))))
     inviter.done(guest(secret=b"earlier", shown_hash=b""))
@@ -233,12 +226,11 @@ def test_invitation_only_adds_a_new_datacenter(inviter: StateHarness) -> None:
 def test_operator_may_change_the_permissions_of_a_joined_cluster(inviter: StateHarness) -> None:
     inviter.done(joining(offer=OFFER, shown_hash=sha256(SHOWN).digest()))
     inviter.done(joining(token="", offer=Offer("unused", '{"key": {"b": "read"}}')))
-    found = permissions(inviter, SHOWN)
-    assert found is not None
-    assert (found.allows("key", "app/a", "read"), found.allows("key", "b", "read")) == (False, True)
+    token = inviter.authorizer(SHOWN.decode())
+    assert (token.allows("key", "app/a", "read"), token.allows("key", "b", "read")) == (False, True)
     assert inviter.machine.datacenters()[0][0].token == "t"
     inviter.done(joining())  # An older `coordctl` creates the token itself.
-    assert permissions(inviter, SHOWN) is None
+    assert inviter.machine.authorizer(SHOWN.decode()) is None
 
 
 @pytest.mark.parametrize("offer", [Offer("root"), Offer("a/b"), Offer("new", "no rules")])
@@ -326,8 +318,8 @@ def test_changing_the_token_of_a_joined_datacenter_requires_acl_write(state: Sta
     def required(command: JoinDatacenter) -> set[str]:
         return {permission.resource for permission in join_permissions(state.machine._rows, command)}
 
-    state.done(RaiseFeatureLevel(1, 9))
-    again = joining(offer=offer, shown_hash=sha256(b"chosen by the sender").digest())
+    state.raise_level(9)
+    again = joining(offer=offer, shown_hash=hashed("chosen by the sender"))
     assert required(again) == {"operator"}
-    state.done(joining(offer=Offer("accessor", '{"service": {"db": "read"}}'), shown_hash=sha256(b"s").digest()))
+    state.done(joining(offer=Offer("accessor", '{"service": {"db": "read"}}'), shown_hash=hashed("s")))
     assert required(again) == {"operator", "acl"}

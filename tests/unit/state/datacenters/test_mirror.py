@@ -4,12 +4,9 @@ import random
 
 import pytest
 
-from coordd.access.authorizer import Authorizer
-from coordd.access.rules import parse_rules
 from coordd.errors import ConflictError, HistoryOffError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.entry import encode_configuration
 from coordd.messages.lock import WantedLock
@@ -34,13 +31,13 @@ from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
 from coordd.types import Configuration
 from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 
 def cluster(name: str) -> StateHarness:
     state = StateHarness()
     state.machine.apply(1, [(1, encode_configuration(Configuration(name, name, ())))])
-    state.done(c.RaiseFeatureLevel(1, 7))
+    state.raise_level(7)
     for other in ("dc1", "dc2", "dc3"):
         state.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
     return state
@@ -163,7 +160,7 @@ def test_expiring_session_leaves_the_mirror_unchanged(local: StateHarness, sourc
 
 def test_local_ephemeral_keys_stay_until_their_session_ends(local: StateHarness, source: StateHarness) -> None:
     """This happens on a site that returns after the other site was promoted."""
-    local.done(c.RaiseFeatureLevel(1, 10))
+    local.raise_level(10)
     for number in range(3):
         local.done(c.CreateSession(f"s{number}", "", ttl_ms=10_000, behavior="delete", node_checks=()))
         local.done(c.KvPut(f"app/worker{number}", b"", acquire=f"s{number}"))
@@ -182,7 +179,7 @@ def test_local_ephemeral_keys_stay_until_their_session_ends(local: StateHarness,
 
 def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(local: StateHarness, source: StateHarness) -> None:
     """Level 9 logs must replay unchanged."""
-    local.done(c.RaiseFeatureLevel(1, 9))
+    local.raise_level(9)
     local.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
     local.done(c.KvPut("app/worker", b"", acquire="s"))
     local.done(FollowKeys(APP, "dc1"))
@@ -196,7 +193,7 @@ def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(local: StateH
 def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
     replica: StateHarness, source: StateHarness, level: int
 ) -> None:
-    source.done(c.RaiseFeatureLevel(1, level))
+    source.raise_level(level)
     source.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     source.done(c.KvPut("app/known", b"on both sides", acquire="s"))
     pull(replica, source)
@@ -293,8 +290,7 @@ def test_few_deletions_after_a_gap_need_no_confirmation(local: StateHarness, sou
 
 def test_emptied_source_stops_the_mirror_until_confirmed(replica: StateHarness, source: StateHarness) -> None:
     before = pairs(replica)
-    source.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    source.done(FinishRestore("r", 0))
+    source.restore_empty_archive()
     pull(replica, source)
     assert pairs(replica) == before
     assert "would go" in info(replica).stopped
@@ -305,8 +301,7 @@ def test_emptied_source_stops_the_mirror_until_confirmed(replica: StateHarness, 
 
 
 def test_restored_mirror_is_compared(replica: StateHarness, source: StateHarness) -> None:
-    replica.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    replica.done(FinishRestore("r", 0))
+    replica.restore_empty_archive()
     assert not info(replica).whole
     pull(replica, source)
     assert pairs(replica) == pairs(source)
@@ -315,7 +310,7 @@ def test_restored_mirror_is_compared(replica: StateHarness, source: StateHarness
 @pytest.mark.parametrize("level", [7, 9, 10])
 def test_former_source_follows_after_a_promotion(replica: StateHarness, source: StateHarness, level: int) -> None:
     if level > 7:
-        source.done(c.RaiseFeatureLevel(1, level))
+        source.raise_level(level)
     replica.done(k.SetHistory())
     source.done(c.KvPut("app/late", b"only there"))
     source.done(c.KvDelete("app/0"))
@@ -403,15 +398,14 @@ def test_mirror_reports_its_last_error(replica: StateHarness) -> None:
 
 def test_mirror_list_is_filtered_by_permissions(replica: StateHarness) -> None:
     replica.done(FollowKeys("open/", "dc1"))
-    authorizer = Authorizer([parse_rules('{"key_prefix": {"open/": "read", "app/x": "read"}}')])
+    authorizer = with_rules('{"key_prefix": {"open/": "read", "app/x": "read"}}')
     found = replica.ask(ListCopies(), authorizer)
     assert [one.prefix for one in found.value.copies] == ["open/"]
     assert found.filtered
 
 
 def test_nothing_is_mirrored_without_a_history() -> None:
-    state = StateHarness()
-    state.done(c.RaiseFeatureLevel(1, 7))
+    state = StateHarness(level=7)
     with pytest.raises(HistoryOffError):
         state.ask(ReadCopy(APP, CopiedTo()))
 
@@ -459,8 +453,7 @@ def test_mirror_converges_under_random_writes(seed: int, monkeypatch: pytest.Mon
 
 def test_promoted_mirror_stays_writable_after_a_restore(replica: StateHarness) -> None:
     replica.done(PromoteKeys(APP))
-    replica.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    replica.done(FinishRestore("r", 0))
+    replica.restore_empty_archive()
     assert (info(replica).in_charge, info(replica).whole, info(replica).position) == (True, False, CopiedTo())
 
 
@@ -531,7 +524,7 @@ def test_constantly_written_prefix_is_mirrored_too(
 def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(
     replica: StateHarness, source: StateHarness, level: int
 ) -> None:
-    source.done(c.RaiseFeatureLevel(1, level))
+    source.raise_level(level)
     source.done(c.CreateSession("lease", "", ttl_ms=10_000, behavior="delete", node_checks=()))
     for key in ("app/primary", "app/same", "app/untouched"):
         source.done(c.KvPut(key, b"db1", acquire="lease"))

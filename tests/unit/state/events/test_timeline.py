@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
 from coordd.errors import CoorddError
 from coordd.messages.acl import AclStart
 from coordd.messages.command import (
@@ -21,7 +20,6 @@ from coordd.messages.command import (
     KvPut,
     NodeStatus,
     NoteLeader,
-    RaiseFeatureLevel,
     Register,
     ReleaseLocks,
     ServiceDefinition,
@@ -38,7 +36,7 @@ from coordd.messages.timeline import Before, BringPast, ListTimeline, Timeline
 from coordd.state.events import timeline, wall_clock
 from coordd.state.limits import Limits
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.state.harness import SECOND, StateHarness, rows
+from tests.unit.state.harness import SECOND, StateHarness, rows, with_rules
 
 WEB = ServiceDefinition("web1", "web")
 _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
@@ -46,7 +44,7 @@ _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
 
 @pytest.fixture
 def level_7(state: StateHarness) -> StateHarness:
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     return state
 
 
@@ -63,10 +61,6 @@ def page(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any)
 
 def summary(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any) -> list[tuple[str, str, str]]:
     return [(one.kind, one.name, one.what) for one in page(state, authorizer, **fields).rows]
-
-
-def with_rules(text: str) -> Authorizer:
-    return Authorizer([parse_rules(text)])
 
 
 def test_service_timeline_includes_its_nodes(level_7: StateHarness) -> None:
@@ -151,7 +145,7 @@ def test_key_timeline_comes_from_the_key_history(level_7: StateHarness) -> None:
 def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
     member = Member(ServerId("a#0"), "10.0.0.1:8310", "10.0.0.1:8311", "a", voter=True)
     level_7.machine.apply(level_7.index + 1, [(1, encode_configuration(Configuration("c1", "c", (member,))))])
-    level_7.done(RaiseFeatureLevel(level_7.term, 9))
+    level_7.raise_level(9)
     level_7.done(SetHistory())
     level_7.done(AddGroup("busy", "main", "a secret of the group"))
     level_7.done(RenewDatacenter("busy", "c2", (ServerElsewhere("10.0.0.1:8321", "k" * 40),)))
@@ -164,7 +158,7 @@ def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
 
 
 def test_imported_rows_precede_the_clusters_own(level_7: StateHarness) -> None:
-    level_7.done(RaiseFeatureLevel(level_7.term, 9))
+    level_7.raise_level(9)
     report(level_7, "passing")
     own = summary(level_7)
     past = tuple(Before(number, "node", f"n{number}", "registered") for number in range(3))
@@ -321,7 +315,7 @@ def test_invalid_cursor_or_selector_is_refused(level_7: StateHarness, after: str
 
 def test_oldest_rows_are_dropped_deterministically() -> None:
     state, other = StateHarness(limits=Limits(timeline=300)), StateHarness(limits=Limits(timeline=300))
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     for number in range(700):
         report(state, "critical" if number % 2 else "passing")
     kept = [row[0] for row in rows(state.machine)["timeline"]]

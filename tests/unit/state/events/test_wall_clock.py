@@ -5,8 +5,7 @@ import random
 import pytest
 
 from coordd.messages.acl import AclStart
-from coordd.messages.command import NoteLeader, RaiseFeatureLevel
-from coordd.messages.levels import SUPPORTED
+from coordd.messages.command import NoteLeader
 from coordd.messages.query import ListTokens, Tokens
 from coordd.server.leader.state_time import StateTime
 from coordd.state.events import wall_clock
@@ -21,20 +20,18 @@ def date_of(state: StateHarness, time: int) -> int:
 
 
 def test_upgrade_after_downtime_keeps_the_dates_of_existing_tokens() -> None:
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(1, 6))
+    state = StateHarness(level=6)
     state.time = 100 * DAY
     state.done(AclStart("root", bytes(32)))
     before = state.get(Tokens, ListTokens("root")).tokens[0].details.created
     state.time += SECOND
-    state.done(RaiseFeatureLevel(1, SUPPORTED))
+    state.raise_level()
     state.done(NoteLeader(state.term, "a", 3 * DAY))
     assert state.get(Tokens, ListTokens("root")).tokens[0].details.created == before == 100 * DAY
 
 
-def test_downtime_does_not_shift_the_last_write_before_it() -> None:
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(1, SUPPORTED))
+def test_downtime_does_not_shift_the_last_write_before_it(state: StateHarness) -> None:
+    state.raise_level()
     state.done(NoteLeader(state.term, "a", 0))
     last_write = state.time = 100 * DAY
     state.time = StateTime(last_write, since=5.0, wall=103 * 86_400.0).at(5.0, 103 * 86_400.0)
@@ -47,7 +44,7 @@ def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: py
     """Most terms begin after a second without a leader, and a few after days."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     rng, state = random.Random(seed), StateHarness()
-    state.done(RaiseFeatureLevel(1, SUPPORTED))
+    state.raise_level()
     ahead, dates = 0, {}
     for number in range(400):
         ahead += DAY * rng.randint(1, 3) if number % 40 == 7 else rng.randint(-SECOND, SECOND)
@@ -62,8 +59,7 @@ def test_dates_survive_the_pruning_of_the_clock_table(seed: int, monkeypatch: py
 def test_level_10_prunes_the_oldest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Level 10 logs must replay unchanged."""
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(1, 10))
+    state = StateHarness(level=10)
     for number in range(101):
         state.time += SECOND
         state.done(NoteLeader(state.term, "a", number * number))

@@ -3,7 +3,6 @@
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,7 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from tests.support.small_disk import fill, small_disk
 from tests.unit.state import recording
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, execute_sql
 from tests.unit.state.random_logs import seeded
 
 
@@ -86,9 +85,7 @@ def test_malformed_meta_row_is_damage(tmp_path: Path, damage: str) -> None:
     state = StateHarness(str(tmp_path / "state.db"))
     state.done(KvPut("key", b"value"))
     state.close()
-    with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
-        connection.execute(damage)
-        connection.commit()
+    execute_sql(tmp_path / "state.db", damage)
     with pytest.raises(DamagedError, match=r"damaged|can't be read as replicated state"):
         examine(str(tmp_path / "state.db"))
 
@@ -216,9 +213,7 @@ def test_corruption_found_during_a_rollback_is_damage(tmp_path: Path, damage: st
     """Seed 2509 found this: a bit flip in the file, followed by a disk failure."""
     state = StateHarness(str(tmp_path / "state.db"))
     state.done(KvPut("key", b"value"))
-    with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
-        connection.execute(damage)
-        connection.commit()
+    execute_sql(tmp_path / "state.db", damage)
     with pytest.raises(DamagedError, match="the replicated state is damaged"):
         state.machine.apply(2, [(1, b"no entry")])
 

@@ -1,6 +1,5 @@
 """Reading the log position from a snapshot file."""
 
-import sqlite3
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ from coordd.errors import DamagedError, UnsupportedError
 from coordd.messages.command import KvPut
 from coordd.messages.entry import encode_configuration
 from coordd.state.file.position import Position, read_position
-from tests.unit.state.harness import CONFIGURATION, StateHarness, checksums
+from tests.unit.state.harness import CONFIGURATION, StateHarness, checksums, execute_sql
 
 
 def snapshot(directory: Path, *, configured: bool = True) -> Path:
@@ -51,10 +50,7 @@ def test_file_without_a_configuration_is_damaged(tmp_path: Path) -> None:
 )
 def test_file_with_a_malformed_meta_table_is_damaged(tmp_path: Path, damage: str) -> None:
     copy = snapshot(tmp_path)
-    connection = sqlite3.connect(copy)
-    connection.execute(damage)
-    connection.commit()
-    connection.close()
+    execute_sql(copy, damage)
     with pytest.raises(DamagedError, match=r"copy\.db"):
         read_position(copy)
 
@@ -62,19 +58,14 @@ def test_file_with_a_malformed_meta_table_is_damaged(tmp_path: Path, damage: str
 @pytest.mark.parametrize("later", ["PRAGMA user_version = 99", "UPDATE meta SET feature_level = 99"])
 def test_rule_95_file_of_a_later_version_is_unsupported_not_damaged(tmp_path: Path, later: str) -> None:
     copy = snapshot(tmp_path)
-    connection = sqlite3.connect(copy)
-    connection.execute(later)
-    connection.commit()
-    connection.close()
+    execute_sql(copy, later)
     with pytest.raises(UnsupportedError, match=r"copy\.db .* 99"):
         read_position(copy)
 
 
 def test_foreign_database_file_is_damaged(tmp_path: Path) -> None:
     other = tmp_path / "other.db"
-    connection = sqlite3.connect(other)
-    connection.execute("CREATE TABLE meta (name TEXT)")
-    connection.close()
+    execute_sql(other, "CREATE TABLE meta (name TEXT)")
     with pytest.raises(DamagedError, match="other"):
         read_position(other)
 

@@ -10,14 +10,13 @@ from typing import Any
 
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import DamagedError, StorageError
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.state.machine import Machine
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, execute_sql
 
 KEYS = 300
 
@@ -82,8 +81,7 @@ def test_cached_rows_survive_file_corruption_until_a_restart(state: StateHarness
             file.seek(content.rindex(b"value%06d" % number))
             file.write(b"wrong")
     for number in range(KEYS):
-        value = state.machine.query(KvGet(f"key{number}"), ALLOW_ALL).value
-        assert isinstance(value, KvPairs)
+        value = state.get(KvPairs, KvGet(f"key{number}"))
         assert [pair.value for pair in value.pairs] == [b"value%06d" % number]
     with pytest.raises(DamagedError, match="digest"):
         Machine.open(str(path), examined=True)
@@ -115,8 +113,7 @@ def scribbled(path: Path) -> None:
 
 
 def without_digests(path: Path) -> None:
-    with closing(sqlite3.connect(path)) as connection, connection:
-        connection.execute("DELETE FROM digests")
+    execute_sql(path, "DELETE FROM digests")
 
 
 @pytest.mark.parametrize("damage", [scribbled, without_digests])

@@ -17,7 +17,7 @@ from coordd.messages import archive, client, datacenter, groups, lock, mirror, t
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages import query as q
-from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
+from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.footprint import ALL_KEYS, Footprint
@@ -33,7 +33,8 @@ from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
 from coordd.state.machine import Machine
 from tests.unit.state.example_queries import with_examples
-from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, hashed, host, uuid
+from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, host, uuid
+from tests.unit.state.harness import hashed, result_of
 
 
 class Case(NamedTuple):
@@ -73,8 +74,7 @@ _JOIN = datacenter.JoinDatacenter("dc3", "c4", SERVERS, "dc1", "secret", shown_h
 
 
 def _revision(machine: Machine) -> int:
-    history = machine.query(k.GetHistory(), ALLOW_ALL).value
-    assert isinstance(history, k.HistoryInfo)
+    history = result_of(machine, k.HistoryInfo, k.GetHistory())
     return history.revision
 
 
@@ -187,7 +187,6 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     q.ListTokens(method="method-7"),
     q.ListTokens(matching=("TOKEN-7",)),
     q.ResolveToken(with_names=True, with_changes=True),
-    aq.OwnToken(),
     aq.ListRoles(),
     aq.ListRoles("role-id-7"),
     aq.ListRoles(matching=("role-id-7", "ROLE-8")),
@@ -212,13 +211,10 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     FindPreparedQuery("template-7-name"),
     ListEvents(),
     ListEvents("event-7"),
-    GetAutopilot(),
     Case(GetUsage(), "it counts the distinct service names and the proxies"),
     mirror.ReadCopy("keys/7/", mirror.CopiedTo()),
     Case(mirror.ListCopies(), after=(_FOLLOW,)),
     Case(mirror.ListAside("keys/7/"), after=(_FOLLOW, _first_page)),
-    groups.ListGroups(),
-    two_phase.ListIntents(),
     Case(q.ReadPart((c.Step(look=c.Look("key", "own/a", optional=True)),)), after=_AS_GROUP),
     Case(ListTimeline(limit=5), _TIMELINE),
     Case(ListTimeline(service="service-7", limit=5), _TIMELINE),

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from hashlib import sha256
 
 from coordd.messages import acl as a
 from coordd.messages import command as c
@@ -19,7 +18,7 @@ from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Configuration
 from tests.unit.state import recording
-from tests.unit.state.harness import SECOND, entry
+from tests.unit.state.harness import SECOND, entry, hashed
 
 TERM = 1
 NOW = SECOND
@@ -27,10 +26,6 @@ SERVERS = (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
 LARGE_LEASE = k.lease_session("ffff")
 """A lease with N keys."""
 _CRITICAL_AFTER = '{"DeregisterCriticalServiceAfter":"1h"}'
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
 
 
 def uuid(number: int) -> str:

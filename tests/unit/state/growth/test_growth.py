@@ -31,7 +31,7 @@ from coordd.state.machine import Machine
 from tests.unit.state.growth import thresholds
 from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
 from tests.unit.state.growth.population import NOW, TERM, populated
-from tests.unit.state.harness import entry
+from tests.unit.state.harness import entry, result_of
 
 SMALL, LARGE = 20, 200
 _SLACK = (LARGE - SMALL) // 2
@@ -212,8 +212,7 @@ def test_property_cost(machines: Machines, name: str) -> None:
 def test_later_page_does_not_recount(machines: Machines) -> None:
     def second_page(machine: Machine) -> Cost:
         reset(machine)
-        first = machine.query(KvRead(ReadRange("keys/", "keys0", limit=3)), ALLOW_ALL).value
-        assert isinstance(first, KvOutcome)
+        first = result_of(machine, KvOutcome, KvRead(ReadRange("keys/", "keys0", limit=3)))
         query = KvRead(ReadRange("keys/00", "keys0", first.revision, limit=3))
         return counted(machine, lambda: size_of(machine.query(query, ALLOW_ALL).value))
 

@@ -4,18 +4,8 @@ import random
 from collections.abc import Callable
 
 from coordd.messages import levels
-from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.key_bytes import text_of
-from coordd.messages.keyspace import (
-    Choice,
-    KvChange,
-    KvOutcome,
-    KvRead,
-    Put,
-    Range,
-    ReadRange,
-    SetHistory,
-)
+from coordd.messages.keyspace import Choice, KvChange, KvOutcome, KvRead, Put, Range, ReadRange, SetHistory
 from coordd_agent.etcd.keys import ALL
 from tests.unit.state.harness import StateHarness
 
@@ -29,8 +19,7 @@ LAYOUTS: dict[str, Callable[[int], bytes]] = {
 
 
 def with_history(path: str = ":memory:", level: int = levels.SUPPORTED) -> StateHarness:
-    state = StateHarness(path)
-    state.done(RaiseFeatureLevel(state.term, level))
+    state = StateHarness(path, level=level)
     state.done(SetHistory())
     return state
 

@@ -15,7 +15,6 @@ from coordd.messages.command import (
     KvDeleteTree,
     KvPut,
     LockAcquire,
-    RaiseFeatureLevel,
     Step,
     Transaction,
 )
@@ -30,7 +29,6 @@ from coordd.messages.keyspace import (
     Put,
     SetHistory,
 )
-from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.keys.schema import KvRow
 from coordd.state.stream import key_log, keys
@@ -42,7 +40,7 @@ from tests.unit.state.harness import StateHarness, entry
 @pytest.fixture
 def state() -> StateHarness:
     state = StateHarness()
-    state.done(RaiseFeatureLevel(state.term, SUPPORTED))
+    state.raise_level()
     return state
 
 
@@ -242,8 +240,7 @@ def test_subscription_starts_at_the_present(state: StateHarness) -> None:
 
 
 def test_no_deltas_before_ranges_are_in_byte_order() -> None:
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(state.term, 6))
+    state = StateHarness(level=6)
     state.done(SetHistory())
     assert isinstance(state.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)
 

@@ -3,15 +3,7 @@
 import pytest
 
 from coordd.errors import InvalidError
-from coordd.messages.command import (
-    DestroySession,
-    Done,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    RaiseFeatureLevel,
-    RegisterClient,
-)
+from coordd.messages.command import DestroySession, Done, KvDelete, KvDeleteTree, KvPut, RegisterClient
 from coordd.messages.key_bytes import bytes_of, spelled, text_of
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd.state.limits import Limits
@@ -104,7 +96,7 @@ def test_invalid_keys_fail(state: StateHarness, key: str) -> None:
 
 
 def test_keys_are_longer_from_level_3_on(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(KvPut("é" * 1024, b""))
     assert "2048 bytes" in state.failed(KvPut("é" * 1024 + "x", b""))
 
@@ -163,7 +155,7 @@ def test_non_canonical_byte_escape_is_refused_from_level_7(state: StateHarness) 
     forged = f"a/{spelled(b'b/c')}"
     assert bytes_of(forged) == b"a/b/c"
     state.done(KvPut(forged, b"1"))
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     state.failed(KvPut(forged, b"2"))
     for key in (b"a/b/c", b"a/\0", b"a/\xff\xfe", "a/\u00e9".encode(), "a/\U0010fe41".encode()):
         state.done(KvPut(text_of(key), b"1"))

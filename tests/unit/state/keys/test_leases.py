@@ -31,8 +31,7 @@ ONE, TWO = lease_session("1"), lease_session("2")
 
 
 def with_leases(level: int = SUPPORTED, **limits: int) -> StateHarness:
-    state = StateHarness(limits=Limits(**limits))
-    state.done(c.RaiseFeatureLevel(1, level))
+    state = StateHarness(limits=Limits(**limits), level=level)
     state.done(SetHistory())
     for lease in (ONE, TWO):
         state.session(lease, behavior="delete", lock_delay_ms=0)
@@ -106,7 +105,7 @@ def test_keys_from_before_level_13_count_towards_the_limit_of_their_lease() -> N
     state = with_leases(12, keys_deleted_at_once=2)
     for key in "ab":
         state.run(KvChange(Put(key, b"", ONE)))
-    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    state.raise_level()
     assert "holds 2 keys" in state.failed(KvChange(Put("c", b"", ONE)), "busy")
     state.done(c.KvDelete("a"))
     assert isinstance(state.run(KvChange(Put("c", b"", ONE))), KvOutcome)

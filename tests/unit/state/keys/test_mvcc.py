@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.errors import CompactedError, RequestError
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import (
     Command,
     DestroySession,
@@ -18,7 +17,6 @@ from coordd.messages.command import (
     KvPut,
     LockAcquire,
     LockRelease,
-    RaiseFeatureLevel,
     RegisterClient,
     Step,
     Transaction,
@@ -60,7 +58,7 @@ MINUTE = 60 * SECOND
 @pytest.fixture
 def mvcc(state: StateHarness) -> StateHarness:
     """Return a state at feature level 5 with the key history enabled."""
-    state.done(RaiseFeatureLevel(state.term, 5))
+    state.raise_level(5)
     state.done(SetHistory())
     return state
 
@@ -107,7 +105,7 @@ def info(state: StateHarness) -> HistoryInfo:
 def error_code(action: Callable[[], object]) -> str:
     with pytest.raises(RequestError) as raised:
         action()
-    return raised.value.error_code
+    return raised.value.code
 
 
 # --- against the model --------------------------------------------------------------------------------------------------
@@ -213,7 +211,7 @@ def run_in_model(model: HistoryModel, command: Command) -> OperationResult | Non
 @pytest.mark.parametrize("level", [5, 7])
 def test_random_operations_match_the_model(mvcc: StateHarness, level: int) -> None:
     if level > 5:
-        mvcc.done(RaiseFeatureLevel(mvcc.term, level))
+        mvcc.raise_level(level)
         mvcc.done(SetHistory(enabled=False))
         mvcc.done(SetHistory())
     rng, model = seeded(), HistoryModel(mvcc.index, by_bytes=level >= 7)
@@ -440,8 +438,7 @@ def test_event_page_is_bounded_in_bytes(mvcc: StateHarness) -> None:
 def test_history_restarts_after_a_restore(mvcc: StateHarness) -> None:
     mvcc.done(KvPut("a", b"1"))
     before = mvcc.index
-    mvcc.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    mvcc.done(FinishRestore("r", 0))
+    mvcc.restore_empty_archive()
     assert (info(mvcc).enabled, info(mvcc).events, info(mvcc).compacted) == (True, 0, mvcc.index)
     assert error_code(lambda: events(mvcc, revision=before)) == "compacted"
     assert events(mvcc, revision=mvcc.index) == []
@@ -543,7 +540,7 @@ def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
     """Comparing a few large values a thousand times once blocked all servers for half a minute."""
     monkeypatch.setattr(etcd_operations, "_MAX_COMPARED_BYTES", 2500)
     monkeypatch.setattr(etcd_operations, "_MAX_REPLACED_BYTES", 2500)
-    mvcc.done(RaiseFeatureLevel(mvcc.term, 7))
+    mvcc.raise_level(7)
     for key in "abc":
         change(mvcc, Put(key, bytes(1000)))
     by_value, by_version = Compare("a", "value", "=", value=b"1"), Compare("a", "version", "=", 1, end="c")
@@ -572,7 +569,7 @@ def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
     assert isinstance(change(mvcc, Choice(success=(look, many, look))), TxnResult), (
         "logs below level 7 must replay unchanged"
     )
-    mvcc.done(RaiseFeatureLevel(mvcc.term, 7))
+    mvcc.raise_level(7)
     assert isinstance(change(mvcc, Choice(success=(look, many))), TxnResult)
     for refused in (Choice(success=(look, many, look)), Choice(failure=(look, DeleteRange("a", "c"), look))):
         assert "one by one" in mvcc.failed(KvChange(refused))

@@ -6,8 +6,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordd.messages import levels
-from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import DeleteRange, KvChange, KvOutcome, KvRead, Put, Range, ReadRange, SetHistory
 from coordd.state.keys import mvcc_reads
@@ -19,7 +17,7 @@ KEYS = [text_of(bytes((first, second))) for first in b"ab\xc3\xff" for second in
 
 @pytest.fixture
 def keyed(state: StateHarness) -> StateHarness:
-    state.done(RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.raise_level()
     state.done(SetHistory())
     return state
 

@@ -34,8 +34,7 @@ TICK = c.ExpireClients(1, ())
 
 
 def with_history(level: int = SUPPORTED, **limits: int) -> StateHarness:
-    state = StateHarness(limits=Limits(topics=16, **limits))
-    state.done(c.RaiseFeatureLevel(1, level))
+    state = StateHarness(limits=Limits(topics=16, **limits), level=level)
     state.done(SetHistory(keep_bytes=MIB))
     state.session(LEASE, behavior="delete", lock_delay_ms=0)
     return state

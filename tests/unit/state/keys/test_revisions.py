@@ -21,7 +21,6 @@ from coordd.messages.keyspace import (
     TxnResult,
     lease_session,
 )
-from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvList, KvPairs, Transacted
 from coordd.state.limits import Limits
 from tests.unit.state.harness import SECOND, StateHarness
@@ -33,7 +32,7 @@ TICK = c.ExpireClients(1, ())
 @pytest.fixture
 def state() -> StateHarness:
     state = StateHarness(limits=Limits(portion=4))
-    state.done(c.RaiseFeatureLevel(1, SUPPORTED))
+    state.raise_level()
     state.done(SetHistory())
     return state
 

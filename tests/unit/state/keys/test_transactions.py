@@ -21,7 +21,6 @@ from coordd.messages.command import (
     KvDeleteTree,
     KvPut,
     Look,
-    RaiseFeatureLevel,
     Register,
     RegisterClient,
     ServiceDefinition,
@@ -31,7 +30,7 @@ from coordd.messages.command import (
 from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, Transacted
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, entry
+from tests.unit.state.harness import StateHarness, entry, with_rules
 from tests.unit.state.random_logs import MODELLED, OTHERS
 
 
@@ -70,7 +69,7 @@ def test_node_is_found_by_case_insensitive_name_and_by_id(state: StateHarness) -
         Step(look=Look("service", "WEB", "s")),
     )
     assert [number for number, _ in errors(state, *looks)] == [0, 1, 2]
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     found = state.run(Transaction(looks))
     assert isinstance(found, Transacted)
     assert [one.node for _, one in found.nodes] == ["Web", "Web"]
@@ -81,7 +80,7 @@ def test_node_is_found_by_case_insensitive_name_and_by_id(state: StateHarness) -
 
 def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1"))
-    authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
+    authorizer = with_rules('{"service": {"web": "write"}}')
     node_exists = Step(Expect("node", "n", exists=True))
 
     def web(node: str) -> Step:
@@ -132,7 +131,7 @@ def test_reregistered_node_needs_permission_for_the_owner_of_its_id(
     again = Register("MINE", "", identity, skip_node_update=True, external=True)
     steps = change(Deregister("mine", external=True)), change(again)
     assert Permission("node", "other", "write") in state.machine.required(again)
-    authorizer = Authorizer([parse_rules('{"node": {"mine": "write"}}')])
+    authorizer = with_rules('{"node": {"mine": "write"}}')
     assert [one.step for one in refused_steps(steps, authorizer, state.machine.required)] == [1]
     assert not transact(state, *steps).errors
     assert errors(state, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
@@ -140,11 +139,11 @@ def test_reregistered_node_needs_permission_for_the_owner_of_its_id(
 
 def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(state: StateHarness) -> None:
     mine, other = "11111111-2222-3333-4444-555555555555", "21111111-2222-3333-4444-555555555555"
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(Register("mine", "10.0.0.1", mine))
     state.done(Register("other", "10.0.0.2", other))
     steps = tuple(Step(Expect("node", "mine", one, index=state.index)) for one in (mine, other, "unknown"))
-    authorizer = Authorizer([parse_rules('{"node": {"mine": "read"}}')])
+    authorizer = with_rules('{"node": {"mine": "read"}}')
     answer = state.get(Transacted, ReadTransaction(steps), authorizer)
     assert [(one.step, one.code) for one in answer.errors] == [(1, "denied"), (2, "denied")]
     assert answer.errors[0].text == answer.errors[1].text
@@ -301,7 +300,7 @@ def test_hidden_reads_are_omitted_and_denied_conditions_are_reported(state: Stat
     state.done(Register("n", "10.0.0.1", services=(ServiceDefinition("s", "db"),)))
     state.done(KvPut("a", b""))
     state.done(KvPut("secret", b""))
-    authorizer = Authorizer([parse_rules('{"key": {"a": "read"}, "node_prefix": {"": "read"}}')])
+    authorizer = with_rules('{"key": {"a": "read"}, "node_prefix": {"": "read"}}')
     looks = (get("a"), get("secret"), Step(look=Look("node", "n")), Step(look=Look("service", "n", "s")))
     answer = state.ask(ReadTransaction(looks), authorizer)
     assert isinstance(answer.value, Transacted)

@@ -18,15 +18,7 @@ from coordd.messages.two_phase import ForgetCommits, ListIntents, PauseCommits, 
 from coordd.server.requests.two_phase import split
 from coordd.state.keys import commits, intents
 from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.raft_groups import (
-    SECRET,
-    A,
-    B,
-    clusters,
-    decision,
-    prepare,
-    transacted,
-)
+from tests.unit.state.raft_groups import SECRET, A, B, clusters, decision, prepare, transacted
 
 
 @pytest.fixture
@@ -305,7 +297,7 @@ def run_split(root: StateHarness, group: StateHarness, transaction: c.Transactio
 
 def test_split_transactions_agree_with_one_cluster() -> None:
     (root, group), whole, rng = clusters(), StateHarness(), random.Random(56)
-    whole.done(c.RaiseFeatureLevel(1, 12))
+    whole.raise_level(12)
     committed = 0
     for _ in range(300):
         transaction = c.Transaction(tuple(random_step(rng) for _ in range(rng.randint(1, 4))))

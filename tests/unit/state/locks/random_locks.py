@@ -2,12 +2,12 @@
 
 import random
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import command as c
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
+from tests.unit.state.harness import result_of
 
 SESSIONS, NAMES = "stuvwx", "abc"
 PLACES = {"a": 0, "b": 0, "c": 2}
@@ -39,8 +39,7 @@ def command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
 
 
 def locks(machine: Machine) -> dict[str, LockInfo]:
-    value = machine.query(ListLocks(), ALLOW_ALL).value
-    assert isinstance(value, Locks)
+    value = result_of(machine, Locks, ListLocks())
     return {one.name: one for one in value.locks}
 
 

@@ -1,18 +1,7 @@
 """Helpers that acquire, release and inspect shared locks."""
 
-from coordd.messages.command import (
-    AcquireLocks,
-    CommandResult,
-    RaiseFeatureLevel,
-    ReleaseLocks,
-)
-from coordd.messages.lock import (
-    AcquiredLocks,
-    ListSessionLocks,
-    LockUser,
-    SessionLocks,
-    WantedLock,
-)
+from coordd.messages.command import AcquireLocks, CommandResult, ReleaseLocks
+from coordd.messages.lock import AcquiredLocks, ListSessionLocks, LockUser, SessionLocks, WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from tests.unit.state.harness import StateHarness
 
@@ -21,7 +10,7 @@ ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
 
 
 def raised(state: StateHarness, sessions: int = 6, **overrides: int) -> StateHarness:
-    state.done(RaiseFeatureLevel(state.term, 5))
+    state.raise_level(5)
     for number in range(1, sessions + 1):
         state.session(f"s{number}", **{"lock_delay_ms": 0, **overrides})
     return state

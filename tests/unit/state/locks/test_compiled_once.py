@@ -7,16 +7,15 @@ import sqlite3
 
 import pytest
 
-from coordd.messages.command import AcquireLocks, KvPut, RaiseFeatureLevel, ReleaseLocks
+from coordd.messages.command import AcquireLocks, KvPut, ReleaseLocks
 from coordd.messages.keyspace import SetHistory
-from coordd.messages.levels import SUPPORTED
 from coordd.messages.lock import AcquiredLocks, WantedLock
 from tests.unit.state.harness import StateHarness
 
 
 @pytest.mark.parametrize("history", [False, True])
 def test_lock_cycle_compiles_no_statement_about_keys(state: StateHarness, history: bool) -> None:
-    state.done(RaiseFeatureLevel(state.term, SUPPORTED))
+    state.raise_level()
     if history:
         state.done(SetHistory())
     state.done(KvPut("other", b""))  # an empty table is never searched

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import DiskFullError, InvariantError, StorageError
 from coordd.messages.command import KvPut, RegisterClient
 from coordd.messages.query import KvGet, KvPairs
@@ -15,7 +14,8 @@ from coordd.state import machine as machine_module
 from coordd.state.file.connections import storage_error
 from coordd.state.machine import Machine
 from tests.unit.state import recording
-from tests.unit.state.harness import entry, rows
+from tests.unit.state.harness import entry, result_of, rows
+from tests.unit.storage.support import limit_growth
 
 GARBAGE = [(1, b"no entry")]
 
@@ -34,14 +34,8 @@ def started(path: Path) -> Machine:
 
 
 def value(machine: Machine, key: str) -> bytes:
-    found = machine.query(KvGet(key), ALLOW_ALL).value
-    assert isinstance(found, KvPairs)
+    found = result_of(machine, KvPairs, KvGet(key))
     return found.pairs[0].value
-
-
-def leave_no_space(connection: sqlite3.Connection) -> None:
-    (pages,) = connection.execute("PRAGMA page_count").fetchone()
-    connection.execute(f"PRAGMA max_page_count = {pages}")
 
 
 def committed_index(path: Path) -> int:
@@ -102,7 +96,7 @@ def test_held_entries_and_bytes_are_bounded(tmp_path: Path, monkeypatch: pytest.
 def test_full_disk_keeps_the_held_entries(tmp_path: Path) -> None:
     machine = started(tmp_path / "state.db")
     connection = machine._connection
-    leave_no_space(connection)
+    limit_growth(connection)
     digest = machine.digest
     with pytest.raises(DiskFullError):
         machine.apply(6, [put("d", bytes(100_000))], held=True)
@@ -137,7 +131,7 @@ def test_digest_needs_no_disk_space(tmp_path: Path) -> None:
     """The digest is read outside a batch, where a failed write could not be rolled back."""
     machine = started(tmp_path / "state.db")
     connection = machine._connection
-    leave_no_space(connection)
+    limit_growth(connection)
     machine.apply(6, [put("a", b"newest", 5)], held=True)
     connection.set_trace_callback(lambda sql: written.append(sql) if not sql.startswith("SELECT") else None)
     written: list[str] = []

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import AcquireLocks, DestroySession, Done, KvDelete, KvPut, RaiseFeatureLevel, ReleaseLocks
+from coordd.messages.command import AcquireLocks, DestroySession, Done, KvDelete, KvPut, ReleaseLocks
 from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease_session
 from coordd.messages.lock import AcquiredLocks, WantedLock
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
@@ -23,7 +23,7 @@ def mixed(state: StateHarness) -> StateHarness:
 
 
 def with_sessions(state: StateHarness, level: int) -> None:
-    state.done(RaiseFeatureLevel(state.term, level))
+    state.raise_level(level)
     for name in "abcd":
         state.session(name, lock_delay_ms=0)
     for number in LEASES:
@@ -140,7 +140,7 @@ def test_holder_keeps_the_lock_when_the_order_changes(state: StateHarness) -> No
     release(state, "a")
     assert holders(state) == "1"
     acquire(state, "d")
-    state.done(RaiseFeatureLevel(state.term, 6))
+    state.raise_level(6)
     assert not acquire(state, "3", WantedLock("free"))
     for client in "1b2c":
         assert holders(state) == client
@@ -166,6 +166,6 @@ def test_order_changes_without_scanning_each_shared_lock(state: StateHarness) ->
     assert acquire(state, "a", *locks)
     statements: list[str] = []
     state.machine._connection.set_trace_callback(statements.append)
-    state.done(RaiseFeatureLevel(state.term, 6))
+    state.raise_level(6)
     state.machine._connection.set_trace_callback(None)
     assert len(statements) < len(locks)

@@ -14,7 +14,6 @@ from coordd.messages.command import (
     LockAcquire,
     LockGrant,
     LockRelease,
-    RaiseFeatureLevel,
     ReleaseLocks,
     Step,
     Transaction,
@@ -30,7 +29,7 @@ KEY, LOCK_FLAGS, SEMAPHORE_FLAGS = "job/.lock", 0x2DDCCBC058A50C18, 0xE0F69A2BAA
 @pytest.fixture
 def level_2(state: StateHarness) -> StateHarness:
     """Return a state at feature level 2 with two sessions."""
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.session("ours")
     state.session("consuls", lock_delay_ms=15_000)
     return state
@@ -115,7 +114,7 @@ def test_keys_and_locks_from_before_level_2_exclude_each_other(state: StateHarne
     state.session("consuls")
     state.done(KvPut(KEY, b"", acquire="consuls"))
     state.grant(LockAcquire("other", "ours"))
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     assert state.grant(LockAcquire("job", "ours")).holder == "consuls"
     state.refused(KvPut("other/.lock", b"", acquire="consuls"))
 
@@ -125,7 +124,7 @@ def test_key_acquired_by_another_session_before_level_2_outlives_the_lock(state:
     state.session("consuls")
     grant = state.grant(LockAcquire("job", "ours"))
     state.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     state.done(LockRelease("job", grant.token))
     shown, held = pair(state), lock(state)
     assert shown is not None
@@ -165,7 +164,7 @@ def test_value_written_to_the_key_outlives_the_lock(level_2: StateHarness) -> No
 def test_proclaimed_value_is_cleared_for_the_next_holder_from_level_5(
     level_2: StateHarness, level: int, left: bytes
 ) -> None:
-    level_2.done(RaiseFeatureLevel(level_2.term, level))
+    level_2.raise_level(level)
     first = level_2.grant(LockAcquire("job", "ours"))
     level_2.done(KvPut(KEY, b"first", LOCK_FLAGS, acquire="ours"))
     level_2.done(LockRelease("job", first.token))
@@ -181,7 +180,7 @@ def test_proclaimed_value_is_cleared_for_the_next_holder_from_level_5(
 @pytest.fixture
 def claimed(state: StateHarness) -> StateHarness:
     """Return a state in which one lease holds the lock `job` by its claim, and a second one waits."""
-    state.done(RaiseFeatureLevel(state.term, 5))
+    state.raise_level(5)
     state.done(SetHistory())
     for number in ("1f", "2f", "0"):
         state.session(lease_session(number), behavior="delete", lock_delay_ms=0)

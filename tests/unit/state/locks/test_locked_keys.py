@@ -3,7 +3,6 @@
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
 from coordd.messages.command import (
     CreateSession,
     DestroySession,
@@ -11,20 +10,19 @@ from coordd.messages.command import (
     KvDelete,
     KvPut,
     LockAcquire,
-    RaiseFeatureLevel,
     Register,
 )
 from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.pages import next_page
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state import pages
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 
 @pytest.fixture
 def held(state: StateHarness) -> StateHarness:
     """Return a state in which the session "consul" holds the key `app/leader`, and "ours" the lock `job`."""
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     state.done(Register("n1", "10.0.0.1"))
     state.done(CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()))
     state.session("ours")
@@ -38,10 +36,6 @@ ALL = ListLocks(keys=True)
 
 def listed(state: StateHarness, query: ListLocks = ALL, authorizer: Authorizer = ALLOW_ALL) -> list[LockInfo]:
     return list(state.get(Locks, query, authorizer).locks)
-
-
-def with_rules(text: str) -> Authorizer:
-    return Authorizer([parse_rules(text)])
 
 
 def test_keys_of_locks_and_leases_are_not_listed(held: StateHarness) -> None:

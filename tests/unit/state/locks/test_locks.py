@@ -2,14 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import (
-    DestroySession,
-    ExpireClients,
-    LockAcquire,
-    LockCancel,
-    LockGrant,
-    LockRelease,
-)
+from coordd.messages.command import DestroySession, ExpireClients, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from tests.unit.state.harness import SECOND, StateHarness

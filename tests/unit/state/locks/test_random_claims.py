@@ -8,13 +8,12 @@ import random
 
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
 from coordd.messages import command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore
 from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd.state.machine import Machine
-from tests.unit.state.harness import SECOND, entry
+from tests.unit.state.harness import SECOND, entry, result_of
 from tests.unit.state.locks.random_locks import LIMITS, command, delayed, locks
 from tests.unit.state.random_logs import seeded
 
@@ -37,16 +36,14 @@ def draw(rng: random.Random, tokens: dict[str, int]) -> c.Command:
 
 
 def oldest(machine: Machine, name: str) -> KvPair | None:
-    value = machine.query(KvList(f"{name}/"), ALLOW_ALL).value
-    assert isinstance(value, KvPairs)
+    value = result_of(machine, KvPairs, KvList(f"{name}/"))
     return min(value.pairs, key=lambda pair: pair.create_index, default=None)
 
 
 def queue(machine: Machine, name: str, time: int) -> dict[str, int]:
     """Return the waiting sessions, each with the index of its request. Upgrades skip the queue and are omitted."""
     sql = "SELECT session, sequence FROM lock_waiters WHERE name = ? AND sequence > 0 AND deadline > ?"
-    value = machine.query(KvList(f"{name}/"), ALLOW_ALL).value
-    assert isinstance(value, KvPairs)
+    value = result_of(machine, KvPairs, KvList(f"{name}/"))
     claims = {pair.session: pair.create_index for pair in value.pairs if pair.session and pair.key != f"{name}/.lock"}
     return {**claims, **dict(machine._connection.execute(sql, (name, time)))}
 

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages import levels
 from coordd.messages import query as q
 from tests.unit.state.backups.exported import archive, restore
 from tests.unit.state.harness import StateHarness
@@ -20,18 +19,17 @@ def add_check(
     state.done(c.Register(node, "10.0.0.1", checks=(definition,), check_details=(details,), later_fields=later))
 
 
+@pytest.fixture
+def state(state: StateHarness) -> StateHarness:
+    state.raise_level()
+    return state
+
+
 def statuses(state: StateHarness) -> dict[str, str]:
     return {f"{one.node}/{one.check.id}": one.check.status for one in state.get(q.Checks, q.ListChecks()).checks}
 
 
-def at_level(level: int = levels.SUPPORTED) -> StateHarness:
-    state = StateHarness()
-    state.done(c.RaiseFeatureLevel(1, level))
-    return state
-
-
-def test_only_checks_with_the_name_and_node_of_the_session_follow_it() -> None:
-    state = at_level()
+def test_only_checks_with_the_name_and_node_of_the_session_follow_it(state: StateHarness) -> None:
     add_check(state, "own", "job")
     add_check(state, "other", "another")
     add_check(state, "own", "job", node="m")
@@ -44,8 +42,7 @@ def test_only_checks_with_the_name_and_node_of_the_session_follow_it() -> None:
 
 
 @pytest.mark.parametrize("definition", ["", "{", "[]", '{"SessionName":1}'])
-def test_check_without_a_readable_session_name_is_unchanged(definition: str) -> None:
-    state = at_level()
+def test_check_without_a_readable_session_name_is_unchanged(state: StateHarness, definition: str) -> None:
     add_check(state, "other", "another")
     check = c.CheckDefinition("c", "c", "critical", type="session")
     state.done(c.Register("n", "10.0.0.1", checks=(check,), check_details=(c.CheckDetails("c", definition),)))
@@ -54,15 +51,14 @@ def test_check_without_a_readable_session_name_is_unchanged(definition: str) -> 
 
 
 def test_session_checks_are_ordinary_below_level_11() -> None:
-    state = at_level(10)
+    state = StateHarness(level=10)
     add_check(state, "c", "job")
     assert "critical" in state.failed(c.CreateSession("s", "n", "job", node_checks=("c",)))
     state.done(c.CreateSession("s", "n", "job", node_checks=()))
     assert statuses(state) == {"n/c": "critical"}
 
 
-def test_chain_of_sessions_bound_to_each_others_checks_ends() -> None:
-    state = at_level()
+def test_chain_of_sessions_bound_to_each_others_checks_ends(state: StateHarness) -> None:
     for number in range(5):
         add_check(state, f"c{number}", f"job{number}")
         state.done(c.CreateSession(f"s{number}", "n", f"job{number}", node_checks=(f"c{max(0, number - 1)}",)))
@@ -72,8 +68,7 @@ def test_chain_of_sessions_bound_to_each_others_checks_ends() -> None:
     assert set(statuses(state).values()) == {"critical"}
 
 
-def test_removing_the_node_leaves_no_check_or_session() -> None:
-    state = at_level()
+def test_removing_the_node_leaves_no_check_or_session(state: StateHarness) -> None:
     add_check(state, "c", "job")
     state.done(c.CreateSession("s", "n", "job", node_checks=()))
     state.done(c.CreateSession("t", "n", node_checks=("c",)))
@@ -83,7 +78,7 @@ def test_removing_the_node_leaves_no_check_or_session() -> None:
 
 def test_restored_session_check_is_critical_because_sessions_are_not_restored(tmp_path: Path) -> None:
     state = StateHarness(str(tmp_path / "state.db"))
-    state.done(c.RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.raise_level()
     add_check(state, "unnamed", "", status="passing")
     add_check(state, "c", "job")
     state.done(c.CreateSession("s", "n", "job", node_checks=()))
@@ -91,8 +86,7 @@ def test_restored_session_check_is_critical_because_sessions_are_not_restored(tm
     assert statuses(state) == {"n/c": "critical", "n/unnamed": "passing"}
 
 
-def test_session_bound_to_two_failing_session_checks_ends_once() -> None:
-    state = at_level()
+def test_session_bound_to_two_failing_session_checks_ends_once(state: StateHarness) -> None:
     created = {}
     for name in "ab":
         add_check(state, name, name)
@@ -102,8 +96,7 @@ def test_session_bound_to_two_failing_session_checks_ends_once() -> None:
     assert state.get(q.Sessions, q.ListSessions()).sessions == ()
 
 
-def test_critical_session_check_is_not_written_again() -> None:
-    state = at_level()
+def test_critical_session_check_is_not_written_again(state: StateHarness) -> None:
     add_check(state, "c", "job")
     for session in "st":
         state.done(c.CreateSession(session, "n", "job", node_checks=()))
@@ -114,8 +107,9 @@ def test_critical_session_check_is_not_written_again() -> None:
 
 
 @pytest.mark.parametrize(("checks", "bystanders"), [(100, 0), (50, 100)])
-def test_scans_for_session_checks_count_towards_the_work_of_a_command(checks: int, bystanders: int) -> None:
-    state = at_level()
+def test_scans_for_session_checks_count_towards_the_work_of_a_command(
+    state: StateHarness, checks: int, bystanders: int
+) -> None:
     for number in range(checks):
         add_check(state, f"c{number}", f"job{number}")
     for number in range(bystanders):

@@ -14,7 +14,6 @@ from coordd.messages.command import (
     Failure,
     KvPut,
     NodeStatus,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     SetNodeStatus,
@@ -169,8 +168,7 @@ def expire_all(state: StateHarness) -> None:
 
 
 def test_sessions_expire_in_bounded_batches() -> None:
-    state = StateHarness(limits=Limits(portion=5))
-    state.done(RaiseFeatureLevel(1, 4))
+    state = StateHarness(limits=Limits(portion=5), level=4)
     holding(state, sessions=6, keys=2)
     expire_all(state)
     assert (ids(state), kept(state)) == (["s2", "s3", "s4", "s5"], 8)
@@ -189,8 +187,7 @@ def test_sessions_expire_in_bounded_batches() -> None:
 @pytest.mark.parametrize("portion", [1, 2])
 def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(portion: int) -> None:
     """The holder may not know of the restore yet."""
-    state = StateHarness(limits=Limits(portion=portion))
-    state.done(RaiseFeatureLevel(1, 4))
+    state = StateHarness(limits=Limits(portion=portion), level=4)
     state.node()
     for name in ("s1", "s2", "s3", "s4"):
         state.session(name, node="n1", ttl_ms=10_000, lock_delay_ms=0)
@@ -205,8 +202,7 @@ def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(port
 
 
 def test_restore_destroys_sessions_whose_expiry_is_pending() -> None:
-    state = StateHarness(limits=Limits(portion=1))
-    state.done(RaiseFeatureLevel(1, 4))
+    state = StateHarness(limits=Limits(portion=1), level=4)
     holding(state, sessions=3, keys=0)
     state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 4, False)))
     expire_all(state)

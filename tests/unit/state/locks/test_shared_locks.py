@@ -2,8 +2,6 @@
 
 import pytest
 
-from coordd.access.authorizer import Authorizer
-from coordd.access.rules import parse_rules
 from coordd.messages.command import (
     AcquireLocks,
     DestroySession,
@@ -16,7 +14,6 @@ from coordd.messages.command import (
     LockAcquire,
     LockCancel,
     LockRelease,
-    RaiseFeatureLevel,
     ReleaseLocks,
 )
 from coordd.messages.lock import (
@@ -34,19 +31,8 @@ from coordd.messages.lock import (
 from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from coordd.state.locks import deadlock as lock_graph
-from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.locks.shared_locks import (
-    ME,
-    WAIT,
-    ask,
-    holders,
-    info,
-    of,
-    queued,
-    raised,
-    release,
-    take,
-)
+from tests.unit.state.harness import SECOND, StateHarness, with_rules
+from tests.unit.state.locks.shared_locks import ME, WAIT, ask, holders, info, of, queued, raised, release, take
 
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
 
@@ -71,7 +57,7 @@ def test_tokens_rise_when_one_entry_makes_several_grants() -> None:
 def test_token_is_not_reissued_by_the_entry_with_that_index() -> None:
     """From level 6, this holds even if the table of grants is too full to keep past holders."""
     state = raised(StateHarness(limits=Limits(lock_holders=1)))
-    state.done(RaiseFeatureLevel(state.term, 6))
+    state.raise_level(6)
     take(state, "s6", "other")
     for session, lock in (("s1", "l"), ("s2", "l+"), ("s3", "l+"), ("s4", "l")):
         take(state, session, lock)
@@ -264,7 +250,7 @@ def test_queues_and_sessions_are_bounded() -> None:
 
 def test_lock_delay_blocks_a_new_session_with_the_same_id(state: StateHarness) -> None:
     raised(state, lock_delay_ms=5_000)
-    state.done(RaiseFeatureLevel(state.term, 6))
+    state.raise_level(6)
     take(state, "s1", "l/2")
     take(state, "s2", "l/2")
     state.done(DestroySession("s1"))
@@ -409,7 +395,7 @@ def test_wait_graph_names_holders_predecessors_and_deadlocks(many: StateHarness)
         ),
         (("s1", "s2", "s4"),),
     )
-    only_b = Authorizer([parse_rules('{"lock": {"b": "read"}}')])
+    only_b = with_rules('{"lock": {"b": "read"}}')
     assert {one.name for one in many.value(GetLockGraph(), only_b).waits} == {"b"}  # type: ignore[union-attr]
     assert graph(many, "a") == LockGraph((LockWait("a", "s4", ("s1",)), LockWait("a", "s2", ("s1", "s4"))))
 

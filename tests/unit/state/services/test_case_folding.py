@@ -2,8 +2,6 @@
 
 import pytest
 
-from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages import levels
 from coordd.messages.command import (
     CheckDefinition,
     CheckDetails,
@@ -12,7 +10,6 @@ from coordd.messages.command import (
     KvPut,
     LaterFields,
     Look,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     ServiceDetails,
@@ -87,8 +84,7 @@ def test_deregistration_finds_ids_in_any_case(state: StateHarness) -> None:
 
 
 def test_transaction_finds_ids_in_any_case(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(1, levels.SUPPORTED))
+    state.raise_level()
     steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
-    found = state.machine.query(ReadTransaction(steps), ALLOW_ALL).value
-    assert isinstance(found, Transacted)
+    found = state.get(Transacted, ReadTransaction(steps))
     assert ([one.check.id for _, one in found.checks], found.errors) == (["up"], ())

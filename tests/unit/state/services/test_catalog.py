@@ -17,7 +17,6 @@ from coordd.messages.command import (
     FieldValue,
     LaterFields,
     NodeStatus,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     ServiceDetails,
@@ -297,21 +296,21 @@ def test_invalid_registrations_fail(state: StateHarness, command: Register, reas
 def test_limits_are_higher_from_level_3(state: StateHarness, service: ServiceDefinition, reason: str) -> None:
     command = Register("n", "1", services=(service,), checks=(CheckDefinition(f"service:{service.id}", "", "passing"),))
     assert reason in state.failed(command)
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(command)
 
 
 def test_external_node_may_have_any_name_from_level_3(state: StateHarness) -> None:
     command = Register("10.1.1.1:80 ü", "10.1.1.1", external=True)
     assert "letters" in state.failed(command)
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     state.done(command)
     assert "letters" in state.failed(msgspec.structs.replace(command, external=False))
     assert "control" in state.failed(msgspec.structs.replace(command, node="a\n"))
 
 
 def test_total_size_of_tags_is_bounded(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     assert "65536 characters" in state.failed(
         Register("n", "1", services=(ServiceDefinition("a", "a", tags=("t" * 8000,) * 9),))
     )
@@ -349,14 +348,14 @@ def test_command_with_many_checks_reads_the_node_once(state: StateHarness, befor
     state.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
     state.machine.apply(state.machine.applied + 1, [(1, entry(session, state.time)) for session in sessions])
-    listed: list[str] = []
-    state.machine._connection.set_trace_callback(listed.append)
+    statements: list[str] = []
+    state.machine._connection.set_trace_callback(statements.append)
     state.done(command)
     state.machine._connection.set_trace_callback(None)
     node_reads = [
-        sql for sql in listed if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
+        sql for sql in statements if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
     ]
-    service_reads = [sql for sql in listed if "FROM checks WHERE node = 'n1' AND service_id" in sql]
+    service_reads = [sql for sql in statements if "FROM checks WHERE node = 'n1' AND service_id" in sql]
     assert len(node_reads) <= 6
     assert len(service_reads) <= 6
 
@@ -447,8 +446,7 @@ def test_proxies_are_shown_to_tokens_that_may_read_them_and_the_service(
 ) -> None:
     state.done(Register("n1", "1", services=(WEB, ServiceDefinition("p", "web-proxy")), service_details=(PROXY,)))
     rules = Rules(exact={"node": {"n1": "read"}, "service": dict.fromkeys(readable, "read")})
-    proxies = state.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules]))
-    assert len(proxies.entries) == seen
+    assert len(state.get(Health, ServiceHealth("web", mesh=True), Authorizer([rules])).entries) == seen
 
 
 def test_instances_are_found_by_address(state: StateHarness) -> None:
@@ -458,16 +456,16 @@ def test_instances_are_found_by_address(state: StateHarness) -> None:
         services = ServiceDefinition("db", "db", address=address), ServiceDefinition("other", "other")
         state.done(Register("n1", "10.9.0.1", services=services))
 
-    def proxies() -> list[str]:
+    def instances() -> list[str]:
         return [entry.service.service.id for entry in state.get(Health, query).entries]
 
     register("10.9.0.1")
-    assert proxies() == ["db"]
+    assert instances() == ["db"]
     register("10.9.0.2")
-    assert (proxies(), state.ask(query).index) == ([], 1)  # Level 1 does not wake these watchers.
-    state.done(RaiseFeatureLevel(state.term, 2))
+    assert (instances(), state.ask(query).index) == ([], 1)  # Level 1 does not wake these watchers.
+    state.raise_level(2)
     register("10.9.0.1")
-    assert (proxies(), state.ask(query).index) == (["db"], 4)
+    assert (instances(), state.ask(query).index) == (["db"], 4)
 
 
 def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(state: StateHarness) -> None:
@@ -475,9 +473,9 @@ def test_service_list_watcher_is_woken_by_a_new_port_from_level_3(state: StateHa
         state.done(Register("n1", "1", services=(ServiceDefinition("db", "db", port=port),)))
         return ("services",) in state.machine.changes
 
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     assert [wakes(1), wakes(2)] == [True, False]
-    state.done(RaiseFeatureLevel(state.term, 3))
+    state.raise_level(3)
     assert [wakes(3), wakes(3)] == [True, False]
 
 
@@ -519,11 +517,9 @@ def test_an_external_node_is_renamed_by_its_id(state: StateHarness) -> None:
 def test_nodes_are_selected_by_id_or_address_and_services_by_node_metadata(state: StateHarness) -> None:
     state.done(Register("n1", "1", ID, {"rack": "1", "os": "linux"}, services=(WEB,)))
     state.done(Register("n2", "1", meta={"rack": "2"}, services=(ServiceDefinition("db", "db"),)))
-    proxies = state.get(Nodes, ListNodes(ID))
-    assert [node.node for node in proxies.nodes] == ["n1"]
+    assert [node.node for node in state.get(Nodes, ListNodes(ID)).nodes] == ["n1"]
     state.done(Register("n3", "3"))
-    proxies = state.get(Nodes, ListNodes(address="1"))
-    assert [node.node for node in proxies.nodes] == ["n1", "n2"]
+    assert [node.node for node in state.get(Nodes, ListNodes(address="1")).nodes] == ["n1", "n2"]
     assert state.value(ListServices((("rack", "2"),))) == ServiceNames((("db", ()),))
     assert state.value(ListServices((("rack", "1"), ("os", "bsd")))) == ServiceNames(())
 
@@ -631,7 +627,7 @@ def with_address(address: str) -> tuple[Register, ...]:
 
 
 def test_addresses_are_ips_or_names(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     state.node()
     for address in INVALID_HOSTS:
         for command in with_address(address):
@@ -645,6 +641,6 @@ def test_agent_may_register_a_previously_accepted_address(state: StateHarness) -
     """An agent validates new addresses itself. Lower feature levels accept any address."""
     for command in with_address("http://10.0.0.2")[:2]:
         state.done(command)
-    state.done(RaiseFeatureLevel(state.term, 4))
+    state.raise_level(4)
     old = ServiceDefinition("old", "old", address="http://10.0.0.2")
     state.done(Register("h", "10.0.0.1", services=(old,), run=AgentRun("r1")))

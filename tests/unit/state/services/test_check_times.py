@@ -2,14 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import (
-    CheckDefinition,
-    CheckStatus,
-    Deregister,
-    RaiseFeatureLevel,
-    Register,
-    ServiceDefinition,
-)
+from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Checks, Health, ListChecks, ListServices, ServiceHealth, ServiceNames
 from tests.unit.state.harness import SECOND, StateHarness, rows
 
@@ -27,7 +20,7 @@ def since(state: StateHarness) -> list[int]:
 
 @pytest.fixture
 def level_7(state: StateHarness) -> StateHarness:
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     return state
 
 
@@ -55,7 +48,7 @@ def test_time_is_deleted_with_its_check(level_7: StateHarness) -> None:
 def test_no_time_is_recorded_below_level_7(state: StateHarness) -> None:
     report(state, "passing")
     report(state, "critical")
-    state.done(RaiseFeatureLevel(state.term, 7))
+    state.raise_level(7)
     report(state, "critical", output="other")
     assert since(state) == [0]
     report(state, "passing")

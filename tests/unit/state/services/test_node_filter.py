@@ -4,8 +4,7 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
-from coordd.messages import levels
-from coordd.messages.command import LaterFields, RaiseFeatureLevel, Register, ServiceDefinition
+from coordd.messages.command import LaterFields, Register, ServiceDefinition
 from coordd.messages.query import ListNodes, Nodes
 from tests.unit.state.harness import StateHarness
 
@@ -16,11 +15,10 @@ def selected(state: StateHarness, *fields: tuple[str, str]) -> list[str]:
     return [node.node for node in result.nodes]
 
 
-def test_nodes_match_any_of_the_fields() -> None:
-    state = StateHarness()
+def test_nodes_match_any_of_the_fields(state: StateHarness) -> None:
     state.done(Register("a", "10.0.0.1"))
     assert selected(state, ("zone", "x")) == []
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
     for node, name, value in (("a", "etcd_scope", "tls"), ("b", "etcd_scope", "x"), ("c", "zone", "x")):
         state.done(Register(node, "10.0.0.1", later_fields=(LaterFields("node", "", {name: value}),)))
     of_service = (LaterFields("service", "web", {"zone": "x"}),)

@@ -3,19 +3,9 @@
 import msgspec
 import pytest
 
-from coordd.access.authorizer import Authorizer
-from coordd.access.rules import parse_rules
-from coordd.messages.command import (
-    AgentRun,
-    Deregister,
-    NodeStatus,
-    RaiseFeatureLevel,
-    Register,
-    ServiceDefinition,
-    SetNodeStatus,
-)
+from coordd.messages.command import AgentRun, Deregister, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.query import ListNodes, Nodes
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 WEB = ServiceDefinition("web", "web")
 FIRST, SECOND, COPY = AgentRun("run1"), AgentRun("run2", ("run1",)), AgentRun("copy", ("run1",))
@@ -133,7 +123,7 @@ def test_node_without_a_run_id_must_register_again_from_level_2(
 ) -> None:
     state.done(Register("old", "10.0.0.3", "id-3"))
     assert state.machine.lives_for("old", "id-3", "run3") is True
-    state.done(RaiseFeatureLevel(state.term, 2))
+    state.raise_level(2)
     assert state.machine.lives_for("old", "id-3", "run3") is None
     claim(state, "old", AgentRun("run3"), "id-3")
     assert state.machine.lives_for("old", "id-3", "run3") is True
@@ -145,16 +135,16 @@ def test_invalid_run_ids_fail(state: StateHarness) -> None:
 
 
 def test_agent_changes_the_case_of_its_name_from_level_13_on(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 12))
+    state.raise_level(12)
     assert "another spelling" in refused(state, "H1", SECOND)
-    state.done(RaiseFeatureLevel(state.term, 13))
+    state.raise_level(13)
     claim(state, "H1", SECOND)
     assert list(nodes(state)) == ["H1"]
     assert state.machine.lives_for("H1", "id-1", SECOND.id)
 
 
 def test_replacement_host_takes_another_spelling_once_the_node_is_dead(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 13))
+    state.raise_level(13)
     successor = AgentRun("successor")
     assert "deregister it first" in refused(state, "H1", successor, "id-2")
     dies(state)
@@ -165,14 +155,14 @@ def test_replacement_host_takes_another_spelling_once_the_node_is_dead(state: St
 
 
 def test_agent_does_not_replace_an_external_node_of_another_spelling(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 13))
+    state.raise_level(13)
     state.done(Register("db", "10.0.0.9", external=True))
     assert "another spelling" in refused(state, "DB", AgentRun("other"), "id-2")
 
 
 def test_token_for_the_new_spelling_may_replace_the_node(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(state.term, 13))
-    authorizer = Authorizer([parse_rules('{"node": {"H1": "write"}}')])
+    state.raise_level(13)
+    authorizer = with_rules('{"node": {"H1": "write"}}')
     required = state.machine.required(Register("H1", "10.0.0.1", "id-1", run=SECOND))
     assert {permission.name for permission in required} == {"h1", "H1"}
     assert all(permission.granted(authorizer) for permission in required)

@@ -1,21 +1,17 @@
 """Prepared queries in the state machine: name resolution, permissions and stored tokens."""
 
-from hashlib import sha256
 from typing import Any
 
 import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer
-from coordd.access.rules import parse_rules
-from coordd.messages import levels
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
 from coordd.messages.command import (
     CheckDefinition,
     CreateSession,
     DestroySession,
     Done,
-    RaiseFeatureLevel,
     Register,
     ServiceDefinition,
     ServiceDetails,
@@ -32,7 +28,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import Health, ServiceHealth
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, hashed, with_rules
 
 
 def put(state: StateHarness, query_id: str, service: str, name: str = "", **given: Any) -> None:
@@ -134,15 +130,15 @@ def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
 
 # --- stored tokens ---
 
-OWNER = sha256(b"owner").digest()
+OWNER = hashed("owner")
 """Hash of the secret of a token that may read every service."""
 
 
 @pytest.fixture
 def lending(state: StateHarness) -> StateHarness:
     """Return a state with ACLs, in which the query `id-1` for `web` stores the token `owner`."""
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
-    state.done(AclStart("root", sha256(b"root").digest()))
+    state.raise_level()
+    state.done(AclStart("root", hashed("root")))
     state.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
     state.done(AclSetToken("owner", OWNER, grants=Grants(("all",))))
     services = tuple(ServiceDefinition(name, name, address="10.1.1.1") for name in ("web", "db", "proxy"))
@@ -274,7 +270,7 @@ def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness)
     put(lending, "id-5", "web", session="s1")
 
     def lookup(name: str, rules: str = "{}") -> PreparedQueryInfo:
-        answer = lending.get(PreparedQueries, FindPreparedQuery(name), Authorizer([parse_rules(rules)]))
+        answer = lending.get(PreparedQueries, FindPreparedQuery(name), with_rules(rules))
         return answer.queries[0]
 
     assert lookup("b") == PreparedQueryInfo("b", outline, 0, 0)
@@ -295,9 +291,8 @@ def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness)
 UUIDS = [f"00000000-0000-0000-0000-00000000000{digit}" for digit in "0123456789abcdef"]
 
 
-def test_id_is_generated_and_differs_from_all_names() -> None:
-    state = StateHarness()
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+def test_id_is_generated_and_differs_from_all_names(state: StateHarness) -> None:
+    state.raise_level()
     put(state, UUIDS[0], "web", "prod-db")
     put(state, UUIDS[1], "web", "geo-", template=True)
     put(state, UUIDS[2], "web", UUIDS[3])
@@ -311,7 +306,7 @@ def test_id_is_generated_and_differs_from_all_names() -> None:
 
 def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> None:
     state = StateHarness(limits=Limits(prepared_queries=16))
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
 
     def create(number: int, owner: str) -> PutPreparedQuery:
         return PutPreparedQuery(UUIDS[number], PreparedQuery("web", f"q{number}"), owner=owner)

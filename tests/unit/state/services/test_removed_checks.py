@@ -3,8 +3,7 @@
 import msgspec
 import pytest
 
-from coordd.messages import levels
-from coordd.messages.command import CheckDefinition, Deregister, RaiseFeatureLevel, Register, ServiceDefinition
+from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Checks, ListChecks, ListSessions, ServiceHealth, Sessions
 from coordd.state.services.catalog import MAX_PARTS
 from tests.unit.state.harness import StateHarness
@@ -17,7 +16,7 @@ def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:
 @pytest.fixture
 def state() -> StateHarness:
     state = StateHarness()
-    state.done(RaiseFeatureLevel(state.term, levels.SUPPORTED))
+    state.raise_level()
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
     checks = tuple(CheckDefinition(f"{one.id}-old", "", "passing", one.id) for one in services)
     state.done(Register("n1", "10.0.0.1", services=services, checks=checks))

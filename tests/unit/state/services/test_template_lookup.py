@@ -2,13 +2,12 @@
 
 from itertools import product
 
-from coordd.messages.command import RaiseFeatureLevel
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PutPreparedQuery
 from tests.unit.state.harness import StateHarness
 
 
 def test_longest_prefix_wins_in_any_case(state: StateHarness) -> None:
-    state.done(RaiseFeatureLevel(1, 4))
+    state.raise_level(4)
     templates = ("a", "aB", "ab_", "abBa", "B_", "_a")
     for number, name in enumerate(templates):
         state.done(PutPreparedQuery(f"t{number}", PreparedQuery("web", name, template=True)))

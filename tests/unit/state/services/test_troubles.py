@@ -3,12 +3,11 @@
 import random
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
 from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, status_of, trouble_of
 from coordd.state.queries import is_common
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 from tests.unit.state.random_logs import seeded
 
 TROUBLES = ListServices(troubles=True)
@@ -58,8 +57,7 @@ def test_summary_agrees_with_each_services_health() -> None:
         state.close()
 
 
-def test_summary_lists_hundreds_of_services() -> None:
-    state = StateHarness()
+def test_summary_lists_hundreds_of_services(state: StateHarness) -> None:
     services = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(300))
     state.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
     summary = troubles(state)
@@ -68,21 +66,19 @@ def test_summary_lists_hundreds_of_services() -> None:
     assert len(summary.services) == 300
 
 
-def test_hidden_rows_are_not_counted() -> None:
-    state = StateHarness()
+def test_hidden_rows_are_not_counted(state: StateHarness) -> None:
     for node in ("n1", "n2"):
         services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
         state.done(Register(node, "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
-    web_on_n1 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')])
+    web_on_n1 = with_rules('{"service": {"web": "read"}, "node": {"n1": "read"}}')
     assert troubles(state, web_on_n1) == Troubles((Trouble("n1", "critical"),), (Trouble("web", "critical", "", 0, 1),))
     assert troubles(state, Authorizer()) == Troubles()
-    only_services = Authorizer([parse_rules('{"service_prefix": {"": "read"}}')])
+    only_services = with_rules('{"service_prefix": {"": "read"}}')
     assert is_common(TROUBLES, ALLOW_ALL)
     assert not is_common(TROUBLES, only_services)
 
 
-def test_long_reason_is_truncated() -> None:
-    state = StateHarness()
+def test_long_reason_is_truncated(state: StateHarness) -> None:
     checks = tuple(
         CheckDefinition(id, "", "critical", owner, notes="x" * 2 * LONGEST_REASON)
         for id, owner in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
@@ -92,8 +88,7 @@ def test_long_reason_is_truncated() -> None:
     assert {len(one.reason) for one in (*summary.nodes, *summary.services)} == {LONGEST_REASON}
 
 
-def test_summary_index_rises_with_checks_and_instances() -> None:
-    state = StateHarness()
+def test_summary_index_rises_with_checks_and_instances(state: StateHarness) -> None:
     web = (ServiceDefinition("web", "web"),)
     for command in (
         Register("n1", "10.0.0.1", services=web),
@@ -106,10 +101,9 @@ def test_summary_index_rises_with_checks_and_instances() -> None:
     assert troubles(state) == Troubles()
 
 
-def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance() -> None:
-    state = StateHarness()
+def test_service_is_healthy_for_tokens_that_cannot_see_its_failing_instance(state: StateHarness) -> None:
     for node, status in (("n1", "critical"), ("n2", "passing")):
         checks = (CheckDefinition("up", "", status),)
         state.done(Register(node, "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
-    on_n2 = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n2": "read"}}')])
+    on_n2 = with_rules('{"service": {"web": "read"}, "node": {"n2": "read"}}')
     assert troubles(state, on_n2) == Troubles()

@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
 from coordd.client.deltas import Assembler
 from coordd.errors import MovedError
 from coordd.messages import command as c
@@ -17,10 +16,10 @@ from coordd.state.stream import catalog, changelog
 from coordd.state.stream.changelog import Changelog, Position, Touch
 from coordd.state.stream.feeds import has_feed
 from tests.unit.state.every_write import describe, every_command, field_changes
-from tests.unit.state.harness import StateHarness
+from tests.unit.state.harness import StateHarness, with_rules
 
 QUERIES = (ListNodes(), ServiceHealth("WEB"), ServiceHealth("web", mesh=True), ServiceHealth("db"), ServiceHealth(""))
-NARROW = Authorizer([parse_rules('{"service": {"web": "read", "proxy": "read"}, "node": {"n1": "read"}}')])
+NARROW = with_rules('{"service": {"web": "read", "proxy": "read"}, "node": {"n1": "read"}}')
 
 
 class Reader:
@@ -141,8 +140,7 @@ def test_terms_are_known_from_the_start_of_the_changelog() -> None:
     assert [log.term_at(index) for index in (4, 5, 7, 8, 11, 12, 99)] == [None, 2, 2, 3, 3, 5, 5]
 
 
-def test_history_is_known_only_for_applied_entries() -> None:
-    state = StateHarness()
+def test_history_is_known_only_for_applied_entries(state: StateHarness) -> None:
     state.node()
     assert state.machine.feeds.history(state.index) is not None
     assert state.machine.feeds.history(state.index + 1) is None
@@ -162,8 +160,7 @@ def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.Mo
         StateHarness().machine.feeds.version(ListNodes())
 
 
-def test_identical_put_is_reported_although_it_changes_no_topic() -> None:
-    state = StateHarness()
+def test_identical_put_is_reported_although_it_changes_no_topic(state: StateHarness) -> None:
     for value, expected in ((b"1", False), (b"1", True), (b"2", False)):
         state.done(c.KvPut("a", value))
         assert (state.machine.rewritten_at == state.index) is expected

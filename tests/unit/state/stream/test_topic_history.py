@@ -45,8 +45,7 @@ def test_topic_is_dropped_with_its_last_user() -> None:
         assert len(history) == remaining
 
 
-def test_entries_of_one_batch_are_recorded_separately() -> None:
-    state = StateHarness()
+def test_entries_of_one_batch_are_recorded_separately(state: StateHarness) -> None:
     machine, before = state.machine, state.index
     machine.topic_history.track((PREFIX, NODES), before)
     commands = (c.KvPut("app/a", b""), c.Register("n1", "10.0.0.1"), c.KvDelete("app/a"))
