@@ -97,7 +97,7 @@ async def rows(
             yield await populated(cluster, commands)
 
     async with Reused(start, lambda etcd: etcd.simulated.digests()) as agents:
-        for method in sorted(METHODS, key=lambda one: one.name):
+        for method in sorted(METHODS, key=lambda method: method.name):
             service, _, name = method.name.rpartition(".")[2].partition("/")
             outcomes = []
             for token in tokens.values():
@@ -106,8 +106,8 @@ async def rows(
                 assert outcomes[0] != "no", f"{method.name} can't be tried"
                 is_read = method.name in READ_ONLY_METHODS
                 verdicts = [
-                    one if isinstance(one, str) else "some" if is_read and one != outcomes[0] else "yes"
-                    for one in outcomes
+                    outcome if isinstance(outcome, str) else "some" if is_read and outcome != outcomes[0] else "yes"
+                    for outcome in outcomes
                 ]
                 yield f"`{service}.{name}`", verdicts
 

@@ -293,7 +293,9 @@ async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
         if access.by != "agent":
             return ["-"] * len(TOKENS)
         permissions = [(await agents.get()).cluster.world.authorizer(secret_of(name)) for name in TOKENS]
-        return ["yes" if one.allows(access.resource, "here", access.verb) else "no" for one in permissions]
+        return [
+            "yes" if authorizer.allows(access.resource, "here", access.verb) else "no" for authorizer in permissions
+        ]
     answers = [await request(await agents.get(), endpoint, "", secret_of(name)) for name in TOKENS]
     full = answers[0]
     assert full.status not in (403, 404), f"{endpoint.method} {target(endpoint)} fails: {full}"
@@ -301,15 +303,15 @@ async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
         f"{endpoint.path} has nothing to show: there must be something to hide"
     )
     assert b"internal error" not in re.sub(rb"# HELP .*", b"", full.body), f"{endpoint.path}: {full}"
-    return [verdict(endpoint, one, full) for one in answers]
+    return [verdict(endpoint, response, full) for response in answers]
 
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
     async with Reused(served_with_others, Served.state) as agents:
         remote = remote_api.RemoteRequests(agents, request, _same)
-        for one in endpoints:
-            if (one.method, one.path) not in NOT_TRIED:
-                yield f"`{one.method} {one.path}`", await remote.row(one)
+        for endpoint in endpoints:
+            if (endpoint.method, endpoint.path) not in NOT_TRIED:
+                yield f"`{endpoint.method} {endpoint.path}`", await remote.row(endpoint)
         for body in AGENT_REQUESTS:
             yield f"`{type(body).__name__}`", await remote_api.agent_row(await agents.get(), body)
 
@@ -331,8 +333,8 @@ def _same(first: Got, second: Got) -> bool:
 
 def _without_volatile_fields(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {name: _without_volatile_fields(one) for name, one in value.items() if name not in _NOT_COMPARED}
-    return [_without_volatile_fields(one) for one in value] if isinstance(value, list) else value
+        return {name: _without_volatile_fields(item) for name, item in value.items() if name not in _NOT_COMPARED}
+    return [_without_volatile_fields(item) for item in value] if isinstance(value, list) else value
 
 
 # --- native requests ----------------------------------------------------------------------------------------------------
@@ -344,11 +346,11 @@ def _native() -> Iterator[tuple[str, list[str]]]:
     for command in (c.RaiseFeatureLevel(state.term, levels.SUPPORTED), *_content(), *_tokens()):
         state.run(command)
     authorizers = [state.authorizer(secret_of(name)) for name in TOKENS]
-    for kind, item in sorted((examples.COMMANDS | QUERIES).items(), key=lambda one: one[0].__name__):
+    for kind, item in sorted((examples.COMMANDS | QUERIES).items(), key=lambda pair: pair[0].__name__):
         needed = state.machine.required(item)
         row = []
         for authorizer in authorizers:
-            if not all(one.granted(authorizer) for one in needed):
+            if not all(permission.granted(authorizer) for permission in needed):
                 row.append("no")
             else:
                 row.append("some" if kind in QUERIES and _is_filtered(state, item, authorizer) else "yes")
@@ -371,7 +373,7 @@ def _other_requests() -> Iterator[tuple[str, list[str]]]:
             for command in _tokens():
                 if not isinstance(command, acl.AclStart):
                     server.send(write(command), token=ROOT)
-            for kind, (body, _) in sorted(examples.BODIES.items(), key=lambda one: one[0].__name__):
+            for kind, (body, _) in sorted(examples.BODIES.items(), key=lambda pair: pair[0].__name__):
                 if kind not in (Write, Read, Subscribe, Login):
                     yield kind.__name__, [_allowed(server, body, name) for name in TOKENS]
         finally:
@@ -401,15 +403,15 @@ AGENT_REQUESTS: tuple[LocalBody | Body, ...] = (
 async def _agent_rows(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
     """Yield a row for each request that the agent handles itself, sent through `POST /v1/coordd/request`."""
     for body in AGENT_REQUESTS:
-        asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
+        encoded = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
         api, answers = await agents.get(), []
         for name in TOKENS:
             if isinstance(body, DeregisterService):  # A deregistered service has no owner to authorize against.
                 api = await agents.get()
             headers = headers_of(name)
-            answers.append(decode_reply((await api.ask("POST", "/v1/coordd/request", asked, headers)).body))
-        bodies = [one.body for one in answers]
-        yield type(body).__name__, [_agent_verdict(one, bodies[0]) for one in bodies]
+            answers.append(decode_reply((await api.ask("POST", "/v1/coordd/request", encoded, headers)).body))
+        bodies = [response.body for response in answers]
+        yield type(body).__name__, [_agent_verdict(reply, bodies[0]) for reply in bodies]
 
 
 def _agent_verdict(reply: ReplyBody, full: ReplyBody) -> str:
@@ -560,9 +562,9 @@ and `--node-identity n1` may be combined; with `--expires-after 8h` a token expi
 
 
 async def page() -> str:
-    endpoints = sorted(ENDPOINTS, key=lambda one: (one.path, one.method))
+    endpoints = sorted(ENDPOINTS, key=lambda endpoint: (endpoint.path, endpoint.method))
     async with Reused(served, Served.state) as agents:
-        http = [(f"`{one.method} {one.path}`", await _http_row(one, agents)) for one in endpoints]
+        http = [(f"`{endpoint.method} {endpoint.path}`", await _http_row(endpoint, agents)) for endpoint in endpoints]
         of_agent, http_claims = [row async for row in _agent_rows(agents)], [row async for row in _http_claims(agents)]
     sections = [
         ("Consul's HTTP API", "A dash: `tests/unit/access/permission_matrix.py` says why it is not tried.", http),
@@ -622,12 +624,12 @@ def _row(cells: Iterable[str]) -> str:
 
 def permissions(text: str) -> set[tuple[str, str, str]]:
     """Parse a page into (section, request, verdicts)."""
-    found = set()
+    cells = set()
     for section in text.split("\n## ")[1:]:
         for line in re.findall(r"^\| (.+) \|$", section, re.MULTILINE):
             answers, _, requests = line.rpartition(" | ")
-            found |= {(section.partition("\n")[0], one, answers) for one in requests.split(", ")}
-    return found
+            cells |= {(section.partition("\n")[0], name, answers) for name in requests.split(", ")}
+    return cells
 
 
 def main() -> int:

@@ -36,12 +36,12 @@ class RemoteRequests:
 
     async def row(self, endpoint: Endpoint) -> list[str]:
         """Return the verdict for each column."""
-        found = []
+        verdicts = []
         for target, tokens in TARGETS.items():
             answers = [await self._attempt(endpoint, target, token) for token in tokens.values()]
             full = answers[1 if endpoint.goes_remote and target == JOINED else 2]
-            found += [self._verdict(endpoint, one, full) for one in answers]
-        return found
+            verdicts += [self._verdict(endpoint, response, full) for response in answers]
+        return verdicts
 
     async def _attempt(self, endpoint: Endpoint, datacenter: str, token: str) -> Got:
         answer = await self._ask(await self._agents.get(), endpoint, datacenter, token)
@@ -64,11 +64,11 @@ def _refused(answer: Got) -> bool:
 async def agent_row(api: Served, body: LocalBody | Body) -> list[str]:
     """Return the verdicts for a request that the agent handles itself, sent through `POST /v1/coordd/request`."""
     before, row = api.state(), []
-    asked = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
+    encoded = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
     for target, tokens in TARGETS.items():
         for token in tokens.values():
             headers = {"X-Consul-Token": token} if token else {}
-            response = await api.ask("POST", f"/v1/coordd/request?dc={target}", asked, headers)
+            response = await api.ask("POST", f"/v1/coordd/request?dc={target}", encoded, headers)
             row.append("no" if isinstance(decode_reply(response.body).body, Error) else "yes")
     assert api.state() == before
     return row

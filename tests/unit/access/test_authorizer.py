@@ -26,12 +26,12 @@ def strongest(levels: list[Level]) -> Level | None:
 
 def reference_level(rules: list[Rules], resource: str, name: str, exact: bool = True) -> Level | None:
     """Return the level of a name by the definition, without an index."""
-    if exact and (found := strongest([r.exact[resource][name] for r in rules if name in r.exact.get(resource, {})])):
-        return found
+    if exact and (level := strongest([r.exact[resource][name] for r in rules if name in r.exact.get(resource, {})])):
+        return level
     for length in range(len(name), -1, -1):
         start = name[:length]
-        if found := strongest([r.prefix[resource][start] for r in rules if start in r.prefix.get(resource, {})]):
-            return found
+        if level := strongest([r.prefix[resource][start] for r in rules if start in r.prefix.get(resource, {})]):
+            return level
     return None
 
 
@@ -71,15 +71,15 @@ def test_unnamed_resource_has_the_strongest_level_of_its_rules(
 def test_anything_is_allowed_if_any_merged_rule_allows(rules: list[Rules], access: Access) -> None:
     """A deny hides only a grant for the same name."""
     named = [
-        (one, resource, name)
-        for one in ("exact", "prefix")
+        (kind, resource, name)
+        for kind in ("exact", "prefix")
         for rule in rules
-        for resource, levels in getattr(rule, one).items()
+        for resource, levels in getattr(rule, kind).items()
         for name in levels
     ]
     merged = [
-        strongest([getattr(r, one)[resource][name] for r in rules if name in getattr(r, one).get(resource, {})])
-        for one, resource, name in named
+        strongest([getattr(r, kind)[resource][name] for r in rules if name in getattr(r, kind).get(resource, {})])
+        for kind, resource, name in named
     ]
     merged += [strongest([r.whole[name] for r in rules if name in r.whole]) for name in ("operator", "acl")]
     assert Authorizer(rules).allows("anything", "", access) == any(granted(level, access) for level in merged)

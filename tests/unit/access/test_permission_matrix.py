@@ -46,14 +46,14 @@ async def test_verdict_ignores_wall_clock(api: Served, monkeypatch: pytest.Monke
 
     monkeypatch.setattr("coordd_agent.consul.metrics.datetime", Ticking)
     monkeypatch.setattr("coordd_agent.consul.members.operator.datetime", Ticking)
-    endpoint = next(one for one in ENDPOINTS if (one.method, one.path) == ("GET", path))
+    endpoint = next(endpoint for endpoint in ENDPOINTS if (endpoint.method, endpoint.path) == ("GET", path))
     first, second = [await permission_matrix.request(api, endpoint, "", "root") for _ in range(2)]
     assert first.body != second.body
     assert permission_matrix.verdict(endpoint, first, second) == "yes"
 
 
 def test_matrix_covers_every_agent_request() -> None:
-    assert {type(one) for one in permission_matrix.AGENT_REQUESTS} == {*get_args(LocalBody), InfoRequest}
+    assert {type(body) for body in permission_matrix.AGENT_REQUESTS} == {*get_args(LocalBody), InfoRequest}
 
 
 async def test_anonymous_http_requests_change_nothing(api: Served) -> None:
@@ -85,7 +85,7 @@ async def test_hidden_object_looks_like_a_missing_object(api: Served, name: str)
     compared = 0
     for endpoint in permission_matrix.ENDPOINTS:
         path = permission_matrix.target(endpoint)
-        names = [one for one in MISSING_NAMES if path.endswith(f"/{one}")]
+        names = [existing for existing in MISSING_NAMES if path.endswith(f"/{existing}")]
         tried = endpoint.method == "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED
         if not names or not tried or endpoint.path in KNOWN_BY_NAME:
             continue

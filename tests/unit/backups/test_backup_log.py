@@ -61,7 +61,7 @@ def test_log_of_a_newer_backup_starts_with_the_known_entries_after_it(path: Path
     newer.append([(4, b"four")], 0)
     newer.close()
     assert list(read_entries(newer.path)) == [*before[index - 10 :], (14, 4, b"four", 0)]
-    assert sorted(one.name for one in path.parent.iterdir()) == ["b.complete", "b.log"]
+    assert sorted(child.name for child in path.parent.iterdir()) == ["b.complete", "b.log"]
 
 
 def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_times_follow_the_wall_clock_after_a_leaderless_period(tmp_path: Path) -
     log.append([at(2, 200), (3, NOOP_ENTRY), at(3, 201)], 1000)
     log.append([at(3, 300)], 990)
     log.close()
-    assert [one.time for one in read_entries(log.path)] == [105, 205, 0, 1201, 1290]
+    assert [entry.time for entry in read_entries(log.path)] == [105, 205, 0, 1201, 1290]
 
 
 @pytest.mark.parametrize("time", [0, 500])

@@ -76,10 +76,10 @@ def value_at(moment: Moment, backup: Path, directory: Path) -> tuple[int, bytes]
     work = directory / "work"
     work.mkdir()
     archive = read(io.BytesIO(backup.read_bytes()), io.BytesIO())
-    found = state_at(moment, backup, archive, work, io.BytesIO())
-    [(_, value)] = found.values()
-    assert set(found.meta.rows) == {"kv"}
-    return found.meta.index, value
+    restored = state_at(moment, backup, archive, work, io.BytesIO())
+    [(_, value)] = restored.values()
+    assert set(restored.meta.rows) == {"kv"}
+    return restored.meta.index, value
 
 
 @pytest.mark.parametrize(

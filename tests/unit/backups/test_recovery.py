@@ -175,7 +175,7 @@ def test_recovery_is_refused_when_a_new_cluster_is_not_warranted(
     stopped: StoppedServer, survivors: tuple[str, ...], text: str
 ) -> None:
     with pytest.raises(CoorddError, match=text):
-        plan(stopped.inspect(), [Survivor.parse(one) for one in survivors])
+        plan(stopped.inspect(), [Survivor.parse(survivor) for survivor in survivors])
 
 
 @pytest.mark.parametrize("text", ["", "s1", "s1/3", "s1/3/x", "/3/4", "s1/3/4/5", "s1/-1/4"])
@@ -227,7 +227,7 @@ def test_passwords_of_etcd_users_keep_working(stopped: StoppedServer) -> None:
 
 
 def test_interrupted_recovery_can_be_repeated(stopped: StoppedServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    def killed(*given: object) -> None:
+    def killed(*args: object) -> None:
         raise KeyboardInterrupt
 
     content = stopped.inspect()

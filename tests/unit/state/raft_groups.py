@@ -12,7 +12,7 @@ from coordd.types import Configuration, Member, ServerId
 from tests.unit.state.datacenters.mirroring import info, pull
 from tests.unit.state.harness import StateHarness
 
-P, SECRET = "metrics/", "a secret of the group"
+PREFIX, SECRET = "metrics/", "a secret of the group"
 ADD = AddGroup("metrics", "main", SECRET, "s2")
 GROUPS_SERVER = ServerElsewhere("10.0.0.1:8321", "1" * 40)
 
@@ -29,35 +29,35 @@ def cluster(name: str, *members: Member, limits: Limits | None = None) -> StateH
     return state
 
 
-def code(state: StateHarness, command: c.Command) -> str:
+def failure_code(state: StateHarness, command: c.Command) -> str:
     result = state.run(command)
     assert isinstance(result, c.Failure), result
     return result.code
 
 
-def told(owner: StateHarness, other: StateHarness) -> c.CommandResult:
+def send_claim(owner: StateHarness, other: StateHarness) -> c.CommandResult:
     """Send the claim of ownership from one cluster to the other."""
-    claim = info(owner, P).tells
+    claim = info(owner, PREFIX).tells
     assert claim is not None
     return other.run(claim)
 
 
 def move(old: StateHarness, new: StateHarness, source: str, to: str) -> None:
-    """Move the prefix `P` from `old` to `new`, without faults."""
-    new.done(FollowKeys(P, source, deletions=True))
-    pull(new, old, P)
-    old.done(MoveKeys(P, to))
-    pull(new, old, P)
-    assert info(new, P).in_charge
+    """Move the prefix `PREFIX` from `old` to `new`, without faults."""
+    new.done(FollowKeys(PREFIX, source, deletions=True))
+    pull(new, old, PREFIX)
+    old.done(MoveKeys(PREFIX, to))
+    pull(new, old, PREFIX)
+    assert info(new, PREFIX).in_charge
     for _ in range(100):
-        done = told(new, old)
+        done = send_claim(new, old)
         assert isinstance(done, c.Done)
         assert done.ok
         if done.version == 2:
             break
-    assert code(new, UnfollowKeys(P)) == "conflict"
-    new.done(EndMove(P))
-    new.refused(EndMove(P))
+    assert failure_code(new, UnfollowKeys(PREFIX)) == "conflict"
+    new.done(EndMove(PREFIX))
+    new.refused(EndMove(PREFIX))
 
 
 A, B = "metrics/a", "metrics/b"

@@ -37,14 +37,14 @@ def test_session_without_a_node_is_destroyed_with_its_owners_permission(state: S
     state.node()
     state.session("s1", owner="a1")
     state.session("s2", node="n1")
-    own, on_node = (state.machine.required(DestroySession(one)) for one in ("s1", "s2"))
+    own, on_node = (state.machine.required(DestroySession(session)) for session in ("s1", "s2"))
     assert own != on_node
-    assert [(one.resource, one.name) for one in on_node] == [("session", "n1")]
+    assert [(permission.resource, permission.name) for permission in on_node] == [("session", "n1")]
 
 
 def test_first_use_of_the_history_needs_no_operator_permission(state: StateHarness) -> None:
-    first, later = (state.machine.required(SetHistory(first_use=one)) for one in (True, False))
-    assert [one.resource for one in later] == ["operator"]
+    first, later = (state.machine.required(SetHistory(first_use=first_use)) for first_use in (True, False))
+    assert [permission.resource for permission in later] == ["operator"]
     assert first != later
 
 

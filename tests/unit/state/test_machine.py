@@ -123,8 +123,10 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
     assert isinstance(state.run(RegisterClient()), Done)
     bug = KvPut("bug", b"")
     batch = [KvPut("a", b""), bug, KvPut("b", b""), Transaction((Step(change=bug),)), bug]
-    applied = machine.apply(2, iter([(1, entry(one, 0, 1, 1 + n, 1)) for n, one in enumerate(batch)]), held=True)
-    codes = [one.result.code if isinstance(one.result, Failure) else "done" for one in applied]
+    applied = machine.apply(
+        2, iter([(1, entry(command, 0, 1, 1 + n, 1)) for n, command in enumerate(batch)]), held=True
+    )
+    codes = [item.result.code if isinstance(item.result, Failure) else "done" for item in applied]
     assert codes == ["done", "internal", "done", "internal", "internal"]
     assert machine.changes == {("kv", "a"), ("kv", "b")}
     assert isinstance(machine.fault, RecursionError)

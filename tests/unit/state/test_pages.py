@@ -56,7 +56,7 @@ def full(state: StateHarness) -> StateHarness:
         state.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
     for node in range(5):
         checks = tuple(CheckDefinition(f"c{n}", "", "passing" if n % 2 else "warning", "w", "o" * 60) for n in range(5))
-        services = tuple(ServiceDefinition(one, "web") for one in ("w", "v"))
+        services = tuple(ServiceDefinition(id, "web") for id in ("w", "v"))
         state.done(Register(f"n{node}", "1", services=services, checks=checks))
     for lock in ("a1", "a2", "a3", "a4", "b"):
         state.grant(LockAcquire(lock, state.session(lock)))
@@ -213,8 +213,8 @@ def test_range_skipping_equals_per_key_authorization(state: StateHarness) -> Non
         query = KvList(rng.choice(["", "a", "b/"]), keys_only=True)
         paginator = Pages(query)
         while not paginator.complete:
-            found = state.ask(paginator.query, authorizer)
-            paginator.add(ReadResult(1, found.value))
+            page = state.ask(paginator.query, authorizer)
+            paginator.add(ReadResult(1, page.value))
         whole = state.get(Keys, query)
         seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
         assert paginator.result.value == Keys(seen), levels

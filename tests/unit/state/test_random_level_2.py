@@ -222,7 +222,7 @@ def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
         part = log[first : first + count]
         with pytest.raises(ZeroDivisionError):
             shaken.apply(first + 1, broken_off(part[: rng.randrange(count)]))
-        results = [steady.apply(index, [one])[0] for index, one in enumerate(part, first + 1)]
+        results = [steady.apply(index, [logged])[0] for index, logged in enumerate(part, first + 1)]
         assert shaken.apply(first + 1, part) == results
         assert shaken.digests == steady.digests
         assert answers(shaken) == answers(steady)
@@ -254,7 +254,7 @@ def holders(machine: Machine, name: str) -> set[str]:
     )
     assert isinstance(lock, q.Locks)
     assert isinstance(pair, q.KvPairs)
-    return {*(one.holder for one in lock.locks), *(one.session for one in pair.pairs)} - {""}
+    return {*(row.holder for row in lock.locks), *(row.session for row in pair.pairs)} - {""}
 
 
 def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
@@ -272,7 +272,7 @@ def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
                 assert answer.index == index, context
                 watched = machine.topics(query)
                 assert any(
-                    covers(mine, changed) or changed == ("acl",) for mine in watched for changed in machine.changes
+                    covers(topic, changed) or changed == ("acl",) for topic in watched for changed in machine.changes
                 ), context
             before[query] = answer
         for name in "ab":
@@ -329,7 +329,7 @@ def test_result_does_not_depend_on_hidden_rows() -> None:
     ]
     # As in Consul, any client may look up a prepared query by name, and the index covers all of them.
     queries.remove(FindPreparedQuery("ab"))
-    allowed = [one for one in queries if all(need.granted(LIMITED) for need in knowing.required(one))]
+    allowed = [query for query in queries if all(need.granted(LIMITED) for need in knowing.required(query))]
     for machine in (knowing, ignorant):
         machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 2), SECOND))])
     for index in range(2, 400):

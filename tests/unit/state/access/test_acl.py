@@ -95,11 +95,11 @@ def test_resolve_token_returns_the_rules_and_policy_names(state: StateHarness) -
     state.done(AclPutPolicy("b", "{}"))
     state.done(AclPutPolicy("a", READ_APP))
     state.done(AclPutToken("t1", hashed("one"), ("b", "a")))
-    found = state.machine.authorizer("one")
-    assert found is not None
-    answer = state.machine.query(ResolveToken(), found[1], found[0])
+    identity = state.machine.authorizer("one")
+    assert identity is not None
+    answer = state.machine.query(ResolveToken(), identity[1], identity[0])
     assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"))
-    answer = state.machine.query(ResolveToken(with_names=True), found[1], found[0])
+    answer = state.machine.query(ResolveToken(with_names=True), identity[1], identity[0])
     assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"), policies=("a", "b"))
 
 
@@ -282,14 +282,14 @@ def test_permission_to_remove_a_node_covers_its_contents(state: StateHarness, ru
     check = CheckDefinition("up", "", "passing", "db1")
     state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
     for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
-        assert all(one.granted(with_rules(rules)) for one in state.machine.required(item)) is allowed
+        assert all(permission.granted(with_rules(rules)) for permission in state.machine.required(item)) is allowed
 
 
 @pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
 def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: Command) -> None:
     (permission,) = state.machine.required(item)
-    for one in (Authorizer(management=True), Authorizer(enabled=False)):
-        assert not permission.granted(one)
+    for authorizer in (Authorizer(management=True), Authorizer(enabled=False)):
+        assert not permission.granted(authorizer)
 
 
 @pytest.mark.parametrize(

@@ -37,8 +37,8 @@ from tests.unit.state.harness import StateHarness, hashed
 NOTHING = Grants()
 
 
-def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **given: object) -> None:
-    state.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **given))  # type: ignore[arg-type]
+def token(state: StateHarness, grants: Grants = NOTHING, *, secret: str = "t", **fields: object) -> None:
+    state.done(acl.AclSetToken(secret, hashed(secret), grants=grants, **fields))  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -95,8 +95,8 @@ def test_identities_and_built_in_policies(
     started: StateHarness, grants: Grants, allowed: list[tuple[str, str, Access]], denied: list[tuple[str, str, Access]]
 ) -> None:
     token(started, grants)
-    assert [one for one in allowed if not started.authorizer("t").allows(*one)] == []
-    assert [one for one in denied if started.authorizer("t").allows(*one)] == []
+    assert [request for request in allowed if not started.authorizer("t").allows(*request)] == []
+    assert [request for request in denied if started.authorizer("t").allows(*request)] == []
 
 
 def test_token_expiry_needs_the_current_term_and_create_index(started: StateHarness) -> None:
@@ -331,7 +331,7 @@ def test_unowned_session_needs_write_permission_on_everything_it_holds(state: St
         LockAcquire("job", "s", 0),
     ):
         state.run(command)
-    assert [one.resource for one in state.machine.required(DestroySession("s"))] == ["session"], (
+    assert [permission.resource for permission in state.machine.required(DestroySession("s"))] == ["session"], (
         "while ACLs are disabled"
     )
     state.done(acl.AclStart("root", bytes(32)))
@@ -342,7 +342,7 @@ def test_unowned_session_needs_write_permission_on_everything_it_holds(state: St
         (LockAcquire("another", "s", 0), ("lock", "another")),
         (put, ("key", "other")),
     ):
-        assert {one[:2] for one in state.machine.required(command)} == held | {more}
+        assert {permission[:2] for permission in state.machine.required(command)} == held | {more}
 
 
 def test_any_client_may_enable_access_control_while_it_is_off(state: StateHarness) -> None:
@@ -372,10 +372,10 @@ def test_policies_of_a_token_keep_their_order_from_level_3_on(
 
 def test_tokens_and_policies_support_check_and_set(started: StateHarness) -> None:
     """From level 7, such an update may also replace the token's secret."""
-    made = started.done(acl.AclSetToken("t", b"\x08" * 32, "one", sealed="s", key="k", cas=0)).index
+    created = started.done(acl.AclSetToken("t", b"\x08" * 32, "one", sealed="s", key="k", cas=0)).index
     started.refused(acl.AclSetToken("t", b"", "two", cas=0))
-    changed = started.done(acl.AclSetToken("t", b"", "two", cas=made)).index
-    started.refused(acl.AclSetToken("t", b"", "three", cas=made))
+    changed = started.done(acl.AclSetToken("t", b"", "two", cas=created)).index
+    started.refused(acl.AclSetToken("t", b"", "three", cas=created))
     (details,) = (row for row in started.content()["token_details"] if row[0] == "t")
     assert details[-3:-1] == ("s", "k")
     started.done(acl.AclSetToken("t", b"\x09" * 32, "two", cas=changed))

@@ -88,8 +88,8 @@ def random_command(rng: random.Random) -> c.Command:
 def decisions(state: StateHarness) -> dict[str, object]:
     known = {secret: state.machine.authorizer(secret) for secret in ("", *NAMES)}
     return {
-        secret: each and (each[0], [each[1].allows("key", key, "read") for key in NAMES])
-        for secret, each in known.items()
+        secret: identity and (identity[0], [identity[1].allows("key", key, "read") for key in NAMES])
+        for secret, identity in known.items()
     }
 
 
@@ -189,7 +189,7 @@ def test_lists_select_by_id_and_by_name_in_any_case(state: StateHarness) -> None
     assert policies(*["x"] * 1025) == ["Old", "WEB", "web"]
     assert state.value(ListRoles(matching=("TEAM",))) == state.value(ListRoles("r1"))
     assert state.value(ListRoles(matching=("r2", "r1", "r3"))) == state.value(ListRoles())
-    assert [each.accessor for each in state.get(Tokens, ListTokens(matching=("B", "x"))).tokens] == ["b"]
+    assert [token.accessor for token in state.get(Tokens, ListTokens(matching=("B", "x"))).tokens] == ["b"]
     state.done(a.AclSetToken("d", hashed("d"), method="n"))
     assert state.value(ListTokens(method="n")) == state.value(ListTokens("d"))
     assert state.value(ListBindingRules(method="n")) == state.value(ListBindingRules("of-n"))

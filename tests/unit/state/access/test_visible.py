@@ -35,7 +35,10 @@ def catalog(state: StateHarness) -> StateHarness:
     state.raise_level()
     services = tuple(c.ServiceDefinition(name, name, address="10.0.0.9") for name in NAMES)
     details = tuple(c.ServiceDetails(name, "connect-proxy", "a", "{}") for name in NAMES)
-    checks = (c.CheckDefinition("disk", "", "warning"), *(c.CheckDefinition(one, "", "critical", one) for one in NAMES))
+    checks = (
+        c.CheckDefinition("disk", "", "warning"),
+        *(c.CheckDefinition(name, "", "critical", name) for name in NAMES),
+    )
     for number, name in enumerate(NAMES):
         state.done(
             c.Register(name, "10.0.0.1", services=services, service_details=details, checks=checks, external=True)
@@ -50,10 +53,13 @@ def catalog(state: StateHarness) -> StateHarness:
 
 def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tuple[q.Query, object]]:
     """Yield queries, each with the management token's response without the rows hidden from `token`."""
-    yield q.ListNodes(), q.Nodes(tuple(one for one in state.get(q.Nodes, q.ListNodes()).nodes if token.sees(one.node)))
+    yield (
+        q.ListNodes(),
+        q.Nodes(tuple(node for node in state.get(q.Nodes, q.ListNodes()).nodes if token.sees(node.node))),
+    )
     for checks in (q.ListChecks(), q.ListChecks(name), q.ListChecks("", name), q.ListChecks(name, name, ids=(name,))):
         rows = state.get(q.Checks, checks).checks
-        yield checks, q.Checks(tuple(one for one in rows if token.sees(one.node, one.service_name)))
+        yield checks, q.Checks(tuple(row for row in rows if token.sees(row.node, row.service_name)))
     for health in (
         q.ServiceHealth(name),
         q.ServiceHealth(""),
@@ -61,26 +67,32 @@ def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
         *([q.ServiceHealth("a", mesh=True)] if token.sees("", "a") else []),
     ):
         entries = state.get(q.Health, health).entries
-        yield health, q.Health(tuple(one for one in entries if token.sees(one.node.node, one.service.service.name)))
+        yield (
+            health,
+            q.Health(tuple(entry for entry in entries if token.sees(entry.node.node, entry.service.service.name))),
+        )
     (entry,) = state.get(q.Catalog, q.NodeCatalog(name)).entries
     entry = replace(
         entry,
-        services=tuple(one for one in entry.services if token.sees("", one.service.name)),
-        checks=tuple(one for one in entry.checks if token.sees("", one.service_name)),
+        services=tuple(service for service in entry.services if token.sees("", service.service.name)),
+        checks=tuple(check for check in entry.checks if token.sees("", check.service_name)),
     )
     yield q.NodeCatalog(name), q.Catalog((entry,) if token.sees(name) else ())
-    yield q.ListServices(), q.ServiceNames(tuple((one, ()) for one in sorted(NAMES) if token.sees("", one)))
-    yield q.ListCoordinates(), q.Coordinates(tuple((one, Coordinate()) for one in sorted(NAMES) if token.sees(one)))
+    yield q.ListServices(), q.ServiceNames(tuple((name, ()) for name in sorted(NAMES) if token.sees("", name)))
+    yield q.ListCoordinates(), q.Coordinates(tuple((name, Coordinate()) for name in sorted(NAMES) if token.sees(name)))
     yield q.ListCoordinates(name), q.Coordinates(((name, Coordinate()),) if token.sees(name) else ())
     for sessions in (q.ListSessions(), q.ListSessions(name)):
         of_all = state.get(q.Sessions, sessions).sessions
-        yield sessions, q.Sessions(tuple(one for one in of_all if token.allows("session", one.node, "read")))
+        yield (
+            sessions,
+            q.Sessions(tuple(session for session in of_all if token.allows("session", session.node, "read"))),
+        )
     events = state.get(Events, ListEvents()).events
-    yield ListEvents(), Events(tuple(one for one in events if token.allows("event", one.event.name, "read")))
+    yield ListEvents(), Events(tuple(event for event in events if token.allows("event", event.event.name, "read")))
     queries = state.get(PreparedQueries, ListPreparedQueries()).queries
     yield (
         ListPreparedQueries(),
-        PreparedQueries(tuple(one for one in queries if token.allows("query", one.query.name, "read"))),
+        PreparedQueries(tuple(query for query in queries if token.allows("query", query.query.name, "read"))),
     )
 
 
@@ -128,7 +140,7 @@ def test_unhealthy_rows_between_readable_ranges_stay_hidden(
     )
     troubles = catalog.get(q.ServiceNames, q.ListServices(troubles=True), token).troubles
     assert troubles is not None
-    assert [one.name for one in troubles.nodes] == [one.name for one in troubles.services] == ["a", "b"]
+    assert [node.name for node in troubles.nodes] == [service.name for service in troubles.services] == ["a", "b"]
 
 
 @pytest.mark.parametrize("query", [q.NodeCatalog("a"), q.ListChecks("a"), q.ServiceHealth("", address="10.0.0.9")])

@@ -24,7 +24,7 @@ Row = tuple[Any, ...]
 @pytest.fixture(scope="module")
 def written() -> dict[str, set[Row]]:
     """Return every row that the archived tables held while the recorded logs were applied."""
-    found: dict[str, set[Row]] = {name: set() for name in ARCHIVED}
+    seen: dict[str, set[Row]] = {name: set() for name in ARCHIVED}
     for level in (levels.FIRST, levels.SUPPORTED):
         machine = Machine.open(":memory:")
         tables = [table for table in machine._rows.tables if table.name in ARCHIVED]
@@ -33,14 +33,14 @@ def written() -> dict[str, set[Row]]:
             machine.apply(line.index, [(line.term, bytes.fromhex(line.entry))])
             for table in tables:
                 if table.digest != before[table.name]:
-                    found[table.name].update(table.rows())
+                    seen[table.name].update(table.rows())
         machine.close()
-    return found
+    return seen
 
 
 def test_every_row_that_the_state_writes_is_valid(written: dict[str, set[Row]]) -> None:
-    assert {name for name, found in written.items() if not found} <= {"session_owners"}
-    require_readable(tuple((name, tuple(found)) for name, found in written.items()))
+    assert {name for name, seen in written.items() if not seen} <= {"session_owners"}
+    require_readable(tuple((name, tuple(seen)) for name, seen in written.items()))
 
 
 def test_malformed_column_is_named(written: dict[str, set[Row]]) -> None:
@@ -92,8 +92,10 @@ def test_token_with_a_missing_role_is_listed(state: StateHarness) -> None:
     details = ("t", "[]", "[]", "[]", '["gone"]', 0, 0, 0, "", "", "")
     state.done(RestoreRows("r", 0, rows(tokens=[token], token_details=[details])))
     state.done(FinishRestore("r", 1))
-    found = state.get(Tokens, ListTokens())
-    assert [(one.accessor, one.details.roles, one.details.role_names) for one in found.tokens] == [("t", (), ())]
+    listed = state.get(Tokens, ListTokens())
+    assert [(token.accessor, token.details.roles, token.details.role_names) for token in listed.tokens] == [
+        ("t", (), ())
+    ]
 
 
 def test_timeline_is_imported_into_another_cluster() -> None:

@@ -168,8 +168,8 @@ def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: in
     for number in range(count):
         state.done(KvPut(f"k{number}", bytes(size)))
     state.close()
-    found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
-    assert [(name, len(some)) for ((name, some),) in found] == [("kv", length) for length in expected]
+    decoded = [msgspec.msgpack.decode(chunk) for chunk in chunks(tmp_path / "state.db")]
+    assert [(name, len(some)) for ((name, some),) in decoded] == [("kv", length) for length in expected]
 
 
 def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
@@ -178,8 +178,8 @@ def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
         state.done(KvPut(key, bytes(size)))
     state.close()
-    found = [msgspec.msgpack.decode(one) for one in chunks(tmp_path / "state.db")]
-    assert [[row[0] for row in some] for ((_, some),) in found] == [["a"], ["b"], ["c"]]
+    decoded = [msgspec.msgpack.decode(chunk) for chunk in chunks(tmp_path / "state.db")]
+    assert [[row[0] for row in some] for ((_, some),) in decoded] == [["a"], ["b"], ["c"]]
 
 
 def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:

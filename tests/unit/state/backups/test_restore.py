@@ -230,7 +230,7 @@ def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
         assert {row.holder for row in locks(state)}.isdisjoint(f"s{number}" for number in range(240, 250))
     assert state.machine.preceding(finish, state.term) == []
     assert locks(state) == ()
-    assert [one.id for one in state.machine.sessions_alive()] == ["idle"]
+    assert [session.id for session in state.machine.sessions_alive()] == ["idle"]
 
 
 def test_no_session_expires_for_a_restore_that_will_fail(state: StateHarness) -> None:
@@ -283,7 +283,7 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "seconds"),
+    ("options", "seconds"),
     [
         ({"ttl_ms": 10_000, "lock_delay_ms": 0}, 10),
         ({"ttl_ms": 10_000, "lock_delay_ms": 30_000}, 30),
@@ -293,12 +293,12 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
 )
 @pytest.mark.parametrize("ends_before", [True, False])
 def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
-    state: StateHarness, given: dict[str, Any], seconds: int, ends_before: bool
+    state: StateHarness, options: dict[str, Any], seconds: int, ends_before: bool
 ) -> None:
     """The holder relies on its last renewal until the TTL has passed."""
     state.raise_level(4)
     state.done(Register("n", "10.0.0.1"))
-    holder, waiter = state.session("holder", **given), state.session("waiter", lock_delay_ms=0)
+    holder, waiter = state.session("holder", **options), state.session("waiter", lock_delay_ms=0)
     state.run(LockAcquire("lock", holder))
     state.run(LockAcquire("lock", waiter, wait_ms=60_000))
     state.done(KvPut("key", b"", acquire=holder))
@@ -383,9 +383,9 @@ def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarnes
 @pytest.mark.parametrize("level", [6, 7])
 def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state: StateHarness, level: int) -> None:
     """Below level 7, the archive's cluster id is the salt."""
-    for one, name in ((disk, "old"), (state, "new")):
+    for harness, name in ((disk, "old"), (state, "new")):
         configuration = Configuration(name, "dc1", ())
-        one.machine.apply(one.index + 1, [(one.term, encode_configuration(configuration))])
+        harness.machine.apply(harness.index + 1, [(harness.term, encode_configuration(configuration))])
     disk.raise_level(level)
     disk.done(AclBootstrap("root", bytes(32)))
     state.raise_level(7)

@@ -29,8 +29,8 @@ KEY, OTHER = "k" * 40, "o" * 40
 SECRET = b"secret"
 
 
-def joining(name: str = "dc2", cluster_id: str = "c2", key: str = KEY, **given: Any) -> JoinDatacenter:
-    fields: dict[str, Any] = {"known_as": "dc1", "token": "t", **given}
+def joining(name: str = "dc2", cluster_id: str = "c2", key: str = KEY, **overrides: Any) -> JoinDatacenter:
+    fields: dict[str, Any] = {"known_as": "dc1", "token": "t", **overrides}
     return JoinDatacenter(name, cluster_id, (ServerElsewhere("10.0.0.2:8311", key),), **fields)
 
 
@@ -150,8 +150,8 @@ def inviter(state: StateHarness) -> StateHarness:
     return state
 
 
-def guest(name: str = "dc2", **given: Any) -> JoinDatacenter:
-    return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **given})
+def guest(name: str = "dc2", **overrides: Any) -> JoinDatacenter:
+    return joining(name, **{"secret": SECRET, "shown_hash": sha256(SHOWN).digest(), **overrides})
 
 
 def accessors(state: StateHarness) -> list[str]:

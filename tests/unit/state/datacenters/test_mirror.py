@@ -49,7 +49,7 @@ def announce_promotion(local: StateHarness, source: StateHarness, name: str, pre
 
 
 def conflicts(state: StateHarness, prefix: str = APP) -> dict[str, bytes | None]:
-    return {one.key: one.value for one in state.get(Conflicts, ListAside(prefix)).keys}
+    return {key.key: key.value for key in state.get(Conflicts, ListAside(prefix)).keys}
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def test_changes_are_read_once_per_chunk(
 ) -> None:
     source.done(c.KvPut("app/1", b"new"))
     queries, events = [], mirror.mvcc_reads.events
-    monkeypatch.setattr(mirror.mvcc_reads, "events", lambda *given: queries.append(given[1]) or events(*given))
+    monkeypatch.setattr(mirror.mvcc_reads, "events", lambda *args: queries.append(args[1]) or events(*args))
     assert part(replica, source).changes == (CopiedKey("app/1", b"new"),)
     assert len(queries) == 1
 
@@ -217,7 +217,7 @@ def test_ephemeral_keys_are_not_mirrored(replica: StateHarness, source: StateHar
     source.done(c.KvPut("app/0", b"taken", acquire="process"))
     pull(replica, source)
     lasting = source.get(KvPairs, KvList(APP, lasting=True))
-    assert {one.key for one in lasting.pairs} == pairs(replica).keys()
+    assert {pair.key for pair in lasting.pairs} == pairs(replica).keys()
     expected = {**pairs(replica), "app/lock": (b"mine", 0)}
     assert expected.keys() == {"app/1", "app/2", "app/lock"}
     source.done(c.KvDelete("app/0"))
@@ -399,9 +399,9 @@ def test_mirror_reports_its_last_error(replica: StateHarness) -> None:
 def test_mirror_list_is_filtered_by_permissions(replica: StateHarness) -> None:
     replica.done(FollowKeys("open/", "dc1"))
     authorizer = with_rules('{"key_prefix": {"open/": "read", "app/x": "read"}}')
-    found = replica.ask(ListCopies(), authorizer)
-    assert [one.prefix for one in found.value.copies] == ["open/"]
-    assert found.filtered
+    answer = replica.ask(ListCopies(), authorizer)
+    assert [copy.prefix for copy in answer.value.copies] == ["open/"]
+    assert answer.filtered
 
 
 def test_nothing_is_mirrored_without_a_history() -> None:
@@ -430,7 +430,7 @@ def test_mirror_converges_under_random_writes(seed: int, monkeypatch: pytest.Mon
                     k.KvChange(k.Put(key, value)),
                     c.KvDelete(key),
                     k.KvChange(k.DeleteRange("app/3", "app/5")),
-                    k.KvChange(k.Choice(success=tuple(k.Put(one, value) for one in rng.sample(names, 5)))),
+                    k.KvChange(k.Choice(success=tuple(k.Put(name, value) for name in rng.sample(names, 5)))),
                 )
             )
         )
@@ -498,8 +498,8 @@ def test_large_values_are_split_across_chunks(local: StateHarness, source: State
     assert len(part(local, source).changes) == 2
     pull(local, source)
     assert pairs(local) == pairs(source)
-    found = local.get(Conflicts, ListAside(APP))
-    assert (len(found.keys), found.more) == (2, True)
+    page = local.get(Conflicts, ListAside(APP))
+    assert (len(page.keys), page.more) == (2, True)
 
 
 def test_mirror_needs_read_permission_on_the_whole_prefix(source: StateHarness) -> None:

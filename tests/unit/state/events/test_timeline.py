@@ -60,7 +60,7 @@ def page(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any)
 
 
 def summary(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: Any) -> list[tuple[str, str, str]]:
-    return [(one.kind, one.name, one.what) for one in page(state, authorizer, **fields).rows]
+    return [(row.kind, row.name, row.what) for row in page(state, authorizer, **fields).rows]
 
 
 def test_service_timeline_includes_its_nodes(level_7: StateHarness) -> None:
@@ -117,7 +117,7 @@ def test_timeline_records_lost_locks_and_all_holders_of_one_lock(level_7: StateH
         ("key", "app/leader", "forced"),
         ("lock", "job", "forced"),
     ]
-    assert sorted((one.what, one.text) for one in page(level_7, lock="job").rows) == [
+    assert sorted((row.what, row.text) for row in page(level_7, lock="job").rows) == [
         ("forced", "it hangs"),
         ("released", "me on h1 (nightly)"),
         ("taken", "me on h1 (nightly)"),
@@ -152,7 +152,7 @@ def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
     level_7.done(KvPut("app/a", b""))
     level_7.done(MoveKeys("app/", "busy"))
     level_7.done(YieldKeys("app/", "busy", 1, "c2", "c2:0"))
-    assert [(one.what, one.text) for one in page(level_7, key="app/").rows] == [("moved", "to busy"), ("created", "")]
+    assert [(row.what, row.text) for row in page(level_7, key="app/").rows] == [("moved", "to busy"), ("created", "")]
     level_7.done(RemoveGroup("busy", lost=True))
     assert page(level_7, key="app/", limit=1).rows[0].text == "to another cluster"
 
@@ -166,8 +166,8 @@ def test_imported_rows_precede_the_clusters_own(level_7: StateHarness) -> None:
         level_7.done(BringPast(1, past[:2]))
         level_7.done(BringPast(3, past[2:], SetHistory(keep_ms=3_600_000)))
     assert summary(level_7) == [*own, *(("node", f"n{number}", "registered") for number in (2, 1, 0))]
-    found = level_7.get(HistoryInfo, GetHistory())
-    assert (found.enabled, found.keep_ms) == (True, 3_600_000)
+    history = level_7.get(HistoryInfo, GetHistory())
+    assert (history.enabled, history.keep_ms) == (True, 3_600_000)
     for odd in (Before(1, "odd", "", ""), Before(1, "node", "n" * 5000, "")):
         level_7.failed(BringPast(1, (odd,)))
 
@@ -185,13 +185,13 @@ def test_long_key_history_is_searched_in_pages(level_7: StateHarness, monkeypatc
     while result.next:
         result = page(level_7, key="app/", after=result.next)
         requests += 1
-    assert [one.name for one in result.rows] == ["app/a"]
+    assert [row.name for row in result.rows] == ["app/a"]
     assert requests == 3
 
 
-@pytest.mark.parametrize("of", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
+@pytest.mark.parametrize("selector", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
 def test_page_scans_a_fixed_number_of_rows(
-    level_7: StateHarness, monkeypatch: pytest.MonkeyPatch, of: dict[str, Any]
+    level_7: StateHarness, monkeypatch: pytest.MonkeyPatch, selector: dict[str, Any]
 ) -> None:
     """Pages may be empty for a restricted token, but together they have each row once."""
     for number in range(40):
@@ -203,20 +203,21 @@ def test_page_scans_a_fixed_number_of_rows(
         level_7.time += 20 * SECOND
     some = with_rules('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
     readers = {
-        name: (reader, page(level_7, reader, limit=500, **of)) for name, reader in _READERS.items() | {("some", some)}
+        name: (reader, page(level_7, reader, limit=500, **selector))
+        for name, reader in _READERS.items() | {("some", some)}
     }
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 12)
     for name, (authorizer, whole) in readers.items():
         assert whole.next == ""
         for limit in (1, 5):
-            result, pages = page(level_7, authorizer, limit=limit, **of), 1
+            result, pages = page(level_7, authorizer, limit=limit, **selector), 1
             collected = list(result.rows)
             while result.next:
                 assert "other" not in result.next or name == "all"
-                result, pages = page(level_7, authorizer, limit=limit, after=result.next, **of), pages + 1
+                result, pages = page(level_7, authorizer, limit=limit, after=result.next, **selector), pages + 1
                 collected += result.rows
             assert collected == list(whole.rows)
-            assert pages > 5 or name == "all" or (name == "none" and "lock" in of)
+            assert pages > 5 or name == "all" or (name == "none" and "lock" in selector)
 
 
 def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
@@ -230,7 +231,7 @@ def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
     some, names_seen, after = with_rules('{"lock_prefix": {"": "read"}}'), list[str](), ""
     for _ in range(10):
         shown = page(level_7, some, lock="", after=after)
-        names_seen += [one.name for one in shown.rows]
+        names_seen += [row.name for row in shown.rows]
         after = shown.next
         if not after:
             break
@@ -250,7 +251,7 @@ def test_timeline_is_filtered_by_permissions(level_7: StateHarness) -> None:
     assert len(everything) == 8
     assert summary(level_7, Authorizer()) == []
     on_n1 = with_rules('{"node": {"n1": "read"}, "service": {"web": "read"}}')
-    assert {one.node for one in page(level_7, on_n1).rows} == {"n1"}
+    assert {row.node for row in page(level_7, on_n1).rows} == {"n1"}
     assert summary(level_7, with_rules('{"node_prefix": {"": "read"}}')) == [
         ("node", "n2", "joined"),
         ("node", "n1", "joined"),
@@ -278,8 +279,8 @@ def test_hidden_service_looks_like_a_missing_one(level_7: StateHarness) -> None:
     )
 
 
-@pytest.mark.parametrize("of", [{}, {"lock": ""}, {"key": ""}], ids=str)
-def test_pages_together_have_each_row_once(level_7: StateHarness, of: dict[str, Any]) -> None:
+@pytest.mark.parametrize("selector", [{}, {"lock": ""}, {"key": ""}], ids=str)
+def test_pages_together_have_each_row_once(level_7: StateHarness, selector: dict[str, Any]) -> None:
     level_7.done(SetHistory(first_use=True))
     for number in range(9):
         report(level_7, "critical" if number % 2 else "passing")
@@ -290,25 +291,25 @@ def test_pages_together_have_each_row_once(level_7: StateHarness, of: dict[str, 
         level_7.done(DestroySession(f"s{number}"))
         level_7.time += 20 * SECOND
     some = with_rules('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
-    for authorizer in (ALLOW_ALL, *(() if "key" in of else (some,))):
-        whole = page(level_7, authorizer, limit=500, **of)
+    for authorizer in (ALLOW_ALL, *(() if "key" in selector else (some,))):
+        whole = page(level_7, authorizer, limit=500, **selector)
         assert (whole.next, whole.reached) == ("", 0)
         assert len(whole.rows) > 12
-        assert list(whole.rows) == sorted(whole.rows, key=lambda one: -one.time)
-        result = page(level_7, authorizer, limit=4, **of)
+        assert list(whole.rows) == sorted(whole.rows, key=lambda row: -row.time)
+        result = page(level_7, authorizer, limit=4, **selector)
         collected = list(result.rows)
         while result.next:
             assert len(result.rows) == 4
-            result = page(level_7, authorizer, limit=4, after=result.next, **of)
+            result = page(level_7, authorizer, limit=4, after=result.next, **selector)
             collected += result.rows
         assert collected == list(whole.rows)
 
 
 @pytest.mark.parametrize("after", ["x", "1", "1 x", "-1 2", "9" * 30 + " 1", "² 1"])
 def test_invalid_cursor_or_selector_is_refused(level_7: StateHarness, after: str) -> None:
-    for of in ({}, {"lock": ""}):
+    for selector in ({}, {"lock": ""}):
         with pytest.raises(CoorddError, match="invalid page cursor"):
-            page(level_7, after=after, **of)
+            page(level_7, after=after, **selector)
     with pytest.raises(CoorddError, match="at most one of"):
         page(level_7, service="web", lock="")
 
@@ -366,7 +367,7 @@ def test_timeline_times_follow_the_wall_clock(level_7: StateHarness) -> None:
     level_7.done(NoteLeader(level_7.term, "a", hour))
     report(level_7, "passing")
     level_7.failed(NoteLeader(level_7.term, "a", 1 << 63))
-    later, earlier, leads = (one for one in page(level_7).rows if one.kind in ("check", "server"))
+    later, earlier, leads = (row for row in page(level_7).rows if row.kind in ("check", "server"))
     assert (later.time, earlier.time) == (level_7.time + hour, level_7.time - 2 * SECOND)
     assert leads.what == "leads"  # It is recorded once per term.
     checks = level_7.get(Checks, ListChecks(times=True))

@@ -123,8 +123,8 @@ def populated(size: int, limits: Limits | None = None, history_bytes: int = 64 <
         commands += [*_catalog_and_keys(i), *_access(i)]
     entries = [(TERM, entry(c.NoteLeader(TERM, "a", i), NOW - size + i)) for i in range(size)]
     first = encode_configuration(Configuration("c1", "dc1", recording.SERVERS)), entry(commands[0])
-    entries = [*((TERM, each) for each in first), *entries, *((TERM, entry(command, NOW)) for command in commands[1:])]
+    entries = [*((TERM, data) for data in first), *entries, *((TERM, entry(command, NOW)) for command in commands[1:])]
     machine = Machine.open(":memory:", limits=limits)
-    failures = [each.result for each in machine.apply(1, entries) if isinstance(each.result, c.Failure)]
+    failures = [applied.result for applied in machine.apply(1, entries) if isinstance(applied.result, c.Failure)]
     assert not failures, failures[0]
     return machine

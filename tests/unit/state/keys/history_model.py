@@ -79,7 +79,7 @@ class HistoryModel:
 
     def _set(self, key: str, pair: KvPair | None) -> None:
         old = self.pairs.get(key)
-        self.pairs = {name: one for name, one in self.pairs.items() if name != key}
+        self.pairs = {name: kept for name, kept in self.pairs.items() if name != key}
         if pair is not None:
             self.pairs[key] = pair
         self.revision = self.index
@@ -154,27 +154,27 @@ class HistoryModel:
             raise RefusedError
         pairs = self.pairs
         if read.revision:
-            pairs = self.past[max(one for one in self.past if one <= read.revision)]
+            pairs = self.past[max(past_holder for past_holder in self.past if past_holder <= read.revision)]
         whole = self.within(pairs, read.key, read.end)
         if read.count_only:
             return Range(count=len(whole))
         matched = [
-            one
-            for one in whole
-            if read.least_modify <= one.modify_index <= (read.most_modify or one.modify_index)
-            and read.least_create <= one.create_index <= (read.most_create or one.create_index)
+            pair
+            for pair in whole
+            if read.least_modify <= pair.modify_index <= (read.most_modify or pair.modify_index)
+            and read.least_create <= pair.create_index <= (read.most_create or pair.create_index)
         ]
         name = {"create": "create_index", "modify": "modify_index"}.get(read.by, read.by)
         matched.sort(
-            key=lambda one: getattr(one, name) if name != "key" else self._order(one.key), reverse=read.descending
+            key=lambda pair: getattr(pair, name) if name != "key" else self._order(pair.key), reverse=read.descending
         )
         rest = matched[read.skip :]
         shown = rest[: read.limit or None]
         if read.keys_only:
-            shown = [replace(one, value=b"") for one in shown]
+            shown = [replace(pair, value=b"") for pair in shown]
         return Range(tuple(shown), 0 if read.skip else len(whole), len(shown) < len(rest))
 
     def events_after(self, revision: int, key: str, end: str | None) -> list[KvEvent]:
         names = {event.pair.key: event.pair for event in self.events}
-        wanted = {one.key for one in self.within(names, key, end)}
+        wanted = {pair.key for pair in self.within(names, key, end)}
         return [event for event in self.events if event.revision > revision and event.pair.key in wanted]

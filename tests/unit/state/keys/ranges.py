@@ -41,7 +41,7 @@ PARTS += [text.encode() for text in "\x80¿Àé\ud7ff\ue000\U0010fe41\U0010ffff"
 
 
 def within(keys: set[bytes], key: bytes, end: bytes) -> list[bytes]:
-    return sorted(one for one in keys if (one == key if not end else one >= key and (end == ALL or one < end)))
+    return sorted(name for name in keys if (name == key if not end else name >= key and (end == ALL or name < end)))
 
 
 def draw(rng: random.Random) -> bytes:

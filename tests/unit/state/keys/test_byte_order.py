@@ -67,11 +67,11 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
         "next page at old revision": ReadRange(key, "", revision=old, skip=1, limit=2),
         "keys of a lease": ReadRange("", "", lease=lease),
     }
-    work: dict[str, Callable[[], object]] = {name: partial(read, state, one) for name, one in reads.items()}
+    work: dict[str, Callable[[], object]] = {name: partial(read, state, operation) for name, operation in reads.items()}
     work["compare"] = partial(state.run, KvChange(Choice((Compare(key, "version", ">", 0, end=end),))))
     work["watch"] = partial(state.ask, ListKvEvents(*range_of(key_at(998), key_at(999)), revision=recent))
     work["delete"] = partial(state.run, KvChange(DeleteRange(key, end, previous=True)))
-    steps = {name: state.sqlite_steps(one) for name, one in work.items()}
+    steps = {name: state.sqlite_steps(action) for name, action in work.items()}
     # Two operations skip `_FEW_EVENTS` events to choose an index, with 3 steps for each.
     assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
 
@@ -87,7 +87,7 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
         key, end = draw_range(rng)
         if rng.random() < 0.1:
             state.run(KvChange(DeleteRange(*range_of(key, end))))
-            model = {one: model[one] for one in model.keys() - within(set(model), key, end)}
+            model = {name: model[name] for name in model.keys() - within(set(model), key, end)}
         else:
             key = rng.choice([key, *list(model)[:1], draw(rng)])
             put_all(state, [key], b"%d" % step)
@@ -97,12 +97,12 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
         key, end = draw_range(rng)
         revision, limit, descending = rng.choice(list(states)), rng.choice([0, 2]), rng.random() < 0.3
         past, (first, last) = states[revision], range_of(key, end)
-        expected = [(one, past[one]) for one in within(set(past), key, end)][:: -1 if descending else 1]
+        expected = [(name, past[name]) for name in within(set(past), key, end)][:: -1 if descending else 1]
         result = read(state, ReadRange(first, last, revision=revision, limit=limit, descending=descending))
         assert [(bytes_of(pair.key), pair.value) for pair in result.pairs] == expected[: limit or None]
         assert (result.count, result.more) == (len(expected), 0 < limit < len(expected))
 
-        values = [model[one] for one in within(set(model), key, end)]
+        values = [model[name] for name in within(set(model), key, end)]
         chosen = state.get(KvOutcome, KvRead(Choice((Compare(first, "value", ">", value=b"2", end=last),)))).result
         assert chosen == TxnResult(bool(values) and min(values) > b"2")
 
@@ -115,7 +115,7 @@ def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
         key, end = draw_range(rng)
         _, prefix = state.machine.topics(ListKvEvents(*range_of(key, end)))[0]
         assert all(
-            text_of(one).startswith(prefix) for one in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
+            text_of(name).startswith(prefix) for name in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)
         )
 
 

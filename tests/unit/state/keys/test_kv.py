@@ -16,9 +16,9 @@ def pair(state: StateHarness, key: str) -> KvPair | None:
 
 
 def present(state: StateHarness, key: str) -> KvPair:
-    found = pair(state, key)
-    assert found is not None
-    return found
+    stored = pair(state, key)
+    assert stored is not None
+    return stored
 
 
 def test_index_of_a_key_never_decreases(state: StateHarness) -> None:

@@ -299,7 +299,9 @@ def test_every_change_through_any_api_is_an_event(mvcc: StateHarness) -> None:
     mvcc.grant(LockAcquire("l", session))
     mvcc.done(DestroySession(session))
     mvcc.done(KvDeleteTree("k"))
-    changes = [(one.revision - begin, one.pair.key, one.deleted, one.pair.session != "") for one in events(mvcc)]
+    changes = [
+        (event.revision - begin, event.pair.key, event.deleted, event.pair.session != "") for event in events(mvcc)
+    ]
     assert changes == [
         (1, "k", False, False),
         (3, "k", False, True),
@@ -328,7 +330,7 @@ def test_expired_events_are_dropped_by_later_writes(mvcc: StateHarness) -> None:
         mvcc.done(KvPut("new", b"%d" % number))
     known = info(mvcc)
     assert (known.events, known.begins, known.compacted) == (212, old + 1, old + 1)
-    kept_bytes = [len(one.previous.value) if one.previous else 0 for one in events(mvcc, revision=old)]
+    kept_bytes = [len(event.previous.value) if event.previous else 0 for event in events(mvcc, revision=old)]
     assert known.bytes == sum(kept_bytes) + 212 * (128 + len("new"))
     assert keys(mvcc, revision=known.compacted) == ["new", *(f"old/{number}" for number in range(7))]
     assert error_code(lambda: read(mvcc, ReadRange("new", revision=old))) == "compacted"
@@ -359,12 +361,12 @@ def test_partly_dropped_revision_is_reported_as_compacted(mvcc: StateHarness) ->
     for _ in range(2):
         change(mvcc, Choice(success=tuple(Put(name, bytes(100_000)) for name in names)))
     query = ListKvEvents("k", "l", mvcc.index - 1, previous=True)
-    found = page(mvcc, query)
-    assert found.more
-    assert 0 < len(found.events) < len(names)
+    first = page(mvcc, query)
+    assert first.more
+    assert 0 < len(first.events) < len(names)
     mvcc.done(KvPut("other", b""))
     with pytest.raises(CompactedError):
-        page(mvcc, replace(query, revision=found.revision, place=found.place))
+        page(mvcc, replace(query, revision=first.revision, place=first.place))
 
 
 def test_compacted_events_are_kept_for_followers(mvcc: StateHarness) -> None:
@@ -402,8 +404,8 @@ def test_follower_of_quiet_keys_loses_nothing(mvcc: StateHarness) -> None:
     assert info(mvcc).begins > seen + 1
     assert events(mvcc, "quiet/", "quiet0", seen) == []
     mvcc.done(KvPut("quiet/b", b"2"))
-    assert [one.pair.value for one in events(mvcc, "quiet/", "quiet0", seen)] == [b"2"]
-    assert [one.pair.value for one in events(mvcc, "quiet/b", None, seen)] == [b"2"]
+    assert [event.pair.value for event in events(mvcc, "quiet/", "quiet0", seen)] == [b"2"]
+    assert [event.pair.value for event in events(mvcc, "quiet/b", None, seen)] == [b"2"]
     for key, end in (("quiet/a", "quiet/b"), ("quiet/a", None)):
         assert events(mvcc, key, end, seen) == []
     for key in ("quiet/a", "quiet/b", "other"):
@@ -423,7 +425,7 @@ def test_events_come_in_bounded_pages(mvcc: StateHarness, monkeypatch: pytest.Mo
     assert (nothing.events, nothing.revision, nothing.more) == ((), begin + 10, True)
     assert len(events(mvcc, revision=begin)) == 27
     assert len(events(mvcc, "a", None, begin)) == 21
-    assert [one.pair.key for one in page(mvcc, ListKvEvents("", "", mvcc.index, 1)).events] == ["b"]
+    assert [event.pair.key for event in page(mvcc, ListKvEvents("", "", mvcc.index, 1)).events] == ["b"]
 
 
 def test_event_page_is_bounded_in_bytes(mvcc: StateHarness) -> None:
@@ -431,7 +433,7 @@ def test_event_page_is_bounded_in_bytes(mvcc: StateHarness) -> None:
     for number in range(5):
         mvcc.done(KvPut("a", b"%d" % number + bytes(400_000)))
     first = page(mvcc, ListKvEvents("a", None, begin))
-    assert ([one.pair.value[:1] for one in first.events], first.more) == ([b"0", b"1"], True)
+    assert ([event.pair.value[:1] for event in first.events], first.more) == ([b"0", b"1"], True)
     assert len(events(mvcc, "a", None, begin)) == 5
 
 
@@ -479,7 +481,7 @@ def test_a_lease_has_a_bounded_number_of_keys(mvcc: StateHarness) -> None:
     change(mvcc, puts[0])
     begin = mvcc.index
     mvcc.done(DestroySession(lease))
-    assert {one.revision for one in events(mvcc, revision=begin)} == {begin + 1}
+    assert {event.revision for event in events(mvcc, revision=begin)} == {begin + 1}
     assert info(mvcc).events == 1024 + 1 + 1024
 
 

@@ -57,7 +57,7 @@ def errors(state: StateHarness, *steps: Step) -> list[tuple[int, str]]:
     assert {k: v for k, v in state.machine.digests.items() if k != "meta"} == digest
     assert state.machine.changes == set() or state.machine.changes is changes
     assert (result.keys, result.nodes, result.services, result.checks) == ((), (), (), ())
-    return [(one.step, one.text) for one in result.errors]
+    return [(error.step, error.text) for error in result.errors]
 
 
 def test_node_is_found_by_case_insensitive_name_and_by_id(state: StateHarness) -> None:
@@ -70,9 +70,9 @@ def test_node_is_found_by_case_insensitive_name_and_by_id(state: StateHarness) -
     )
     assert [number for number, _ in errors(state, *looks)] == [0, 1, 2]
     state.raise_level(3)
-    found = state.run(Transaction(looks))
-    assert isinstance(found, Transacted)
-    assert [one.node for _, one in found.nodes] == ["Web", "Web"]
+    result = state.run(Transaction(looks))
+    assert isinstance(result, Transacted)
+    assert [node.node for _, node in result.nodes] == ["Web", "Web"]
     assert errors(state, Step(look=Look("node", "web", "unknown"))) == [(0, 'node "web" doesn\'t exist')]
     known = state.machine.required(Transaction((Step(Expect("node", "WEB", index=1)),)))
     assert Permission("node", "WEB", "read") in known
@@ -88,7 +88,7 @@ def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarn
         return change(Register(node, "", services=services, skip_node_update=True, external=True))
 
     def refused(*steps: Step) -> list[int]:
-        return [one.step for one in refused_steps(steps, authorizer, state.machine.required)]
+        return [error.step for error in refused_steps(steps, authorizer, state.machine.required)]
 
     assert refused(node_exists, web("n")) == []
     assert refused(Step(Expect("node", "n", exists=True, index=1)), Step(Expect("node", "n", exists=False))) == [0, 1]
@@ -106,10 +106,10 @@ def test_check_is_authorized_by_a_service_of_an_earlier_step(state: StateHarness
     check = change(Register("n", "", checks=(CheckDefinition("c", "c", service_id="s"),), skip_node_update=True))
 
     def refused(*steps: Step) -> list[int]:
-        return [one.step for one in refused_steps(steps, authorizer, state.machine.required)]
+        return [error.step for error in refused_steps(steps, authorizer, state.machine.required)]
 
     assert refused(web, check) == []
-    assert all(one.granted(authorizer) for one in state.machine.required(Transaction((web, check))))
+    assert all(permission.granted(authorizer) for permission in state.machine.required(Transaction((web, check))))
     assert refused(check, web) == [0]
     assert refused(other, check) == [0, 1]
     gone = change(Deregister("n", "s"))
@@ -132,7 +132,7 @@ def test_reregistered_node_needs_permission_for_the_owner_of_its_id(
     steps = change(Deregister("mine", external=True)), change(again)
     assert Permission("node", "other", "write") in state.machine.required(again)
     authorizer = with_rules('{"node": {"mine": "write"}}')
-    assert [one.step for one in refused_steps(steps, authorizer, state.machine.required)] == [1]
+    assert [error.step for error in refused_steps(steps, authorizer, state.machine.required)] == [1]
     assert not transact(state, *steps).errors
     assert errors(state, Step(look=Look("node", "other"))) == [(0, 'node "other" doesn\'t exist')]
 
@@ -142,10 +142,10 @@ def test_condition_on_a_node_id_reveals_nothing_of_a_hidden_node(state: StateHar
     state.raise_level(3)
     state.done(Register("mine", "10.0.0.1", mine))
     state.done(Register("other", "10.0.0.2", other))
-    steps = tuple(Step(Expect("node", "mine", one, index=state.index)) for one in (mine, other, "unknown"))
+    steps = tuple(Step(Expect("node", "mine", node_id, index=state.index)) for node_id in (mine, other, "unknown"))
     authorizer = with_rules('{"node": {"mine": "read"}}')
     answer = state.get(Transacted, ReadTransaction(steps), authorizer)
-    assert [(one.step, one.code) for one in answer.errors] == [(1, "denied"), (2, "denied")]
+    assert [(error.step, error.code) for error in answer.errors] == [(1, "denied"), (2, "denied")]
     assert answer.errors[0].text == answer.errors[1].text
 
 
@@ -163,7 +163,7 @@ def test_all_steps_take_effect_at_one_index(state: StateHarness) -> None:
     assert result.index == state.index
     assert [(step, pair.value, pair.modify_index) for step, pair in result.keys] == [(1, b"1", 1), (3, b"", 1)]
     assert [(step, node.address) for step, node in result.nodes] == [(5, "10.0.0.1")]
-    assert [(step, one.service.name) for step, one in result.services] == [(6, "web")]
+    assert [(step, info.service.name) for step, info in result.services] == [(6, "web")]
     assert {("kv", "a"), ("nodes",), ("service", "web")} <= state.machine.changes
 
 
@@ -191,8 +191,8 @@ def test_transaction_sees_earlier_writes_of_its_batch(state: StateHarness) -> No
     state.done(KvPut("a", b"0"))
     good = Transaction((change(KvPut("a", b"2", cas=2)), get("a")))
     bad = Transaction((change(KvDelete("a")), get("a")))
-    batch = [(1, entry(one)) for one in (KvPut("a", b"1"), bad, good, bad, KvPut("b", b""))]
-    results = [one.result for one in state.machine.apply(2, batch)]
+    batch = [(1, entry(command)) for command in (KvPut("a", b"1"), bad, good, bad, KvPut("b", b""))]
+    results = [applied.result for applied in state.machine.apply(2, batch)]
     assert results[1].errors == results[3].errors == (StepError(1, "not-found", 'key "a" doesn\'t exist'),)
     assert results[2].keys[0][1].value == b"2"
     pairs = state.get(KvPairs, KvList(""))
@@ -245,7 +245,7 @@ def test_transaction_reads_the_catalog(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1", services=services, checks=checks))
     looks = (Step(look=Look("check", "n", "c")), Step(look=Look("node", "gone", optional=True)))
     result = transact(state, *looks)
-    assert [(step, one.check.name, one.service_name) for step, one in result.checks] == [(0, "Web answers", "web")]
+    assert [(step, info.check.name, info.service_name) for step, info in result.checks] == [(0, "Web answers", "web")]
     assert (result.errors, result.nodes) == ((), ())
     assert errors(state, Step(look=Look("node", "gone"))) == [(0, 'node "gone" doesn\'t exist')]
 
@@ -312,7 +312,7 @@ def test_hidden_reads_are_omitted_and_denied_conditions_are_reported(state: Stat
     )
 
     def granted(*steps: Step) -> bool:
-        return all(one.granted(authorizer) for one in state.machine.required(Transaction(steps)))
+        return all(permission.granted(authorizer) for permission in state.machine.required(Transaction(steps)))
 
     assert granted(get("a"), Step(Expect("key", "a", index=1)), Step(Expect("node", "n", index=1))) is False
     denied = state.get(Transacted, ReadTransaction((get("secret"), Step(Expect("key", "secret", index=1)))), authorizer)
@@ -326,10 +326,10 @@ def test_hidden_reads_are_omitted_and_denied_conditions_are_reported(state: Stat
         change(Deregister("n")),
         change(CreateSession("x", "n")),
     ):
-        assert not all(one.granted(authorizer) for one in state.machine.required(step))
+        assert not all(permission.granted(authorizer) for permission in state.machine.required(step))
 
 
-PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda one: isinstance(one, Step.__annotations__["change"]))
+PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda command: isinstance(command, Step.__annotations__["change"]))
 
 
 @given(
@@ -348,7 +348,7 @@ def test_transaction_equals_its_steps_or_has_no_effect(before: Any, parts: Any, 
     singly = [apart.run(part) for part in parts]
     if result.errors:
         assert together.content() == content
-        assert any(isinstance(one, Failure) or not getattr(one, "ok", True) for one in singly)
+        assert any(isinstance(result, Failure) or not getattr(result, "ok", True) for result in singly)
     else:
         assert together.machine.row_counts["kv"] == apart.machine.row_counts["kv"]
         shown = [

@@ -2,7 +2,7 @@
 
 import random
 
-from coordd.messages import command as c
+from coordd.messages import random_lock_command as c
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state.limits import Limits
@@ -14,11 +14,11 @@ PLACES = {"a": 0, "b": 0, "c": 2}
 LIMITS = Limits(held_by_one_session=6, past_holders_of_one_lock=2, lock_holders=40, portion=8)
 
 
-def command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
+def random_lock_command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
     name, session = rng.choice(NAMES), rng.choice(SESSIONS)
     wanted = [
-        WantedLock(one, shared=not PLACES[one] and rng.random() < 0.5, places=PLACES[one])
-        for one in rng.sample(NAMES, rng.choice([1, 1, 1, 2, 3]))
+        WantedLock(lock, shared=not PLACES[lock] and rng.random() < 0.5, places=PLACES[lock])
+        for lock in rng.sample(NAMES, rng.choice([1, 1, 1, 2, 3]))
     ]
     wait_ms = rng.choice([0, 3_000, 60_000, 60_000])
     acquire = c.AcquireLocks(session, tuple(wanted), wait_ms, refuse_circle=rng.random() < 0.3)
@@ -40,7 +40,7 @@ def command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
 
 def locks(machine: Machine) -> dict[str, LockInfo]:
     value = result_of(machine, Locks, ListLocks())
-    return {one.name: one for one in value.locks}
+    return {lock.name: lock for lock in value.locks}
 
 
 def delayed(machine: Machine, now: int) -> set[str]:

@@ -9,14 +9,16 @@ WAIT = 60_000
 ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
 
 
-def raised(state: StateHarness, sessions: int = 6, **overrides: int) -> StateHarness:
+def with_sessions(state: StateHarness, sessions: int = 6, **overrides: int) -> StateHarness:
     state.raise_level(5)
     for number in range(1, sessions + 1):
         state.session(f"s{number}", **{"lock_delay_ms": 0, **overrides})
     return state
 
 
-def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False) -> AcquireLocks:
+def lock_request(
+    session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False
+) -> AcquireLocks:
     """Build a request. `l` is exclusive, `l+` shared, and `l/3` one of three slots."""
     wanted = []
     for lock in locks:
@@ -25,28 +27,28 @@ def ask(session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, re
     return AcquireLocks(session, tuple(wanted), wait, user, refuse)
 
 
-def take(state: StateHarness, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
-    result = state.run(ask(session, *locks, wait=wait))
+def acquire(state: StateHarness, session: str, *locks: str, wait: int = WAIT) -> AcquiredLocks:
+    result = state.run(lock_request(session, *locks, wait=wait))
     assert isinstance(result, AcquiredLocks), result
     return result
 
 
-def info(state: StateHarness, name: str = "l") -> LockInfo | None:
+def lock_info(state: StateHarness, name: str = "l") -> LockInfo | None:
     value = state.get(Locks, ListLocks(name))
     return value.locks[0] if value.locks else None
 
 
 def holders(state: StateHarness, name: str = "l") -> dict[str, int]:
-    found = info(state, name)
-    return {one.session: one.token for one in found.holders} if found is not None else {}
+    lock = lock_info(state, name)
+    return {holder.session: holder.token for holder in lock.holders} if lock is not None else {}
 
 
 def queued(state: StateHarness, name: str = "l") -> list[str]:
-    found = info(state, name)
-    return [one.session for one in found.waiters] if found is not None else []
+    lock = lock_info(state, name)
+    return [waiter.session for waiter in lock.waiters] if lock is not None else []
 
 
-def of(state: StateHarness, session: str) -> SessionLocks:
+def locks_of(state: StateHarness, session: str) -> SessionLocks:
     return state.get(SessionLocks, ListSessionLocks(session))
 
 

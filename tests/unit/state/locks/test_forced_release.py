@@ -17,7 +17,7 @@ from coordd.messages.command import (
 from coordd.messages.lock import LostLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.locks.shared_locks import ask, holders, of, queued, release, take
+from tests.unit.state.locks.shared_locks import acquire, holders, lock_request, locks_of, queued, release
 
 
 def pass_time(state: StateHarness, seconds: int) -> None:
@@ -27,36 +27,36 @@ def pass_time(state: StateHarness, seconds: int) -> None:
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
 def test_waiter_gets_the_lock_after_the_holders_ttl(many: StateHarness, kind: str) -> None:
-    token = take(many, "s1", kind).token
-    take(many, "s2", "l/1" if kind == "l/1" else "l")
+    token = acquire(many, "s1", kind).token
+    acquire(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
     assert holders(many) == {}
     many.refused(KvPut("l/.lock", b"", acquire="s3"))
     assert many.failed(KvPut("k", b"", fence=Fence("l", token)), "conflict")
-    assert of(many, "s1").lost == (LostLock("s1", "l", token, "it hangs"),)
-    assert many.machine.lost_locks(["s1", "s2"]) == of(many, "s1").lost
-    assert "it hangs" in many.failed(ask("s1", kind), "lock-lost")
+    assert locks_of(many, "s1").lost == (LostLock("s1", "l", token, "it hangs"),)
+    assert many.machine.lost_locks(["s1", "s2"]) == locks_of(many, "s1").lost
+    assert "it hangs" in many.failed(lock_request("s1", kind), "lock-lost")
     pass_time(many, 9)
     assert holders(many) == {}, "the TTL of its session is 10 s"
     pass_time(many, 1)
     assert list(holders(many)) == ["s2"]
     many.done(ReleaseLocks("s1", ("l",)))
     assert list(holders(many)) == ["s2"]
-    assert of(many, "s1").lost == ()
+    assert locks_of(many, "s1").lost == ()
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
 def test_waiter_gets_the_lock_as_soon_as_the_holder_acknowledges(many: StateHarness, kind: str) -> None:
-    take(many, "s1", kind)
-    take(many, "s2", "l/1" if kind == "l/1" else "l")
+    acquire(many, "s1", kind)
+    acquire(many, "s2", "l/1" if kind == "l/1" else "l")
     many.done(ForceLockRelease("l", "it hangs"))
     assert release(many, "s1") == Done(many.index)
     assert list(holders(many)) == ["s2"]
-    assert take(many, "s1", "l/1" if kind == "l/1" else "l").position == 1, "the former holder may queue again"
+    assert acquire(many, "s1", "l/1" if kind == "l/1" else "l").position == 1, "the former holder may queue again"
 
 
 def test_reason_is_recorded_with_the_past_holder(many: StateHarness) -> None:
-    take(many, "s1", "l")
+    acquire(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
     value = many.get(Locks, ListLocks("l", past=True))
     (past,) = value.locks[0].past
@@ -64,7 +64,7 @@ def test_reason_is_recorded_with_the_past_holder(many: StateHarness) -> None:
 
 
 def test_forced_release_by_token_affects_only_that_holder(many: StateHarness) -> None:
-    first, second = take(many, "s1", "l+").token, take(many, "s2", "l+").token
+    first, second = acquire(many, "s1", "l+").token, acquire(many, "s2", "l+").token
     many.refused(ForceLockRelease("l", "why", second + 1))
     many.done(ForceLockRelease("l", "why", second))
     assert holders(many) == {"s1": first}
@@ -76,7 +76,7 @@ def test_forced_release_by_token_affects_only_that_holder(many: StateHarness) ->
 def test_holder_that_only_watches_its_renewals_loses_its_session(many: StateHarness, command: Command) -> None:
     many.run(command)
     token = holders(many)["s1"]
-    take(many, "s2", "l")
+    acquire(many, "s2", "l")
     many.done(ForceLockRelease("l", "it hangs"))
     assert many.value(ListSessions(id="s1")) == Sessions(())
     assert queued(many) == ["s2"]
@@ -87,16 +87,16 @@ def test_holder_that_only_watches_its_renewals_loses_its_session(many: StateHarn
 
 def test_late_acknowledgement_keeps_the_lock_delay_of_a_later_holder(many: StateHarness) -> None:
     many.session("slow", lock_delay_ms=30_000)
-    take(many, "s1", "l")
+    acquire(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
-    take(many, "slow", "l")
+    acquire(many, "slow", "l")
     pass_time(many, 10)
     many.done(DestroySession("slow"))
     many.done(ReleaseLocks("s1", ("l",)))
-    assert take(many, "s2", "l").tokens == ()
+    assert acquire(many, "s2", "l").tokens == ()
 
 
 @pytest.mark.parametrize("reason", ["", "x" * 257, "a\nb"])
 def test_invalid_reason_fails(many: StateHarness, reason: str) -> None:
-    take(many, "s1", "l")
+    acquire(many, "s1", "l")
     many.failed(ForceLockRelease("l", reason))

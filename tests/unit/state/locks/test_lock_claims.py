@@ -36,9 +36,9 @@ def acquire(state: StateHarness, client: str, *wanted: WantedLock) -> bool:
     if client in LEASES:
         assert isinstance(state.run(KvChange(Put(f"{wanted[0].name}/{client}", b"", lease_session(client)))), KvOutcome)
         return oldest(state, wanted[0].name) == client
-    found = state.run(AcquireLocks(client, wanted, 60_000))
-    assert isinstance(found, AcquiredLocks), found
-    return bool(found.tokens)
+    result = state.run(AcquireLocks(client, wanted, 60_000))
+    assert isinstance(result, AcquiredLocks), result
+    return bool(result.tokens)
 
 
 def release(state: StateHarness, client: str, name: str = "job") -> None:
@@ -55,7 +55,7 @@ def oldest(state: StateHarness, name: str = "job") -> str:
 def holders(state: StateHarness, name: str = "job") -> str:
     """Return the native holders, and assert that etcd's clients see the same."""
     value = state.get(Locks, ListLocks(name))
-    sessions = [one.session for lock in value.locks for one in lock.holders]
+    sessions = [holder.session for lock in value.locks for holder in lock.holders]
     numbers = {lease_session(number): number for number in LEASES}
     assert oldest(state, name) == (numbers.get(sessions[0], ".lock") if sessions else oldest(state, name))
     return "".join(numbers.get(session, session) for session in sessions)

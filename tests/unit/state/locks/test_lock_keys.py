@@ -36,13 +36,13 @@ def level_2(state: StateHarness) -> StateHarness:
 
 
 def pair(state: StateHarness) -> KvPair | None:
-    found = state.get(KvPairs, KvGet(KEY))
-    return found.pairs[0] if found.pairs else None
+    result = state.get(KvPairs, KvGet(KEY))
+    return result.pairs[0] if result.pairs else None
 
 
 def lock(state: StateHarness) -> LockInfo | None:
-    found = state.get(Locks, ListLocks("job"))
-    return found.locks[0] if found.locks else None
+    result = state.get(Locks, ListLocks("job"))
+    return result.locks[0] if result.locks else None
 
 
 def test_held_lock_appears_in_its_key_and_blocks_consul_clients(level_2: StateHarness) -> None:

@@ -45,7 +45,7 @@ def test_keys_of_locks_and_leases_are_not_listed(held: StateHarness) -> None:
     held.run(KvChange(Put("of/etcd", b"", lease_session("7"))))
     held.done(KvPut("free", b"", acquire="consul"))
     held.done(KvPut("free", b"", release="consul"))
-    assert [(one.name, one.key) for one in listed(held)] == [("job", False), ("old", False), ("app/leader", True)]
+    assert [(lock.name, lock.key) for lock in listed(held)] == [("job", False), ("old", False), ("app/leader", True)]
     assert listed(held, ListLocks("of/etcd", keys=True)) == []
 
 
@@ -70,7 +70,7 @@ def test_pages_continue_from_locks_to_keys(held: StateHarness, monkeypatch: pyte
     while True:
         page = held.get(Locks, query)
         assert len(page.locks) <= 2
-        names += [one.name for one in page.locks]
+        names += [lock.name for lock in page.locks]
         count += 1
         if (following := next_page(query, page)) is None:
             break
@@ -78,7 +78,7 @@ def test_pages_continue_from_locks_to_keys(held: StateHarness, monkeypatch: pyte
         query = following
     assert names == ["b", "c", "job", "zz", "app/leader", "b", "c", "zz"]
     assert count == 5  # the last one is empty
-    assert names == [one.name for one in listed(held)]
+    assert names == [lock.name for lock in listed(held)]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_list_watcher_is_woken_when_a_key_changes_holder(held: StateHarness, cha
 
 def test_forced_release_of_a_key_waits_for_the_holders_ttl(held: StateHarness) -> None:
     held.done(ForceLockRelease("app/leader", "it hangs", of_key=True))
-    assert [one.name for one in listed(held)] == ["job"]
+    assert [lock.name for lock in listed(held)] == ["job"]
     held.failed(KvPut("app/leader", b"", acquire="consul"))  # the session has ended
     held.refused(KvPut("app/leader", b"", acquire="ours"))
     held.time += 21 * 10**9  # Consul's clients may take twice the TTL to notice.

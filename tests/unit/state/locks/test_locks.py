@@ -16,8 +16,8 @@ def lock(state: StateHarness, name: str = "l") -> LockInfo | None:
 
 
 def held(state: StateHarness, name: str = "l") -> tuple[str, int]:
-    found = lock(state, name)
-    return (found.holder, found.token) if found is not None else ("", 0)
+    info = lock(state, name)
+    return (info.holder, info.token) if info is not None else ("", 0)
 
 
 def tick(state: StateHarness, seconds: float) -> None:
@@ -47,9 +47,9 @@ def test_acquire_without_waiting_leaves_the_queue(state: StateHarness) -> None:
     state.grant(LockAcquire("l", first))
     state.grant(LockAcquire("l", second, WAIT))
     assert state.grant(LockAcquire("l", second)).position == 0
-    found = lock(state)
-    assert found is not None
-    assert found.waiters == ()
+    info = lock(state)
+    assert info is not None
+    assert info.waiters == ()
 
 
 def test_deadline_of_a_waiter_is_replicated(state: StateHarness) -> None:
@@ -58,9 +58,9 @@ def test_deadline_of_a_waiter_is_replicated(state: StateHarness) -> None:
     state.grant(LockAcquire("l", second, wait_ms=2_000))
     state.grant(LockAcquire("l", third, wait_ms=5_000))
     assert state.machine.lock_deadlines() == state.time + 2 * SECOND
-    found = lock(state)
-    assert found is not None
-    assert found.waiters == (LockWaiter(second, state.time + 2 * SECOND), LockWaiter(third, state.time + 5 * SECOND))
+    info = lock(state)
+    assert info is not None
+    assert info.waiters == (LockWaiter(second, state.time + 2 * SECOND), LockWaiter(third, state.time + 5 * SECOND))
     state.time += 2 * SECOND
     state.done(LockRelease("l", 4))  # at that very time the first waiter's deadline has passed
     assert held(state) == (third, state.index)

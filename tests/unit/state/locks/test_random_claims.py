@@ -8,13 +8,13 @@ import random
 
 import pytest
 
-from coordd.messages import command as c
+from coordd.messages import random_lock_command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore
 from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs
 from coordd.state.machine import Machine
 from tests.unit.state.harness import SECOND, entry, result_of
-from tests.unit.state.locks.random_locks import LIMITS, command, delayed, locks
+from tests.unit.state.locks.random_locks import LIMITS, delayed, locks, random_lock_command
 from tests.unit.state.random_logs import seeded
 
 STEPS = 3_000
@@ -26,7 +26,7 @@ def draw(rng: random.Random, tokens: dict[str, int]) -> c.Command:
     lease = lease_session(number)
     return rng.choice(
         [
-            *3 * [command(rng, tokens)],
+            *3 * [random_lock_command(rng, tokens)],
             *2 * [KvChange(Put(f"{name}/{number}", b"", lease))],
             c.KvDelete(f"{name}/{number}"),
             c.CreateSession(lease, "", ttl_ms=5_000, lock_delay_ms=0, behavior="delete", node_checks=()),

@@ -5,12 +5,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages import command as c
+from coordd.messages import random_lock_command as c
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, SessionLocks
 from coordd.messages.query import ListLocks, LockInfo, Query
 from coordd.state.machine import Machine, QueryAnswer
 from tests.unit.state.harness import SECOND, covers, entry, rows
-from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, command, delayed, locks
+from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, delayed, locks, random_lock_command
 from tests.unit.state.model import Model, plain
 from tests.unit.state.random_logs import seeded
 
@@ -19,7 +19,7 @@ QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESS
 
 
 def are_compatible(holders: tuple[LockHolder, ...], places: int) -> bool:
-    return len(holders) <= max(1, places) or all(one.shared for one in holders)
+    return len(holders) <= max(1, places) or all(holder.shared for holder in holders)
 
 
 def check_grants(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens: dict[str, int], now: int) -> None:
@@ -27,23 +27,25 @@ def check_grants(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens
     for name, lock in after.items():
         assert are_compatible(lock.holders, lock.places), lock
         old = before.get(name)
-        had = {one.token for one in old.holders} if old else set()
-        new = sorted(one.token for one in lock.holders if one.token not in had)
+        had = {holder.token for holder in old.holders} if old else set()
+        new = sorted(holder.token for holder in lock.holders if holder.token not in had)
         assert all(token > tokens.get(name, 0) for token in new), (lock, tokens)
         tokens[name] = max([tokens.get(name, 0), *new])
         if old is None:
             continue
-        granted = {one.session for one in lock.holders if one.token in new}
+        granted = {holder.session for holder in lock.holders if holder.token in new}
         # Compare requests, not sessions: a session whose wait expired may have queued again at the end.
-        waits = {(one.session, one.since) for one in lock.waiters if one.deadline > now}
-        queue = [one for one in old.waiters if one.session in granted or (one.session, one.since) in waits]
-        served = [one.session in granted for one in queue]
+        waits = {(waiter.session, waiter.since) for waiter in lock.waiters if waiter.deadline > now}
+        queue = [
+            waiter for waiter in old.waiters if waiter.session in granted or (waiter.session, waiter.since) in waits
+        ]
+        served = [waiter.session in granted for waiter in queue]
         assert served == sorted(served, reverse=True), ("a waiter was overtaken", old, lock)
 
 
 def stuck(after: dict[str, LockInfo], delayed: set[str], now: int) -> list[str]:
     """Return the sessions that head all their queues although those locks are free."""
-    live = {name: [one.session for one in lock.waiters if one.deadline > now] for name, lock in after.items()}
+    live = {name: [waiter.session for waiter in lock.waiters if waiter.deadline > now] for name, lock in after.items()}
     free = {name for name, lock in after.items() if not lock.holders and lock.delayed_until <= now} - delayed
     return [
         session
@@ -56,7 +58,7 @@ def comparable(answer: QueryAnswer) -> object:
     """Return the result without queue positions, which change without a wake-up."""
     if not isinstance(answer.value, SessionLocks):
         return answer.value
-    return replace(answer.value, waiting=tuple(replace(one, position=0) for one in answer.value.waiting))
+    return replace(answer.value, waiting=tuple(replace(lock, position=0) for lock in answer.value.waiting))
 
 
 def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
@@ -84,10 +86,12 @@ def test_random_lock_requests_keep_the_invariants(tmp_path: Path) -> None:
             answer, old = machine.query(query, ALLOW_ALL), answers.get(query)
             if old is not None and comparable(answer) != comparable(old):
                 assert answer.index == index, (query, old, answer)
-                assert any(covers(mine, topic) for mine in machine.topics(query) for topic in machine.changes), query
+                assert any(covers(watched, topic) for watched in machine.topics(query) for topic in machine.changes), (
+                    query
+                )
             answers[query] = answer
         time += rng.choice([0, 0, 0, 1, 2]) * SECOND
-        data = entry(command(rng, tokens), time)
+        data = entry(random_lock_command(rng, tokens), time)
     assert grants > STEPS / 20
     assert rows(machine) == rows(restarted)
     assert machine.verify()
@@ -101,7 +105,7 @@ def test_random_lock_requests_match_the_model() -> None:
     machine, model, tokens = Machine.open(":memory:"), Model(), dict[str, int]()
     machine.apply(1, [(1, entry(c.RaiseFeatureLevel(1, 6), time))])
     for index in range(2, 2 * STEPS):
-        drawn = command(rng, tokens)
+        drawn = random_lock_command(rng, tokens)
         if not isinstance(
             drawn, c.AcquireLocks | c.ReleaseLocks | c.ForceLockRelease | c.CreateSession | c.DestroySession
         ):

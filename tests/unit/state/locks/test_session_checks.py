@@ -26,7 +26,7 @@ def state(state: StateHarness) -> StateHarness:
 
 
 def statuses(state: StateHarness) -> dict[str, str]:
-    return {f"{one.node}/{one.check.id}": one.check.status for one in state.get(q.Checks, q.ListChecks()).checks}
+    return {f"{info.node}/{info.check.id}": info.check.status for info in state.get(q.Checks, q.ListChecks()).checks}
 
 
 def test_only_checks_with_the_name_and_node_of_the_session_follow_it(state: StateHarness) -> None:
@@ -64,7 +64,7 @@ def test_chain_of_sessions_bound_to_each_others_checks_ends(state: StateHarness)
         state.done(c.CreateSession(f"s{number}", "n", f"job{number}", node_checks=(f"c{max(0, number - 1)}",)))
     state.done(c.CreateSession("unbound", "n", node_checks=()))
     state.done(c.DestroySession("s0"))
-    assert [one.id for one in state.get(q.Sessions, q.ListSessions()).sessions] == ["unbound"]
+    assert [session.id for session in state.get(q.Sessions, q.ListSessions()).sessions] == ["unbound"]
     assert set(statuses(state).values()) == {"critical"}
 
 

@@ -164,7 +164,7 @@ def kept(state: StateHarness) -> int:
 
 def expire_all(state: StateHarness) -> None:
     alive = state.machine.sessions_alive()
-    state.done(ExpireSessions(state.term, tuple((one.id, one.create_index) for one in alive)))
+    state.done(ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive)))
 
 
 def test_sessions_expire_in_bounded_batches() -> None:
@@ -193,7 +193,7 @@ def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(port
         state.session(name, node="n1", ttl_ms=10_000, lock_delay_ms=0)
     state.done(KvPut("k", b"", acquire="s4"))
     alive = state.machine.sessions_alive()
-    state.done(ExpireSessions(state.term, tuple((one.id, one.create_index) for one in alive), early=True))
+    state.done(ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive), early=True))
     state.done(Deregister("n1"))
     while state.machine.has_ending_sessions:
         state.done(ExpireClients(1, ()))

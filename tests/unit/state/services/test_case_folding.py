@@ -24,7 +24,7 @@ from tests.unit.state.harness import StateHarness
 @pytest.fixture
 def state() -> StateHarness:
     state = StateHarness()
-    services = tuple(ServiceDefinition(one, "web") for one in ("web-1", "WEB-2", "web-2"))
+    services = tuple(ServiceDefinition(id, "web") for id in ("web-1", "WEB-2", "web-2"))
     state.done(Register("n1", "10.1.1.1", services=services, checks=(CheckDefinition("up", "Up"),)))
     return state
 
@@ -67,10 +67,10 @@ def test_registration_adopts_the_case_of_existing_ids(state: StateHarness) -> No
     )
     normalized = state.machine.known_ids(command)
     assert isinstance(normalized, Register)
-    assert [one.id for one in (*normalized.services, *normalized.service_details)] == ["web-1", "New", "web-1"]
-    assert [one.id for one in (*normalized.checks, *normalized.check_details)] == ["up", "a", "b", "c", "up"]
-    assert [one.service_id for one in normalized.checks] == ["WEB-2", "New", "web-1", ""]
-    assert [one.id for one in normalized.later_fields] == ["web-1", "up", ""]
+    assert [part.id for part in (*normalized.services, *normalized.service_details)] == ["web-1", "New", "web-1"]
+    assert [part.id for part in (*normalized.checks, *normalized.check_details)] == ["up", "a", "b", "c", "up"]
+    assert [check.service_id for check in normalized.checks] == ["WEB-2", "New", "web-1", ""]
+    assert [fields.id for fields in normalized.later_fields] == ["web-1", "up", ""]
 
 
 def test_deregistration_finds_ids_in_any_case(state: StateHarness) -> None:
@@ -86,5 +86,5 @@ def test_deregistration_finds_ids_in_any_case(state: StateHarness) -> None:
 def test_transaction_finds_ids_in_any_case(state: StateHarness) -> None:
     state.raise_level()
     steps = (Step(Expect("service", "N1", "WEB-1", exists=True)), Step(look=Look("check", "N1", "UP")))
-    found = state.get(Transacted, ReadTransaction(steps))
-    assert ([one.check.id for _, one in found.checks], found.errors) == (["up"], ())
+    result = state.get(Transacted, ReadTransaction(steps))
+    assert ([info.check.id for _, info in result.checks], result.errors) == (["up"], ())

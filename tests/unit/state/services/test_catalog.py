@@ -490,7 +490,7 @@ def test_another_spelling_of_an_external_node_needs_the_same_permissions(state: 
     state.done(Register("Ext", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK), external=True))
 
     def needed(command: Command) -> set[tuple[str, str]]:
-        return {(one.resource, one.name.lower()) for one in state.machine.required(command)}
+        return {(permission.resource, permission.name.lower()) for permission in state.machine.required(command)}
 
     for command in (
         Register("Ext", "", services=(ServiceDefinition(WEB.id, "mine"),), skip_node_update=True, external=True),
@@ -542,7 +542,7 @@ def test_large_service_lists_the_same_checks_as_a_small_one(state: StateHarness)
     for number in range(12):
         name = "Web" if number % 3 else "web"
         services = (ServiceDefinition("w", name), ServiceDefinition("v", "web"), ServiceDefinition("other", "other"))
-        checks = tuple(CheckDefinition(f"{one}c", "", "passing", one) for one in ("w", "", "v", "other"))
+        checks = tuple(CheckDefinition(f"{owner}c", "", "passing", owner) for owner in ("w", "", "v", "other"))
         state.done(Register(f"n{number:02}", "1", services=services, checks=checks))
     entries = health(state).entries
     assert len(entries) == 24

@@ -15,7 +15,7 @@ def report(state: StateHarness, status: CheckStatus, node: str = "n1", output: s
 
 
 def since(state: StateHarness) -> list[int]:
-    return [one.since // SECOND for one in state.get(Checks, ListChecks(times=True)).checks]
+    return [check.since // SECOND for check in state.get(Checks, ListChecks(times=True)).checks]
 
 
 @pytest.fixture
@@ -57,9 +57,9 @@ def test_no_time_is_recorded_below_level_7(state: StateHarness) -> None:
 
 def test_service_is_critical_since_its_last_instance_failed(level_7: StateHarness) -> None:
     def shown() -> tuple[str, int]:
-        found = level_7.get(ServiceNames, ListServices(troubles=True))
-        assert found.troubles is not None
-        (service,) = found.troubles.services
+        result = level_7.get(ServiceNames, ListServices(troubles=True))
+        assert result.troubles is not None
+        (service,) = result.troubles.services
         return service.status, service.since // SECOND
 
     report(level_7, "passing", "n1")

@@ -17,7 +17,7 @@ def state() -> StateHarness:
     for name in ("one", "many"):
         count = INSTANCES if name == "many" else 1
         services = tuple(ServiceDefinition(f"{name}-{n}", name) for n in range(count))
-        checks = tuple(CheckDefinition(f"{one.id}:alive", "alive", "passing", one.id) for one in services)
+        checks = tuple(CheckDefinition(f"{service.id}:alive", "alive", "passing", service.id) for service in services)
         state.run(Register("k8s", "10.0.0.1", services=services, checks=checks))
     state.run(Register("k8s", "10.0.0.1", checks=(CheckDefinition("disk", "disk", "passing"),)))
     return state
@@ -39,7 +39,7 @@ def plans(state: StateHarness, action: Callable[[], object]) -> list[str]:
 @pytest.mark.parametrize(("name", "count"), [("one", 1), ("many", INSTANCES)])
 def test_instance_lists_its_own_checks_and_the_node_checks(state: StateHarness, name: str, count: int) -> None:
     entries = state.ask(ServiceHealth(name)).value.entries
-    assert [[one.check.id for one in entry.checks] for entry in entries] == [
+    assert [[check.check.id for check in entry.checks] for entry in entries] == [
         sorted(["disk", f"{entry.service.service.id}:alive"]) for entry in entries
     ]
     assert len(entries) == count

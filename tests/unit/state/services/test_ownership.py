@@ -30,7 +30,7 @@ def refused(state: StateHarness, node: str, run: AgentRun, node_id: str = "id-1"
 
 
 def nodes(state: StateHarness) -> dict[str, str]:
-    return {one.node: one.address for one in state.get(Nodes, ListNodes()).nodes}
+    return {node.node: node.address for node in state.get(Nodes, ListNodes()).nodes}
 
 
 def dies(state: StateHarness, node: str = "h1") -> None:
@@ -103,7 +103,7 @@ def test_only_a_run_that_takes_the_node_needs_permission_for_it(state: StateHarn
 
     def needed(run: AgentRun) -> set[str]:
         command = Register("h1", "10.0.0.1", "id-1", services=(WEB,), skip_node_update=True, run=run)
-        return {one.resource for one in state.machine.required(command)}
+        return {permission.resource for permission in state.machine.required(command)}
 
     assert needed(FIRST) == {"service"}
     assert needed(SECOND) == {"service", "node"}

@@ -31,8 +31,8 @@ from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness, hashed, with_rules
 
 
-def put(state: StateHarness, query_id: str, service: str, name: str = "", **given: Any) -> None:
-    state.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **given)))
+def put(state: StateHarness, query_id: str, service: str, name: str = "", **fields: Any) -> None:
+    state.done(PutPreparedQuery(query_id, PreparedQuery(service, name, **fields)))
 
 
 def service_of(state: StateHarness, name: str) -> str:
@@ -120,7 +120,7 @@ def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
 
     def denied(command: Any) -> set[str]:
         needed = state.machine.required(command)
-        return {one.name for one in needed if not one.granted(DENY_ALL)}
+        return {permission.name for permission in needed if not permission.granted(DENY_ALL)}
 
     assert denied(PutPreparedQuery("id-1", PreparedQuery("web", "b"), create=False)) == {"a", "b"}
     assert denied(PutPreparedQuery("id-3", PreparedQuery("web", template=True))) == {""}
@@ -212,7 +212,7 @@ def test_only_the_secret_gives_a_query_a_token(lending: StateHarness) -> None:
         {"node_meta": {}},
         {"service_meta": {}},
     ],
-    ids=lambda one: next(iter(one)),
+    ids=lambda fields: next(iter(fields)),
 )
 def test_editing_a_query_lends_its_token_for_no_other_instances(lending: StateHarness, wider: dict[str, Any]) -> None:
     narrow = PreparedQuery("web", "a", tags=("t",), only_passing=True, node_meta={"a": "b"}, service_meta={"a": "b"})

@@ -18,7 +18,7 @@ def state() -> StateHarness:
     state = StateHarness()
     state.raise_level()
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
-    checks = tuple(CheckDefinition(f"{one.id}-old", "", "passing", one.id) for one in services)
+    checks = tuple(CheckDefinition(f"{service.id}-old", "", "passing", service.id) for service in services)
     state.done(Register("n1", "10.0.0.1", services=services, checks=checks))
     return state
 
@@ -26,7 +26,7 @@ def state() -> StateHarness:
 def test_checks_are_replaced_in_one_command(state: StateHarness) -> None:
     state.session(node="n1", service_checks=("web-old",))
     state.done(update(CheckDefinition("web-new", "", "critical", "web"), removed=("web-old", "web-old", "unknown")))
-    assert [one.check.id for one in state.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
+    assert [check.check.id for check in state.get(Checks, ListChecks()).checks] == ["db-old", "web-new"]
     assert state.get(Sessions, ListSessions()).sessions == ()
 
 

@@ -34,7 +34,7 @@ def expected_status(state: StateHarness, name: str) -> Trouble:
 
 def random_node(rng: random.Random, node: str) -> Register:
     services = tuple(ServiceDefinition(name.lower(), name) for name in "aBcd" if rng.random() < 0.5)
-    owners = ["", *(one.id for one in services)]
+    owners = ["", *(service.id for service in services)]
     checks = [CheckDefinition(f"c-{owner}", "", rng.choice(STATUSES), owner) for owner in owners if rng.random() < 0.6]
     for owner in owners:
         if rng.random() < 0.1:
@@ -49,7 +49,7 @@ def test_summary_agrees_with_each_services_health() -> None:
         state = StateHarness()
         for number in range(rng.randrange(5)):
             state.done(random_node(rng, f"n{number}"))
-        reported = {one.name: one for one in troubles(state).services}
+        reported = {service.name: service for service in troubles(state).services}
         for name in "aBcd":
             expected = expected_status(state, name)
             actual = reported.get(name, Trouble(name, "passing", "", expected.instances, expected.instances))
@@ -62,7 +62,9 @@ def test_summary_lists_hundreds_of_services(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=services, checks=(CheckDefinition("up", "", "critical"),)))
     summary = troubles(state)
     assert summary.nodes == (Trouble("n1", "critical"),)
-    assert {(one.status, one.serving, one.instances) for one in summary.services} == {("critical", 0, 1)}
+    assert {(service.status, service.serving, service.instances) for service in summary.services} == {
+        ("critical", 0, 1)
+    }
     assert len(summary.services) == 300
 
 
@@ -85,7 +87,7 @@ def test_long_reason_is_truncated(state: StateHarness) -> None:
     )
     state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
     summary = troubles(state)
-    assert {len(one.reason) for one in (*summary.nodes, *summary.services)} == {LONGEST_REASON}
+    assert {len(trouble.reason) for trouble in (*summary.nodes, *summary.services)} == {LONGEST_REASON}
 
 
 def test_summary_index_rises_with_checks_and_instances(state: StateHarness) -> None:

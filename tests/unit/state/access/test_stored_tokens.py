@@ -53,11 +53,11 @@ def test_below_level_11_the_leader_denies_extending_failover(state: StateHarness
 
 def test_token_counts_as_deleted_from_its_expiry_on(state: StateHarness) -> None:
     lend(state, 11)
-    machine, asked = state.machine, ServiceHealth("web", prepared="id")
+    machine, query = state.machine, ServiceHealth("web", prepared="id")
     assert not machine.has_expired("lent", EXPIRES - 1)
-    assert machine.failing_over(asked, "dc2", EXPIRES - 1) == QUERY
+    assert machine.failing_over(query, "dc2", EXPIRES - 1) == QUERY
     assert machine.has_expired("lent", EXPIRES)
-    assert machine.failing_over(asked, "dc2", EXPIRES) is None
+    assert machine.failing_over(query, "dc2", EXPIRES) is None
     assert machine.expiring_tokens(0, EXPIRES)
     assert not machine.expiring_tokens(EXPIRES, 1 << 64)
 

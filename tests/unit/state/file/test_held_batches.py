@@ -34,8 +34,8 @@ def started(path: Path) -> Machine:
 
 
 def value(machine: Machine, key: str) -> bytes:
-    found = result_of(machine, KvPairs, KvGet(key))
-    return found.pairs[0].value
+    result = result_of(machine, KvPairs, KvGet(key))
+    return result.pairs[0].value
 
 
 def committed_index(path: Path) -> int:
