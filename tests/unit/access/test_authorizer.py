@@ -134,7 +134,7 @@ def test_case_insensitive_name_cannot_evade_a_rule(resource: str) -> None:
     assert authorizer.allows(resource, "PRO", "write")
 
 
-def test_the_deciding_rule_is_named() -> None:
+def test_deciding_rule_is_named() -> None:
     rules = parse_rules('{"key": {"app/a": "read"}, "key_prefix": {"": "write", "app/": "deny"}, "operator": "read"}')
     authorizer = Authorizer([rules])
     assert authorizer.deciding("key", "app/a") == ("key", "app/a", "read")

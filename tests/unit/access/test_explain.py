@@ -32,7 +32,7 @@ def explained(*tokens: ExplainedToken) -> ExplainedTokens:
         ("node:n1", "read", False, "none of its rules speaks of it, and the default is deny"),
     ],
 )
-def test_the_deciding_rule_is_named(resource: str, access: Access, allowed: bool, why: str) -> None:
+def test_deciding_rule_is_named(resource: str, access: Access, allowed: bool, why: str) -> None:
     assert reason_of(explained(TOKEN), TOKEN, *split_resource(resource), access) == (allowed, why)
 
 
@@ -49,7 +49,7 @@ def test_management_and_disabled_acls_need_no_rule() -> None:
     assert "access control is off" in reason_of(off, TOKEN, "acl", "", "write").why
 
 
-def test_a_misspelt_resource_is_refused() -> None:
+def test_misspelt_resource_is_refused() -> None:
     with pytest.raises(InvalidError, match="no resource 'keys'"):
         split_resource("keys:a")
 

@@ -37,7 +37,7 @@ def test_empty_file_means_the_anonymous_token(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["secret", "secret-1", "secret=", "secretid2"])
-def test_a_secret_may_be_any_word(text: str) -> None:
+def test_secret_may_be_any_word(text: str) -> None:
     assert secret_in(text) == text
 
 

@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import io
 import tarfile
+from typing import Any
 
 import msgspec
 import pytest
@@ -18,11 +19,12 @@ SESSION = ["alive", "", "", 1000, 0, "release", "[]", "[]", 1, 1]
 CHUNKS = [msgspec.msgpack.encode([["kv", [[f"k{n}", 0, 1, 1, 0, 1, "", bytes(n)]]]]) for n in range(3)]
 
 
-def packed() -> bytes:
+def packed(chunks: list[bytes] = CHUNKS, groups: tuple[GroupArchive, ...] = (), **info: Any) -> bytes:
     writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
-    for chunk in CHUNKS:
+    writer.groups = groups
+    for chunk in chunks:
         writer.add(chunk)
-    writer.finish(INFO, out)
+    writer.finish(msgspec.structs.replace(INFO, **info), out)
     return out.getvalue()
 
 
@@ -39,27 +41,17 @@ def test_key_with_a_missing_session_is_restored_unlocked() -> None:
     def kv(*holders: str) -> bytes:
         return msgspec.msgpack.encode([["kv", [[f"k{n}", 0, 1, 1, 0, 1, name, b""] for n, name in enumerate(holders)]]])
 
-    writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
     written = [kv("alive", "gone", ""), msgspec.msgpack.encode([["sessions", [SESSION]]])]
-    for chunk in written:
-        writer.add(chunk)
-    writer.finish(INFO, out)
-    archive = read(io.BytesIO(out.getvalue()), io.BytesIO())
+    archive = read(io.BytesIO(packed(written)), io.BytesIO())
     assert list(archive.chunks()) == [kv("alive", "", ""), written[1]]
     assert list(archive.chunks(others=True)) == written
 
 
 def test_group_archives_follow_the_root_archive() -> None:
-    def pack(name: str, *groups: GroupArchive) -> bytes:
-        writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
-        writer.groups = groups
-        writer.finish(msgspec.structs.replace(INFO, cluster=name), out)
-        return out.getvalue()
-
-    packed = {name: pack(name) for name in ("a", "b")}
-    sizes = {**{name: len(archive) for name, archive in packed.items()}, "away": 0}
+    archives = {name: packed([], cluster=name) for name in ("a", "b")}
+    sizes = {**{name: len(archive) for name, archive in archives.items()}, "away": 0}
     groups = tuple(GroupArchive(name, f"id-{name}", (f"{name}/",), size) for name, size in sizes.items())
-    whole = pack("first", *groups) + b"".join(packed.values())
+    whole = packed([], groups, cluster="first") + b"".join(archives.values())
     for name, cluster in (("", "first"), ("a", "a"), ("b", "b")):
         assert meta_of(io.BytesIO(whole), name).cluster == cluster
         with archive_of(io.BytesIO(whole), name) as taken:
@@ -87,16 +79,10 @@ def test_archived_keys_lose_their_sessions() -> None:
 
 def test_unreadable_rows_are_refused() -> None:
     """A later version's rows are not validated, since their columns may have another meaning."""
-
-    def archive(level: int) -> io.BytesIO:
-        writer, out = ArchiveWriter(io.BytesIO()), io.BytesIO()
-        writer.add(msgspec.msgpack.encode([["sessions", [SESSION, ["s2", *SESSION[1:6], "[1]", *SESSION[7:]]]]]))
-        writer.finish(msgspec.structs.replace(INFO, feature_level=level), out)
-        return io.BytesIO(out.getvalue())
-
+    chunks = [msgspec.msgpack.encode([["sessions", [SESSION, ["s2", *SESSION[1:6], "[1]", *SESSION[7:]]]]])]
     with pytest.raises(InvalidError, match=r"table sessions, row \('s2',\): column node_checks can't be read"):
-        read(archive(levels.SUPPORTED), io.BytesIO())
-    read(archive(levels.SUPPORTED + 1), io.BytesIO())
+        read(io.BytesIO(packed(chunks, feature_level=levels.SUPPORTED)), io.BytesIO())
+    read(io.BytesIO(packed(chunks, feature_level=levels.SUPPORTED + 1)), io.BytesIO())
 
 
 def test_consul_tools_find_the_files_they_expect() -> None:

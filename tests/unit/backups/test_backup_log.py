@@ -46,7 +46,7 @@ def test_bit_flip_in_any_byte_is_detected(path: Path) -> None:
             BackupLog(path, START)
 
 
-def test_the_log_of_another_backup_is_not_continued(path: Path) -> None:
+def test_log_of_another_backup_is_not_continued(path: Path) -> None:
     with pytest.raises(InvalidError, match="does not belong"):
         BackupLog(path, Start(10, 1, "c1"))
 

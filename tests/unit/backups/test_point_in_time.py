@@ -208,7 +208,7 @@ def test_index_before_the_damage_of_a_log_can_be_restored(backup: Path, tmp_path
     assert time_of(Moment(index=3), backup) == 200
 
 
-def test_a_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp_path: Path) -> None:
+def test_backup_without_all_tables_is_not_rolled_forward(machine: Machine, tmp_path: Path) -> None:
     saved(machine, tmp_path / "a.snap", whole=False)
     with pytest.raises(InvalidError, match="--keep"):
         value_at(Moment(index=2), tmp_path / "a.snap", tmp_path)

@@ -151,7 +151,7 @@ def test_plan_for_a_raft_group_adds_no_servers(stopped: StoppedServer) -> None:
     assert [step for _, step in plan(content, [content.end]).steps if "add-peer" in step] == []
 
 
-def test_the_plan_names_hosts_and_commands_in_order(stopped: StoppedServer) -> None:
+def test_plan_names_hosts_and_commands_in_order(stopped: StoppedServer) -> None:
     content = stopped.inspect()
     recovery = plan(content, [content.end])
     assert [host for host, _ in recovery.steps] == ["s2", "s3", "s1", "s1", "s2", "s1", "s3", "s1"]
@@ -196,7 +196,7 @@ def reopened(stopped: StoppedServer) -> tuple[identities.Identity, Configuration
     return store.identity, recovered.newest_configuration, recovered.last_term
 
 
-def test_rule_75_76_the_new_cluster_and_its_server_have_new_identities(stopped: StoppedServer) -> None:
+def test_rule_75_76_new_cluster_and_its_server_have_new_identities(stopped: StoppedServer) -> None:
     before, content = stopped.files(), stopped.inspect()
     kept = force_new_cluster(content)
     assert {path.name: path.read_bytes() for path in kept.iterdir()} == {

@@ -8,15 +8,18 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 from weakref import WeakSet
 
+import msgspec
+
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
 from coordd.messages import levels
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.command import (
     Command,
     CommandResult,
     CreateSession,
     Done,
+    ExpireClients,
     Failure,
     LockGrant,
     NodeStatus,
@@ -25,7 +28,7 @@ from coordd.messages.command import (
     SetNodeStatus,
     encode,
 )
-from coordd.messages.entry import CommandHeader, encode_command
+from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
 from coordd.messages.query import Query, QueryResult
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
@@ -33,6 +36,8 @@ from coordd.state.topics import KV, KV_PREFIX, Topic
 from coordd.types import Configuration, Member, ServerId
 
 SECOND = 1_000_000_000
+LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+"""The flags with which Consul's clients mark the keys of locks and semaphores."""
 CONFIGURATION = Configuration(
     "cluster", "test", (Member(ServerId("a#00"), "127.0.0.1:1", "127.0.0.1:2", "k" * 40, voter=True),)
 )
@@ -106,9 +111,22 @@ class StateHarness:
     def raise_level(self, level: int = levels.SUPPORTED) -> None:
         self.done(RaiseFeatureLevel(self.term, level))
 
-    def restore_empty_archive(self) -> None:
-        self.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-        self.done(FinishRestore("r", 0))
+    def configure(self, cluster_id: str, name: str, *members: Member) -> None:
+        self.machine.apply(
+            self.index + 1, [(self.term, encode_configuration(Configuration(cluster_id, name, members)))]
+        )
+
+    def tick(self, seconds: float = 0) -> None:
+        """Advance the time, and apply the leader's empty command, in which waits and lock delays expire."""
+        self.time += int(seconds * SECOND)
+        self.done(ExpireClients(self.term, ()))
+
+    def restore_tables(self, *, access_control: bool = False, **tables: list[tuple[Any, ...]]) -> Done:
+        """Restore an archive of feature level 1 that has only these rows."""
+        self.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control)))
+        if tables:
+            self.done(RestoreRows("r", 0, msgspec.msgpack.encode(list(tables.items()))))
+        return self.done(FinishRestore("r", 1 if tables else 0))
 
     def grant(self, command: Command) -> LockGrant:
         result = self.run(command)
@@ -164,6 +182,13 @@ def result_of(machine: Machine, kind: type[T], query: Query, authorizer: Authori
     value = machine.query(query, authorizer).value
     assert isinstance(value, kind), value
     return value
+
+
+def trace(machine: Machine) -> list[str]:
+    """Return a list that collects the SQL statements that the machine runs from now on."""
+    statements: list[str] = []
+    machine._connection.set_trace_callback(statements.append)
+    return statements
 
 
 def execute_sql(path: Path, sql: str) -> None:

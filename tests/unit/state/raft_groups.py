@@ -3,12 +3,11 @@
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
-from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import AddGroup, BelongTo, EndMove, MoveKeys
 from coordd.messages.mirror import FollowKeys, UnfollowKeys
 from coordd.messages.query import Transacted
 from coordd.state.limits import Limits
-from coordd.types import Configuration, Member, ServerId
+from coordd.types import Member, ServerId
 from tests.unit.state.datacenters.mirroring import info, pull
 from tests.unit.state.harness import StateHarness
 
@@ -24,7 +23,7 @@ def member(number: int, *, voter: bool = True) -> Member:
 
 def cluster(name: str, *members: Member, limits: Limits | None = None) -> StateHarness:
     state = StateHarness(limits=limits)
-    state.machine.apply(1, [(1, encode_configuration(Configuration(f"id-of-{name}", name, members)))])
+    state.configure(f"id-of-{name}", name, *members)
     state.raise_level(8)
     return state
 

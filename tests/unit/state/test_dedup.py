@@ -117,7 +117,7 @@ def test_decoded_client_cache_is_bounded(state: StateHarness, monkeypatch: pytes
     assert version(state) == 3
 
 
-def test_a_client_may_expire_itself(state: StateHarness, client: int) -> None:
+def test_client_may_expire_itself(state: StateHarness, client: int) -> None:
     assert state.run(ExpireClients(1, (client,)), client, 1) == Done(2)
     assert state.machine.clients_alive() == []
 

@@ -11,7 +11,6 @@ from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.acl import AclStart
 from coordd.messages.datacenter import JoinDatacenter, LeaveDatacenter, RenewDatacenter, ServerElsewhere
-from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import (
     AddGroup,
     BelongTo,
@@ -37,7 +36,7 @@ from coordd.messages.query import KvGet, KvList, Query, ReadTransaction, Transac
 from coordd.messages.usage import GetUsage
 from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
-from coordd.types import Configuration, Member, ServerId
+from coordd.types import Member, ServerId
 from tests.unit.state.datacenters.mirroring import info, pairs, part, pull
 from tests.unit.state.harness import StateHarness, with_rules
 from tests.unit.state.raft_groups import (
@@ -167,7 +166,7 @@ def test_groups_are_bounded_and_their_numbers_are_reused(main: StateHarness) -> 
     assert {group.number for group in listed(main).groups} == set(range(1, 9))
 
 
-def test_a_group_belongs_to_one_cluster(group: StateHarness) -> None:
+def test_group_belongs_to_one_cluster(group: StateHarness) -> None:
     first = (ServerElsewhere("10.0.0.1:8311", "1" * 40),)
     group.refused(BelongTo("main", "id-of-main", first, "metrics", SECRET))
     group.done(BelongTo("main", "id-of-main", (GROUPS_SERVER,), "metrics", SECRET))
@@ -371,8 +370,7 @@ def test_move_finishes_after_the_new_owner_was_rebootstrapped(main: StateHarness
     main.done(FollowKeys(PREFIX, "metrics", deletions=True))
     group.done(MoveKeys(PREFIX, "main"))
     pull(main, group, PREFIX)
-    configuration = encode_configuration(Configuration("another-id", "main", (member(1),)))
-    main.machine.apply(main.machine.applied + 1, [(1, configuration)])
+    main.configure("another-id", "main", member(1))
     group.done(BelongTo("main", "another-id", (GROUPS_SERVER,), "metrics", SECRET))
     assert send_claim(main, group) == c.Done(group.index, version=2)
 

@@ -31,14 +31,14 @@ def test_feature_level_is_raised_and_never_lowered(state: StateHarness, monkeypa
     assert state.machine.feature_level == NEXT
 
 
-def test_rule_95_a_raise_under_another_term_does_nothing(state: StateHarness) -> None:
+def test_rule_95_raise_under_another_term_does_nothing(state: StateHarness) -> None:
     state.term = 7
     state.refused(RaiseFeatureLevel(6, 2))
     state.refused(RaiseFeatureLevel(6, 9))
     assert state.machine.feature_level == 1
 
 
-def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothing(state: StateHarness) -> None:
+def test_rule_95_version_that_does_not_know_the_level_stops_and_changes_nothing(state: StateHarness) -> None:
     state.done(KvPut("a", b"1"))
     before = rows(state.machine)
     batch = [(1, entry(KvPut("a", b"2"))), (1, entry(RaiseFeatureLevel(1, levels.SUPPORTED + 1)))]
@@ -50,7 +50,7 @@ def test_rule_95_a_version_that_does_not_know_the_level_stops_and_changes_nothin
     assert state.machine.applied == 1
 
 
-def test_rule_95_a_state_of_a_level_that_is_not_known_is_not_opened(
+def test_rule_95_state_of_a_level_that_is_not_known_is_not_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(tmp_path / "state.db")

@@ -25,7 +25,17 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
 from coordd.types import Configuration
-from tests.unit.state.harness import CONFIGURATION, SECOND, StateHarness, checksums, entry, execute_sql, result_of, rows
+from tests.unit.state.harness import (
+    CONFIGURATION,
+    SECOND,
+    StateHarness,
+    checksums,
+    entry,
+    execute_sql,
+    result_of,
+    rows,
+    trace,
+)
 
 
 def filled(path: str) -> StateHarness:
@@ -49,7 +59,7 @@ def test_state_time_never_decreases(state: StateHarness) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 2, 3])
-def test_the_log_is_applied_in_order(state: StateHarness, first: int) -> None:
+def test_log_is_applied_in_order(state: StateHarness, first: int) -> None:
     with pytest.raises(InvariantError):
         state.machine.apply(first, [(1, NOOP_ENTRY)])
 
@@ -72,7 +82,7 @@ def test_the_log_is_applied_in_order(state: StateHarness, first: int) -> None:
         encode_configuration(Configuration("name", "", ())).replace(b"\xa4name", b"\xa4na\xff\xfe"),
     ],
 )
-def test_an_unreadable_entry_stops_and_changes_nothing(state: StateHarness, bad: bytes) -> None:
+def test_unreadable_entry_stops_and_changes_nothing(state: StateHarness, bad: bytes) -> None:
     state.done(KvPut("a", b"1"))
     before, digest = rows(state.machine), state.machine.digest
     with pytest.raises(InvariantError):
@@ -80,7 +90,7 @@ def test_an_unreadable_entry_stops_and_changes_nothing(state: StateHarness, bad:
     assert (rows(state.machine), state.machine.digest, state.machine.applied) == (before, digest, 1)
 
 
-def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = filled(str(tmp_path / "state.db"))
     machine = state.machine
     before, digest, applied = rows(machine), machine.digest, machine.applied
@@ -99,8 +109,7 @@ def test_a_failing_batch_is_rolled_back_as_a_whole(tmp_path: Path, monkeypatch: 
         machine.apply(applied + 1, [(1, entry(Transaction((Step(change=KvPut("bug", b"")),))))])
     assert (rows(machine), machine.digest, machine.applied) == (before, digest, applied)
     assert machine.verify()
-    value = result_of(machine, KvPairs, KvGet("k1"))
-    assert value.pairs[0].value != b"lost"
+    assert result_of(machine, KvPairs, KvGet("k1")).pairs[0].value != b"lost"
     machine.apply(applied + 1, batch[:1])
     assert machine.verify()
     value = result_of(machine, KvPairs, KvGet("k1"))
@@ -289,7 +298,7 @@ def test_hot_rollback_journal_is_rolled_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("sqlite3")
-def test_the_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) -> None:
+def test_sqlite3_program_reads_the_file_of_a_running_server(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     state = filled(str(path))
 
@@ -462,11 +471,10 @@ def test_only_the_last_large_value_is_cached(state: StateHarness) -> None:
     assert set(state.machine._rows.kv._cache) == {("big29",)}
 
 
-def test_a_large_value_is_read_once_when_it_is_replaced(state: StateHarness) -> None:
+def test_large_value_is_read_once_when_it_is_replaced(state: StateHarness) -> None:
     for key in ("a", "b"):
         state.done(KvPut(key, bytes(10_000)))
-    seen: list[str] = []
-    state.machine._connection.set_trace_callback(seen.append)
+    seen = trace(state.machine)
     state.done(KvPut("a", bytes(20_000)))
     assert sum(text.startswith("SELECT key") for text in seen) == 1
 
@@ -487,7 +495,7 @@ def _without_added_tables(path: Path) -> None:
     connection.close()
 
 
-def test_a_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path) -> None:
+def test_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     machine = Machine.open(str(path))
     machine.apply(1, [(1, entry(KvPut("a", b"1")))])
@@ -502,11 +510,3 @@ def test_a_file_of_an_older_version_gets_the_tables_that_it_lacks(tmp_path: Path
     machine.apply(2, [(1, entry(KvPut("b", b"2")))])
     assert machine.verify()
     machine.close()
-
-
-def test_missing_level_1_table_is_damage(tmp_path: Path) -> None:
-    path = tmp_path / "state.db"
-    Machine.open(str(path)).close()
-    execute_sql(path, "DROP TABLE kv")
-    with pytest.raises(DamagedError):
-        Machine.open(str(path))

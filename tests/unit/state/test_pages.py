@@ -116,7 +116,7 @@ def test_pages_add_up_to_the_whole_result(full: StateHarness, query: Query, auth
     assert paginator.result == answer(query)
 
 
-def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -> None:
+def test_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -> None:
     query: Query | None = KvList("", after="")
     sizes = []
     while query is not None:
@@ -125,8 +125,7 @@ def test_a_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness)
         query = next_page(query, value)
     assert all(0 < count <= 4 and (size <= 100 or count == 1) for count, size in sizes)
     assert sum(count for count, _ in sizes) == 40
-    value = full.get(Health, ServiceHealth("web", after=""))
-    assert value.next
+    assert full.get(Health, ServiceHealth("web", after="")).next
 
 
 def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
@@ -227,8 +226,7 @@ def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:
     from_first = with_rules(json.dumps({"key_range": {"\0b": "read"}}))
     for key in ("a", "b", "b/1", "c", "d", "d1", "e"):
         state.done(KvPut(key, b""))
-    listed = state.get(Keys, KvList("", keys_only=True), seen)
-    assert listed.keys == ("b", "b/1", "d")
+    assert state.get(Keys, KvList("", keys_only=True), seen).keys == ("b", "b/1", "d")
     hidden = "the cursor or the index reveals hidden keys"
     assert state.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
     before = state.value(KvList("", only_index=True), from_first)

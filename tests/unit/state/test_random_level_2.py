@@ -31,7 +31,7 @@ from coordd.messages.prepared_query import (
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
-from tests.unit.state.harness import SECOND, covers, entry, rows, with_rules
+from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, covers, entry, result_of, rows, with_rules
 from tests.unit.state.random_logs import seeded
 
 SOME = with_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')
@@ -68,7 +68,7 @@ def catalog(rng: random.Random) -> list[c.Command]:
 def locks(rng: random.Random) -> list[c.Command]:
     name, session = rng.choice("ab"), rng.choice("stuv")
     key = rng.choice([f"{name}/.lock", name, f"{name}/x"])
-    flags = rng.choice([0, 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0])
+    flags = rng.choice([0, LOCK_FLAGS, SEMAPHORE_FLAGS])
     delay, behavior = rng.choice([0, 3_000]), rng.choice(["release", "delete"])
     on_node = rng.random() < 0.4
     return [
@@ -248,13 +248,8 @@ def comparable(answer: QueryAnswer) -> object:
 
 
 def holders(machine: Machine, name: str) -> set[str]:
-    lock, pair = (
-        machine.query(q.ListLocks(name), ALLOW_ALL).value,
-        machine.query(q.KvGet(f"{name}/.lock"), ALLOW_ALL).value,
-    )
-    assert isinstance(lock, q.Locks)
-    assert isinstance(pair, q.KvPairs)
-    return {*(row.holder for row in lock.locks), *(row.session for row in pair.pairs)} - {""}
+    lock, pair = result_of(machine, q.Locks, q.ListLocks(name)), result_of(machine, q.KvPairs, q.KvGet(f"{name}/.lock"))
+    return {*(info.holder for info in lock.locks), *(key.session for key in pair.pairs)} - {""}
 
 
 def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:

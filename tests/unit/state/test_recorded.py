@@ -19,7 +19,7 @@ def test_every_level_has_its_file() -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_rule_93_the_recorded_log_of_a_level_has_the_same_results_and_digests(path: Path) -> None:
+def test_rule_93_recorded_log_of_a_level_has_the_same_results_and_digests(path: Path) -> None:
     recorded = recording.load(path)
     assert recorded
     now = recording.replay((line.term, bytes.fromhex(line.entry)) for line in recorded)
@@ -61,7 +61,7 @@ def test_recorded_log_has_every_command_with_success_and_failure(level: int) -> 
     assert {kind for kind, seen in outcomes.items() if len(seen) < 2} <= always_done
 
 
-def test_a_recorded_file_is_never_written_again(capsys: pytest.CaptureFixture[str]) -> None:
+def test_recorded_file_is_never_written_again(capsys: pytest.CaptureFixture[str]) -> None:
     before = [path.read_bytes() for path in FILES]
     assert recording.main() == 1
     assert "never written again" in capsys.readouterr().out

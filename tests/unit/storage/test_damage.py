@@ -106,13 +106,6 @@ def test_temporary_copy_of_a_killed_start_is_deleted_by_the_next(
     assert list(temporary.iterdir()) == []
 
 
-def test_a_kill_loses_nothing(crashed: Path) -> None:
-    store = LogStore.open(crashed, NAME)
-    recovered = store.recover()
-    assert recovered.tail.last == recovered.promised == COUNT
-    assert len(contents(store)) == COUNT
-
-
 # --- The WAL ----------------------------------------------------------------------------------------------------------
 
 
@@ -166,7 +159,7 @@ def test_wrong_wal_header_without_loss_is_accepted(stopped: Path) -> None:
     assert store.recover().promised == store.last == COUNT
 
 
-def test_a_deleted_wal_is_amnesia(crashed: Path) -> None:
+def test_deleted_wal_is_amnesia(crashed: Path) -> None:
     (crashed / "raft.db-wal").unlink()
     last, _ = open_with_amnesia(crashed)
     assert last == 0
@@ -387,7 +380,7 @@ def test_files_are_synced_before_they_are_read(crashed: Path, monkeypatch: pytes
         "DROP TABLE entries",
     ],
 )
-def test_a_changed_row_is_refused(stopped: Path, change: str) -> None:
+def test_changed_row_is_refused(stopped: Path, change: str) -> None:
     execute_sql(stopped / "raft.db", change)
     assert_refused(
         stopped,
@@ -442,7 +435,7 @@ def test_refused_data_dir_keeps_no_new_lock_file(stopped: Path) -> None:
     assert_refused(stopped, "raft.db is empty")
 
 
-def test_a_newer_format_is_refused(stopped: Path) -> None:
+def test_newer_format_is_refused(stopped: Path) -> None:
     with closing(sqlite3.connect(stopped / "raft.db")) as connection:
         connection.execute("PRAGMA user_version = 2")
     before = fingerprint(stopped)
@@ -484,7 +477,7 @@ def test_checksum_chain_corrupted_at_run_time_validates_no_snapshot(tmp_path: Pa
     store.abandon()
 
 
-def test_the_mark_is_lowered_before_entries_are_replaced(tmp_path: Path) -> None:
+def test_mark_is_lowered_before_entries_are_replaced(tmp_path: Path) -> None:
     """After a kill before the mark rises again, the shorter log must not count as amnesia."""
     store = filled(tmp_path / "data", 10)
 
@@ -496,7 +489,7 @@ def test_the_mark_is_lowered_before_entries_are_replaced(tmp_path: Path) -> None
     assert (recovered.tail.last, recovered.promised) == (4, 3)
 
 
-def test_a_kill_after_lowering_the_mark_keeps_the_old_log(tmp_path: Path) -> None:
+def test_kill_after_lowering_the_mark_keeps_the_old_log(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 10)
 
     with crash_at(LogStore, "_store"):

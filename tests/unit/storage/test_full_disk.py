@@ -40,7 +40,7 @@ def small(tmp_path: Path) -> Iterator[Path]:
         yield mount
 
 
-def test_a_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
+def test_write_that_does_not_fit_changes_nothing(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 10)
     mark = read_mark(tmp_path / "data" / "high_water")
     limit_growth(store._connection)

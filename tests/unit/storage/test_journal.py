@@ -50,6 +50,20 @@ def journaled(directory: Path, count: int = 0, stored: int = 0, full_bytes: int 
     return log
 
 
+def fail_mark_write(monkeypatch: pytest.MonkeyPatch, number: int, error: BaseException) -> list[int]:
+    """Let the write of the mark with this number fail. Return a list that collects each write's last index."""
+    real, marked = high_water.HighWater.write, []
+
+    def write(mark: high_water.HighWater, new: high_water.Mark) -> None:
+        marked.append(new.last)
+        if len(marked) == number:
+            raise error
+        real(mark, new)
+
+    monkeypatch.setattr(high_water.HighWater, "write", write)
+    return marked
+
+
 def expected(count: int) -> list[bytes]:
     return [entry(f"e{index}") for index in range(1, count + 1)]
 
@@ -119,7 +133,7 @@ def test_entries_only_in_the_journal_can_be_read(tmp_path: Path) -> None:
     assert chains == [*(store.chain_at(index) for index in range(1, 6)), None]
 
 
-def test_a_gap_is_refused(tmp_path: Path) -> None:
+def test_gap_is_refused(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 2)
     for group in ([append(3, 4, ["far"])], [append(3, 3, ["e3"]), append(4, 5, ["far"])]):
         with pytest.raises(InvariantError):
@@ -127,7 +141,7 @@ def test_a_gap_is_refused(tmp_path: Path) -> None:
     assert contents(log) == expected(2)
 
 
-def test_a_clean_stop_leaves_everything_in_raft_db(tmp_path: Path) -> None:
+def test_clean_stop_leaves_everything_in_raft_db(tmp_path: Path) -> None:
     log = journaled(tmp_path / "data", 8, stored=3)
     log.write([LogWrite(9, HardState(1, None, 6), None)])
     log.close()
@@ -146,7 +160,7 @@ def test_full_journal_wraps_around(tmp_path: Path) -> None:
     assert_complete(directory, log.last)
 
 
-def test_the_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
+def test_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
     """Under load, one step of upkeep runs after each write."""
     log = JournaledLog(filled(tmp_path / "data", 0, wal_limit=COPY_BYTES))
     run_upkeep(log)
@@ -528,15 +542,7 @@ def test_short_write_is_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_mark_is_not_lowered_when_a_flush_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The entries were stored, but there was no space to record the next journal in both slots."""
     log = journaled(tmp_path / "data", 8, stored=3)
-    real, marked = high_water.HighWater.write, []
-
-    def write(mark: high_water.HighWater, new: high_water.Mark) -> None:
-        marked.append(new.last)
-        if len(marked) == 3:
-            raise DiskFullError("full")
-        real(mark, new)
-
-    monkeypatch.setattr(high_water.HighWater, "write", write)
+    marked = fail_mark_write(monkeypatch, 3, DiskFullError("full"))
     with pytest.raises(DiskFullError):
         log._flush()
     log.write([append(9, 9, ["e9"])])
@@ -544,21 +550,13 @@ def test_mark_is_not_lowered_when_a_flush_is_retried(tmp_path: Path, monkeypatch
     assert_complete(copy_of(tmp_path / "data"), 9)
 
 
-def test_a_group_that_replaces_its_own_entries_can_be_written_again(
+def test_group_that_replaces_its_own_entries_can_be_written_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group has shortened raft.db, and there was no space to record that in the mark."""
     log = journaled(tmp_path / "data", 8, stored=8)
     group = [append(9, 7, ["x"], term=2), append(10, 3, ["e3"], term=3)]
-    real, calls = high_water.HighWater.write, []
-
-    def write(mark: high_water.HighWater, new: high_water.Mark) -> None:
-        calls.append(new)
-        if len(calls) == 2:
-            raise DiskFullError("full")
-        real(mark, new)
-
-    monkeypatch.setattr(high_water.HighWater, "write", write)
+    fail_mark_write(monkeypatch, 2, DiskFullError("full"))
     with pytest.raises(DiskFullError):
         log.write(group)
     log.write(group)
@@ -566,7 +564,7 @@ def test_a_group_that_replaces_its_own_entries_can_be_written_again(
 
 
 @pytest.mark.parametrize("failing", ["fdatasync", "pwrite"])
-def test_a_disk_error_at_the_journal_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str) -> None:
+def test_disk_error_at_the_journal_is_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str) -> None:
     log = journaled(tmp_path / "data", 4)
 
     with monkeypatch.context() as patched:
@@ -580,15 +578,7 @@ def test_a_disk_error_at_the_journal_is_fatal(tmp_path: Path, monkeypatch: pytes
 def test_journal_id_is_in_both_slots_before_its_first_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One slot may be damaged later."""
     log = journaled(tmp_path / "data", 4)
-    real, count = high_water.HighWater.write, [0]
-
-    def write(mark: high_water.HighWater, new: high_water.Mark) -> None:
-        count[0] += 1
-        if count[0] == 3:  # the entries are stored, one slot names the next journal
-            raise CrashError
-        real(mark, new)
-
-    monkeypatch.setattr(high_water.HighWater, "write", write)
+    fail_mark_write(monkeypatch, 3, CrashError())  # the entries are stored, and one slot names the next journal
     with pytest.raises(CrashError):
         log._flush()
     monkeypatch.undo()

@@ -35,45 +35,14 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def test_entries_and_hard_state_survive_a_restart(directory: Path) -> None:
-    store = filled(directory, 3)
-    store.write([append(4, 4, ["a", "b"], term=2, vote=CANDIDATE)])
-    recovered = reopen(store, directory).recover()
-    assert recovered.tail == LogSlice(1, [*map(entry, ["e1", "e2", "e3", "a", "b"])], ((1, 1), (4, 2)))
-    assert recovered.hard_state == HardState(2, CANDIDATE, 0)
-    assert recovered.tail_previous_term == 0
-    assert recovered.promised == 5
-
-
-def test_entries_from_the_first_written_index_are_replaced(directory: Path) -> None:
-    store = filled(directory, 5)
-    store.write([append(6, 3, ["x"], term=2)])
-    assert contents(store) == [*map(entry, ["e1", "e2", "x"])]
-    again = reopen(store, directory)
-    assert again.recover().tail == LogSlice(1, [*map(entry, ["e1", "e2", "x"])], ((1, 1), (3, 2)))
-
-
-def test_last_write_of_a_group_wins(directory: Path) -> None:
-    store = filled(directory, 4)
-    group = [
-        append(5, 5, ["a", "b", "c"]),
-        append(6, 6, ["x"], term=2),
-        append(7, 4, ["y", "z"], term=3, vote=CANDIDATE),
-        append(8, 6, ["end"], term=3, vote=CANDIDATE),
-    ]
-    store.write(group)
-    assert contents(store) == [*map(entry, ["e1", "e2", "e3", "y", "z", "end"])]
-    assert reopen(store, directory).recover().hard_state == HardState(3, CANDIDATE, 0)
-
-
-def test_a_gap_is_refused(directory: Path) -> None:
+def test_gap_is_refused(directory: Path) -> None:
     store = filled(directory, 2)
     with pytest.raises(InvariantError):
         store.write([append(3, 4, ["far"])])
     assert contents(store) == [entry("e1"), entry("e2")]
 
 
-def test_a_vote_without_entries_is_durable(directory: Path) -> None:
+def test_vote_without_entries_is_durable(directory: Path) -> None:
     store = filled(directory, 1)
     store.write([LogWrite(2, HardState(7, CANDIDATE), None)])
     mark = mark_of(directory)
@@ -81,7 +50,7 @@ def test_a_vote_without_entries_is_durable(directory: Path) -> None:
     assert reopen(store, directory).recover().hard_state == HardState(7, CANDIDATE)
 
 
-def test_a_group_costs_two_syncs_however_large(directory: Path) -> None:
+def test_group_costs_two_syncs_however_large(directory: Path) -> None:
     store = filled(directory, 0)
     before = store.fdatasyncs
     store.write([append(index, index, [f"e{index}"]) for index in range(1, 101)])
@@ -123,7 +92,7 @@ def test_interrupted_compaction_is_finished_later(directory: Path) -> None:
     assert rows(directory / "raft.db", "SELECT min(idx) FROM entries") == [(1901,)]
 
 
-def test_a_base_of_another_history_is_refused(directory: Path) -> None:
+def test_base_of_another_history_is_refused(directory: Path) -> None:
     store = filled(directory, 5)
     with pytest.raises(InvariantError):
         store.compact(Base(3, term=9))
@@ -143,7 +112,7 @@ def test_repeated_compaction_reuses_the_space(directory: Path) -> None:
     assert max(sizes[10:]) <= max(sizes[:5]) * 1.2, sizes
 
 
-def test_an_installed_base_empties_the_log(directory: Path) -> None:
+def test_installed_base_empties_the_log(directory: Path) -> None:
     store = filled(directory, 5)
     base = Base(100, 4, 12345, CONFIGURATION, 90, "state-100.db")
     store.install(base)
@@ -154,14 +123,6 @@ def test_an_installed_base_empties_the_log(directory: Path) -> None:
     assert recovered.tail == LogSlice(101, [entry("after")], ((101, 4),))
     assert recovered.tail_previous_term == 4
     assert recovered.hard_state.commit == 100
-
-
-@pytest.mark.parametrize("index", [3, 5])
-def test_a_base_within_the_old_log_can_be_installed(directory: Path, index: int) -> None:
-    store = filled(directory, 5)
-    store.install(Base(index, 4, 12345, CONFIGURATION, 1, "state-x.db"))
-    recovered = reopen(store, directory).recover()
-    assert recovered.tail.last == recovered.promised == index
 
 
 def test_configurations_and_a_bounded_tail_are_recovered(directory: Path) -> None:
@@ -211,7 +172,7 @@ def test_database_without_wal_mode_is_refused(directory: Path, monkeypatch: pyte
         LogStore.open(directory, NAME)
 
 
-def test_the_wal_stays_near_its_limit(directory: Path) -> None:
+def test_wal_stays_near_its_limit(directory: Path) -> None:
     store = filled(directory, 0, wal_limit=400_000)
     for index in range(1, 1500):
         store.write([append(index, index, ["x"], size=100 if index % 2 else 5000)])

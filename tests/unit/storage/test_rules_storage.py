@@ -42,7 +42,7 @@ def synced(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, f
     return seen
 
 
-def test_rule_9_the_name_of_a_new_file_is_synced_after_the_file(
+def test_rule_9_name_of_a_new_file_is_synced_after_the_file(
     synced: list[tuple[str, frozenset[str]]], tmp_path: Path
 ) -> None:
     files.write_durably(tmp_path / "identity.json", b"{}")
@@ -52,7 +52,7 @@ def test_rule_9_the_name_of_a_new_file_is_synced_after_the_file(
     ]
 
 
-def test_rule_9_the_name_of_a_received_snapshot_is_synced_after_its_content(
+def test_rule_9_name_of_a_received_snapshot_is_synced_after_its_content(
     synced: list[tuple[str, frozenset[str]]], tmp_path: Path
 ) -> None:
     content = b"a snapshot"
@@ -65,7 +65,7 @@ def test_rule_9_the_name_of_a_received_snapshot_is_synced_after_its_content(
     assert synced[-1] == (tmp_path.name, frozenset({name}))
 
 
-def test_rule_8_a_received_snapshot_that_could_not_be_synced_is_not_received_any_more(
+def test_rule_8_received_snapshot_that_could_not_be_synced_is_not_received_any_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a restart would find it complete, and a second fsync would falsely report it as durable."""
@@ -86,7 +86,7 @@ def test_rule_8_a_received_snapshot_that_could_not_be_synced_is_not_received_any
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs posix_fadvise")
-def test_rule_8_a_start_reads_from_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_8_start_reads_from_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`tests/e2e/disks/test_unwritable_blocks.py` shows the effect on a failing disk."""
     filled(tmp_path / "data", 3)
     killed = copy_of(tmp_path / "data")
@@ -103,7 +103,7 @@ def test_rule_8_a_start_reads_from_the_disk(tmp_path: Path, monkeypatch: pytest.
     assert dropped == {"raft.db", "raft.db-wal", "journal", "high_water", "state-7.db"}
 
 
-def test_rule_8_a_new_log_is_synced_before_its_connection_is_closed(
+def test_rule_8_new_log_is_synced_before_its_connection_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SQLite ignores errors while it closes a connection."""
@@ -130,7 +130,7 @@ def test_rule_3_entry_is_never_stored_without_its_term(tmp_path: Path) -> None:
     assert (recovered.hard_state.term, recovered.hard_state.vote) == (5, CANDIDATE)
 
 
-def test_rule_74_a_configuration_is_recovered_committed_or_not(tmp_path: Path) -> None:
+def test_rule_74_configuration_is_recovered_committed_or_not(tmp_path: Path) -> None:
     store = filled(tmp_path / "data", 3)
     piece = LogSlice(4, [encode_configuration(CONFIGURATION)], ((4, 1),))
     store.write([LogWrite(4, HardState(1, None, 2), piece)])
@@ -139,7 +139,7 @@ def test_rule_74_a_configuration_is_recovered_committed_or_not(tmp_path: Path) -
     assert recovered.configurations == ((4, CONFIGURATION),)
 
 
-def test_rule_111_the_mark_never_runs_ahead_of_the_log(tmp_path: Path) -> None:
+def test_rule_111_mark_never_runs_ahead_of_the_log(tmp_path: Path) -> None:
     """The kill comes before the entries are stored, so they were never acked."""
     store = filled(tmp_path / "data", 3)
 

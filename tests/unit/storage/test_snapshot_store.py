@@ -88,7 +88,7 @@ def test_large_earlier_wal_does_not_abort_a_build(
     assert store.build(name, wal_limit=1000).size > 0
 
 
-def test_a_build_of_a_missing_file_leaves_nothing(store: SnapshotStore) -> None:
+def test_build_of_a_missing_file_leaves_nothing(store: SnapshotStore) -> None:
     with pytest.raises(StorageError):
         store.build("state-1-none.db")
     assert list(store.directory.iterdir()) == []
@@ -117,7 +117,7 @@ def test_corruption_error_names_the_state_and_the_copy(store: SnapshotStore, liv
         store.build(name)
 
 
-def test_a_damaged_index_is_not_copied(store: SnapshotStore) -> None:
+def test_damaged_index_is_not_copied(store: SnapshotStore) -> None:
     """Seed 46 found this: the rows matched their digest, and the follower crashed when it opened the copy."""
     name = store.new_name(7)
     path = store.path(name)
@@ -176,7 +176,7 @@ def test_sync_of_a_state_that_cannot_be_opened_is_skipped(store: SnapshotStore, 
         store.sync_state(live[0])
 
 
-def test_a_snapshot_arrives_whole_under_a_new_name(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
+def test_snapshot_arrives_whole_under_a_new_name(store: SnapshotStore, live: LiveFile, other: SnapshotStore) -> None:
     built = store.build(live[0])
     name = send(store, built, other)
     assert name is not None

@@ -1,6 +1,5 @@
 """Consul's ACL model from feature level 2: roles, identities, expiry, the default policy and bootstrap reset."""
 
-import msgspec
 import pytest
 
 from coordd.access.authorizer import Access
@@ -9,7 +8,6 @@ from coordd.errors import DeniedError
 from coordd.messages import acl, levels
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import ListBindingRules, ListRoles, Roles
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.command import (
     AclBootstrap,
     AclDeletePolicy,
@@ -114,7 +112,7 @@ def test_token_expiry_needs_the_current_term_and_create_index(started: StateHarn
     assert started.machine.authorizer("long") is not None
 
 
-def test_a_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) -> None:
+def test_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) -> None:
     index = started.index
     again = acl.AclStart("root2", hashed("root2"))
     assert f"(reset index: {index})" in started.failed(again, "denied")
@@ -138,7 +136,7 @@ def test_default_policy_applies_before_bootstrap(state: StateHarness) -> None:
     assert state.authorizer("root").unrestricted
 
 
-def test_a_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: StateHarness) -> None:
+def test_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "old", '{"key": {"a": "read"}}'))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("old",))))
     token(started, Grants(("old",)))
@@ -240,7 +238,7 @@ def test_lists_in_one_command_are_bounded() -> None:
     state.done(acl.AclSetToken("t", hashed("t"), grants=Grants(services=both.services), roles=("r1",)))
 
 
-def test_a_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarness) -> None:
+def test_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarness) -> None:
     for name in ("used", "free"):
         started.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("used",))))
@@ -292,9 +290,7 @@ def test_role_missing_from_a_restored_archive_grants_nothing(started: StateHarne
     """Archives are external input, and a restore does not validate the references in list columns."""
     row = TokenRow("t", hashed("t").hex(), "", "[]", 0, 1, 1)
     details = TokenDetailsRow("t", "[]", "[]", "[]", '["lost"]', 0, 0, 0, "", "", "")
-    started.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control=True)))
-    started.done(RestoreRows("r", 0, msgspec.msgpack.encode((("tokens", (row,)), ("token_details", (details,))))))
-    started.done(FinishRestore("r", 1))
+    started.restore_tables(access_control=True, tokens=[row], token_details=[details])
     assert not started.authorizer("t").allows("key", "a", "read")
 
 

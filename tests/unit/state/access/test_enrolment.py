@@ -177,7 +177,7 @@ def test_join_token_grants_no_permissions(started: StateHarness) -> None:
     assert AGENT not in (JOIN, JOIN_ONCE)
 
 
-def test_a_node_may_have_the_name_of_a_datacenter(started: StateHarness) -> None:
+def test_node_may_have_the_name_of_a_datacenter(started: StateHarness) -> None:
     started.done(enrol("h1", "many"))
     started.done(enrol("dc1", "many"))
     started.failed(AclEnrol("x", hashed("x"), "DC1", "dc1", by="many"), "conflict")

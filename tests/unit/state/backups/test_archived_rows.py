@@ -6,7 +6,6 @@ import pytest
 
 from coordd.errors import InvalidError
 from coordd.messages import levels
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import ListTokens, Tokens
 from coordd.messages.timeline import MAX_ROWS, Before
@@ -15,7 +14,6 @@ from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
 from tests.unit.state import recording
-from tests.unit.state.backups.exported import rows
 from tests.unit.state.harness import StateHarness
 
 Row = tuple[Any, ...]
@@ -87,11 +85,9 @@ def test_tables_of_later_versions_are_left_to_the_state() -> None:
 
 def test_token_with_a_missing_role_is_listed(state: StateHarness) -> None:
     """Only a hand-edited archive has such a token."""
-    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, True)))
     token = ("t", "ff", "", "[]", 0, 1, 1)
     details = ("t", "[]", "[]", "[]", '["gone"]', 0, 0, 0, "", "", "")
-    state.done(RestoreRows("r", 0, rows(tokens=[token], token_details=[details])))
-    state.done(FinishRestore("r", 1))
+    state.restore_tables(access_control=True, tokens=[token], token_details=[details])
     listed = state.get(Tokens, ListTokens())
     assert [(token.accessor, token.details.roles, token.details.role_names) for token in listed.tokens] == [
         ("t", (), ())

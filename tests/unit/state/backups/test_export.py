@@ -182,7 +182,7 @@ def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     assert [[row[0] for row in some] for ((_, some),) in decoded] == [["a"], ["b"], ["c"]]
 
 
-def test_a_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
+def test_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with pytest.raises(StorageError, match=r"state\.db can't be read"):
         Export(path)
@@ -209,7 +209,7 @@ def test_export_fails_on_a_damaged_page(tmp_path: Path) -> None:
         list(iter(export.next, b""))
 
 
-def test_a_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
+def test_table_of_a_later_version_is_not_loaded(tmp_path: Path) -> None:
     with pytest.raises(InvalidError, match="this version knows no table 'later'"):
         load(tmp_path / "state.db", [chunk("later", ("a", 1))])
 

@@ -27,7 +27,6 @@ from coordd.messages.command import (
     ServiceDefinition,
 )
 from coordd.messages.datacenter import JoinDatacenter, Offer, ServerElsewhere
-from coordd.messages.entry import encode_configuration
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import (
     KvGet,
@@ -45,9 +44,8 @@ from coordd.state.backups.export import Export
 from coordd.state.backups.restore import Leftovers
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
-from coordd.types import Configuration
 from tests.unit.state.backups.exported import archive, clear, path_of, restore, rows
-from tests.unit.state.harness import SECOND, StateHarness, hashed
+from tests.unit.state.harness import SECOND, SEMAPHORE_FLAGS, StateHarness, hashed
 
 INFO = ArchiveInfo(1, 1, 0, 1, False)
 
@@ -111,7 +109,7 @@ def test_restore_reproduces_the_saved_state(disk: StateHarness) -> None:
     for name in ARCHIVED:
         assert len(after[name]) == len(before[name]), name
         assert after[f"restored_{name}"] == []
-    (pair,) = disk.value(KvGet("a")).pairs  # type: ignore[union-attr]
+    (pair,) = disk.value(KvGet("a")).pairs
     assert pair.flags == (1 << 64) - 1
 
 
@@ -121,11 +119,11 @@ def test_session_ttl_string_is_restored(disk: StateHarness) -> None:
     saved = archive(disk)
     disk.done(DestroySession("s1"))
     restore(disk, *saved)
-    (session,) = disk.value(ListSessions()).sessions  # type: ignore[union-attr]
+    (session,) = disk.value(ListSessions()).sessions
     assert session.ttl == "10.0s"
 
 
-def test_rule_93_a_later_table_is_not_restored_below_its_level(state: StateHarness) -> None:
+def test_rule_93_later_table_is_not_restored_below_its_level(state: StateHarness) -> None:
     """An older server lacks the table and refuses such rows, so all servers must refuse them."""
     data = rows(session_details=[("s1", "1m")])
     state.raise_level(2)
@@ -152,8 +150,7 @@ def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
 def test_old_rows_are_deleted_in_batches(state: StateHarness) -> None:
     for number in range(1_001):
         state.done(KvPut(f"k{number}", b""))
-    state.done(BeginRestore("r", INFO))
-    state.done(FinishRestore("r", 0))
+    state.restore_tables()
     assert values(state) == {}
     assert state.machine.row_counts["restored_kv"] == 1_001
     assert clear(state) == 3
@@ -208,10 +205,10 @@ def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
     disk.done(KvPut("lock", b"", acquire=holder))
     disk.run(LockAcquire("native", holder))
     restore(disk, *saved)
-    assert disk.value(ListSessions()).sessions == ()  # type: ignore[union-attr]
+    assert disk.value(ListSessions()).sessions == ()
     disk.session(other)
     assert disk.run(KvPut("lock", b"", acquire=other)) == Done(disk.index, ok=False)
-    assert disk.run(LockAcquire("native", other)).token == 0  # type: ignore[union-attr]
+    assert disk.run(LockAcquire("native", other)).token == 0
 
 
 def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
@@ -258,7 +255,7 @@ def test_sessions_and_their_keys_are_restored_at_level_1(disk: StateHarness) -> 
     saved = archive(disk)
     disk.done(KvPut("lock", b"", release=session))
     _, changes = restore(disk, *saved)
-    assert disk.value(KvGet("lock")).pairs[0].session == session  # type: ignore[union-attr]
+    assert disk.value(KvGet("lock")).pairs[0].session == session
     assert ("session", session) in changes
     assert disk.machine.sessions_alive()[0].create_index < disk.index
 
@@ -277,7 +274,7 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
     content = disk.content()
     assert not any(content[name] for name in ("sessions", "session_details", "session_owners"))
     assert [row[0] for row in content["prepared_queries"]] == ["q2"]
-    assert {pair.key: pair.session for pair in disk.value(KvList("")).pairs} == {"held": "", "lock/.lock": ""}  # type: ignore[union-attr]
+    assert {pair.key: pair.session for pair in disk.value(KvList("")).pairs} == {"held": "", "lock/.lock": ""}
     assert {("session", holder), ("session", deleting)} <= changes
     assert "is not held" in disk.failed(KvPut("a", b"", fence=Fence("lock", 6)), "conflict")
 
@@ -311,7 +308,7 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     other = state.session("other")
     state.time += seconds * SECOND - 1
     assert not state.grant(LockAcquire("lock", other)).token
-    assert not state.run(KvPut("key", b"", acquire=other)).ok  # type: ignore[union-attr]
+    assert not state.run(KvPut("key", b"", acquire=other)).ok
     state.time += 1
     assert state.grant(LockAcquire("lock", other)).token
     state.done(KvPut("key", b"", acquire=other))
@@ -320,15 +317,13 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
 def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(state: StateHarness) -> None:
     """Consul's clients acquire a slot by check-and-set on the key NAME/.lock."""
     state.raise_level(4)
-    flags = 0xE0F69A2BAA414DE0
     for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
         state.session(name, ttl_ms=ttl_ms, behavior="delete")
-        state.done(KvPut(f"job/{name}", b"", flags=flags, acquire=name))
+        state.done(KvPut(f"job/{name}", b"", flags=SEMAPHORE_FLAGS, acquire=name))
     state.done(DestroySession("c"))
-    state.done(KvPut("job/.lock", b"{}", flags=flags, cas=0))
-    state.done(BeginRestore("r", INFO))
-    state.done(FinishRestore("r", 0))
-    take = KvPut("job/.lock", b"{}", flags=flags, cas=0)
+    state.done(KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0))
+    state.restore_tables()
+    take = KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0)
     state.time += 20 * SECOND - 1
     assert state.run(take) == Done(state.index, ok=False)
     state.done(KvPut("job/.lock", b"no semaphore", cas=0))
@@ -357,7 +352,7 @@ def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -
     state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
     assert state.machine.preceding(FinishRestore("r", 1), state.term)
     state.done(FinishRestore("r", 1))
-    assert state.value(KvGet("a")).pairs[0].session == ""  # type: ignore[union-attr]
+    assert state.value(KvGet("a")).pairs[0].session == ""
 
 
 def test_deduplication_results_survive(disk: StateHarness) -> None:
@@ -384,8 +379,7 @@ def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarnes
 def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state: StateHarness, level: int) -> None:
     """Below level 7, the archive's cluster id is the salt."""
     for harness, name in ((disk, "old"), (state, "new")):
-        configuration = Configuration(name, "dc1", ())
-        harness.machine.apply(harness.index + 1, [(harness.term, encode_configuration(configuration))])
+        harness.configure(name, "dc1")
     disk.raise_level(level)
     disk.done(AclBootstrap("root", bytes(32)))
     state.raise_level(7)

@@ -18,11 +18,9 @@ from coordd.messages.datacenter import (
     RenewDatacenter,
     ServerElsewhere,
 )
-from coordd.messages.entry import encode_configuration
 from coordd.messages.mirror import CopiedTo, FollowKeys, ListCopies, PromoteKeys, ReadCopy, YieldKeys
 from coordd.messages.query import ListPolicies, ListTokens
 from coordd.state.datacenters.datacenters import join_permissions
-from coordd.types import Configuration
 from tests.unit.state.harness import SECOND, StateHarness, hashed
 
 KEY, OTHER = "k" * 40, "o" * 40
@@ -42,7 +40,7 @@ def known(state: StateHarness) -> list[tuple[str, str, str]]:
     return [(row.name, row.cluster_id, servers[0].public_key) for row, servers in state.machine.datacenters()]
 
 
-def test_a_joined_cluster_is_known_until_it_is_left(state: StateHarness) -> None:
+def test_joined_cluster_is_known_until_it_is_left(state: StateHarness) -> None:
     assert not state.machine.has_datacenters
     state.done(joining())
     assert state.machine.has_datacenters
@@ -57,7 +55,7 @@ def test_a_joined_cluster_is_known_until_it_is_left(state: StateHarness) -> None
 
 
 def test_names_and_clusters_are_joined_once(state: StateHarness) -> None:
-    state.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
+    state.configure("c1", "dc1")
     state.done(joining())
     assert "leave that first" in state.failed(joining("DC2", "c3"), "conflict")
     assert "joined as dc2" in state.failed(joining("dc3", "c2"), "conflict")
@@ -143,7 +141,7 @@ OFFER = Offer(ACCESSOR, '{"key_prefix": {"app/": "write"}}')
 @pytest.fixture
 def inviter(state: StateHarness) -> StateHarness:
     """Return a cluster named dc1, with ACLs and an open invitation."""
-    state.machine.apply(1, [(1, encode_configuration(Configuration("c1", "dc1", ())))])
+    state.configure("c1", "dc1")
     state.raise_level(9)
     state.done(AclBootstrap("root", hashed("root")))
     state.done(InviteDatacenter(sha256(SECRET).digest(), state.time + 10 * SECOND, OFFER))

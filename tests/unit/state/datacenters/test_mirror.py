@@ -8,7 +8,6 @@ from coordd.errors import ConflictError, HistoryOffError
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
-from coordd.messages.entry import encode_configuration
 from coordd.messages.lock import WantedLock
 from coordd.messages.mirror import (
     MAX_EPOCHS,
@@ -29,14 +28,13 @@ from coordd.messages.mirror import (
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
-from coordd.types import Configuration
 from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
 from tests.unit.state.harness import StateHarness, with_rules
 
 
 def cluster(name: str) -> StateHarness:
     state = StateHarness()
-    state.machine.apply(1, [(1, encode_configuration(Configuration(name, name, ())))])
+    state.configure(name, name)
     state.raise_level(7)
     for other in ("dc1", "dc2", "dc3"):
         state.done(JoinDatacenter(other, other, (ServerElsewhere("10.0.0.1:8311", "k" * 40),), "here"))
@@ -151,7 +149,7 @@ def test_keys_outside_the_mirror_stay_writable(replica: StateHarness) -> None:
 
 
 def test_expiring_session_leaves_the_mirror_unchanged(local: StateHarness, source: StateHarness) -> None:
-    local.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
+    local.session("s", behavior="delete")
     local.done(c.KvPut("app/1", b"mine", acquire="s"))
     local.done(FollowKeys(APP, "dc1"))
     local.done(c.DestroySession("s"))
@@ -162,7 +160,7 @@ def test_local_ephemeral_keys_stay_until_their_session_ends(local: StateHarness,
     """This happens on a site that returns after the other site was promoted."""
     local.raise_level(10)
     for number in range(3):
-        local.done(c.CreateSession(f"s{number}", "", ttl_ms=10_000, behavior="delete", node_checks=()))
+        local.session(f"s{number}", behavior="delete")
         local.done(c.KvPut(f"app/worker{number}", b"", acquire=f"s{number}"))
     local.done(c.KvPut("app/1", b"", acquire="s0"))
     local.done(FollowKeys(APP, "dc1"))
@@ -180,7 +178,7 @@ def test_local_ephemeral_keys_stay_until_their_session_ends(local: StateHarness,
 def test_at_level_9_a_mirror_counts_and_keeps_local_ephemeral_keys(local: StateHarness, source: StateHarness) -> None:
     """Level 9 logs must replay unchanged."""
     local.raise_level(9)
-    local.done(c.CreateSession("s", "", ttl_ms=10_000, behavior="delete", node_checks=()))
+    local.session("s", behavior="delete")
     local.done(c.KvPut("app/worker", b"", acquire="s"))
     local.done(FollowKeys(APP, "dc1"))
     pull(local, source)
@@ -194,7 +192,7 @@ def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
     replica: StateHarness, source: StateHarness, level: int
 ) -> None:
     source.raise_level(level)
-    source.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    source.session("s")
     source.done(c.KvPut("app/known", b"on both sides", acquire="s"))
     pull(replica, source)
     source.done(c.KvPut("app/late", b"only there", acquire="s"))
@@ -212,7 +210,7 @@ def test_locked_key_is_kept_as_a_conflict_although_its_session_ends_first(
 def test_ephemeral_keys_are_not_mirrored(replica: StateHarness, source: StateHarness) -> None:
     for session in ("process", "gone", "lock"):
         behavior: c.SessionBehavior = "release" if session == "lock" else "delete"
-        source.done(c.CreateSession(session, "", ttl_ms=10_000, behavior=behavior, node_checks=()))
+        source.session(session, behavior=behavior)
         source.done(c.KvPut(f"app/{session}", b"mine", acquire=session))
     source.done(c.KvPut("app/0", b"taken", acquire="process"))
     pull(replica, source)
@@ -233,7 +231,7 @@ def test_ephemeral_keys_are_not_mirrored(replica: StateHarness, source: StateHar
 def test_local_locks_write_no_keys_into_the_mirror(replica: StateHarness) -> None:
     replica.done(k.SetHistory())
     before = pairs(replica)
-    replica.done(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
+    replica.session("s")
     token = replica.grant(c.LockAcquire("app/job", "s")).token
     replica.done(c.LockRelease("app/job", token))
     replica.run(c.AcquireLocks("s", (WantedLock("app/job", shared=True),), 0))
@@ -290,7 +288,7 @@ def test_few_deletions_after_a_gap_need_no_confirmation(local: StateHarness, sou
 
 def test_emptied_source_stops_the_mirror_until_confirmed(replica: StateHarness, source: StateHarness) -> None:
     before = pairs(replica)
-    source.restore_empty_archive()
+    source.restore_tables()
     pull(replica, source)
     assert pairs(replica) == before
     assert "would go" in info(replica).stopped
@@ -301,7 +299,7 @@ def test_emptied_source_stops_the_mirror_until_confirmed(replica: StateHarness, 
 
 
 def test_restored_mirror_is_compared(replica: StateHarness, source: StateHarness) -> None:
-    replica.restore_empty_archive()
+    replica.restore_tables()
     assert not info(replica).whole
     pull(replica, source)
     assert pairs(replica) == pairs(source)
@@ -358,7 +356,7 @@ def test_unknown_datacenter_cannot_take_over(replica: StateHarness) -> None:
     assert "makes no sense" in info(replica).trouble
 
 
-def test_a_refused_deletion_takes_one_entry(replica: StateHarness, source: StateHarness) -> None:
+def test_refused_deletion_takes_one_entry(replica: StateHarness, source: StateHarness) -> None:
     for number in range(600):
         source.done(c.KvPut(f"app/x{number}", b""))
     pull(replica, source)
@@ -453,7 +451,7 @@ def test_mirror_converges_under_random_writes(seed: int, monkeypatch: pytest.Mon
 
 def test_promoted_mirror_stays_writable_after_a_restore(replica: StateHarness) -> None:
     replica.done(PromoteKeys(APP))
-    replica.restore_empty_archive()
+    replica.restore_tables()
     assert (info(replica).in_charge, info(replica).whole, info(replica).position) == (True, False, CopiedTo())
 
 
@@ -525,7 +523,7 @@ def test_leased_key_overwritten_after_a_promotion_is_kept_as_a_conflict(
     replica: StateHarness, source: StateHarness, level: int
 ) -> None:
     source.raise_level(level)
-    source.done(c.CreateSession("lease", "", ttl_ms=10_000, behavior="delete", node_checks=()))
+    source.session("lease", behavior="delete")
     for key in ("app/primary", "app/same", "app/untouched"):
         source.done(c.KvPut(key, b"db1", acquire="lease"))
     pull(replica, source)

@@ -9,8 +9,7 @@ def test_oldest_events_are_dropped() -> None:
     state = StateHarness(limits=Limits(events=3))
     for number in range(5):
         state.done(FireEvent(str(number), "deploy"))
-    result = state.get(Events, ListEvents())
-    assert [event.event.id for event in result.events] == ["2", "3", "4"]
+    assert [event.event.id for event in state.get(Events, ListEvents()).events] == ["2", "3", "4"]
 
 
 def test_invalid_events_fail(state: StateHarness) -> None:

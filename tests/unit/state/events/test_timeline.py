@@ -26,7 +26,6 @@ from coordd.messages.command import (
     SetNodeStatus,
 )
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
-from coordd.messages.entry import encode_configuration
 from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
 from coordd.messages.lock import LockUser, WantedLock
@@ -35,7 +34,7 @@ from coordd.messages.query import Checks, ListChecks, ListLocks, ListTokens, Loc
 from coordd.messages.timeline import Before, BringPast, ListTimeline, Timeline
 from coordd.state.events import timeline, wall_clock
 from coordd.state.limits import Limits
-from coordd.types import Configuration, Member, ServerId
+from coordd.types import Member, ServerId
 from tests.unit.state.harness import SECOND, StateHarness, rows, with_rules
 
 WEB = ServiceDefinition("web1", "web")
@@ -84,8 +83,7 @@ def test_timeline_records_membership_and_leader_changes(level_7: StateHarness) -
         members = tuple(
             Member(ServerId(f"{name}#0"), "10.0.0.1:1", "10.0.0.1:2", name, voter=voter) for name, voter in servers
         )
-        entry = encode_configuration(Configuration("c1", "c", members))
-        level_7.machine.apply(level_7.index + 1, [(1, entry)])
+        level_7.configure("c1", "c", *members)
 
     configured(("a", True), ("b", True))
     assert summary(level_7) == []  # The bootstrap is not recorded.
@@ -144,7 +142,7 @@ def test_key_timeline_comes_from_the_key_history(level_7: StateHarness) -> None:
 
 def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
     member = Member(ServerId("a#0"), "10.0.0.1:8310", "10.0.0.1:8311", "a", voter=True)
-    level_7.machine.apply(level_7.index + 1, [(1, encode_configuration(Configuration("c1", "c", (member,))))])
+    level_7.configure("c1", "c", member)
     level_7.raise_level(9)
     level_7.done(SetHistory())
     level_7.done(AddGroup("busy", "main", "a secret of the group"))

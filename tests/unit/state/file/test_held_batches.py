@@ -34,8 +34,7 @@ def started(path: Path) -> Machine:
 
 
 def value(machine: Machine, key: str) -> bytes:
-    result = result_of(machine, KvPairs, KvGet(key))
-    return result.pairs[0].value
+    return result_of(machine, KvPairs, KvGet(key)).pairs[0].value
 
 
 def committed_index(path: Path) -> int:

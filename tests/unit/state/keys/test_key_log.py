@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import (
     Command,
     DestroySession,
@@ -196,9 +195,7 @@ def test_large_command_leaves_other_ranges_complete(
 def test_restore_is_a_gap(state: StateHarness) -> None:
     state.done(KvPut("a/x", b""))
     start = delta(state).index
-    info = ArchiveInfo(1, 1, 0, 1, False)
-    state.done(BeginRestore("r", info))
-    state.done(FinishRestore("r", 0))
+    state.restore_tables()
     assert ((result := delta(state, start)).after, result.restored) == (state.index, state.index)
 
 

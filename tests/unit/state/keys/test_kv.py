@@ -68,7 +68,7 @@ def test_keys_are_searched_by_substring(state: StateHarness) -> None:
     assert state.value(KvList("limits/", keys_only=True, containing="limit")) == Keys(())
 
 
-def test_a_list_must_fit_into_a_reply(state: StateHarness) -> None:
+def test_list_must_fit_into_a_reply(state: StateHarness) -> None:
     for number in range(9):
         state.done(KvPut(f"a{number}", bytes(512 * 1024)))
     with pytest.raises(InvalidError, match="longer prefix"):

@@ -3,10 +3,8 @@
 import random
 
 import pytest
-from msgspec import msgpack
 
 from coordd.messages import command as c
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.key_bytes import bytes_of, text_of
 from coordd.messages.keyspace import (
     Choice,
@@ -25,7 +23,7 @@ from coordd.messages.query import KvGet, KvList
 from coordd.state.file.tables import CACHED_VALUE_BYTES
 from coordd.state.keys import kv
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, entry
+from tests.unit.state.harness import StateHarness, entry, trace
 
 ONE, TWO = lease_session("1"), lease_session("2")
 
@@ -83,9 +81,9 @@ def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monk
 
 @pytest.mark.parametrize("deletion", [c.DestroySession(ONE), KvChange(DeleteRange("k", "l")), c.KvDeleteTree("k")])
 def test_bulk_deletion_needs_no_query_for_each_key(deletion: c.Command) -> None:
-    state, statements = with_leases(), list[str]()
+    state = with_leases()
     state.machine.apply(state.index + 1, [(1, entry(KvChange(Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
-    state.machine._connection.set_trace_callback(statements.append)
+    statements = trace(state.machine)
     state.run(deletion)
     assert state.machine.row_counts["kv"] == 0
     assert sum(statement.startswith("SELECT") for statement in statements) < 100
@@ -114,9 +112,7 @@ def test_keys_from_before_level_13_count_towards_the_limit_of_their_lease() -> N
 def test_restore_leaves_no_counts() -> None:
     state = with_leases()
     state.run(KvChange(Put("a", b"", ONE)))
-    state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
-    state.done(RestoreRows("r", 0, msgpack.encode([("kv", [("b", 0, 1, 1, 0, 1, TWO, b"")])])))
-    state.done(FinishRestore("r", 1))
+    state.restore_tables(kv=[("b", 0, 1, 1, 0, 1, TWO, b"")])
     assert state.content()["held_keys"] == []
 
 

@@ -440,7 +440,7 @@ def test_event_page_is_bounded_in_bytes(mvcc: StateHarness) -> None:
 def test_history_restarts_after_a_restore(mvcc: StateHarness) -> None:
     mvcc.done(KvPut("a", b"1"))
     before = mvcc.index
-    mvcc.restore_empty_archive()
+    mvcc.restore_tables()
     assert (info(mvcc).enabled, info(mvcc).events, info(mvcc).compacted) == (True, 0, mvcc.index)
     assert error_code(lambda: events(mvcc, revision=before)) == "compacted"
     assert events(mvcc, revision=mvcc.index) == []
@@ -472,7 +472,7 @@ def test_put_always_creates_a_revision_and_keeps_a_lock(mvcc: StateHarness) -> N
     assert keys(mvcc) == ["a", "l/.lock"]
 
 
-def test_a_lease_has_a_bounded_number_of_keys(mvcc: StateHarness) -> None:
+def test_lease_has_a_bounded_number_of_keys(mvcc: StateHarness) -> None:
     lease = mvcc.session(behavior="delete")
     puts = [Put(f"k/{number}", b"", lease) for number in range(1025)]
     for at in range(0, 1024, 128):
@@ -516,7 +516,7 @@ def test_transactions_are_bounded(mvcc: StateHarness) -> None:
     assert isinstance(change(mvcc, nested.success[0]), TxnResult)
 
 
-def test_the_ranges_of_a_transaction_are_bounded_together(mvcc: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranges_of_a_transaction_are_bounded_together(mvcc: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd_operations, "_MAX_SCANNED", 10)
     for key in "abcde":
         change(mvcc, Put(key, b"1"))
@@ -536,7 +536,7 @@ def test_the_ranges_of_a_transaction_are_bounded_together(mvcc: StateHarness, mo
     assert isinstance(read(mvcc, whole), Range)
 
 
-def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
+def test_work_of_an_operation_is_bounded_by_the_size_of_values(
     mvcc: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Comparing a few large values a thousand times once blocked all servers for half a minute."""
@@ -560,7 +560,7 @@ def test_the_work_of_an_operation_is_bounded_by_the_size_of_values(
     assert change(mvcc, DeleteRange("a", "c")) == Deleted(2)
 
 
-def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
+def test_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
     mvcc: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand count-only ranges over a few large values once blocked all servers for a minute."""
@@ -579,7 +579,7 @@ def test_the_ranges_of_a_transaction_are_bounded_by_the_size_of_values(
             assert error_code(lambda refused=refused: read(mvcc, refused)) == "invalid"  # type: ignore[misc]
 
 
-def test_a_range_is_deleted_as_one_change_of_bounded_size(mvcc: StateHarness) -> None:
+def test_range_is_deleted_as_one_change_of_bounded_size(mvcc: StateHarness) -> None:
     for number in range(9):
         mvcc.done(KvPut(f"k/{number}", bytes(500_000)))
     assert "previous values" in mvcc.failed(KvChange(DeleteRange("k/", "k0", previous=True)))
@@ -630,7 +630,7 @@ def test_repeated_write_reports_which_branch_was_taken(mvcc: StateHarness) -> No
         assert mvcc.run(KvChange(operation), client, number, 1) == Done(mvcc.index - 1, ok=ok)
 
 
-def test_the_keys_of_a_lease_are_found(mvcc: StateHarness) -> None:
+def test_keys_of_a_lease_are_found(mvcc: StateHarness) -> None:
     lease = mvcc.session("l", behavior="delete")
     for key in ("a", "b", "c"):
         change(mvcc, Put(key, b"", lease if key != "b" else ""))

@@ -10,10 +10,15 @@ from coordd.messages.command import Command, CreateSession, KvDelete, KvPut, Reg
 from coordd.state.file.tables import READ_AT_ONCE
 from coordd.state.keys import read_ahead
 from coordd.state.machine import Machine
-from tests.unit.state.harness import entry
+from tests.unit.state.harness import entry, trace
 
 KEYS = [f"key/{number}" for number in range(12 * READ_AT_ONCE)]
 ODD_KEYS = ["ü", "'", "a\0b", "", "x" * 3000]
+
+
+@pytest.fixture(autouse=True)
+def _tiny_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
 
 
 def entries(*commands: Command) -> list[tuple[int, bytes]]:
@@ -29,11 +34,9 @@ def opened(path: Path) -> Machine:
 
 
 def reads_of_keys(machine: Machine, batch: list[tuple[int, bytes]]) -> int:
-    seen: list[str] = []
-    machine._connection.set_trace_callback(seen.append)
+    seen = trace(machine)
     first = machine.applied + 1
     machine.apply(first, machine.read_ahead(first, batch))
-    machine._connection.set_trace_callback(None)
     return sum(text.startswith("SELECT key") for text in seen)
 
 
@@ -51,20 +54,17 @@ def test_keys_that_all_fit_into_memory_are_not_read_ahead(tmp_path: Path, monkey
     assert reads_of_keys(opened(tmp_path / "a"), entries(*puts)) == len(KEYS)
 
 
-def test_large_values_are_not_read_ahead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
+def test_large_values_are_not_read_ahead(tmp_path: Path) -> None:
     machine = opened(tmp_path / "a")
     large = entries(*(KvPut(key, b"x" * 5000) for key in KEYS[:20]))
     assert reads_of_keys(machine, large) == 20
     assert reads_of_keys(machine, large) == 20
 
 
-def test_split_batch_is_read_ahead_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
+def test_split_batch_is_read_ahead_once(tmp_path: Path) -> None:
     machine = opened(tmp_path / "a")
     batch = entries(*(KvPut(f"new/{number}", b"") for number in range(READ_AT_ONCE)))
-    statements: list[str] = []
-    machine._connection.set_trace_callback(statements.append)
+    statements = trace(machine)
     while batch:
         first = machine.applied + 1
         machine.apply(first, islice(machine.read_ahead(first, batch), 1))
@@ -74,19 +74,16 @@ def test_split_batch_is_read_ahead_once(tmp_path: Path, monkeypatch: pytest.Monk
 
 def test_read_ahead_pauses_after_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A miss may be a large value, which would be read twice."""
-    monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
     monkeypatch.setattr(read_ahead, "_PAUSE_ENTRIES", 2 * READ_AT_ONCE)
     machine = opened(tmp_path / "a")
-    statements: list[str] = []
-    machine._connection.set_trace_callback(statements.append)
+    statements = trace(machine)
     first = machine.applied + 1
     machine.apply(first, machine.read_ahead(first, entries(*(KvPut(f"new/{n}", b"") for n in range(6 * READ_AT_ONCE)))))
     assert sum(" IN (" in text for text in statements) == 2
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_read_ahead_does_not_change_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(read_ahead, "CACHED_ROWS", 1)
+def test_read_ahead_does_not_change_the_state(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     plain, ahead = opened(tmp_path / "a"), opened(tmp_path / "b")
 

@@ -4,11 +4,9 @@ import random
 from collections.abc import Iterable
 
 import pytest
-from msgspec import msgpack
 
 from coordd.errors import CompactedError
 from coordd.messages import command as c
-from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import (
     CompactHistory,
@@ -30,7 +28,6 @@ from tests.unit.state.harness import SECOND, StateHarness
 MIB = 1 << 20
 MINUTE = 60 * SECOND
 LEASE = lease_session("1")
-TICK = c.ExpireClients(1, ())
 
 
 def with_history(level: int = SUPPORTED, **limits: int) -> StateHarness:
@@ -78,7 +75,7 @@ def run_leader(state: StateHarness, duration: int) -> int:
     while (due := state.machine.lock_deadlines()) is not None and due <= end:
         assert state.index < start + 100, "the leader's entries make no progress"
         state.time = max(state.time, due)
-        state.done(TICK)
+        state.tick()
     state.time = end
     return state.index - start
 
@@ -193,9 +190,8 @@ def test_deletions_from_before_level_13_still_cancel_their_watch() -> None:
 def test_restore_cancels_every_older_watch() -> None:
     state = with_history()
     churn(state, ["other"])
-    start = state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False))).index
-    state.done(RestoreRows("r", 0, msgpack.encode([("kv", [("restored", 0, 1, 1, 0, 1, "", b"")])])))
-    restored = state.done(FinishRestore("r", 1)).index
+    start = state.index + 1
+    restored = state.restore_tables(kv=[("restored", 0, 1, 1, 0, 1, "", b"")]).index
     churn(state, ["other"])
     for key in ("absent", "restored"):
         assert (watch(state, start, key), watch(state, restored, key)) == (None, [])

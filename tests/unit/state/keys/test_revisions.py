@@ -23,7 +23,7 @@ from coordd.messages.keyspace import (
 )
 from coordd.messages.query import KvList, KvPairs, Transacted
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import LOCK_FLAGS, SECOND, StateHarness
 
 EVERYTHING = ReadRange("", "")
 TICK = c.ExpireClients(1, ())
@@ -90,7 +90,7 @@ def test_deferred_expiry_runs_in_entries_of_the_leader(state: StateHarness) -> N
     assert [event.pair.key for event in state.get(KvEvents, ListKvEvents("", "", start)).events] == ["new"]
     for _ in range(5):
         assert state.machine.lock_deadlines() == state.time
-        state.done(TICK)
+        state.tick()
     assert ([pair.key for pair in pairs_at(state)], state.machine.lock_deadlines()) == (["new"], None)
 
 
@@ -108,7 +108,7 @@ def test_lock_delay_does_not_end_in_the_revision_of_a_put(state: StateHarness) -
     state.time += 2 * SECOND
     assert_ranges_match_history(state, Put("new", b""))
     assert pairs_at(state)[0].session == ""
-    state.done(TICK)
+    state.tick()
     assert pairs_at(state)[0].session == "waiter"
 
 
@@ -131,7 +131,7 @@ def test_key_commands_drop_expired_key_delays(state: StateHarness) -> None:
 
 def test_write_step_returns_its_own_key_before_the_lock_is_settled(state: StateHarness) -> None:
     """Consul's `unlock` returns the key, although a free lock's empty key is then deleted."""
-    key, flags = "job/.lock", 0x2DDCCBC058A50C18
+    key, flags = "job/.lock", LOCK_FLAGS
     state.done(c.KvPut(key, b"", flags, acquire=state.session()))
     result = state.run(c.Transaction((c.Step(change=c.KvPut(key, b"", flags, release="s1"), look=c.Look("key", key)),)))
     assert isinstance(result, Transacted)

@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.access.rules import parse_rules
+from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
 from coordd.messages.command import (
     CheckDefinition,
@@ -100,7 +99,7 @@ def test_setting_a_service_needs_no_read_permission_on_its_node(state: StateHarn
 
 def test_check_is_authorized_by_a_service_of_an_earlier_step(state: StateHarness) -> None:
     state.done(Register("n", "10.0.0.1"))
-    authorizer = Authorizer([parse_rules('{"service": {"web": "write"}}')])
+    authorizer = with_rules('{"service": {"web": "write"}}')
     web = change(Register("n", "", services=(ServiceDefinition("s", "web"),), skip_node_update=True))
     other = change(Register("n", "", services=(ServiceDefinition("s", "other"),), skip_node_update=True))
     check = change(Register("n", "", checks=(CheckDefinition("c", "c", service_id="s"),), skip_node_update=True))
@@ -250,7 +249,7 @@ def test_transaction_reads_the_catalog(state: StateHarness) -> None:
     assert errors(state, Step(look=Look("node", "gone"))) == [(0, 'node "gone" doesn\'t exist')]
 
 
-def test_the_rows_that_one_transaction_touches_are_capped() -> None:
+def test_rows_that_one_transaction_touches_are_capped() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=4))
     for name in ("a/1", "a/2", "b/1", "b/2", "b/3"):
         state.done(KvPut(name, b""))

@@ -42,12 +42,12 @@ class LockModel:
     last: dict[str, int] = field(default_factory=dict)
 
     def let_time_pass(self, now: int) -> None:
-        self.places = [place for place in self.places if not place.until or place.until > now]
+        self.places = [grant for grant in self.places if not grant.until or grant.until > now]
         self.waiters = [waiter for waiter in self.waiters if waiter.deadline > now]
 
     def held(self, name: str, session: str) -> Grant | None:
         matches = (
-            place for place in self.places if (place.wanted.name, place.session, place.until) == (name, session, 0)
+            grant for grant in self.places if (grant.wanted.name, grant.session, grant.until) == (name, session, 0)
         )
         return next(matches, None)
 
@@ -66,7 +66,7 @@ class LockModel:
         )
         is_conversion = len(wanted) == 1 and held[0] is not None and held[0].wanted != wanted[0]
         tokens = tuple(
-            place.token for place, request in zip(held, wanted, strict=True) if place and place.wanted == request
+            grant.token for grant, request in zip(held, wanted, strict=True) if grant and grant.wanted == request
         )
         if len(tokens) == len(wanted):
             if len(wanted) == 1 and waiting is not None:
@@ -141,23 +141,23 @@ class LockModel:
 
     def force(self, now: int, ttl_ms: dict[str, int], command: ForceLockRelease) -> bool:
         taken = [grant for grant in self.places if grant.wanted.name == command.name and not grant.until]
-        for one in taken:
-            one.until = now + ttl_ms[one.session] * 1_000_000
-            self.lost[one.session, command.name] = one
+        for grant in taken:
+            grant.until = now + ttl_ms[grant.session] * 1_000_000
+            self.lost[grant.session, command.name] = grant
             self.waiters = [
                 waiter
                 for waiter in self.waiters
-                if waiter.session != one.session or command.name not in names_of(waiter)
+                if waiter.session != grant.session or command.name not in names_of(waiter)
             ]
         return bool(taken)
 
     def end(self, session: str, until: int) -> None:
         self.waiters = [waiter for waiter in self.waiters if waiter.session != session]
-        for one in self.places:
-            if one.session == session and not one.until:
-                one.until = until or -1
+        for grant in self.places:
+            if grant.session == session and not grant.until:
+                grant.until = until or -1
         self.places = [grant for grant in self.places if grant.until >= 0]
-        self.lost = {key: place for key, place in self.lost.items() if key[0] != session}
+        self.lost = {key: grant for key, grant in self.lost.items() if key[0] != session}
 
 
 def names_of(waiter: Waiter) -> set[str]:

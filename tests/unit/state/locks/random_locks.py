@@ -39,8 +39,7 @@ def random_lock_command(rng: random.Random, tokens: dict[str, int]) -> c.Command
 
 
 def locks(machine: Machine) -> dict[str, LockInfo]:
-    value = result_of(machine, Locks, ListLocks())
-    return {lock.name: lock for lock in value.locks}
+    return {lock.name: lock for lock in result_of(machine, Locks, ListLocks()).locks}
 
 
 def delayed(machine: Machine, now: int) -> set[str]:

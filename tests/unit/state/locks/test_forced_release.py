@@ -6,7 +6,6 @@ from coordd.messages.command import (
     Command,
     DestroySession,
     Done,
-    ExpireClients,
     Fence,
     ForceLockRelease,
     KvPut,
@@ -16,13 +15,8 @@ from coordd.messages.command import (
 )
 from coordd.messages.lock import LostLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import StateHarness
 from tests.unit.state.locks.shared_locks import acquire, holders, lock_request, locks_of, queued, release
-
-
-def pass_time(state: StateHarness, seconds: int) -> None:
-    state.time += seconds * SECOND
-    state.done(ExpireClients(state.term, ()))
 
 
 @pytest.mark.parametrize("kind", ["l", "l+", "l/1"])
@@ -36,9 +30,9 @@ def test_waiter_gets_the_lock_after_the_holders_ttl(many: StateHarness, kind: st
     assert locks_of(many, "s1").lost == (LostLock("s1", "l", token, "it hangs"),)
     assert many.machine.lost_locks(["s1", "s2"]) == locks_of(many, "s1").lost
     assert "it hangs" in many.failed(lock_request("s1", kind), "lock-lost")
-    pass_time(many, 9)
+    many.tick(9)
     assert holders(many) == {}, "the TTL of its session is 10 s"
-    pass_time(many, 1)
+    many.tick(1)
     assert list(holders(many)) == ["s2"]
     many.done(ReleaseLocks("s1", ("l",)))
     assert list(holders(many)) == ["s2"]
@@ -81,7 +75,7 @@ def test_holder_that_only_watches_its_renewals_loses_its_session(many: StateHarn
     assert many.value(ListSessions(id="s1")) == Sessions(())
     assert queued(many) == ["s2"]
     many.refused(LockRelease("l", token))
-    pass_time(many, 10)
+    many.tick(10)
     assert list(holders(many)) == ["s2"]
 
 
@@ -90,7 +84,7 @@ def test_late_acknowledgement_keeps_the_lock_delay_of_a_later_holder(many: State
     acquire(many, "s1", "l")
     many.done(ForceLockRelease("l", "it hangs"))
     acquire(many, "slow", "l")
-    pass_time(many, 10)
+    many.tick(10)
     many.done(DestroySession("slow"))
     many.done(ReleaseLocks("s1", ("l",)))
     assert acquire(many, "s2", "l").tokens == ()

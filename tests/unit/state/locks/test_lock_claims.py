@@ -7,9 +7,8 @@ from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease
 from coordd.messages.lock import AcquiredLocks, WantedLock
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, trace
 
-LOCK_FLAGS, SEMAPHORE_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 LEASES = "123"
 JOB, SHARED, SLOT = WantedLock("job"), WantedLock("job", shared=True), WantedLock("job", places=2)
 
@@ -164,8 +163,6 @@ def test_order_changes_without_scanning_each_shared_lock(state: StateHarness) ->
     state.done(SetHistory())
     locks = tuple(WantedLock(f"job {number}", shared=True) for number in range(32))
     assert acquire(state, "a", *locks)
-    statements: list[str] = []
-    state.machine._connection.set_trace_callback(statements.append)
+    statements = trace(state.machine)
     state.raise_level(6)
-    state.machine._connection.set_trace_callback(None)
     assert len(statements) < len(locks)

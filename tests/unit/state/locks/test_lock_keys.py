@@ -7,7 +7,6 @@ from coordd.messages.command import (
     AcquireLocks,
     DestroySession,
     Done,
-    ExpireClients,
     ForceLockRelease,
     KvDelete,
     KvPut,
@@ -21,9 +20,9 @@ from coordd.messages.command import (
 from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease_session
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, LockInfo, Locks, Transacted
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness
 
-KEY, LOCK_FLAGS, SEMAPHORE_FLAGS = "job/.lock", 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+KEY = "job/.lock"
 
 
 @pytest.fixture
@@ -35,55 +34,46 @@ def level_2(state: StateHarness) -> StateHarness:
     return state
 
 
-def pair(state: StateHarness) -> KvPair | None:
-    result = state.get(KvPairs, KvGet(KEY))
-    return result.pairs[0] if result.pairs else None
+def pair(state: StateHarness) -> KvPair:
+    (only,) = state.get(KvPairs, KvGet(KEY)).pairs
+    return only
 
 
-def lock(state: StateHarness) -> LockInfo | None:
-    result = state.get(Locks, ListLocks("job"))
-    return result.locks[0] if result.locks else None
+def lock(state: StateHarness) -> LockInfo:
+    (only,) = state.get(Locks, ListLocks("job")).locks
+    return only
 
 
 def test_held_lock_appears_in_its_key_and_blocks_consul_clients(level_2: StateHarness) -> None:
     grant = level_2.grant(LockAcquire("job", "ours"))
     shown = pair(level_2)
-    assert shown is not None
     assert (shown.session, shown.flags, shown.lock_index, shown.value) == ("ours", LOCK_FLAGS, 1, b"")
     level_2.refused(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
     level_2.done(LockRelease("job", grant.token))
-    assert pair(level_2) is None
+    assert level_2.value(KvGet(KEY)) == KvPairs(())
     level_2.done(KvPut(KEY, b"", LOCK_FLAGS, acquire="consuls"))
 
 
 def test_acquired_key_is_a_held_lock(level_2: StateHarness) -> None:
     level_2.done(KvPut(KEY, b"who", LOCK_FLAGS, acquire="consuls"))
-    held = lock(level_2)
-    assert held is not None
-    assert held.holder == "consuls"
+    assert lock(level_2).holder == "consuls"
     waiting = level_2.grant(LockAcquire("job", "ours", 60_000))
     assert (waiting.token, waiting.position, waiting.holder) == (0, 1, "consuls")
     level_2.done(KvPut(KEY, b"who", LOCK_FLAGS, release="consuls"))
     held, shown = lock(level_2), pair(level_2)
-    assert held is not None
-    assert shown is not None
     assert (held.holder, held.token, shown.session, shown.lock_index) == ("ours", level_2.index, "ours", 2)
     level_2.done(LockRelease("job", held.token))
-    shown = pair(level_2)
-    assert shown is not None  # The key stays, since it has a value.
-    assert not shown.session
-    assert lock(level_2) is None
+    assert not pair(level_2).session  # The key stays, since it has a value.
+    assert level_2.value(ListLocks("job")) == Locks(())
 
 
 def test_deleting_the_key_frees_only_a_lock_acquired_through_it(level_2: StateHarness) -> None:
     level_2.done(KvPut(KEY, b"", acquire="consuls"))
     level_2.done(KvDelete(KEY))
-    assert lock(level_2) is None
+    assert level_2.value(ListLocks("job")) == Locks(())
     level_2.grant(LockAcquire("job", "ours"))
     level_2.done(KvDelete(KEY))
-    held = lock(level_2)
-    assert held is not None
-    assert held.holder == "ours"
+    assert lock(level_2).holder == "ours"
     level_2.refused(KvPut(KEY, b"", acquire="consuls"))
 
 
@@ -98,10 +88,8 @@ def test_lock_delay_of_the_key_applies_to_the_lock(level_2: StateHarness) -> Non
 def test_destroying_the_session_deletes_the_lock_key(level_2: StateHarness) -> None:
     level_2.grant(LockAcquire("job", "ours"))
     level_2.done(DestroySession("ours"))
-    assert pair(level_2) is None
-    held = lock(level_2)
-    assert held is not None  # The lock is listed during its lock delay.
-    assert not held.holder
+    assert level_2.value(KvGet(KEY)) == KvPairs(())
+    assert not lock(level_2).holder  # The lock is listed during its lock delay.
 
 
 def test_consul_semaphore_is_not_a_lock(level_2: StateHarness) -> None:
@@ -127,8 +115,6 @@ def test_key_acquired_by_another_session_before_level_2_outlives_the_lock(state:
     state.raise_level(2)
     state.done(LockRelease("job", grant.token))
     shown, held = pair(state), lock(state)
-    assert shown is not None
-    assert held is not None
     assert (shown.session, held.holder) == ("consuls", "consuls")
 
 
@@ -137,11 +123,10 @@ def test_one_transaction_hands_a_key_from_session_to_session(level_2: StateHarne
     steps = Step(change=KvPut(KEY, b"", release="consuls")), Step(change=KvPut(KEY, b"", acquire="ours"))
     assert level_2.run(Transaction(steps)) == Transacted(level_2.index)
     held = lock(level_2)
-    assert held is not None
     assert (held.holder, held.token) == ("ours", level_2.index)
 
 
-def test_a_lock_whose_key_would_be_too_long_is_held_without_it(level_2: StateHarness) -> None:
+def test_lock_whose_key_would_be_too_long_is_held_without_it(level_2: StateHarness) -> None:
     name = "\N{LOCK}" * 128  # 512 bytes, the maximum length of a key.
     grant = level_2.grant(LockAcquire(name, "ours"))
     assert grant.token == level_2.index
@@ -170,7 +155,6 @@ def test_proclaimed_value_is_cleared_for_the_next_holder_from_level_5(
     level_2.done(LockRelease("job", first.token))
     level_2.grant(LockAcquire("job", "consuls"))
     shown = pair(level_2)
-    assert shown is not None
     assert (shown.session, shown.value) == ("consuls", left)
 
 
@@ -227,8 +211,7 @@ def test_other_keys_of_a_lease_are_not_claims(claimed: StateHarness) -> None:
 def test_forced_release_deletes_the_claim(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert holder(claimed) != lease_session("1f")
-    value = claimed.get(KvPairs, KvGet("job/1f"))
-    assert not value.pairs
+    assert not claimed.get(KvPairs, KvGet("job/1f")).pairs
 
 
 @pytest.mark.parametrize("wanted", [WantedLock("l"), WantedLock("l", shared=True), WantedLock("l", places=2)])
@@ -237,16 +220,14 @@ def test_claim_waits_for_the_ttl_of_a_forced_out_holder(claimed: StateHarness, w
     claim(claimed, "l", "1f")
     claimed.done(ForceLockRelease("l", "it hangs"))
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == ("", "l/.lock")
-    claimed.time += 10 * SECOND
-    claimed.done(ExpireClients(claimed.term, ()))
+    claimed.tick(10)
     assert (holder(claimed, "l"), oldest(claimed, "l/")) == (lease_session("1f"), "l/1f")
 
 
 def test_next_claim_waits_for_the_ttl_of_a_forced_out_claim(claimed: StateHarness) -> None:
     claimed.done(ForceLockRelease("job", "it hangs"))
     assert (holder(claimed), oldest(claimed, "job/")) == ("", "job/.lock")
-    claimed.time += 10 * SECOND
-    claimed.done(ExpireClients(claimed.term, ()))
+    claimed.tick(10)
     assert (holder(claimed), oldest(claimed, "job/")) == (lease_session("2f"), "job/2f")
 
 

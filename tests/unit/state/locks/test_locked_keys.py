@@ -49,7 +49,7 @@ def test_keys_of_locks_and_leases_are_not_listed(held: StateHarness) -> None:
     assert listed(held, ListLocks("of/etcd", keys=True)) == []
 
 
-def test_a_token_sees_the_keys_and_sessions_that_it_may_read(held: StateHarness) -> None:
+def test_token_sees_the_keys_and_sessions_that_it_may_read(held: StateHarness) -> None:
     held.done(KvPut("secret", b"", acquire="consul"))
     (key,) = listed(held, authorizer=with_rules('{"key_prefix": {"app/": "read"}}'))
     assert (key.name, key.session_name, key.session_node) == ("app/leader", "", "")
@@ -119,7 +119,7 @@ def test_unlocked_key_is_not_released(held: StateHarness) -> None:
     held.failed(ForceLockRelease("app/leader", "", of_key=True))
 
 
-def test_the_list_reads_no_other_keys(held: StateHarness) -> None:
+def test_list_reads_no_other_keys(held: StateHarness) -> None:
     from coordd.state.file.indexes import LOCKED_KEY
 
     plan = held.machine._connection.execute(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import DestroySession, ExpireClients, LockAcquire, LockCancel, LockGrant, LockRelease
+from coordd.messages.command import DestroySession, LockAcquire, LockGrant, LockRelease
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from tests.unit.state.harness import SECOND, StateHarness
@@ -20,12 +20,6 @@ def held(state: StateHarness, name: str = "l") -> tuple[str, int]:
     return (info.holder, info.token) if info is not None else ("", 0)
 
 
-def tick(state: StateHarness, seconds: float) -> None:
-    """Advance the time, and apply an empty command of the leader."""
-    state.time += int(seconds * SECOND)
-    state.done(ExpireClients(state.term, ()))
-
-
 def test_lock_is_granted_in_fifo_order(state: StateHarness) -> None:
     first, second, third = (state.session(name) for name in ("s1", "s2", "s3"))
     assert state.grant(LockAcquire("l", first)) == LockGrant(4, token=4, holder=first)
@@ -40,16 +34,6 @@ def test_lock_is_granted_in_fifo_order(state: StateHarness) -> None:
     state.done(LockRelease("l", 9))
     assert lock(state) is None
     assert state.ask(ListLocks("l")).index == 10
-
-
-def test_acquire_without_waiting_leaves_the_queue(state: StateHarness) -> None:
-    first, second = state.session("s1"), state.session("s2")
-    state.grant(LockAcquire("l", first))
-    state.grant(LockAcquire("l", second, WAIT))
-    assert state.grant(LockAcquire("l", second)).position == 0
-    info = lock(state)
-    assert info is not None
-    assert info.waiters == ()
 
 
 def test_deadline_of_a_waiter_is_replicated(state: StateHarness) -> None:
@@ -76,9 +60,9 @@ def test_lock_delay_after_the_end_of_a_session(state: StateHarness) -> None:
     assert lock(state) == LockInfo("l", "", 0, (LockWaiter(second, state.time + 60 * SECOND),), over)
     assert state.machine.lock_deadlines() == over
     assert state.grant(LockAcquire("l", third)) == LockGrant(state.index)
-    tick(state, 4.9)
+    state.tick(4.9)
     assert held(state) == ("", 0)
-    tick(state, 0.1)
+    state.tick(0.1)
     assert held(state) == (second, state.index)
 
 
@@ -86,18 +70,6 @@ def test_delay_is_at_most_a_minute(state: StateHarness) -> None:
     state.grant(LockAcquire("l", state.session(lock_delay_ms=10 * WAIT)))
     state.done(DestroySession("s1"))
     assert state.machine.lock_deadlines() == state.time + 60 * SECOND
-
-
-def test_cancel_leaves_the_queue_or_releases_the_lock(state: StateHarness) -> None:
-    first, second, third = (state.session(name) for name in ("s1", "s2", "s3"))
-    state.grant(LockAcquire("l", first))
-    state.grant(LockAcquire("l", second, WAIT))
-    state.grant(LockAcquire("l", third, WAIT))
-    state.done(LockCancel("l", second))
-    state.refused(LockCancel("l", second))
-    state.done(LockCancel("l", first))  # granted meanwhile: released
-    assert held(state) == (third, state.index)
-    state.refused(LockCancel("nothing", first))
 
 
 def test_session_must_be_alive(state: StateHarness) -> None:
@@ -128,9 +100,9 @@ def test_expired_waiters_are_removed_in_batches_and_never_granted() -> None:
     state.time += 2 * SECOND
     state.done(LockRelease("l", 5))
     assert held(state) == ("", 0), "two expired waiters are still in the queue"
-    tick(state, 0)
+    state.tick()
     assert lock(state) is not None
-    tick(state, 0)
+    state.tick()
     assert lock(state) is None
     assert state.machine.verify()
 

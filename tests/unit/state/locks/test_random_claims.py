@@ -36,8 +36,7 @@ def draw(rng: random.Random, tokens: dict[str, int]) -> c.Command:
 
 
 def oldest(machine: Machine, name: str) -> KvPair | None:
-    value = result_of(machine, KvPairs, KvList(f"{name}/"))
-    return min(value.pairs, key=lambda pair: pair.create_index, default=None)
+    return min(result_of(machine, KvPairs, KvList(f"{name}/")).pairs, key=lambda pair: pair.create_index, default=None)
 
 
 def queue(machine: Machine, name: str, time: int) -> dict[str, int]:

@@ -118,6 +118,6 @@ def test_scans_for_session_checks_count_towards_the_work_of_a_command(
     state.done(c.ExpireSessions(1, tuple(created)))
     assert len(state.get(q.Sessions, q.ListSessions()).sessions) > bystanders
     for _ in created:
-        state.done(c.ExpireClients(1, ()))
+        state.tick()
     assert len(state.get(q.Sessions, q.ListSessions()).sessions) == bystanders
     assert set(statuses(state).values()) == {"critical"}

@@ -1,15 +1,12 @@
 """Sessions: creation, invalidation, expiry and the leader's timers."""
 
-import msgspec
 import pytest
 
-from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
+from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.command import (
     CheckDefinition,
     CreateSession,
     Deregister,
-    Done,
-    ExpireClients,
     ExpireSessions,
     Failure,
     KvPut,
@@ -22,6 +19,7 @@ from coordd.messages.query import KvGet, KvList, KvPairs, ListSessions, SessionI
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Limits
 from coordd.state.locks.sessions import SessionAlive
+from tests.unit.state.backups.exported import clear
 from tests.unit.state.harness import StateHarness
 
 
@@ -125,8 +123,7 @@ def test_failed_or_removed_check_invalidates_its_sessions(
     bound(state)
     state.done(command)
     assert ids(state) == left
-    value = state.get(KvPairs, KvGet("k"))
-    assert value.pairs[0].session == ("s1" if "s1" in left else "")
+    assert state.get(KvPairs, KvGet("k")).pairs[0].session == ("s1" if "s1" in left else "")
 
 
 def test_node_check_may_be_listed_as_a_service_check(state: StateHarness) -> None:
@@ -139,15 +136,10 @@ def test_node_check_may_be_listed_as_a_service_check(state: StateHarness) -> Non
 
 def test_key_without_a_session_does_not_block_a_restore(state: StateHarness) -> None:
     """An archive is external input, so its keys may refer to sessions that it lacks."""
-    info, held = ArchiveInfo(1, 1, 0, 1, access_control=False), KvRow("k", 0, 1, 1, 1, 1, "lost", b"")
-    state.done(BeginRestore("first", info))
-    state.done(RestoreRows("first", 0, msgspec.msgpack.encode((("kv", (held,)),))))
-    state.done(FinishRestore("first", 1))
+    state.restore_tables(kv=[KvRow("k", 0, 1, 1, 1, 1, "lost", b"")])
     assert "session='lost'" in repr(state.value(KvGet("k")))
-    while state.run(ClearRestore()) != Done(state.index, ok=False):
-        pass
-    state.done(BeginRestore("second", info))
-    state.done(FinishRestore("second", 0))
+    clear(state)
+    state.restore_tables()
     assert state.value(KvGet("k")) == KvPairs(())
 
 
@@ -178,7 +170,7 @@ def test_sessions_expire_in_bounded_batches() -> None:
     again = state.run(CreateSession("s2", "", ttl_ms=10_000, node_checks=()))
     assert isinstance(again, Failure), "the session still exists"
     assert (ids(state), kept(state)) == (["s4", "s5"], 4)
-    state.done(ExpireClients(1, ()))
+    state.tick()
     assert (ids(state), kept(state)) == ([], 0)
     assert not state.machine.has_ending_sessions
     assert state.machine.lock_deadlines() is None
@@ -196,7 +188,7 @@ def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(port
     state.done(ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive), early=True))
     state.done(Deregister("n1"))
     while state.machine.has_ending_sessions:
-        state.done(ExpireClients(1, ()))
+        state.tick()
     state.session("next")
     state.refused(KvPut("k", b"", acquire="next"))
 

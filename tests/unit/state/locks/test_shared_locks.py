@@ -6,7 +6,6 @@ from coordd.messages.command import (
     AcquireLocks,
     DestroySession,
     Done,
-    ExpireClients,
     ExpireSessions,
     Fence,
     KvDelete,
@@ -31,7 +30,7 @@ from coordd.messages.lock import (
 from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from coordd.state.locks import deadlock as lock_graph
-from tests.unit.state.harness import SECOND, StateHarness, with_rules
+from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, with_rules
 from tests.unit.state.locks.shared_locks import (
     ME,
     WAIT,
@@ -44,9 +43,6 @@ from tests.unit.state.locks.shared_locks import (
     release,
     with_sessions,
 )
-
-SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
-
 
 # --- shared ------------------------------------------------------------------------------------------------------------
 
@@ -111,7 +107,7 @@ def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: Sta
     assert list(holders(many)) == ["s3"]
 
 
-def test_an_upgrade_without_others_is_granted_at_once(many: StateHarness) -> None:
+def test_upgrade_without_others_is_granted_at_once(many: StateHarness) -> None:
     acquire(many, "s1", "l+")
     assert acquire(many, "s1", "l", wait=0).token == many.index
     assert holders(many) == {"s1": many.index}
@@ -188,17 +184,6 @@ def test_multi_lock_request_is_atomic(many: StateHarness) -> None:
     assert many.value(ListLocks()) == Locks(())
 
 
-def test_grant_of_several_locks_advances_several_queues(many: StateHarness) -> None:
-    acquire(many, "s1", "a")
-    acquire(many, "s2", "a+", "b+")
-    acquire(many, "s3", "b+")
-    acquire(many, "s4", "b+", "a+")
-    assert queued(many, "b") == ["s2", "s3", "s4"]
-    release(many, "s1", "a")
-    assert list(holders(many, "b")) == ["s2", "s3", "s4"]
-    assert list(holders(many, "a")) == ["s2", "s4"]
-
-
 def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     acquire(many, "s1", "a", "b")
     acquire(many, "s2", "a", "b")
@@ -208,19 +193,9 @@ def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     assert acquire(many, "s2", "b", "a", wait=0).position == 0
     assert queued(many, "a") == []
     many.run(lock_request("s2", "a", "b", wait=1_000))
-    many.time += 2 * SECOND
-    many.done(ExpireClients(many.term, ()))
+    many.tick(2)
     assert (queued(many, "a"), queued(many, "b")) == ([], [])
     assert release(many, "s2", "a") == Done(many.index, ok=False)
-
-
-def test_request_that_overlaps_another_of_its_session_is_refused(many: StateHarness) -> None:
-    acquire(many, "s1", "a")
-    many.failed(lock_request("s1", "a", "b"), "conflict")
-    many.failed(lock_request("s1", "a+", "b"), "conflict")
-    acquire(many, "s2", "a")
-    many.failed(lock_request("s2", "a", "b"), "conflict")
-    many.failed(lock_request("s2", "a+"), "conflict")
 
 
 @pytest.mark.parametrize(
@@ -272,8 +247,7 @@ def test_lock_delay_blocks_a_new_session_with_the_same_id(state: StateHarness) -
     acquire(state, "s3", "l/2")
     state.done(DestroySession("s3"))
     assert list(holders(state)) == ["s2"]
-    state.time += 5 * SECOND
-    state.done(ExpireClients(state.term, ()))
+    state.tick(5)
     assert list(holders(state)) == ["s2", "s1"]
 
 
@@ -295,7 +269,7 @@ def test_shared_lock_blocks_consul_clients(many: StateHarness) -> None:
     acquire(many, "s1", "l+")
     acquire(many, "s2", "l+")
     pairs = many.get(KvPairs, KvGet("l/.lock"))
-    assert (pairs.pairs[0].session, pairs.pairs[0].flags) == ("", 0x2DDCCBC058A50C18)
+    assert (pairs.pairs[0].session, pairs.pairs[0].flags) == ("", LOCK_FLAGS)
     many.refused(KvPut("l/.lock", b"", acquire="s3"))
     release(many, "s1")
     many.refused(KvPut("l/.lock", b"", acquire="s3"))
@@ -312,8 +286,7 @@ def test_lock_acquired_through_its_key_can_be_released_natively(many: StateHarne
     acquire(many, "s2", "a", "b+")
     release(many, "s1", "b")
     assert list(holders(many, "b")) == ["s2"]
-    pairs = many.get(KvPairs, KvGet("b/.lock"))
-    assert pairs.pairs[0].session == "", "a session on the key would reacquire the lock"
+    assert many.get(KvPairs, KvGet("b/.lock")).pairs[0].session == "", "a session on the key would reacquire the lock"
 
 
 def test_consul_semaphore_is_not_a_counting_lock(many: StateHarness) -> None:

@@ -42,7 +42,7 @@ from coordd.messages.query import (
 from coordd.state.limits import Limits
 from coordd.state.queries import is_common
 from coordd.state.topics import Topic
-from tests.unit.state.harness import StateHarness, entry
+from tests.unit.state.harness import StateHarness, entry, trace
 
 WEB = ServiceDefinition(
     "web1", "web", ("a", "b"), "10.1.1.1", 80, {"v": "2"}, {"wan": ("1.1.1.1", 8080)}, 5, 0, enable_tag_override=True
@@ -155,8 +155,7 @@ def test_removing_a_node_removes_its_services_and_checks(state: StateHarness) ->
 def test_removing_a_service_removes_its_checks(state: StateHarness) -> None:
     state.done(Register("n1", "10.0.0.1", services=(WEB,), checks=(ALIVE, DISK)))
     state.done(Deregister("n1", service_id="web1"))
-    value = state.get(Checks, ListChecks())
-    assert [check.check.id for check in value.checks] == ["disk"]
+    assert [check.check.id for check in state.get(Checks, ListChecks()).checks] == ["disk"]
 
 
 def test_queries_match_names_case_insensitively(state: StateHarness) -> None:
@@ -212,7 +211,7 @@ def test_node_liveness_follows_only_serf_health(state: StateHarness) -> None:
     assert state.machine.nodes_alive() == {"bare": None, "dead": False, "ill": False, "well": True}
 
 
-def test_a_check_that_moves_to_another_service_wakes_both(state: StateHarness) -> None:
+def test_check_that_moves_to_another_service_wakes_both(state: StateHarness) -> None:
     db = ServiceDefinition("db1", "db")
     state.done(Register("n1", "10.0.0.1", services=(WEB, db, ServiceDefinition("x", "x")), checks=(ALIVE,)))
     state.done(Register("n1", "10.0.0.1", checks=(msgspec.structs.replace(ALIVE, service_id="db1"),)))
@@ -348,10 +347,8 @@ def test_command_with_many_checks_reads_the_node_once(state: StateHarness, befor
     state.done(before)
     sessions = [CreateSession(f"s{n}", "n1", node_checks=()) for n in range(MANY)]
     state.machine.apply(state.machine.applied + 1, [(1, entry(session, state.time)) for session in sessions])
-    statements: list[str] = []
-    state.machine._connection.set_trace_callback(statements.append)
+    statements = trace(state.machine)
     state.done(command)
-    state.machine._connection.set_trace_callback(None)
     node_reads = [
         sql for sql in statements if "FROM sessions WHERE node" in sql or sql.endswith(" WHERE node = 'n1' ORDER BY id")
     ]
@@ -367,7 +364,7 @@ TCP = CheckDetails("alive", '{"TCP":"10.1.1.1:80"}')
 ID = "11111111-0000-0000-0000-000000000000"
 
 
-def test_a_registration_replaces_the_details_too(state: StateHarness) -> None:
+def test_registration_replaces_the_details_too(state: StateHarness) -> None:
     command = Register("n1", "1", services=(WEB,), checks=(ALIVE,), check_details=(TCP,))
     state.done(command)
     state.done(command)
@@ -502,7 +499,7 @@ def test_another_spelling_of_an_external_node_needs_the_same_permissions(state: 
         assert needed(msgspec.structs.replace(command, node="ext")) == needed(command)
 
 
-def test_an_external_node_is_renamed_by_its_id(state: StateHarness) -> None:
+def test_external_node_is_renamed_by_its_id(state: StateHarness) -> None:
     state.done(Register("old", "10.0.0.1", ID, services=(WEB,), external=True))
     state.done(Register("old", "10.0.0.1", skip_node_update=True, external=True))
     required = state.machine.required(Register("new", "10.0.0.1", ID, external=True))

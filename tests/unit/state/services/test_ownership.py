@@ -37,7 +37,7 @@ def dies(state: StateHarness, node: str = "h1") -> None:
     state.done(SetNodeStatus(state.term, (NodeStatus(node, "critical"),)))
 
 
-def test_an_agent_that_registers_again_changes_nothing(state: StateHarness) -> None:
+def test_agent_that_registers_again_changes_nothing(state: StateHarness) -> None:
     before = state.content()
     claim(state, "h1", FIRST)
     assert state.content() == before

@@ -184,7 +184,7 @@ def test_query_lends_its_token_where_it_fails_over(lending: StateHarness) -> Non
     assert not lends(), "its token may no longer read the service"
 
 
-def test_a_query_without_a_token_lends_nothing(lending: StateHarness) -> None:
+def test_query_without_a_token_lends_nothing(lending: StateHarness) -> None:
     put(lending, "id-2", "web", "b")
     assert instances(lending, ServiceHealth("web", prepared="id-2")) == []
 
@@ -270,8 +270,7 @@ def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness)
     put(lending, "id-5", "web", session="s1")
 
     def lookup(name: str, rules: str = "{}") -> PreparedQueryInfo:
-        answer = lending.get(PreparedQueries, FindPreparedQuery(name), with_rules(rules))
-        return answer.queries[0]
+        return lending.get(PreparedQueries, FindPreparedQuery(name), with_rules(rules)).queries[0]
 
     assert lookup("b") == PreparedQueryInfo("b", outline, 0, 0)
     assert lookup("id-2") == PreparedQueryInfo("id-2", outline, 0, 0)
