@@ -41,7 +41,7 @@ def content(query: q.Query, value: object) -> object:
             return value.changes
         case SessionLocks():
             return replace(value, waiting=tuple(replace(lock, position=0) for lock in value.waiting))
-        case q.TokenRules():  # a salt of "" stands for the cluster's id, until the same id is stored
+        case q.TokenRules():  # a salt of "" means the cluster's id, until the same id is stored
             return replace(value, salt=value.salt or "c1")
         case q.Health() if isinstance(query, q.ServiceHealth) and query.address:
             return [replace(instance, checks=()) for instance in value.entries]
@@ -73,7 +73,7 @@ def read(machine: Machine, query: q.Query) -> tuple[int, object]:
 
 
 def woken(watches: Watches, machine: Machine, now: float) -> set[q.Query]:
-    # The queries run as the token OBJECT_ID, whose secret is unknown: the anonymous token stands in for it.
+    # The queries run as the token OBJECT_ID, whose secret is unknown: the anonymous token substitutes for it.
     own = [token_topic("")] if (TOKEN, (b"s" * 32).hex()) in machine.changes else []
     watches.changed([*machine.changes, *own])
     watches.tick(now)

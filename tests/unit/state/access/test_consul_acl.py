@@ -208,7 +208,7 @@ def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> Non
         (AclPutPolicy(GLOBAL_MANAGEMENT, "{}"), "is built in"),
         (acl.AclSetPolicy("p", GLOBAL_MANAGEMENT, "{}"), "is built in"),
         (acl.AclSetPolicy("p", "new", "{}", datacenters=("dc",) * 65), "at most 64 datacenters"),
-        (acl.AclSetToken("t", hashed("t"), roles=("nobody",)), "no role 'nobody'"),
+        (acl.AclSetToken("t", hashed("t"), roles=("missing",)), "no role 'missing'"),
         (acl.AclSetToken("t", hashed("t"), expires=-1), "expiration time is out of range"),
         (acl.AclSetToken("t", hashed("t"), expires=1 << 63), "expiration time is out of range"),
         (

@@ -349,7 +349,7 @@ def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -
     state.raise_level(4)
     state.session("idle")
     state.done(BeginRestore("r", INFO))
-    state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "nobody", b"")])))
+    state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "missing", b"")])))
     assert state.machine.preceding(FinishRestore("r", 1), state.term)
     state.done(FinishRestore("r", 1))
     assert state.value(KvGet("a")).pairs[0].session == ""

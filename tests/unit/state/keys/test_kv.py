@@ -112,10 +112,10 @@ def test_limits_of_value_and_flags(state: StateHarness) -> None:
 
 
 def test_lock_with_an_invalid_session_fails(state: StateHarness) -> None:
-    assert state.failed(KvPut("k", b"", acquire="nobody")).startswith("invalid session")
+    assert state.failed(KvPut("k", b"", acquire="missing")).startswith("invalid session")
     assert state.failed(KvPut("k", b"", acquire="")).startswith("missing session")
     assert state.failed(KvPut("k", b"", release="")).startswith("missing session")
-    state.refused(KvPut("k", b"", release="nobody"))
+    state.refused(KvPut("k", b"", release="missing"))
     assert "at most one" in state.failed(KvPut("k", b"", cas=0, acquire="x"))
 
 

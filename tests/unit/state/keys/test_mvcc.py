@@ -461,7 +461,7 @@ def test_put_always_creates_a_revision_and_keeps_a_lock(mvcc: StateHarness) -> N
     mvcc.grant(LockAcquire("l", holder))
     mvcc.failed(KvChange(Put("l/.lock", b"1", lease)), "conflict")
     mvcc.failed(KvChange(Put("b", b"1", holder)), "not-found")
-    mvcc.failed(KvChange(Put("b", b"1", "nobody")), "not-found")
+    mvcc.failed(KvChange(Put("b", b"1", "missing")), "not-found")
     mvcc.failed(KvChange(Put("b")), "not-found")
     mvcc.failed(KvChange(Put("b", b"1", None)), "not-found")
     mvcc.failed(KvChange(Put("", b"1")))

@@ -176,11 +176,11 @@ def test_one_failure_undoes_everything_and_all_failures_are_reported(state: Stat
         change(KvDeleteTree("")),
         get("b"),
         change(Register("n", "10.0.0.1")),
-        change(KvPut("c", b"", acquire="nobody")),
+        change(KvPut("c", b"", acquire="missing")),
     ) == [
         (1, 'failed to set key "a", index is stale'),
         (4, 'key "b" doesn\'t exist'),
-        (6, "invalid session 'nobody'"),
+        (6, "invalid session 'missing'"),
     ]
 
 

@@ -2,7 +2,7 @@
 
 import random
 
-from coordd.messages import random_lock_command as c
+from coordd.messages import command as c
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state.limits import Limits
@@ -10,14 +10,14 @@ from coordd.state.machine import Machine
 from tests.unit.state.harness import result_of
 
 SESSIONS, NAMES = "stuvwx", "abc"
-PLACES = {"a": 0, "b": 0, "c": 2}
+SLOT_LIMITS = {"a": 0, "b": 0, "c": 2}
 LIMITS = Limits(held_by_one_session=6, past_holders_of_one_lock=2, lock_holders=40, portion=8)
 
 
 def random_lock_command(rng: random.Random, tokens: dict[str, int]) -> c.Command:
     name, session = rng.choice(NAMES), rng.choice(SESSIONS)
     wanted = [
-        WantedLock(lock, shared=not PLACES[lock] and rng.random() < 0.5, places=PLACES[lock])
+        WantedLock(lock, shared=not SLOT_LIMITS[lock] and rng.random() < 0.5, places=SLOT_LIMITS[lock])
         for lock in rng.sample(NAMES, rng.choice([1, 1, 1, 2, 3]))
     ]
     wait_ms = rng.choice([0, 3_000, 60_000, 60_000])

@@ -6,7 +6,7 @@ from coordd.messages.query import ListLocks, LockInfo, Locks
 from tests.unit.state.harness import StateHarness
 
 WAIT = 60_000
-ME, NOBODY = LockUser("host", "me", 7, "test"), LockUser()
+ME, NO_USER = LockUser("host", "me", 7, "test"), LockUser()
 
 
 def with_sessions(state: StateHarness, sessions: int = 6, **overrides: int) -> StateHarness:
@@ -17,13 +17,13 @@ def with_sessions(state: StateHarness, sessions: int = 6, **overrides: int) -> S
 
 
 def lock_request(
-    session: str, *locks: str, wait: int = WAIT, user: LockUser = NOBODY, refuse: bool = False
+    session: str, *locks: str, wait: int = WAIT, user: LockUser = NO_USER, refuse: bool = False
 ) -> AcquireLocks:
     """Build a request. `l` is exclusive, `l+` shared, and `l/3` one of three slots."""
     wanted = []
     for lock in locks:
-        name, _, places = lock.partition("/")
-        wanted.append(WantedLock(name.removesuffix("+"), name.endswith("+"), int(places or 0)))
+        name, _, limit = lock.partition("/")
+        wanted.append(WantedLock(name.removesuffix("+"), name.endswith("+"), int(limit or 0)))
     return AcquireLocks(session, tuple(wanted), wait, user, refuse)
 
 

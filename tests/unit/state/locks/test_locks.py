@@ -73,7 +73,7 @@ def test_delay_is_at_most_a_minute(state: StateHarness) -> None:
 
 
 def test_session_must_be_alive(state: StateHarness) -> None:
-    assert state.failed(LockAcquire("l", "nobody")).startswith("invalid session")
+    assert state.failed(LockAcquire("l", "missing")).startswith("invalid session")
     state.failed(LockAcquire("l", state.session(), wait_ms=-1))
 
 
@@ -123,8 +123,8 @@ def test_refused_acquire_that_removes_an_unused_lock_wakes_its_watchers() -> Non
     before = state.ask(ListLocks("l2"))
     state.time += 3 * SECOND
     state.run(LockAcquire("l2", full))  # refused: it holds too many
-    state.run(DestroySession("nobody"))
-    state.run(DestroySession("nobody"))
+    state.run(DestroySession("missing"))
+    state.run(DestroySession("missing"))
     seen = state.ask(ListLocks("l2"))
     assert seen.value != before.value
     assert seen.index > before.index, "l2 was removed without waking its watchers"

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from coordd.messages import random_lock_command as c
+from coordd.messages import command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore
 from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.query import KvList, KvPair, KvPairs

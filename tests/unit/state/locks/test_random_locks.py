@@ -5,7 +5,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages import random_lock_command as c
+from coordd.messages import command as c
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LockHolder, SessionLocks
 from coordd.messages.query import ListLocks, LockInfo, Query
 from coordd.state.machine import Machine, QueryAnswer
@@ -18,8 +18,8 @@ STEPS = 1_500
 QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESSIONS)]
 
 
-def are_compatible(holders: tuple[LockHolder, ...], places: int) -> bool:
-    return len(holders) <= max(1, places) or all(holder.shared for holder in holders)
+def are_compatible(holders: tuple[LockHolder, ...], limit: int) -> bool:
+    return len(holders) <= max(1, limit) or all(holder.shared for holder in holders)
 
 
 def check_grants(before: dict[str, LockInfo], after: dict[str, LockInfo], tokens: dict[str, int], now: int) -> None:

@@ -75,7 +75,7 @@ def test_invalid_sessions_fail(state: StateHarness, command: CreateSession, reas
 def test_expiry_needs_the_current_term_and_create_index(state: StateHarness) -> None:
     state.session("s1")
     state.refused(ExpireSessions(2, (("s1", 1),)))
-    state.done(ExpireSessions(1, (("s1", 9), ("nobody", 1))))
+    state.done(ExpireSessions(1, (("s1", 9), ("missing", 1))))
     assert ids(state) == ["s1"]
     state.done(ExpireSessions(1, (("s1", 1),)))
     assert ids(state) == []

@@ -205,7 +205,7 @@ def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
         lock_request("s1", "a", "a"),
         lock_request("s1", *(f"l{number}" for number in range(MAX_LOCKS + 1))),
         lock_request("s1", "x" * 129),
-        lock_request("nobody", "a"),
+        lock_request("missing", "a"),
         lock_request("s1", "a", wait=-1),
         lock_request("s1", "a+/3"),
         lock_request("s1", "a/5000"),

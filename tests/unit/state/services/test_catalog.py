@@ -524,7 +524,7 @@ def test_nodes_are_selected_by_id_or_address_and_services_by_node_metadata(state
 def test_node_coordinates_are_stored_and_validated(state: StateHarness) -> None:
     here = Coordinate((0.1,) * 8, 0.5, 0.0, 0.001)
     state.done(Register("n1", "1"))
-    state.done(UpdateCoordinates((("n1", here), ("nobody", here))))
+    state.done(UpdateCoordinates((("n1", here), ("missing", here))))
     state.done(UpdateCoordinates((("n1", here),)))
     assert state.ask(ListCoordinates()).index == 2
     assert state.value(ListCoordinates("N1")) == Coordinates((("n1", here),))
