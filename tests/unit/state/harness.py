@@ -12,22 +12,9 @@ import msgspec
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
+from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore, RestoreRows
-from coordd.messages.command import (
-    Command,
-    CommandResult,
-    CreateSession,
-    Done,
-    ExpireClients,
-    Failure,
-    LockGrant,
-    NodeStatus,
-    RaiseFeatureLevel,
-    Register,
-    SetNodeStatus,
-    encode,
-)
 from coordd.messages.entry import CommandHeader, encode_command, encode_configuration
 from coordd.messages.query import Query, QueryResult
 from coordd.state.limits import Limits
@@ -44,8 +31,8 @@ CONFIGURATION = Configuration(
 T = TypeVar("T")
 
 
-def entry(command: Command, time: int = 0, client: int = 0, number: int = 0, lowest: int = 0) -> bytes:
-    return encode_command(CommandHeader(time, client, number, lowest), encode(command))
+def entry(command: c.Command, time: int = 0, client: int = 0, number: int = 0, lowest: int = 0) -> bytes:
+    return encode_command(CommandHeader(time, client, number, lowest), c.encode(command))
 
 
 def hashed(secret: str) -> bytes:
@@ -77,7 +64,7 @@ class StateHarness:
     def index(self) -> int:
         return self.machine.applied
 
-    def run(self, command: Command, client: int = 0, number: int = 0, lowest: int = 0) -> CommandResult:
+    def run(self, command: c.Command, client: int = 0, number: int = 0, lowest: int = 0) -> c.CommandResult:
         data = entry(command, self.time, client, number, lowest or number)
         self.log.append((self.term, data))
         (applied,) = self.machine.apply(self.machine.applied + 1, [(self.term, data)])
@@ -85,31 +72,31 @@ class StateHarness:
         assert applied.result is not None
         return applied.result
 
-    def done(self, command: Command) -> Done:
+    def done(self, command: c.Command) -> c.Done:
         """Apply a command, and assert that it took effect."""
         result = self.run(command)
-        assert isinstance(result, Done), result
+        assert isinstance(result, c.Done), result
         assert result.ok, result
         return result
 
-    def refused(self, command: Command) -> None:
+    def refused(self, command: c.Command) -> None:
         """Apply a command, and assert that its precondition failed and that no row changed."""
         before = self.content()
-        assert self.run(command) == Done(self.index, ok=False)
+        assert self.run(command) == c.Done(self.index, ok=False)
         assert self.content() == before
 
-    def failed(self, command: Command, code: str = "invalid") -> str:
+    def failed(self, command: c.Command, code: str = "invalid") -> str:
         """Apply a command, assert that it fails with `code` and changes no row, and return the message."""
         before = self.content()
         result = self.run(command)
-        assert isinstance(result, Failure), result
+        assert isinstance(result, c.Failure), result
         assert result.code == code, result
         assert result.text
         assert self.content() == before
         return result.text
 
     def raise_level(self, level: int = levels.SUPPORTED) -> None:
-        self.done(RaiseFeatureLevel(self.term, level))
+        self.done(c.RaiseFeatureLevel(self.term, level))
 
     def configure(self, cluster_id: str, name: str, *members: Member) -> None:
         self.machine.apply(
@@ -119,18 +106,18 @@ class StateHarness:
     def tick(self, seconds: float = 0) -> None:
         """Advance the time, and apply the leader's empty command, in which waits and lock delays expire."""
         self.time += int(seconds * SECOND)
-        self.done(ExpireClients(self.term, ()))
+        self.done(c.ExpireClients(self.term, ()))
 
-    def restore_tables(self, *, access_control: bool = False, **tables: list[tuple[Any, ...]]) -> Done:
+    def restore_tables(self, *, access_control: bool = False, **tables: list[tuple[Any, ...]]) -> c.Done:
         """Restore an archive of feature level 1 that has only these rows."""
         self.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, access_control)))
         if tables:
             self.done(RestoreRows("r", 0, msgspec.msgpack.encode(list(tables.items()))))
         return self.done(FinishRestore("r", 1 if tables else 0))
 
-    def grant(self, command: Command) -> LockGrant:
+    def grant(self, command: c.Command) -> c.LockGrant:
         result = self.run(command)
-        assert isinstance(result, LockGrant), result
+        assert isinstance(result, c.LockGrant), result
         return result
 
     def ask(self, query: Query, authorizer: Authorizer = ALLOW_ALL) -> QueryAnswer:
@@ -164,14 +151,14 @@ class StateHarness:
         return content
 
     def node(self, name: str = "n1", status: str | None = "passing") -> None:
-        self.done(Register(name, "10.0.0.1"))
+        self.done(c.Register(name, "10.0.0.1"))
         if status == "passing":
-            self.done(SetNodeStatus(self.term, (NodeStatus(name, "passing"),)))
+            self.done(c.SetNodeStatus(self.term, (c.NodeStatus(name, "passing"),)))
 
     def session(self, name: str = "s1", **overrides: Any) -> str:
         """Create a session, by default with a TTL of ten seconds and no node."""
         fields: dict[str, Any] = {"node": "", "ttl_ms": 10_000, "node_checks": (), **overrides}
-        self.done(CreateSession(name, **fields))
+        self.done(c.CreateSession(name, **fields))
         return name
 
     def close(self) -> None:

@@ -7,45 +7,26 @@ tokens, waits).
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from coordd.messages.command import (
-    AcquiredLocks,
-    AcquireLocks,
-    Command,
-    CreateSession,
-    DestroySession,
-    Done,
-    Failure,
-    ForceLockRelease,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    LockAcquire,
-    LockCancel,
-    LockGrant,
-    LockRelease,
-    RaiseFeatureLevel,
-    ReleaseLocks,
-    Transaction,
-)
+from coordd.messages import command as c
 from coordd.messages.keyspace import KvChange
 from tests.unit.state.locks.lock_model import LockModel, RefusedError
 
 Result = tuple[Any, ...]
 MODELLED = (
-    KvPut,
-    KvDelete,
-    KvDeleteTree,
-    CreateSession,
-    DestroySession,
-    LockAcquire,
-    LockRelease,
-    LockCancel,
-    AcquireLocks,
-    ReleaseLocks,
-    ForceLockRelease,
+    c.KvPut,
+    c.KvDelete,
+    c.KvDeleteTree,
+    c.CreateSession,
+    c.DestroySession,
+    c.LockAcquire,
+    c.LockRelease,
+    c.LockCancel,
+    c.AcquireLocks,
+    c.ReleaseLocks,
+    c.ForceLockRelease,
 )
 """Commands that the model knows."""
-_USING_KEYS = (KvPut, KvDelete, KvDeleteTree, KvChange, Transaction)
+_USING_KEYS = (c.KvPut, c.KvDelete, c.KvDeleteTree, KvChange, c.Transaction)
 """From feature level 13 on, no wait or lock delay expires in the entries of these commands."""
 MS = 1_000_000
 
@@ -53,13 +34,13 @@ MS = 1_000_000
 def plain(result: Any) -> Result:
     """Convert a result of the state machine to the model's form, without its message."""
     match result:
-        case Done(index, ok, version):
+        case c.Done(index, ok, version):
             return ("done", index, ok, version)
-        case AcquiredLocks(position=position, tokens=tokens):
+        case c.AcquiredLocks(position=position, tokens=tokens):
             return ("locks", tokens, position > 0)
-        case LockGrant(_, token, position, holder):
+        case c.LockGrant(_, token, position, holder):
             return ("grant", token, position, holder)
-        case Failure(_, code, _):
+        case c.Failure(_, code, _):
             return ("failure", code)
     raise AssertionError(result)
 
@@ -92,19 +73,19 @@ class Model:
         self.pairs: dict[str, Pair] = {}
         self.locks: dict[str, Lock] = {}
         self.many = LockModel()
-        self.sessions: dict[str, CreateSession] = {}
+        self.sessions: dict[str, c.CreateSession] = {}
         self.key_delays: dict[str, int] = {}
         self.clients: dict[int, dict[int, Result]] = {}
         self.lowest: dict[int, int] = {}
         self.index = self.now = 0
         self.term = self.level = 1
 
-    def apply(self, index: int, now: int, command: Command, client: int, number: int, lowest: int) -> Result:
+    def apply(self, index: int, now: int, command: c.Command, client: int, number: int, lowest: int) -> Result:
         self.index, self.now = index, now
         changes_locks = self.level < 13 or not isinstance(command, _USING_KEYS)
         if changes_locks:
             self.let_time_pass()
-        if isinstance(command, RaiseFeatureLevel) and command.term == self.term:
+        if isinstance(command, c.RaiseFeatureLevel) and command.term == self.term:
             self.level = max(self.level, command.level)
         result = self.known(client, number, lowest) if client else None
         if result is None:
@@ -144,44 +125,44 @@ class Model:
     def shown_locks(self) -> dict[str, tuple[str, int, list[str]]]:
         return {n: (lock.holder, lock.token, [s for s, _ in lock.queue]) for n, lock in self.locks.items()}
 
-    def run(self, command: Command) -> Result:
+    def run(self, command: c.Command) -> Result:
         match command:
-            case KvPut():
+            case c.KvPut():
                 return self.put(command)
-            case KvDelete():
+            case c.KvDelete():
                 return self.delete(command)
-            case KvDeleteTree(prefix):
+            case c.KvDeleteTree(prefix):
                 for key in [key for key in self.pairs if key.startswith(prefix)]:
                     del self.pairs[key]
                 return self.done()
-            case CreateSession():
+            case c.CreateSession():
                 if command.id in self.sessions:
                     return ("failure", "conflict")
                 self.sessions[command.id] = command
                 return self.done()
-            case DestroySession(session):
+            case c.DestroySession(session):
                 self.end(session)
                 return self.done()
-            case LockAcquire():
+            case c.LockAcquire():
                 return self.acquire(command)
-            case LockRelease(name, token):
+            case c.LockRelease(name, token):
                 lock = self.locks.get(name)
                 if lock is None or not lock.holder or lock.token != token:
                     return self.done(ok=False)
                 lock.holder, lock.token = "", 0
                 return self.done()
-            case LockCancel(name, session):
+            case c.LockCancel(name, session):
                 return self.cancel(name, session)
-            case AcquireLocks():
+            case c.AcquireLocks():
                 return self.acquire_several(command)
-            case ReleaseLocks():
+            case c.ReleaseLocks():
                 return self.done(ok=self.many.release(command))
-            case ForceLockRelease():
+            case c.ForceLockRelease():
                 ttl_ms = {name: session.ttl_ms for name, session in self.sessions.items()}
                 return self.done(ok=self.many.force(self.now, ttl_ms, command))
         raise AssertionError(command)
 
-    def acquire_several(self, command: AcquireLocks) -> Result:
+    def acquire_several(self, command: c.AcquireLocks) -> Result:
         if command.session not in self.sessions:
             return ("failure", "invalid")
         self.grant_all()
@@ -193,13 +174,13 @@ class Model:
     def done(self, ok: bool = True, version: int = 0) -> Result:
         return ("done", self.index, ok, version)
 
-    def fenced_off(self, command: KvPut | KvDelete) -> bool:
+    def fenced_off(self, command: c.KvPut | c.KvDelete) -> bool:
         if command.fence is None or self.many.writes(command.fence.lock, command.fence.token):
             return False
         lock = self.locks.get(command.fence.lock)
         return lock is None or not lock.holder or lock.token != command.fence.token
 
-    def put(self, command: KvPut) -> Result:
+    def put(self, command: c.KvPut) -> Result:
         if self.fenced_off(command):
             return ("failure", "conflict")
         old = self.pairs.get(command.key)
@@ -226,7 +207,7 @@ class Model:
         self.pairs[command.key] = new
         return self.done(version=new.version)
 
-    def delete(self, command: KvDelete) -> Result:
+    def delete(self, command: c.KvDelete) -> Result:
         if self.fenced_off(command):
             return ("failure", "conflict")
         old = self.pairs.get(command.key)
@@ -254,7 +235,7 @@ class Model:
             if lock.holder == name:
                 lock.holder, lock.token, lock.delayed_until = "", 0, until
 
-    def acquire(self, command: LockAcquire) -> Result:
+    def acquire(self, command: c.LockAcquire) -> Result:
         if command.session not in self.sessions:
             return ("failure", "invalid")
         self.grant_all()

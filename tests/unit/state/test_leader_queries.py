@@ -1,14 +1,6 @@
 """Lookups that a server makes in its state machine for its own tasks."""
 
-from coordd.messages.command import (
-    AgentRun,
-    CheckDefinition,
-    CreateSession,
-    DestroySession,
-    Register,
-    RegisterClient,
-    ServiceDefinition,
-)
+from coordd.messages import command as c
 from coordd.messages.keyspace import SetHistory
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.file.checkpoint import log_bytes
@@ -23,7 +15,7 @@ def test_sessions_owners_and_clients_are_listed(state: StateHarness) -> None:
     state.node()
     state.session("s1", owner="a1")
     state.session("s2", node="n1")
-    client = state.done(RegisterClient("c")).index
+    client = state.done(c.RegisterClient("c")).index
     assert sorted(machine.session_ids()) == ["s1", "s2"]
     assert (machine.has_session("s1"), machine.has_session("s3")) == (True, False)
     assert machine.session_usage == (2, Limits().sessions + Limits().reserved_sessions)
@@ -37,7 +29,7 @@ def test_session_without_a_node_is_destroyed_with_its_owners_permission(state: S
     state.node()
     state.session("s1", owner="a1")
     state.session("s2", node="n1")
-    own, on_node = (state.machine.required(DestroySession(session)) for session in ("s1", "s2"))
+    own, on_node = (state.machine.required(c.DestroySession(session)) for session in ("s1", "s2"))
     assert own != on_node
     assert [(permission.resource, permission.name) for permission in on_node] == [("session", "n1")]
 
@@ -50,16 +42,16 @@ def test_first_use_of_the_history_needs_no_operator_permission(state: StateHarne
 
 def test_node_cannot_outgrow_what_one_command_removes() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=3))
-    services = tuple(ServiceDefinition(f"s{number}", "web") for number in range(2))
-    checks = (CheckDefinition("c", "", "passing"),)
-    register = Register("n1", "10.0.0.1", services=services, checks=checks)
+    services = tuple(c.ServiceDefinition(f"s{number}", "web") for number in range(2))
+    checks = (c.CheckDefinition("c", "", "passing"),)
+    register = c.Register("n1", "10.0.0.1", services=services, checks=checks)
     assert not state.machine.outgrows_removal(register)
     state.done(register)
-    session = CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
+    session = c.CreateSession("s1", "n1", ttl_ms=10_000, node_checks=())
     assert state.machine.outgrows_removal(session)
     assert not state.machine.outgrows_removal(register), "it adds no rows"
-    assert not state.machine.outgrows_removal(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
-    own = Register("n1", "10.0.0.1", services=(ServiceDefinition("s9", "web"),), run=AgentRun("r"))
+    assert not state.machine.outgrows_removal(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    own = c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition("s9", "web"),), run=c.AgentRun("r"))
     assert not state.machine.outgrows_removal(own)
     state.close()
     state = StateHarness()

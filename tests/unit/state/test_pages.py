@@ -11,29 +11,10 @@ from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
 from coordd.client.pages import Pages
 from coordd.errors import InvalidError
+from coordd.messages import command as c
+from coordd.messages import query as q
 from coordd.messages.client import ReadResult
-from coordd.messages.command import (
-    CheckDefinition,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    LockAcquire,
-    Register,
-    ServiceDefinition,
-)
 from coordd.messages.pages import next_page
-from coordd.messages.query import (
-    Health,
-    Keys,
-    KvList,
-    KvPairs,
-    ListChecks,
-    ListLocks,
-    ListNodes,
-    Query,
-    QueryResult,
-    ServiceHealth,
-)
 from coordd.state import pages, topics, views
 from tests.unit.state.harness import StateHarness, with_rules
 
@@ -53,13 +34,15 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def full(state: StateHarness) -> StateHarness:
     for number in range(40):
-        state.done(KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
+        state.done(c.KvPut(f"{'ab'[number % 2]}/{number % 5}/{number}", b"x" * (number * 7 % 90)))
     for node in range(5):
-        checks = tuple(CheckDefinition(f"c{n}", "", "passing" if n % 2 else "warning", "w", "o" * 60) for n in range(5))
-        services = tuple(ServiceDefinition(id, "web") for id in ("w", "v"))
-        state.done(Register(f"n{node}", "1", services=services, checks=checks))
+        checks = tuple(
+            c.CheckDefinition(f"c{n}", "", "passing" if n % 2 else "warning", "w", "o" * 60) for n in range(5)
+        )
+        services = tuple(c.ServiceDefinition(id, "web") for id in ("w", "v"))
+        state.done(c.Register(f"n{node}", "1", services=services, checks=checks))
     for lock in ("a1", "a2", "a3", "a4", "b"):
-        state.grant(LockAcquire(lock, state.session(lock)))
+        state.grant(c.LockAcquire(lock, state.session(lock)))
     return state
 
 
@@ -68,42 +51,42 @@ def test_hidden_keys_do_not_count_towards_the_size_limit(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch, keys_only: bool
 ) -> None:
     monkeypatch.setattr(views, "_LARGEST_LIST", 200)
-    state.done(KvPut("a/1", b"1"))
+    state.done(c.KvPut("a/1", b"1"))
     for number in range(50):
-        state.done(KvPut(f"b/{number}", b"x"))
+        state.done(c.KvPut(f"b/{number}", b"x"))
     with pytest.raises(InvalidError):
-        state.ask(KvList("", keys_only=keys_only))
-    answer = state.ask(KvList("", keys_only=keys_only), SOME).value
-    assert answer == state.value(KvList("a/", keys_only=keys_only))
+        state.ask(q.KvList("", keys_only=keys_only))
+    answer = state.ask(q.KvList("", keys_only=keys_only), SOME).value
+    assert answer == state.value(q.KvList("a/", keys_only=keys_only))
 
 
 @pytest.mark.parametrize("authorizer", [None, SOME], ids=["everything", "some"])
 @pytest.mark.parametrize(
     "query",
     [
-        KvList(""),
-        KvList("a/"),
-        KvList("a/3/"),
-        KvList("nothing"),
-        KvList("", keys_only=True),
-        KvList("b/", keys_only=True, separator="/"),
-        KvList("", keys_only=True, containing="1"),
-        ListChecks(),
-        ListChecks(node="n2"),
-        ListChecks(status="warning"),
-        ListChecks(service="WEB"),
-        ServiceHealth("Web"),
-        ServiceHealth("web", mesh=True),
-        ListNodes(),
-        ListLocks(),
-        ListLocks("a2"),
-        ListLocks(prefix="a"),
-        ListLocks(prefix="nothing"),
+        q.KvList(""),
+        q.KvList("a/"),
+        q.KvList("a/3/"),
+        q.KvList("nothing"),
+        q.KvList("", keys_only=True),
+        q.KvList("b/", keys_only=True, separator="/"),
+        q.KvList("", keys_only=True, containing="1"),
+        q.ListChecks(),
+        q.ListChecks(node="n2"),
+        q.ListChecks(status="warning"),
+        q.ListChecks(service="WEB"),
+        q.ServiceHealth("Web"),
+        q.ServiceHealth("web", mesh=True),
+        q.ListNodes(),
+        q.ListLocks(),
+        q.ListLocks("a2"),
+        q.ListLocks(prefix="a"),
+        q.ListLocks(prefix="nothing"),
     ],
     ids=repr,
 )
-def test_pages_add_up_to_the_whole_result(full: StateHarness, query: Query, authorizer: Authorizer | None) -> None:
-    def answer(request: Query) -> ReadResult:
+def test_pages_add_up_to_the_whole_result(full: StateHarness, query: q.Query, authorizer: Authorizer | None) -> None:
+    def answer(request: q.Query) -> ReadResult:
         result = full.ask(request, authorizer) if authorizer is not None else full.ask(request)
         return ReadResult(result.index, result.value, filtered=result.filtered)
 
@@ -117,15 +100,15 @@ def test_pages_add_up_to_the_whole_result(full: StateHarness, query: Query, auth
 
 
 def test_page_is_bounded_in_rows_and_bytes_and_never_empty(full: StateHarness) -> None:
-    query: Query | None = KvList("", after="")
+    query: q.Query | None = q.KvList("", after="")
     sizes = []
     while query is not None:
-        value = full.get(KvPairs, query)
+        value = full.get(q.KvPairs, query)
         sizes.append((len(value.pairs), sum(len(pair.value) for pair in value.pairs)))
         query = next_page(query, value)
     assert all(0 < count <= 4 and (size <= 100 or count == 1) for count, size in sizes)
     assert sum(count for count, _ in sizes) == 40
-    assert full.get(Health, ServiceHealth("web", after="")).next
+    assert full.get(q.Health, q.ServiceHealth("web", after="")).next
 
 
 def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
@@ -133,26 +116,26 @@ def test_pages_reveal_nothing_hidden(state: StateHarness) -> None:
     rules = '{"key_prefix": {"a/": "read", "a/secret/": "deny"}, "key": {"a/secret/open": "read", "m": "read"}}'
     authorizer = with_rules(rules)
 
-    def answers() -> list[QueryResult]:
+    def answers() -> list[q.QueryResult]:
         results = []
-        for start in (KvList("", after=""), KvList("a/", keys_only=True, after="")):
-            query: Query | None = start
+        for start in (q.KvList("", after=""), q.KvList("a/", keys_only=True, after="")):
+            query: q.Query | None = start
             while query is not None:
                 results.append(state.ask(query, authorizer).value)
                 query = next_page(query, results[-1])
         return results
 
     for key in ("a/1", "a/2", "a/3", "a/secret/open", "a/z", "m"):
-        state.done(KvPut(key, b"x" * 40))
+        state.done(c.KvPut(key, b"x" * 40))
     before = answers()
     for number in range(30):
-        state.done(KvPut(f"{('', 'a/secret/', 'a/secret/open/', 'm', 'z')[number % 5]}{number}", b"hidden" * 9))
+        state.done(c.KvPut(f"{('', 'a/secret/', 'a/secret/open/', 'm', 'z')[number % 5]}{number}", b"hidden" * 9))
     assert answers() == before
     assert "secret/1" not in repr(before)
 
 
-@pytest.mark.parametrize("query", [ListChecks(), ListNodes(), ServiceHealth("web")], ids=repr)
-def test_only_index_returns_the_index_without_rows(full: StateHarness, query: Query) -> None:
+@pytest.mark.parametrize("query", [q.ListChecks(), q.ListNodes(), q.ServiceHealth("web")], ids=repr)
+def test_only_index_returns_the_index_without_rows(full: StateHarness, query: q.Query) -> None:
     bare = msgspec.structs.replace(query, only_index=True)
     assert full.ask(bare).index == full.ask(query).index
     assert msgspec.structs.astuple(full.ask(bare).value)[0] == ()
@@ -160,16 +143,16 @@ def test_only_index_returns_the_index_without_rows(full: StateHarness, query: Qu
 
 
 def test_restricted_token_sees_only_its_own_changes(full: StateHarness) -> None:
-    seen = full.ask(KvList("", only_index=True), SOME).value
+    seen = full.ask(q.KvList("", only_index=True), SOME).value
     for command, changes in (
-        (KvPut("b/new", b""), False),
-        (KvDelete("b/new"), False),
-        (KvPut("a/new", b""), True),
-        (KvPut("a/new", b"1"), True),
-        (KvDelete("a/new"), True),
+        (c.KvPut("b/new", b""), False),
+        (c.KvDelete("b/new"), False),
+        (c.KvPut("a/new", b""), True),
+        (c.KvPut("a/new", b"1"), True),
+        (c.KvDelete("a/new"), True),
     ):
         full.done(command)
-        before, seen = seen, full.ask(KvList("", only_index=True), SOME).value
+        before, seen = seen, full.ask(q.KvList("", only_index=True), SOME).value
         assert (before != seen) is changes
 
 
@@ -178,7 +161,7 @@ def test_cached_prefix_index_equals_a_fresh_one(state: StateHarness) -> None:
     prefixes = ["", "a", "a/", "a/b", "b", "c"]
     for _ in range(300):
         key = rng.choice(["a", "a/1", "a/b", "a/b/2", "b", "ba"])
-        command = rng.choice([KvPut(key, rng.randbytes(1)), KvDelete(key), KvDeleteTree(key)])
+        command = rng.choice([c.KvPut(key, rng.randbytes(1)), c.KvDelete(key), c.KvDeleteTree(key)])
         state.run(command)
         topic = ("kv/", rng.choice(prefixes))
         known = state.machine.topic_index([topic])
@@ -203,20 +186,20 @@ def test_range_skipping_equals_per_key_authorization(state: StateHarness) -> Non
         return "".join(rng.choices("ab/\U0010ffff", k=rng.randrange(4)))
 
     for number in range(60):
-        state.run(KvPut(name() + str(number % 3), b""))
+        state.run(c.KvPut(name() + str(number % 3), b""))
     for _ in range(150):
         levels = {part: {name(): rng.choice(["read", "deny"]) for _ in range(4)} for part in ("key", "key_prefix")}
         first, end = sorted((name(), name()))
         levels["key_range"] = {f"{first}\0{end}": "read"} if first < end and rng.random() < 0.5 else {}
         authorizer = Authorizer([parse_rules(json.dumps(levels))], default=rng.choice(["deny", "allow"]))
-        query = KvList(rng.choice(["", "a", "b/"]), keys_only=True)
+        query = q.KvList(rng.choice(["", "a", "b/"]), keys_only=True)
         paginator = Pages(query)
         while not paginator.complete:
             page = state.ask(paginator.query, authorizer)
             paginator.add(ReadResult(1, page.value))
-        whole = state.get(Keys, query)
+        whole = state.get(q.Keys, query)
         seen = tuple(key for key in whole.keys if authorizer.allows("key", key, "read"))
-        assert paginator.result.value == Keys(seen), levels
+        assert paginator.result.value == q.Keys(seen), levels
 
 
 def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:
@@ -225,13 +208,13 @@ def test_key_range_rules_hide_keys_from_pages(state: StateHarness) -> None:
     seen = with_rules(json.dumps({"key_range": ranges}))
     from_first = with_rules(json.dumps({"key_range": {"\0b": "read"}}))
     for key in ("a", "b", "b/1", "c", "d", "d1", "e"):
-        state.done(KvPut(key, b""))
-    assert state.get(Keys, KvList("", keys_only=True), seen).keys == ("b", "b/1", "d")
+        state.done(c.KvPut(key, b""))
+    assert state.get(q.Keys, q.KvList("", keys_only=True), seen).keys == ("b", "b/1", "d")
     hidden = "the cursor or the index reveals hidden keys"
-    assert state.value(KvList("", keys_only=True, after=""), from_first) == Keys(("a",)), hidden
-    before = state.value(KvList("", only_index=True), from_first)
-    state.done(KvPut("c", b"hidden"))
-    assert state.value(KvList("", only_index=True), from_first) == before, hidden
+    assert state.value(q.KvList("", keys_only=True, after=""), from_first) == q.Keys(("a",)), hidden
+    before = state.value(q.KvList("", only_index=True), from_first)
+    state.done(c.KvPut("c", b"hidden"))
+    assert state.value(q.KvList("", only_index=True), from_first) == before, hidden
 
 
 @pytest.mark.parametrize("authorizer", [ALLOW_ALL, SOME], ids=["everything", "some"])
@@ -241,11 +224,11 @@ def test_key_range_parts_add_up_to_the_whole_list(full: StateHarness, authorizer
     borders = ["", "a/2/", "a/30", "b", ""]
     collected: list[object] = []
     for part in itertools.pairwise(borders):
-        query: Query | None = KvList("", keys_only, after="", part=part)
+        query: q.Query | None = q.KvList("", keys_only, after="", part=part)
         while query is not None:
             value = full.ask(query, authorizer).value
-            assert isinstance(value, Keys | KvPairs)
-            collected += value.keys if isinstance(value, Keys) else value.pairs
+            assert isinstance(value, q.Keys | q.KvPairs)
+            collected += value.keys if isinstance(value, q.Keys) else value.pairs
             query = next_page(query, value)
-    whole = full.ask(KvList("", keys_only), authorizer).value
-    assert tuple(collected) == (whole.keys if isinstance(whole, Keys) else whole.pairs)  # type: ignore[union-attr]
+    whole = full.ask(q.KvList("", keys_only), authorizer).value
+    assert tuple(collected) == (whole.keys if isinstance(whole, q.Keys) else whole.pairs)  # type: ignore[union-attr]

@@ -3,38 +3,10 @@
 import pytest
 
 from coordd.access.authorizer import Authorizer
+from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import AgentBeat, Body, HealthRequest, ServersRequest, TransferRequest
-from coordd.messages.command import (
-    AclBootstrap,
-    AclDeletePolicy,
-    AclDeleteToken,
-    AclPutPolicy,
-    AclPutToken,
-    AcquireLocks,
-    CheckDefinition,
-    Command,
-    CreateSession,
-    Deregister,
-    DestroySession,
-    ExpireClients,
-    ExpireSessions,
-    ForceLockRelease,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    LaterFields,
-    LockAcquire,
-    LockCancel,
-    LockRelease,
-    Register,
-    RegisterClient,
-    ReleaseLocks,
-    ServiceDefinition,
-    ServiceDetails,
-    SetNodeStatus,
-)
 from coordd.messages.keyspace import Choice, Compare, DeleteRange, KvChange, KvRead, ListKvEvents, Put, ReadRange
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
@@ -46,7 +18,7 @@ READ_APP = '{"key_prefix": {"app/": "read"}}'
 
 
 def bootstrapped(state: StateHarness) -> None:
-    state.done(AclBootstrap("root", hashed("root-secret")))
+    state.done(c.AclBootstrap("root", hashed("root-secret")))
 
 
 # --- tokens and policies ----------------------------------------------------------------------------------------------
@@ -60,41 +32,41 @@ def test_everything_is_allowed_before_bootstrap(state: StateHarness) -> None:
 
 
 def test_anonymous_cannot_be_the_first_management_token(state: StateHarness) -> None:
-    state.failed(AclBootstrap("anonymous", hashed("x")))
+    state.failed(c.AclBootstrap("anonymous", hashed("x")))
     assert not state.machine.acl_enabled
 
 
 def test_token_permissions_follow_its_policies(state: StateHarness) -> None:
     bootstrapped(state)
-    state.done(AclPutPolicy("app", READ_APP))
-    state.done(AclPutToken("t1", hashed("one"), ("app",)))
+    state.done(c.AclPutPolicy("app", READ_APP))
+    state.done(c.AclPutToken("t1", hashed("one"), ("app",)))
     assert state.authorizer("one").allows("key", "app/x", "read")
     assert not state.authorizer("one").allows("key", "app/x", "write")
-    state.done(AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
+    state.done(c.AclPutPolicy("app", '{"key_prefix": {"app/": "write"}}'))
     assert state.authorizer("one").allows("key", "app/x", "write")
-    state.done(AclPutToken("t1", b"", ()))
+    state.done(c.AclPutToken("t1", b"", ()))
     assert not state.authorizer("one").allows("key", "app/x", "read")
-    state.done(AclDeleteToken("t1"))
+    state.done(c.AclDeleteToken("t1"))
     assert state.machine.authorizer("one") is None
-    state.done(AclDeleteToken("t1"))
+    state.done(c.AclDeleteToken("t1"))
 
 
 def test_every_caller_has_the_permissions_of_the_anonymous_token(state: StateHarness) -> None:
     bootstrapped(state)
-    state.done(AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
-    state.done(AclPutToken("anonymous", b"", ("dns",)))
+    state.done(c.AclPutPolicy("dns", '{"service_prefix": {"": "read"}}'))
+    state.done(c.AclPutToken("anonymous", b"", ("dns",)))
     assert state.machine.authorizer("")[0] == ""  # type: ignore[index]
     assert state.authorizer("").allows("service", "web", "read")
     assert state.value(ResolveToken()) == TokenRules("", True, False, ('{"service_prefix": {"": "read"}}',))
-    state.failed(AclPutToken("anonymous", b"", (), management=True))
-    state.failed(AclPutToken("anonymous", hashed("x"), ()))
+    state.failed(c.AclPutToken("anonymous", b"", (), management=True))
+    state.failed(c.AclPutToken("anonymous", hashed("x"), ()))
 
 
 def test_resolve_token_returns_the_rules_and_policy_names(state: StateHarness) -> None:
     bootstrapped(state)
-    state.done(AclPutPolicy("b", "{}"))
-    state.done(AclPutPolicy("a", READ_APP))
-    state.done(AclPutToken("t1", hashed("one"), ("b", "a")))
+    state.done(c.AclPutPolicy("b", "{}"))
+    state.done(c.AclPutPolicy("a", READ_APP))
+    state.done(c.AclPutToken("t1", hashed("one"), ("b", "a")))
     identity = state.machine.authorizer("one")
     assert identity is not None
     answer = state.machine.query(ResolveToken(), identity[1], identity[0])
@@ -106,70 +78,70 @@ def test_resolve_token_returns_the_rules_and_policy_names(state: StateHarness) -
 @pytest.mark.parametrize(
     ("command", "code"),
     [
-        (AclPutPolicy("p", "{"), "invalid"),
-        (AclPutPolicy("", "{}"), "invalid"),
-        (AclPutPolicy("a b", "{}"), "invalid"),
-        (AclPutToken("t", b"short"), "invalid"),
-        (AclPutToken("t", b""), "invalid"),
-        (AclPutToken("t", hashed("x"), ("nope",)), "invalid"),
-        (AclPutToken("t", hashed("root-secret")), "conflict"),
-        (AclPutToken("root", b""), "conflict"),
-        (AclDeleteToken("root"), "conflict"),
-        (AclDeletePolicy("used"), "conflict"),
+        (c.AclPutPolicy("p", "{"), "invalid"),
+        (c.AclPutPolicy("", "{}"), "invalid"),
+        (c.AclPutPolicy("a b", "{}"), "invalid"),
+        (c.AclPutToken("t", b"short"), "invalid"),
+        (c.AclPutToken("t", b""), "invalid"),
+        (c.AclPutToken("t", hashed("x"), ("nope",)), "invalid"),
+        (c.AclPutToken("t", hashed("root-secret")), "conflict"),
+        (c.AclPutToken("root", b""), "conflict"),
+        (c.AclDeleteToken("root"), "conflict"),
+        (c.AclDeletePolicy("used"), "conflict"),
     ],
 )
-def test_invalid_acl_commands_fail(state: StateHarness, command: Command, code: str) -> None:
+def test_invalid_acl_commands_fail(state: StateHarness, command: c.Command, code: str) -> None:
     bootstrapped(state)
-    state.done(AclPutPolicy("used", "{}"))
-    state.done(AclPutToken("user", hashed("user"), ("used",)))
+    state.done(c.AclPutPolicy("used", "{}"))
+    state.done(c.AclPutToken("user", hashed("user"), ("used",)))
     state.failed(command, code)
 
 
 def test_management_token_cannot_be_created_before_bootstrap(state: StateHarness) -> None:
-    state.failed(AclPutToken("early", hashed("early"), management=True), "denied")
-    state.done(AclPutToken("later", hashed("later")))
+    state.failed(c.AclPutToken("early", hashed("early"), management=True), "denied")
+    state.done(c.AclPutToken("later", hashed("later")))
 
 
 def test_management_token_can_be_deleted_unless_it_is_the_last(state: StateHarness) -> None:
     bootstrapped(state)
-    state.done(AclPutToken("other", hashed("other"), management=True))
-    state.done(AclDeleteToken("root"))
-    state.failed(AclDeleteToken("other"), "conflict")
+    state.done(c.AclPutToken("other", hashed("other"), management=True))
+    state.done(c.AclDeleteToken("root"))
+    state.failed(c.AclDeleteToken("other"), "conflict")
 
 
 def test_json_parser_message_is_not_replicated(state: StateHarness) -> None:
     """The message varies with the library's version, and results are part of the state."""
     for rules in ("{", "[]", '{"key": {"a": "read",}}'):
-        assert state.failed(AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
-    assert "'kye'" in state.failed(AclPutPolicy("p", '{"kye": {}}'))
+        assert state.failed(c.AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
+    assert "'kye'" in state.failed(c.AclPutPolicy("p", '{"kye": {}}'))
 
 
 def test_bootstrap_does_not_take_over_an_existing_token(state: StateHarness) -> None:
     """Otherwise the holder of the earlier secret would gain management access."""
-    state.done(AclPutToken("root", hashed("earlier")))
-    state.failed(AclBootstrap("root", hashed("root-secret")), "conflict")
+    state.done(c.AclPutToken("root", hashed("earlier")))
+    state.failed(c.AclBootstrap("root", hashed("root-secret")), "conflict")
     assert not state.machine.acl_enabled
 
 
 def test_policies_of_one_token_are_bounded() -> None:
     state = StateHarness(limits=Limits(policies_for_one_token=2))
     for name in "abc":
-        state.done(AclPutPolicy(name, "{}"))
-    state.failed(AclPutToken("t", hashed("one"), ("a", "b", "c")))
-    state.done(AclPutToken("t", hashed("one"), ("a", "b")))
+        state.done(c.AclPutPolicy(name, "{}"))
+    state.failed(c.AclPutToken("t", hashed("one"), ("a", "b", "c")))
+    state.done(c.AclPutToken("t", hashed("one"), ("a", "b")))
 
 
 def test_unused_policy_can_be_deleted(state: StateHarness) -> None:
-    state.done(AclPutPolicy("p", "{}"))
-    state.done(AclDeletePolicy("p"))
-    state.done(AclDeletePolicy("p"))
+    state.done(c.AclPutPolicy("p", "{}"))
+    state.done(c.AclDeletePolicy("p"))
+    state.done(c.AclDeletePolicy("p"))
     assert state.content()["policies"] == []
 
 
 # --- required permissions ---
 
 
-WEB = ServiceDefinition("web1", "web")
+WEB = c.ServiceDefinition("web1", "web")
 NODE = Permission("node", "n1", "write")
 MANAGE = Permission("acl", "", "write")
 READ_WRITE_C = ("c", "read"), ("c", "write")
@@ -178,65 +150,65 @@ READ_WRITE_C = ("c", "read"), ("c", "write")
 @pytest.mark.parametrize(
     ("item", "needed"),
     [
-        (KvPut("a", b""), [Permission("key", "a", "write")]),
-        (KvDelete("a"), [Permission("key", "a", "write")]),
-        (KvDeleteTree("a/"), [Permission("key", "a/", "write", prefix=True)]),
+        (c.KvPut("a", b""), [Permission("key", "a", "write")]),
+        (c.KvDelete("a"), [Permission("key", "a", "write")]),
+        (c.KvDeleteTree("a/"), [Permission("key", "a/", "write", prefix=True)]),
         (q.KvGet("a"), [Permission("key", "a", "read")]),
         (q.KvList("a"), []),
-        (Register("n1", "1"), [NODE]),
-        (Register("n1", "2", services=(WEB,)), [NODE, Permission("service", "web", "write")]),
-        (Register("n1", "1", services=(WEB,)), [Permission("service", "web", "write")]),
-        (Register("n1", "1", services=(WEB,), skip_node_update=True), [Permission("service", "web", "write")]),
-        (Register("n9", "1", skip_node_update=True), [Permission("node", "n9", "write")]),
-        (Register("n1", "1", later_fields=(LaterFields("node", "", {"zone": "a"}),)), [NODE]),
+        (c.Register("n1", "1"), [NODE]),
+        (c.Register("n1", "2", services=(WEB,)), [NODE, Permission("service", "web", "write")]),
+        (c.Register("n1", "1", services=(WEB,)), [Permission("service", "web", "write")]),
+        (c.Register("n1", "1", services=(WEB,), skip_node_update=True), [Permission("service", "web", "write")]),
+        (c.Register("n9", "1", skip_node_update=True), [Permission("node", "n9", "write")]),
+        (c.Register("n1", "1", later_fields=(c.LaterFields("node", "", {"zone": "a"}),)), [NODE]),
         (
-            Register("n1", "1", services=(ServiceDefinition("db1", "mine"),), skip_node_update=True),
+            c.Register("n1", "1", services=(c.ServiceDefinition("db1", "mine"),), skip_node_update=True),
             [Permission("service", "db", "write"), Permission("service", "mine", "write")],
         ),
-        (Register("n1", "1", checks=(CheckDefinition("new", ""),), skip_node_update=True), [NODE]),
+        (c.Register("n1", "1", checks=(c.CheckDefinition("new", ""),), skip_node_update=True), [NODE]),
         (
-            Register("n1", "1", checks=(CheckDefinition("new", "", service_id="db1"),), skip_node_update=True),
+            c.Register("n1", "1", checks=(c.CheckDefinition("new", "", service_id="db1"),), skip_node_update=True),
             [Permission("service", "db", "write")],
         ),
         (
-            Register(
+            c.Register(
                 "n1",
                 "1",
                 services=(WEB,),
-                checks=(CheckDefinition("disk", "", service_id="web1"),),
+                checks=(c.CheckDefinition("disk", "", service_id="web1"),),
                 skip_node_update=True,
             ),
             [NODE, Permission("service", "web", "write")],
         ),
         (
-            Register(
-                "n1", "1", services=(WEB,), service_details=(ServiceDetails("web1", "connect-proxy", "shop", "{}"),)
+            c.Register(
+                "n1", "1", services=(WEB,), service_details=(c.ServiceDetails("web1", "connect-proxy", "shop", "{}"),)
             ),
             [Permission("service", "shop", "write"), Permission("service", "web", "write")],
         ),
-        (Deregister("n1"), [NODE]),
-        (Deregister("n1", service_id="db1"), [Permission("service", "db", "write", node="n1")]),
-        (Deregister("n1", service_id="nope"), [NODE]),
-        (Deregister("n1", check_id="up"), [Permission("service", "db", "write", node="n1")]),
-        (Deregister("n1", check_id="disk"), [NODE._replace(node="n1")]),
-        (CreateSession("s", "n1"), [Permission("session", "n1", "write")]),
-        (DestroySession("s1"), [Permission("session", "n1", "write")]),
-        (DestroySession("nope"), []),
-        (LockAcquire("l", "s"), [Permission("lock", "l", "write")]),
-        (LockRelease("l", 1), [Permission("lock", "l", "write")]),
-        (LockCancel("l", "s"), [Permission("lock", "l", "write")]),
+        (c.Deregister("n1"), [NODE]),
+        (c.Deregister("n1", service_id="db1"), [Permission("service", "db", "write", node="n1")]),
+        (c.Deregister("n1", service_id="nope"), [NODE]),
+        (c.Deregister("n1", check_id="up"), [Permission("service", "db", "write", node="n1")]),
+        (c.Deregister("n1", check_id="disk"), [NODE._replace(node="n1")]),
+        (c.CreateSession("s", "n1"), [Permission("session", "n1", "write")]),
+        (c.DestroySession("s1"), [Permission("session", "n1", "write")]),
+        (c.DestroySession("nope"), []),
+        (c.LockAcquire("l", "s"), [Permission("lock", "l", "write")]),
+        (c.LockRelease("l", 1), [Permission("lock", "l", "write")]),
+        (c.LockCancel("l", "s"), [Permission("lock", "l", "write")]),
         (
-            AcquireLocks("s", (WantedLock("l"), WantedLock("m"))),
+            c.AcquireLocks("s", (WantedLock("l"), WantedLock("m"))),
             [Permission("lock", "l", "write"), Permission("lock", "m", "write")],
         ),
-        (ReleaseLocks("s", ("l",)), [Permission("lock", "l", "write")]),
-        (ForceLockRelease("l", "why"), [Permission("operator", "", "write")]),
-        (RegisterClient(), [Permission("anything", "", "write")]),
-        (AclBootstrap("a", b""), []),
-        (AclPutPolicy("a", ""), [MANAGE]),
-        (AclDeletePolicy("a"), [MANAGE]),
-        (AclPutToken("a", b""), [MANAGE]),
-        (AclDeleteToken("a"), [MANAGE]),
+        (c.ReleaseLocks("s", ("l",)), [Permission("lock", "l", "write")]),
+        (c.ForceLockRelease("l", "why"), [Permission("operator", "", "write")]),
+        (c.RegisterClient(), [Permission("anything", "", "write")]),
+        (c.AclBootstrap("a", b""), []),
+        (c.AclPutPolicy("a", ""), [MANAGE]),
+        (c.AclDeletePolicy("a"), [MANAGE]),
+        (c.AclPutToken("a", b""), [MANAGE]),
+        (c.AclDeleteToken("a"), [MANAGE]),
         (ListTokens(), [Permission("acl", "", "read")]),
         (ListPolicies(), [Permission("acl", "", "read")]),
         (ResolveToken(), []),
@@ -261,11 +233,11 @@ READ_WRITE_C = ("c", "read"), ("c", "write")
     ],
 )
 def test_required_permissions_of_each_request(
-    state: StateHarness, item: Command | Query | Body, needed: list[Permission]
+    state: StateHarness, item: c.Command | Query | Body, needed: list[Permission]
 ) -> None:
-    checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
-    state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=checks))
-    state.done(CreateSession("s1", "n1", node_checks=()))
+    checks = (c.CheckDefinition("up", "", "passing", "db1"), c.CheckDefinition("disk", "", "passing"))
+    state.done(c.Register("n1", "1", services=(c.ServiceDefinition("db1", "db"),), checks=checks))
+    state.done(c.CreateSession("s1", "n1", node_checks=()))
     state.session("ones", owner="one")
     assert sorted(state.machine.required(item)) == sorted(needed)
 
@@ -279,14 +251,14 @@ def test_required_permissions_of_each_request(
     ],
 )
 def test_permission_to_remove_a_node_covers_its_contents(state: StateHarness, rules: str, allowed: bool) -> None:
-    check = CheckDefinition("up", "", "passing", "db1")
-    state.done(Register("n1", "1", services=(ServiceDefinition("db1", "db"),), checks=(check,)))
-    for item in (Deregister("n1", service_id="db1"), Deregister("n1", check_id="up")):
+    check = c.CheckDefinition("up", "", "passing", "db1")
+    state.done(c.Register("n1", "1", services=(c.ServiceDefinition("db1", "db"),), checks=(check,)))
+    for item in (c.Deregister("n1", service_id="db1"), c.Deregister("n1", check_id="up")):
         assert all(permission.granted(with_rules(rules)) for permission in state.machine.required(item)) is allowed
 
 
-@pytest.mark.parametrize("item", [SetNodeStatus(1, ()), ExpireSessions(1, ()), ExpireClients(1, ())])
-def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: Command) -> None:
+@pytest.mark.parametrize("item", [c.SetNodeStatus(1, ()), c.ExpireSessions(1, ()), c.ExpireClients(1, ())])
+def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: c.Command) -> None:
     (permission,) = state.machine.required(item)
     for authorizer in (Authorizer(management=True), Authorizer(enabled=False)):
         assert not permission.granted(authorizer)
@@ -295,14 +267,14 @@ def test_clients_cannot_send_leader_only_commands(state: StateHarness, item: Com
 @pytest.mark.parametrize(
     ("item", "rule"),
     [
-        (Register("n1", "1", services=(ServiceDefinition("w", "WEB"),)), '"service": {"Web": "deny"}'),
-        (Register("N1", "1"), '"node": {"n1": "deny"}'),
-        (Register("n1", "1"), '"node": {"N1": "deny"}'),
-        (CreateSession("s", "N1"), '"session": {"n1": "deny"}'),
+        (c.Register("n1", "1", services=(c.ServiceDefinition("w", "WEB"),)), '"service": {"Web": "deny"}'),
+        (c.Register("N1", "1"), '"node": {"n1": "deny"}'),
+        (c.Register("n1", "1"), '"node": {"N1": "deny"}'),
+        (c.CreateSession("s", "N1"), '"session": {"n1": "deny"}'),
     ],
     ids=repr,
 )
-def test_different_case_does_not_bypass_a_rule(state: StateHarness, item: Command, rule: str) -> None:
+def test_different_case_does_not_bypass_a_rule(state: StateHarness, item: c.Command, rule: str) -> None:
     """A query for the service "web" also returns the instances of "WEB"."""
     anything = '"service_prefix": {"": "write"}, "node_prefix": {"": "write"}, "session_prefix": {"": "write"}'
     needed = state.machine.required(item)
@@ -322,16 +294,16 @@ def test_key_and_lock_rules_are_case_sensitive() -> None:
 @pytest.fixture
 def full(state: StateHarness) -> StateHarness:
     for node in ("n1", "n2"):
-        services = (ServiceDefinition("web1", "web", ("t",)), ServiceDefinition("db1", "db", ("u",)))
-        checks = (CheckDefinition("up", "", "passing", "db1"), CheckDefinition("disk", "", "passing"))
-        state.done(Register(node, "1", services=services, checks=checks))
-        state.done(CreateSession(f"s-{node}", node, node_checks=()))
+        services = (c.ServiceDefinition("web1", "web", ("t",)), c.ServiceDefinition("db1", "db", ("u",)))
+        checks = (c.CheckDefinition("up", "", "passing", "db1"), c.CheckDefinition("disk", "", "passing"))
+        state.done(c.Register(node, "1", services=services, checks=checks))
+        state.done(c.CreateSession(f"s-{node}", node, node_checks=()))
     for key in ("app/a", "app/b", "other"):
-        state.done(KvPut(key, b"x"))
+        state.done(c.KvPut(key, b"x"))
     for lock in ("l1", "l2"):
-        state.grant(LockAcquire(lock, "s-n1"))
-    state.done(AclPutPolicy("p", "{}"))
-    state.done(AclPutToken("t", hashed("t"), ("p",)))
+        state.grant(c.LockAcquire(lock, "s-n1"))
+    state.done(c.AclPutPolicy("p", "{}"))
+    state.done(c.AclPutToken("t", hashed("t"), ("p",)))
     return state
 
 

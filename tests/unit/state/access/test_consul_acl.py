@@ -6,24 +6,9 @@ from coordd.access.authorizer import Access
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.errors import DeniedError
 from coordd.messages import acl, levels
+from coordd.messages import command as c
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import ListBindingRules, ListRoles, Roles
-from coordd.messages.command import (
-    AclBootstrap,
-    AclDeletePolicy,
-    AclDeleteToken,
-    AclPutPolicy,
-    AclPutToken,
-    Command,
-    CreateSession,
-    DestroySession,
-    KvPut,
-    LockAcquire,
-    RaiseFeatureLevel,
-    Step,
-    Transaction,
-    UpdateCoordinates,
-)
 from coordd.messages.coordinate import ORIGIN
 from coordd.messages.keyspace import KvChange, Put
 from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
@@ -116,7 +101,7 @@ def test_second_bootstrap_needs_the_index_of_the_first(started: StateHarness) ->
     index = started.index
     again = acl.AclStart("root2", hashed("root2"))
     assert f"(reset index: {index})" in started.failed(again, "denied")
-    started.failed(AclBootstrap("root2", hashed("root2")), "denied")
+    started.failed(c.AclBootstrap("root2", hashed("root2")), "denied")
     started.done(acl.AclStart("root2", hashed("root2"), reset=index))
     assert started.authorizer("root").unrestricted
     assert started.authorizer("root2").unrestricted
@@ -132,7 +117,7 @@ def test_default_policy_applies_before_bootstrap(state: StateHarness) -> None:
     state.done(acl.AclConfigure("deny"))
     assert not state.authorizer("").allows("key", "a", "read")
     state.failed(acl.AclSetToken("t", hashed("t"), management=True), "denied")
-    state.done(AclBootstrap("root", hashed("root")))
+    state.done(c.AclBootstrap("root", hashed("root")))
     assert state.authorizer("root").unrestricted
 
 
@@ -144,7 +129,7 @@ def test_renamed_policy_keeps_its_links_and_a_removed_one_loses_them(started: St
     started.done(acl.AclSetPolicy("p", "new", '{"key": {"a": "read"}}'))
     assert started.authorizer("t").allows("key", "a", "read")
     assert started.authorizer("by-role").allows("key", "a", "read")
-    started.failed(AclDeletePolicy("new"), "conflict")
+    started.failed(c.AclDeletePolicy("new"), "conflict")
     started.done(acl.AclRemovePolicy("p"))
     assert not started.authorizer("t").allows("key", "a", "read")
     assert not started.authorizer("by-role").allows("key", "a", "read")
@@ -170,7 +155,7 @@ def test_removing_an_auth_method_deletes_its_rules_and_tokens(started: StateHarn
 def test_auth_method_of_the_last_management_token_cannot_be_removed(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, Grants((GLOBAL_MANAGEMENT,)), method="sso")
-    started.done(AclDeleteToken("root"))
+    started.done(c.AclDeleteToken("root"))
     assert "last management token" in started.failed(acl.AclRemoveMethod("sso"), "conflict")
     assert started.authorizer("t").unrestricted
     token(started, Grants((GLOBAL_MANAGEMENT,)), secret="other")
@@ -180,11 +165,11 @@ def test_auth_method_of_the_last_management_token_cannot_be_removed(started: Sta
 
 def test_level_1_policies_get_an_id_and_keep_their_meaning(started: StateHarness) -> None:
     """At level 1, `operator` included listing tokens and policies. It no longer allows creating them."""
-    started.done(AclPutPolicy("ops", '{"operator": "write"}'))
-    started.done(AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
+    started.done(c.AclPutPolicy("ops", '{"operator": "write"}'))
+    started.done(c.AclPutPolicy("blind", '{"operator": "write", "acl": "deny"}'))
     started.done(acl.AclSetPolicy("p", "consul", '{"operator": "write"}'))
     for name, reads in (("ops", True), ("blind", False), ("consul", False)):
-        started.done(AclPutToken(name, hashed(name), (name,)))
+        started.done(c.AclPutToken(name, hashed(name), (name,)))
         assert started.authorizer(name).allows("operator", "", "write")
         assert started.authorizer(name).allows("acl", "", "read") == reads
         assert not started.authorizer(name).allows("acl", "", "write")
@@ -195,7 +180,7 @@ def test_level_1_policies_get_an_id_and_keep_their_meaning(started: StateHarness
 
 def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> None:
     token(started, Grants(services=(ServiceIdentity("web"),)), expires=70, local=True)
-    started.done(AclPutToken("t", b"", (), "renamed"))
+    started.done(c.AclPutToken("t", b"", (), "renamed"))
     shown = started.get(Tokens, ListTokens("t"))
     details = shown.tokens[0].details
     assert (shown.tokens[0].description, details.expires, details.local) == ("renamed", 70, True)
@@ -205,7 +190,7 @@ def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> Non
 @pytest.mark.parametrize(
     ("command", "text"),
     [
-        (AclPutPolicy(GLOBAL_MANAGEMENT, "{}"), "is built in"),
+        (c.AclPutPolicy(GLOBAL_MANAGEMENT, "{}"), "is built in"),
         (acl.AclSetPolicy("p", GLOBAL_MANAGEMENT, "{}"), "is built in"),
         (acl.AclSetPolicy("p", "new", "{}", datacenters=("dc",) * 65), "at most 64 datacenters"),
         (acl.AclSetToken("t", hashed("t"), roles=("missing",)), "no role 'missing'"),
@@ -222,7 +207,7 @@ def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> Non
     ],
     ids=repr,
 )
-def test_invalid_acl_commands_fail(started: StateHarness, command: Command, text: str) -> None:
+def test_invalid_acl_commands_fail(started: StateHarness, command: c.Command, text: str) -> None:
     assert text in started.failed(command)
 
 
@@ -242,8 +227,8 @@ def test_policy_that_a_role_uses_is_not_deleted_by_its_name(started: StateHarnes
     for name in ("used", "free"):
         started.done(acl.AclSetPolicy(f"id-{name}", name, "{}"))
     started.done(acl.AclSetRole("r", "team", grants=Grants(("used",))))
-    started.done(AclDeletePolicy("free"))
-    assert "role team uses policy 'used'" in started.failed(AclDeletePolicy("used"), "conflict")
+    started.done(c.AclDeletePolicy("free"))
+    assert "role team uses policy 'used'" in started.failed(c.AclDeletePolicy("used"), "conflict")
 
 
 def test_removing_a_policy_keeps_other_policies_and_roles(started: StateHarness) -> None:
@@ -259,7 +244,7 @@ def test_removing_a_policy_keeps_other_policies_and_roles(started: StateHarness)
 @pytest.mark.parametrize(
     "command", [acl.AclRemoveRole("x"), acl.AclRemoveMethod("x"), acl.AclRemoveBindingRule("x")], ids=repr
 )
-def test_removing_a_missing_object_wakes_no_watcher(started: StateHarness, command: Command) -> None:
+def test_removing_a_missing_object_wakes_no_watcher(started: StateHarness, command: c.Command) -> None:
     started.done(command)
     assert started.machine.changes == set()
 
@@ -279,11 +264,11 @@ def test_only_a_login_token_may_delete_itself(started: StateHarness) -> None:
     started.done(acl.AclSetMethod("sso", "jwt"))
     token(started, secret="person", method="sso")
     token(started, secret="program")
-    (logout,) = started.machine.required(AclDeleteToken("person"))
+    (logout,) = started.machine.required(c.AclDeleteToken("person"))
     logout.require(started.authorizer("person"))
     with pytest.raises(DeniedError, match="'program'"):
         logout.require(started.authorizer("program"))
-    assert started.machine.required(AclDeleteToken("program")) == (Permission("acl", "", "write"),)
+    assert started.machine.required(c.AclDeleteToken("program")) == (Permission("acl", "", "write"),)
 
 
 def test_role_missing_from_a_restored_archive_grants_nothing(started: StateHarness) -> None:
@@ -296,7 +281,7 @@ def test_role_missing_from_a_restored_archive_grants_nothing(started: StateHarne
 
 def test_level_1_policy_update_drops_the_original_rule_text(started: StateHarness) -> None:
     started.done(acl.AclSetPolicy("p", "keys", "{}", text="# nothing yet"))
-    started.done(AclPutPolicy("keys", '{"key": {"a": "read"}}'))
+    started.done(c.AclPutPolicy("keys", '{"key": {"a": "read"}}'))
     shown = repr(started.value(ListPolicies("keys")))
     assert "# nothing yet" not in shown
     assert "id='p'" in shown
@@ -305,15 +290,15 @@ def test_level_1_policy_update_drops_the_original_rule_text(started: StateHarnes
 @pytest.mark.parametrize(
     ("command", "needed"),
     [
-        (UpdateCoordinates((("b", ORIGIN), ("a", ORIGIN), ("b", ORIGIN))), [("node", "a"), ("node", "b")]),
-        (Transaction((Step(change=KvPut("k", b"")),)), [("key", "k")]),
-        (Transaction((Step(),)), [("anything", "")]),
+        (c.UpdateCoordinates((("b", ORIGIN), ("a", ORIGIN), ("b", ORIGIN))), [("node", "a"), ("node", "b")]),
+        (c.Transaction((c.Step(change=c.KvPut("k", b"")),)), [("key", "k")]),
+        (c.Transaction((c.Step(),)), [("anything", "")]),
         (acl.AclConfigure("allow"), [("acl", "")]),
     ],
     ids=repr,
 )
 def test_required_permissions_of_level_2_commands(
-    started: StateHarness, command: Command, needed: list[tuple[str, str]]
+    started: StateHarness, command: c.Command, needed: list[tuple[str, str]]
 ) -> None:
     assert started.machine.required(command) == tuple(Permission(kind, name, "write") for kind, name in needed)
 
@@ -321,21 +306,21 @@ def test_required_permissions_of_level_2_commands(
 def test_unowned_session_needs_write_permission_on_everything_it_holds(state: StateHarness) -> None:
     """This also applies to locking with the session and to attaching keys to it."""
     for command in (
-        RaiseFeatureLevel(state.term, levels.SUPPORTED),
-        CreateSession("s", "", ttl_ms=60_000, node_checks=()),
-        KvPut("app/a", b"", acquire="s"),
-        LockAcquire("job", "s", 0),
+        c.RaiseFeatureLevel(state.term, levels.SUPPORTED),
+        c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),
+        c.KvPut("app/a", b"", acquire="s"),
+        c.LockAcquire("job", "s", 0),
     ):
         state.run(command)
-    assert [permission.resource for permission in state.machine.required(DestroySession("s"))] == ["session"], (
+    assert [permission.resource for permission in state.machine.required(c.DestroySession("s"))] == ["session"], (
         "while ACLs are disabled"
     )
     state.done(acl.AclStart("root", bytes(32)))
     held = {("held keys", "s"), ("lock", "job")}
     put = KvChange(Put("other", b"", "s"))
     for command, more in (
-        (DestroySession("s"), ("session", "")),
-        (LockAcquire("another", "s", 0), ("lock", "another")),
+        (c.DestroySession("s"), ("session", "")),
+        (c.LockAcquire("another", "s", 0), ("lock", "another")),
         (put, ("key", "other")),
     ):
         assert {permission[:2] for permission in state.machine.required(command)} == held | {more}
@@ -404,6 +389,6 @@ def test_policies_accept_key_ranges_from_level_5(state: StateHarness) -> None:
     assert "unknown part 'key_range'" in state.failed(policy, "invalid")
     state.raise_level(5)
     state.done(policy)
-    state.done(AclBootstrap("root", hashed("root")))
+    state.done(c.AclBootstrap("root", hashed("root")))
     token(state, Grants(("etcd-web",)))
     assert state.authorizer("t").allows("key", "app/a", "read")

@@ -5,17 +5,8 @@ import pytest
 
 from coordd.access.builtin import AGENT, ANONYMOUS_ID, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
+from coordd.messages import command as c
 from coordd.messages.acl import AclEnrol, AclSetToken, AclStart, Grants, NodeIdentity
-from coordd.messages.command import (
-    AclBootstrap,
-    AclDeleteToken,
-    AgentRun,
-    Deregister,
-    LaterFields,
-    NodeStatus,
-    Register,
-    SetNodeStatus,
-)
 from tests.unit.state.harness import StateHarness, hashed
 
 
@@ -58,33 +49,33 @@ def test_no_other_token_enrols(started: StateHarness, by: str) -> None:
 
 def test_certain_refusals_of_unauthenticated_clients_bypass_the_log(started: StateHarness) -> None:
     """Unauthenticated clients may send these commands, and could fill the log with them."""
-    doomed = (enrol("h1", "plain"), AclStart("new", hashed("new")), AclBootstrap("new", hashed("new")))
+    doomed = (enrol("h1", "plain"), AclStart("new", hashed("new")), c.AclBootstrap("new", hashed("new")))
     for command in doomed:
         refusal = started.machine.refusal(command)
         assert refusal is not None
         assert (refusal.code, refusal.text) == ("denied", started.failed(command, "denied"))
     assert started.machine.refusal(enrol("h1", "many")) is None
-    assert started.machine.refusal(Register("h1", "10.0.0.1")) is None
+    assert started.machine.refusal(c.Register("h1", "10.0.0.1")) is None
 
 
 def test_first_bootstrap_is_not_refused_before_the_log(state: StateHarness) -> None:
-    assert state.machine.refusal(AclBootstrap("root", hashed("root"))) is None
+    assert state.machine.refusal(c.AclBootstrap("root", hashed("root"))) is None
 
 
 def test_node_name_in_use_cannot_be_enrolled(started: StateHarness) -> None:
     started.done(enrol("h1", "many"))
     started.failed(AclEnrol("x", hashed("x"), "H1", "dc1", by="many"), "conflict")
-    started.done(AclDeleteToken("agent-h1"))
+    started.done(c.AclDeleteToken("agent-h1"))
     started.done(enrol("h1", "many"))
-    started.done(Register("h9", "10.0.0.9"))
+    started.done(c.Register("h9", "10.0.0.9"))
     started.failed(enrol("h9", "many"), "conflict")
 
 
 def test_name_of_a_dead_node_or_node_identity_is_in_use(started: StateHarness) -> None:
     started.node("h1")
-    started.done(SetNodeStatus(started.term, (NodeStatus("h1", "critical"),)))
+    started.done(c.SetNodeStatus(started.term, (c.NodeStatus("h1", "critical"),)))
     assert "deregister it first" in started.failed(enrol("H1", "many"), "conflict")
-    started.done(Deregister("h1"))
+    started.done(c.Deregister("h1"))
     started.done(enrol("H1", "many"))
     started.done(AclSetToken("by-hand", hashed("by-hand"), grants=Grants(nodes=(NodeIdentity("h2", "dc1"),))))
     assert "by-hand" in started.failed(enrol("H2", "many"), "conflict")
@@ -96,9 +87,9 @@ RUN, PROOF = "5f0c" * 4, "a proof of the host"
 def register_host(state: StateHarness, *, dead: bool) -> None:
     """Enrol and register the node h1, on a host with a proof."""
     state.done(enrol("h1", "many"))
-    marks = LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
-    state.done(Register("h1", "10.0.0.1", "id", run=AgentRun(RUN), later_fields=(marks,)))
-    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "critical" if dead else "passing"),)))
+    marks = c.LaterFields("node", "", {FIELD: f"other {mark_of(PROOF)}"})
+    state.done(c.Register("h1", "10.0.0.1", "id", run=c.AgentRun(RUN), later_fields=(marks,)))
+    state.done(c.SetNodeStatus(state.term, (c.NodeStatus("h1", "critical" if dead else "passing"),)))
 
 
 @pytest.mark.parametrize(
@@ -154,7 +145,7 @@ def test_name_of_a_dead_node_is_free_up_to_level_3(state: StateHarness) -> None:
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
     state.node("h1")
     assert "and lives" in state.failed(enrol("h1", "many"), "conflict")
-    state.done(SetNodeStatus(state.term, (NodeStatus("h1", "critical"),)))
+    state.done(c.SetNodeStatus(state.term, (c.NodeStatus("h1", "critical"),)))
     state.done(enrol("h1", "many"))
 
 

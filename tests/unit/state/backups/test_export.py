@@ -11,26 +11,10 @@ import pytest
 
 from coordd.client.transactions import put
 from coordd.errors import DamagedError, InvalidError, StorageError
+from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.acl import AclRemovePolicy
 from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
-from coordd.messages.command import (
-    AcquireLocks,
-    AgentRun,
-    CheckDefinition,
-    CheckDetails,
-    Command,
-    ExpireSessions,
-    ForceLockRelease,
-    KvDelete,
-    KvPut,
-    LockAcquire,
-    NoteLeader,
-    Register,
-    ServiceDefinition,
-    ServiceDetails,
-    UpdateCoordinates,
-)
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import InviteDatacenter, Offer, RenewDatacenter
 from coordd.messages.entry import encode_configuration
@@ -47,23 +31,23 @@ from coordd.types import Configuration
 from tests.unit.state import raft_groups, recording
 from tests.unit.state.harness import StateHarness, rows
 
-EXTRA_COMMANDS: list[Command] = [
-    Register(
+EXTRA_COMMANDS: list[c.Command] = [
+    c.Register(
         "details",
         "10.0.0.1",
-        services=(ServiceDefinition("proxy", "web-proxy"),),
-        checks=(CheckDefinition("tcp", "TCP"),),
-        service_details=(ServiceDetails("proxy", "connect-proxy", "web", "{}"),),
-        check_details=(CheckDetails("tcp", "{}"),),
+        services=(c.ServiceDefinition("proxy", "web-proxy"),),
+        checks=(c.CheckDefinition("tcp", "TCP"),),
+        service_details=(c.ServiceDetails("proxy", "connect-proxy", "web", "{}"),),
+        check_details=(c.CheckDetails("tcp", "{}"),),
         external=True,
     ),
-    UpdateCoordinates((("details", Coordinate()),)),
+    c.UpdateCoordinates((("details", Coordinate()),)),
     SetHistory(),
-    KvPut("event", b""),
-    KvDelete("event"),
+    c.KvPut("event", b""),
+    c.KvDelete("event"),
     SetHistory(keep_bytes=1 << 20),
-    *(KvPut("displacing", bytes([number]) * (1 << 19)) for number in range(4)),
-    Register("run", "10.0.0.2", "11111111-2222-3333-4444-555555555555", run=AgentRun("r1")),
+    *(c.KvPut("displacing", bytes([number]) * (1 << 19)) for number in range(4)),
+    c.Register("run", "10.0.0.2", "11111111-2222-3333-4444-555555555555", run=c.AgentRun("r1")),
     msgspec.structs.replace(recording.D7, shown_hash=b"7" * 32, offer=Offer("o7")),
     InviteDatacenter(bytes(32), 1 << 62, Offer("invited")),
     recording.G8,
@@ -85,17 +69,17 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
     state.time = state.machine.state_time
     for command in EXTRA_COMMANDS:
         state.done(command)
-    state.done(NoteLeader(state.term, "alpha"))
+    state.done(c.NoteLeader(state.term, "alpha"))
     _follow(state)
     for session in ("holder", "waiter"):
-        state.grant(LockAcquire("native", state.session(session, owner="t1"), wait_ms=60_000))
-    state.run(AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
-    state.done(ForceLockRelease("lost", "it hangs"))
+        state.grant(c.LockAcquire("native", state.session(session, owner="t1"), wait_ms=60_000))
+    state.run(c.AcquireLocks("holder", (WantedLock("lost"),), user=recording.USER))
+    state.done(c.ForceLockRelease("lost", "it hangs"))
     state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     state.done(RestoreRows("r", 0, chunk("kv", ("a", 0, 1, 1, 0, 1, "", b""))))
     # One session more than a command destroys, so that one remains pending.
     expired = tuple((state.session(f"expired-{number}"), state.index) for number in range(Limits().portion + 1))
-    state.done(ExpireSessions(state.term, expired))
+    state.done(c.ExpireSessions(state.term, expired))
     yield state
     state.close()
 
@@ -103,7 +87,7 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
 def _follow(state: StateHarness) -> None:
     """Start a mirror with one conflicting key and one key in doubt."""
     for key in ("copied/1", "copied/2"):
-        state.done(KvPut(key, b"own"))
+        state.done(c.KvPut(key, b"own"))
     state.done(FollowKeys("copied/", "dc2"))
     middle, end = CopiedTo("x:0", 70, 0, 7, "copied/2"), CopiedTo("x:0", 70, 0, 7, "", True)
     for to, changes in (middle, (CopiedKey("copied/1", b"there"),)), (end, ()):
@@ -130,7 +114,7 @@ def test_state_loaded_from_all_chunks_is_equal_and_continues_alike(full: StateHa
     with closing(load(tmp_path / "new.db", chunks(tmp_path / "full.db", whole=True))) as loaded:
         assert loaded.digest == full.machine.digest
         assert rows(loaded) == rows(full.machine)
-        full.done(KvPut("next", b"1"))
+        full.done(c.KvPut("next", b"1"))
         loaded.apply(loaded.applied + 1, full.log[-1:])
         assert loaded.digest == full.machine.digest
 
@@ -166,7 +150,7 @@ def test_unarchived_tables_are_exported_last_and_only_on_request(full: StateHarn
 def test_chunk_is_bounded_in_rows_and_bytes(tmp_path: Path, count: int, size: int, expected: list[int]) -> None:
     state = StateHarness(str(tmp_path / "state.db"))
     for number in range(count):
-        state.done(KvPut(f"k{number}", bytes(size)))
+        state.done(c.KvPut(f"k{number}", bytes(size)))
     state.close()
     decoded = [msgspec.msgpack.decode(chunk) for chunk in chunks(tmp_path / "state.db")]
     assert [(name, len(some)) for ((name, some),) in decoded] == [("kv", length) for length in expected]
@@ -176,7 +160,7 @@ def test_large_row_gets_its_own_chunk(tmp_path: Path) -> None:
     """Otherwise a restore could not fit the chunk into one command."""
     state = StateHarness(str(tmp_path / "state.db"))
     for key, size in (("a", 300_000), ("b", Limits().value_bytes), ("c", 1)):
-        state.done(KvPut(key, bytes(size)))
+        state.done(c.KvPut(key, bytes(size)))
     state.close()
     decoded = [msgspec.msgpack.decode(chunk) for chunk in chunks(tmp_path / "state.db")]
     assert [[row[0] for row in some] for ((_, some),) in decoded] == [["a"], ["b"], ["c"]]
@@ -197,7 +181,7 @@ def test_file_without_a_state_is_not_exported(tmp_path: Path) -> None:
 def test_export_fails_on_a_damaged_page(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     state = StateHarness(str(path))
-    state.done(KvPut("a", b"1"))
+    state.done(c.KvPut("a", b"1"))
     state.close()
     with closing(sqlite3.connect(path)) as connection:
         (page,) = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'kv'").fetchone()

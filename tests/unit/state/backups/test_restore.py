@@ -8,38 +8,12 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.messages import command as c
+from coordd.messages import query as q
 from coordd.messages.acl import AclRemovePolicy
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
-from coordd.messages.command import (
-    AclBootstrap,
-    AclDeleteToken,
-    AclPutToken,
-    AgentRun,
-    CheckDefinition,
-    DestroySession,
-    Done,
-    Fence,
-    KvDelete,
-    KvPut,
-    LockAcquire,
-    Register,
-    RegisterClient,
-    ServiceDefinition,
-)
 from coordd.messages.datacenter import JoinDatacenter, Offer, ServerElsewhere
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
-from coordd.messages.query import (
-    KvGet,
-    KvList,
-    KvPairs,
-    ListLocks,
-    ListNodes,
-    ListSessions,
-    LockInfo,
-    Locks,
-    ResolveToken,
-    TokenRules,
-)
 from coordd.state.backups.export import Export
 from coordd.state.backups.restore import Leftovers
 from coordd.state.machine import Machine
@@ -60,18 +34,20 @@ def disk(tmp_path: Path) -> Iterator[StateHarness]:
 
 
 def values(state: StateHarness) -> dict[str, bytes]:
-    return {pair.key: pair.value for pair in state.get(KvPairs, KvList("")).pairs}
+    return {pair.key: pair.value for pair in state.get(q.KvPairs, q.KvList("")).pairs}
 
 
-def locks(state: StateHarness) -> tuple[LockInfo, ...]:
-    return state.get(Locks, ListLocks()).locks
+def locks(state: StateHarness) -> tuple[q.LockInfo, ...]:
+    return state.get(q.Locks, q.ListLocks()).locks
 
 
 def fill(state: StateHarness) -> None:
-    service = ServiceDefinition("web1", "web", ("v1",), port=80)
-    state.done(Register("n", "10.0.0.1", services=(service,), checks=(CheckDefinition("c", "c", "passing", "web1"),)))
-    state.done(KvPut("a", b"1", flags=(1 << 64) - 1))
-    state.done(KvPut("b", b"2"))
+    service = c.ServiceDefinition("web1", "web", ("v1",), port=80)
+    state.done(
+        c.Register("n", "10.0.0.1", services=(service,), checks=(c.CheckDefinition("c", "c", "passing", "web1"),))
+    )
+    state.done(c.KvPut("a", b"1", flags=(1 << 64) - 1))
+    state.done(c.KvPut("b", b"2"))
 
 
 def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) -> None:
@@ -100,16 +76,16 @@ def test_restore_reproduces_the_saved_state(disk: StateHarness) -> None:
     fill(disk)
     saved = archive(disk)
     before = disk.content()
-    disk.done(KvPut("a", b"other"))
-    disk.done(KvPut("c", b"later"))
-    disk.done(Register("later", "10.0.0.2"))
+    disk.done(c.KvPut("a", b"other"))
+    disk.done(c.KvPut("c", b"later"))
+    disk.done(c.Register("later", "10.0.0.2"))
     restore(disk, *saved)
     assert values(disk) == {"a": b"1", "b": b"2"}
     after = disk.content()
     for name in ARCHIVED:
         assert len(after[name]) == len(before[name]), name
         assert after[f"restored_{name}"] == []
-    (pair,) = disk.value(KvGet("a")).pairs
+    (pair,) = disk.value(q.KvGet("a")).pairs
     assert pair.flags == (1 << 64) - 1
 
 
@@ -117,9 +93,9 @@ def test_session_ttl_string_is_restored(disk: StateHarness) -> None:
     disk.raise_level(3)
     disk.session("s1", ttl="10.0s")
     saved = archive(disk)
-    disk.done(DestroySession("s1"))
+    disk.done(c.DestroySession("s1"))
     restore(disk, *saved)
-    (session,) = disk.value(ListSessions()).sessions
+    (session,) = disk.value(q.ListSessions()).sessions
     assert session.ttl == "10.0s"
 
 
@@ -136,10 +112,10 @@ def test_rule_93_later_table_is_not_restored_below_its_level(state: StateHarness
 
 def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
     for number in range(3_000):
-        disk.done(KvPut(f"k{number}", b"old"))
+        disk.done(c.KvPut(f"k{number}", b"old"))
     export = Export(Path(path_of(disk)))
     chunks = [export.next()]
-    disk.done(KvPut("k2999", b"new"))
+    disk.done(c.KvPut("k2999", b"new"))
     chunks += iter(export.next, b"")
     export.close()
     assert len(chunks) > 1
@@ -149,7 +125,7 @@ def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
 
 def test_old_rows_are_deleted_in_batches(state: StateHarness) -> None:
     for number in range(1_001):
-        state.done(KvPut(f"k{number}", b""))
+        state.done(c.KvPut(f"k{number}", b""))
     state.restore_tables()
     assert values(state) == {}
     assert state.machine.row_counts["restored_kv"] == 1_001
@@ -162,15 +138,15 @@ def test_clearing_another_restore_keeps_the_current_one(disk: StateHarness) -> N
     disk.done(BeginRestore("new", info))
     disk.done(RestoreRows("new", 0, chunks[0]))
     for only in ("", "old"):
-        assert disk.run(ClearRestore(only)) == Done(disk.index, ok=False)
+        assert disk.run(ClearRestore(only)) == c.Done(disk.index, ok=False)
     disk.done(FinishRestore("new", 1))
-    while disk.run(ClearRestore("")) != Done(disk.index, ok=False):
+    while disk.run(ClearRestore("")) != c.Done(disk.index, ok=False):
         pass
     assert disk.machine.restore_leftovers() is None
 
 
 def test_staged_rows_are_reported_with_their_restore(state: StateHarness) -> None:
-    state.done(KvPut("old", b""))
+    state.done(c.KvPut("old", b""))
     state.done(BeginRestore("r", INFO))
     assert state.machine.restore_leftovers() is None
     state.done(RestoreRows("r", 0, rows(kv=[KEY])))
@@ -188,27 +164,27 @@ def test_indexes_never_decrease(disk: StateHarness) -> None:
     disk.done(BeginRestore("r", info))
     for number, data in enumerate(chunks):
         disk.done(RestoreRows("r", number, data))
-    disk.done(KvPut("a", b"meanwhile"))
-    seen = {query: disk.ask(query).index for query in (KvGet("a"), KvGet("gone"), KvList(""), ListNodes())}
+    disk.done(c.KvPut("a", b"meanwhile"))
+    seen = {query: disk.ask(query).index for query in (q.KvGet("a"), q.KvGet("gone"), q.KvList(""), q.ListNodes())}
     disk.done(FinishRestore("r", len(chunks)))
     assert ("acl",) in disk.machine.changes  # This topic wakes every watcher.
     for query, index in seen.items():
         assert disk.ask(query).index > index
-    disk.done(KvPut("a", b"next"))
-    assert disk.ask(KvGet("a")).index == disk.index
+    disk.done(c.KvPut("a", b"next"))
+    assert disk.ask(q.KvGet("a")).index == disk.index
 
 
 def test_lock_holder_loses_the_lock_with_its_delay(disk: StateHarness) -> None:
     fill(disk)
     saved = archive(disk)
     holder, other = disk.session("holder", lock_delay_ms=5_000), "other"
-    disk.done(KvPut("lock", b"", acquire=holder))
-    disk.run(LockAcquire("native", holder))
+    disk.done(c.KvPut("lock", b"", acquire=holder))
+    disk.run(c.LockAcquire("native", holder))
     restore(disk, *saved)
-    assert disk.value(ListSessions()).sessions == ()
+    assert disk.value(q.ListSessions()).sessions == ()
     disk.session(other)
-    assert disk.run(KvPut("lock", b"", acquire=other)) == Done(disk.index, ok=False)
-    assert disk.run(LockAcquire("native", other)).token == 0
+    assert disk.run(c.KvPut("lock", b"", acquire=other)) == c.Done(disk.index, ok=False)
+    assert disk.run(c.LockAcquire("native", other)).token == 0
 
 
 def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
@@ -216,7 +192,7 @@ def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
     state.raise_level(2)
     for number in range(250):
         session = state.session(f"s{number}", lock_delay_ms=0)
-        state.run(LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
+        state.run(c.LockAcquire(f"lock{number % 240}", session, wait_ms=60_000))
     state.session("idle")
     state.done(BeginRestore("r", INFO))
     finish = FinishRestore("r", 0)
@@ -231,7 +207,7 @@ def test_holders_are_expired_in_batches_first(state: StateHarness) -> None:
 
 
 def test_no_session_expires_for_a_restore_that_will_fail(state: StateHarness) -> None:
-    state.run(LockAcquire("lock", state.session("holder")))
+    state.run(c.LockAcquire("lock", state.session("holder")))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     with_acl = msgspec.structs.replace(INFO, access_control=True)
@@ -251,11 +227,11 @@ def test_no_session_expires_for_a_restore_that_will_fail(state: StateHarness) ->
 
 def test_sessions_and_their_keys_are_restored_at_level_1(disk: StateHarness) -> None:
     session = disk.session("s")
-    disk.done(KvPut("lock", b"", acquire=session))
+    disk.done(c.KvPut("lock", b"", acquire=session))
     saved = archive(disk)
-    disk.done(KvPut("lock", b"", release=session))
+    disk.done(c.KvPut("lock", b"", release=session))
     _, changes = restore(disk, *saved)
-    assert disk.value(KvGet("lock")).pairs[0].session == session
+    assert disk.value(q.KvGet("lock")).pairs[0].session == session
     assert ("session", session) in changes
     assert disk.machine.sessions_alive()[0].create_index < disk.index
 
@@ -264,9 +240,9 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
     """A client could renew an archived session, and believe that it holds a lock that others can acquire."""
     disk.raise_level(4)
     holder, deleting = disk.session("holder", ttl="10s"), disk.session("deleting", behavior="delete")
-    disk.run(LockAcquire("lock", holder))
-    disk.done(KvPut("held", b"1", acquire=holder))
-    disk.done(KvPut("gone", b"1", acquire=deleting))
+    disk.run(c.LockAcquire("lock", holder))
+    disk.done(c.KvPut("held", b"1", acquire=holder))
+    disk.done(c.KvPut("gone", b"1", acquire=deleting))
     disk.done(PutPreparedQuery("q1", PreparedQuery("web", "bound", session=holder)))
     disk.done(PutPreparedQuery("q2", PreparedQuery("web", "free")))
     saved = archive(disk)
@@ -274,9 +250,9 @@ def test_no_session_survives_a_restore(disk: StateHarness) -> None:
     content = disk.content()
     assert not any(content[name] for name in ("sessions", "session_details", "session_owners"))
     assert [row[0] for row in content["prepared_queries"]] == ["q2"]
-    assert {pair.key: pair.session for pair in disk.value(KvList("")).pairs} == {"held": "", "lock/.lock": ""}
+    assert {pair.key: pair.session for pair in disk.value(q.KvList("")).pairs} == {"held": "", "lock/.lock": ""}
     assert {("session", holder), ("session", deleting)} <= changes
-    assert "is not held" in disk.failed(KvPut("a", b"", fence=Fence("lock", 6)), "conflict")
+    assert "is not held" in disk.failed(c.KvPut("a", b"", fence=c.Fence("lock", 6)), "conflict")
 
 
 @pytest.mark.parametrize(
@@ -294,11 +270,11 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
 ) -> None:
     """The holder relies on its last renewal until the TTL has passed."""
     state.raise_level(4)
-    state.done(Register("n", "10.0.0.1"))
+    state.done(c.Register("n", "10.0.0.1"))
     holder, waiter = state.session("holder", **options), state.session("waiter", lock_delay_ms=0)
-    state.run(LockAcquire("lock", holder))
-    state.run(LockAcquire("lock", waiter, wait_ms=60_000))
-    state.done(KvPut("key", b"", acquire=holder))
+    state.run(c.LockAcquire("lock", holder))
+    state.run(c.LockAcquire("lock", waiter, wait_ms=60_000))
+    state.done(c.KvPut("key", b"", acquire=holder))
     state.done(BeginRestore("r", INFO))
     if ends_before:
         for command in state.machine.preceding(FinishRestore("r", 0), state.term):
@@ -307,11 +283,11 @@ def test_no_lock_is_granted_before_its_holder_can_learn_of_the_restore(
     assert state.machine.sessions_alive() == []
     other = state.session("other")
     state.time += seconds * SECOND - 1
-    assert not state.grant(LockAcquire("lock", other)).token
-    assert not state.run(KvPut("key", b"", acquire=other)).ok
+    assert not state.grant(c.LockAcquire("lock", other)).token
+    assert not state.run(c.KvPut("key", b"", acquire=other)).ok
     state.time += 1
-    assert state.grant(LockAcquire("lock", other)).token
-    state.done(KvPut("key", b"", acquire=other))
+    assert state.grant(c.LockAcquire("lock", other)).token
+    state.done(c.KvPut("key", b"", acquire=other))
 
 
 def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore(state: StateHarness) -> None:
@@ -319,15 +295,15 @@ def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore
     state.raise_level(4)
     for name, ttl_ms in (("a", 20_000), ("b", 10_000), ("c", 10_000)):
         state.session(name, ttl_ms=ttl_ms, behavior="delete")
-        state.done(KvPut(f"job/{name}", b"", flags=SEMAPHORE_FLAGS, acquire=name))
-    state.done(DestroySession("c"))
-    state.done(KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0))
+        state.done(c.KvPut(f"job/{name}", b"", flags=SEMAPHORE_FLAGS, acquire=name))
+    state.done(c.DestroySession("c"))
+    state.done(c.KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0))
     state.restore_tables()
-    take = KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0)
+    take = c.KvPut("job/.lock", b"{}", flags=SEMAPHORE_FLAGS, cas=0)
     state.time += 20 * SECOND - 1
-    assert state.run(take) == Done(state.index, ok=False)
-    state.done(KvPut("job/.lock", b"no semaphore", cas=0))
-    state.done(KvDelete("job/.lock"))
+    assert state.run(take) == c.Done(state.index, ok=False)
+    state.done(c.KvPut("job/.lock", b"no semaphore", cas=0))
+    state.done(c.KvDelete("job/.lock"))
     state.time += 1
     state.done(take)
 
@@ -337,8 +313,8 @@ def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
     state.raise_level(4)
     for name in ("idle", "holder", "waiter"):
         state.session(name)
-    state.run(LockAcquire("lock", "holder"))
-    state.run(LockAcquire("lock", "waiter", wait_ms=60_000))
+    state.run(c.LockAcquire("lock", "holder"))
+    state.run(c.LockAcquire("lock", "waiter", wait_ms=60_000))
     state.done(BeginRestore("r", INFO))
     (command,) = state.machine.preceding(FinishRestore("r", 0), state.term)
     assert [id for id, _ in command.sessions] == ["waiter", "holder", "idle"]
@@ -352,24 +328,24 @@ def test_dropped_sessions_of_an_archive_are_not_validated(state: StateHarness) -
     state.done(RestoreRows("r", 0, rows(session_details=[("s1", "1m")], kv=[(*KEY[:-2], "missing", b"")])))
     assert state.machine.preceding(FinishRestore("r", 1), state.term)
     state.done(FinishRestore("r", 1))
-    assert state.value(KvGet("a")).pairs[0].session == ""
+    assert state.value(q.KvGet("a")).pairs[0].session == ""
 
 
 def test_deduplication_results_survive(disk: StateHarness) -> None:
-    client = disk.run(RegisterClient()).index
-    first = disk.run(KvPut("a", b"1"), client, 1)
+    client = disk.run(c.RegisterClient()).index
+    first = disk.run(c.KvPut("a", b"1"), client, 1)
     restore(disk, *archive(disk))
-    assert disk.run(KvPut("a", b"1"), client, 1) == first
+    assert disk.run(c.KvPut("a", b"1"), client, 1) == first
 
 
 def test_access_control_comes_only_from_an_archive_that_has_it(disk: StateHarness, state: StateHarness) -> None:
     fill(disk)
     without = archive(disk)
-    disk.done(AclBootstrap("root", bytes(32)))
+    disk.done(c.AclBootstrap("root", bytes(32)))
     restore(disk, *without)
     assert disk.machine.acl_enabled
     assert len(disk.content()["tokens"]) == 1
-    state.done(KvPut("x", b""))
+    state.done(c.KvPut("x", b""))
     restore(state, *archive(disk))
     assert state.machine.acl_enabled
     assert len(state.content()["tokens"]) == 1
@@ -381,7 +357,7 @@ def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state
     for harness, name in ((disk, "old"), (state, "new")):
         harness.configure(name, "dc1")
     disk.raise_level(level)
-    disk.done(AclBootstrap("root", bytes(32)))
+    disk.done(c.AclBootstrap("root", bytes(32)))
     state.raise_level(7)
     assert salt(state) == "new"
     info, chunks = archive(disk)
@@ -392,7 +368,7 @@ def test_password_salt_comes_from_the_archived_cluster(disk: StateHarness, state
 
 
 def salt(state: StateHarness) -> str:
-    return state.get(TokenRules, ResolveToken()).salt
+    return state.get(q.TokenRules, q.ResolveToken()).salt
 
 
 KEY = ("a", 0, 1, 1, 0, 1, "", b"")
@@ -415,7 +391,7 @@ def test_invalid_chunks_are_refused(state: StateHarness, data: bytes, text: str)
 
 
 def test_inconsistent_archive_changes_nothing(state: StateHarness) -> None:
-    state.done(KvPut("a", b"1"))
+    state.done(c.KvPut("a", b"1"))
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     state.done(RestoreRows("r", 0, rows(services=[orphan], kv=[])))
@@ -447,7 +423,7 @@ def test_restore_commands_must_come_in_order(state: StateHarness) -> None:
 def test_restore_continues_after_a_restart(disk: StateHarness) -> None:
     fill(disk)
     info, chunks = archive(disk)
-    disk.done(KvPut("a", b"other"))
+    disk.done(c.KvPut("a", b"other"))
     disk.done(BeginRestore("r", info))
     disk.done(RestoreRows("r", 0, chunks[0]))
     digest, path = disk.machine.digest, path_of(disk)
@@ -459,15 +435,15 @@ def test_restore_continues_after_a_restart(disk: StateHarness) -> None:
     done = disk.done(FinishRestore("r", len(chunks)))
     clear(disk)
     assert values(disk)["a"] == b"1"
-    assert disk.machine.query(KvGet("a"), ALLOW_ALL).index == done.index
+    assert disk.machine.query(q.KvGet("a"), ALLOW_ALL).index == done.index
 
 
 def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> None:
     disk.raise_level(9)
-    disk.done(AclBootstrap("root", hashed("root")))
-    disk.done(AclPutToken("twin", hashed("of dc4"), ()))
+    disk.done(c.AclBootstrap("root", hashed("root")))
+    disk.done(c.AclPutToken("twin", hashed("of dc4"), ()))
     before = archive(disk)
-    disk.done(AclDeleteToken("twin"))
+    disk.done(c.AclDeleteToken("twin"))
     offer, there = Offer("abcdef01", '{"key": {"a": "read"}}'), (ServerElsewhere("10.2.0.1:8311", "k" * 40),)
     disk.done(JoinDatacenter("dc2", "c2", there, "dc1", shown_hash=hashed("shown"), offer=offer))
     for name in ("dc3", "dc4"):
@@ -475,7 +451,7 @@ def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> N
             JoinDatacenter(name, name, there, "dc1", shown_hash=hashed(f"of {name}"), offer=Offer(f"{name}-token"))
         )
     disk.done(AclRemovePolicy("dc3-token"))  # An operator may remove this policy.
-    disk.done(AclPutToken("later", hashed("later"), ()))
+    disk.done(c.AclPutToken("later", hashed("later"), ()))
     restore(disk, *before)
     assert [(disk.machine.authorizer(f"of {name}") or "")[0] for name in ("dc3", "dc4")] == ["dc3-token", "twin"]
     assert disk.machine.authorizer("later") is None
@@ -485,8 +461,8 @@ def test_tokens_of_joined_datacenters_outlive_a_restore(disk: StateHarness) -> N
 @pytest.mark.parametrize(("level", "owned"), [(12, ["archived", "later"]), (13, ["archived"])])
 def test_node_that_the_archive_lacks_loses_its_owner(disk: StateHarness, level: int, owned: list[str]) -> None:
     disk.raise_level(level)
-    disk.done(Register("archived", "10.0.0.1", run=AgentRun("run1")))
+    disk.done(c.Register("archived", "10.0.0.1", run=c.AgentRun("run1")))
     saved = archive(disk)
-    disk.done(Register("later", "10.0.0.2", run=AgentRun("run2")))
+    disk.done(c.Register("later", "10.0.0.2", run=c.AgentRun("run2")))
     restore(disk, *saved)
     assert [row[0] for row in disk.content()["node_runs"]] == owned

@@ -7,24 +7,8 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.errors import CoorddError
+from coordd.messages import command as c
 from coordd.messages.acl import AclStart
-from coordd.messages.command import (
-    AcquireLocks,
-    CheckDefinition,
-    CheckStatus,
-    CreateSession,
-    Deregister,
-    DestroySession,
-    ForceLockRelease,
-    KvDelete,
-    KvPut,
-    NodeStatus,
-    NoteLeader,
-    Register,
-    ReleaseLocks,
-    ServiceDefinition,
-    SetNodeStatus,
-)
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
@@ -37,7 +21,7 @@ from coordd.state.limits import Limits
 from coordd.types import Member, ServerId
 from tests.unit.state.harness import SECOND, StateHarness, rows, with_rules
 
-WEB = ServiceDefinition("web1", "web")
+WEB = c.ServiceDefinition("web1", "web")
 _READERS = {"all": ALLOW_ALL, "none": Authorizer()}
 
 
@@ -47,10 +31,10 @@ def level_7(state: StateHarness) -> StateHarness:
     return state
 
 
-def report(state: StateHarness, status: CheckStatus, output: str = "", node: str = "n1") -> None:
+def report(state: StateHarness, status: c.CheckStatus, output: str = "", node: str = "n1") -> None:
     state.time += SECOND
     state.done(
-        Register(node, "10.0.0.1", services=(WEB,), checks=(CheckDefinition("http", "", status, "web1", output),))
+        c.Register(node, "10.0.0.1", services=(WEB,), checks=(c.CheckDefinition("http", "", status, "web1", output),))
     )
 
 
@@ -64,17 +48,17 @@ def summary(state: StateHarness, authorizer: Authorizer = ALLOW_ALL, **fields: A
 
 def test_service_timeline_includes_its_nodes(level_7: StateHarness) -> None:
     for node in ("n1", "n2"):
-        level_7.done(Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
-        level_7.done(SetNodeStatus(1, (NodeStatus(node, "passing"),)))
-        level_7.done(SetNodeStatus(1, (NodeStatus(node, "critical", "silent"),)))
-    level_7.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+        level_7.done(c.Register(node, "10.0.0.1", services=(WEB,) if node == "n1" else ()))
+        level_7.done(c.SetNodeStatus(1, (c.NodeStatus(node, "passing"),)))
+        level_7.done(c.SetNodeStatus(1, (c.NodeStatus(node, "critical", "silent"),)))
+    level_7.done(c.SetNodeStatus(1, (c.NodeStatus("n1", "passing"),)))
     assert summary(level_7, service="web") == [
         ("node", "n1", "alive"),
         ("node", "n1", "silent"),
         ("service", "web1", "registered"),
         ("node", "n1", "joined"),
     ]
-    level_7.done(Deregister("n2"))
+    level_7.done(c.Deregister("n2"))
     assert summary(level_7, node="N2") == [("node", "n2", "left"), ("node", "n2", "silent"), ("node", "n2", "joined")]
 
 
@@ -89,8 +73,8 @@ def test_timeline_records_membership_and_leader_changes(level_7: StateHarness) -
     assert summary(level_7) == []  # The bootstrap is not recorded.
     configured(("a", True), ("c", False))
     configured(("a", True), ("c", True))
-    level_7.refused(NoteLeader(7, "late"))
-    level_7.done(NoteLeader(level_7.term, "a"))
+    level_7.refused(c.NoteLeader(7, "late"))
+    level_7.done(c.NoteLeader(level_7.term, "a"))
     assert summary(level_7, Authorizer()) == [
         ("server", "a", "leads"),
         ("server", "c", "votes"),
@@ -103,13 +87,13 @@ def test_timeline_records_lost_locks_and_all_holders_of_one_lock(level_7: StateH
     user = LockUser("h1", "me", 7, "nightly")
     for session in ("a", "b"):
         level_7.session(session)
-    level_7.grant(AcquireLocks("a", (WantedLock("job"),), user=user))
-    level_7.done(ReleaseLocks("a", ("job",)))
-    level_7.grant(AcquireLocks("b", (WantedLock("job"),)))
-    level_7.done(ForceLockRelease("job", "it hangs"))
-    level_7.done(CreateSession("c", "", "consul", ttl_ms=10_000, node_checks=()))
-    level_7.done(KvPut("app/leader", b"", acquire="c"))
-    level_7.done(ForceLockRelease("app/leader", "its host is down", of_key=True))
+    level_7.grant(c.AcquireLocks("a", (WantedLock("job"),), user=user))
+    level_7.done(c.ReleaseLocks("a", ("job",)))
+    level_7.grant(c.AcquireLocks("b", (WantedLock("job"),)))
+    level_7.done(c.ForceLockRelease("job", "it hangs"))
+    level_7.done(c.CreateSession("c", "", "consul", ttl_ms=10_000, node_checks=()))
+    level_7.done(c.KvPut("app/leader", b"", acquire="c"))
+    level_7.done(c.ForceLockRelease("app/leader", "its host is down", of_key=True))
     assert summary(level_7) == [
         ("key", "app/leader", "session ended"),
         ("key", "app/leader", "forced"),
@@ -129,7 +113,7 @@ def test_key_timeline_comes_from_the_key_history(level_7: StateHarness) -> None:
     with pytest.raises(CoorddError, match="keeps no history of keys"):
         page(level_7, key="app/")
     level_7.done(SetHistory(first_use=True))
-    for command in (KvPut("app/a", b"1"), KvPut("other", b""), KvPut("app/a", b"2"), KvDelete("app/a")):
+    for command in (c.KvPut("app/a", b"1"), c.KvPut("other", b""), c.KvPut("app/a", b"2"), c.KvDelete("app/a")):
         level_7.done(command)
     assert summary(level_7, key="app/") == [
         ("key", "app/a", "deleted"),
@@ -147,7 +131,7 @@ def test_key_timeline_records_a_move_to_a_group(level_7: StateHarness) -> None:
     level_7.done(SetHistory())
     level_7.done(AddGroup("busy", "main", "a secret of the group"))
     level_7.done(RenewDatacenter("busy", "c2", (ServerElsewhere("10.0.0.1:8321", "k" * 40),)))
-    level_7.done(KvPut("app/a", b""))
+    level_7.done(c.KvPut("app/a", b""))
     level_7.done(MoveKeys("app/", "busy"))
     level_7.done(YieldKeys("app/", "busy", 1, "c2", "c2:0"))
     assert [(row.what, row.text) for row in page(level_7, key="app/").rows] == [("moved", "to busy"), ("created", "")]
@@ -173,10 +157,10 @@ def test_imported_rows_precede_the_clusters_own(level_7: StateHarness) -> None:
 def test_long_key_history_is_searched_in_pages(level_7: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeline, "_KEYS_SEARCHED", 5)
     level_7.done(SetHistory(first_use=True))
-    level_7.done(KvPut("app/a", b"1"))
+    level_7.done(c.KvPut("app/a", b"1"))
     for number in range(12):
         level_7.time += SECOND
-        level_7.done(KvPut("other", str(number).encode()))
+        level_7.done(c.KvPut("other", str(number).encode()))
     result = page(level_7, key="app/")
     assert (result.rows, result.reached) == ((), level_7.time - 4 * SECOND)
     requests = 1
@@ -194,9 +178,9 @@ def test_page_scans_a_fixed_number_of_rows(
     """Pages may be empty for a restricted token, but together they have each row once."""
     for number in range(40):
         level_7.session("s")
-        level_7.grant(AcquireLocks("s", (WantedLock(f"job {number % 7}"), WantedLock(f"other {number % 3}"))))
-        level_7.done(KvPut(f"job/k{number}", b"", acquire="s"))
-        level_7.done(DestroySession("s"))
+        level_7.grant(c.AcquireLocks("s", (WantedLock(f"job {number % 7}"), WantedLock(f"other {number % 3}"))))
+        level_7.done(c.KvPut(f"job/k{number}", b"", acquire="s"))
+        level_7.done(c.DestroySession("s"))
         report(level_7, "critical" if number % 2 else "passing")
         level_7.time += 20 * SECOND
     some = with_rules('{"lock": {"job 3": "read"}, "key": {"job/k7": "read"}, "node_prefix": {"": "read"}}')
@@ -224,7 +208,7 @@ def test_pages_continue_past_more_simultaneous_grants_than_are_scanned(
     level_7.session("s")
     for names in (("first",), tuple("abcde"), ("last",)):
         level_7.time += SECOND
-        level_7.grant(AcquireLocks("s", tuple(map(WantedLock, names))))
+        level_7.grant(c.AcquireLocks("s", tuple(map(WantedLock, names))))
     monkeypatch.setattr(timeline, "_MAX_SCANNED", 3)
     some, names_seen, after = with_rules('{"lock_prefix": {"": "read"}}'), list[str](), ""
     for _ in range(10):
@@ -242,9 +226,9 @@ def test_timeline_is_filtered_by_permissions(level_7: StateHarness) -> None:
         report(level_7, "passing", node=node)
         report(level_7, "critical", node=node)
     level_7.session("a")
-    level_7.grant(AcquireLocks("a", (WantedLock("job"),)))
-    level_7.done(KvPut("secret", b"", acquire="a"))
-    level_7.done(DestroySession("a"))
+    level_7.grant(c.AcquireLocks("a", (WantedLock("job"),)))
+    level_7.done(c.KvPut("secret", b"", acquire="a"))
+    level_7.done(c.DestroySession("a"))
     everything = summary(level_7)
     assert len(everything) == 8
     assert summary(level_7, Authorizer()) == []
@@ -268,8 +252,8 @@ def test_timeline_is_filtered_by_permissions(level_7: StateHarness) -> None:
 
 
 def test_hidden_service_looks_like_a_missing_one(level_7: StateHarness) -> None:
-    level_7.done(Register("n1", "10.0.0.1", services=(WEB,)))
-    level_7.done(SetNodeStatus(1, (NodeStatus("n1", "passing"),)))
+    level_7.done(c.Register("n1", "10.0.0.1", services=(WEB,)))
+    level_7.done(c.SetNodeStatus(1, (c.NodeStatus("n1", "passing"),)))
     may_see_nodes = with_rules('{"node_prefix": {"": "read"}}')
     assert summary(level_7, may_see_nodes) != []
     assert (
@@ -284,9 +268,9 @@ def test_pages_together_have_each_row_once(level_7: StateHarness, selector: dict
         report(level_7, "critical" if number % 2 else "passing")
         level_7.session(f"s{number}")
         for name in ("job", f"job {number}"):
-            level_7.grant(AcquireLocks(f"s{number}", (WantedLock(name),)))
-        level_7.done(KvPut(f"k{number}", b"", acquire=f"s{number}"))
-        level_7.done(DestroySession(f"s{number}"))
+            level_7.grant(c.AcquireLocks(f"s{number}", (WantedLock(name),)))
+        level_7.done(c.KvPut(f"k{number}", b"", acquire=f"s{number}"))
+        level_7.done(c.DestroySession(f"s{number}"))
         level_7.time += 20 * SECOND
     some = with_rules('{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}, "lock": {"job": "read"}}')
     for authorizer in (ALLOW_ALL, *(() if "key" in selector else (some,))):
@@ -329,7 +313,7 @@ def test_oldest_rows_are_dropped_deterministically() -> None:
 def test_timeline_watcher_is_woken_by_events_and_not_by_keys(level_7: StateHarness) -> None:
     report(level_7, "passing")
     before = level_7.ask(ListTimeline()).index
-    level_7.done(KvPut("a", b""))
+    level_7.done(c.KvPut("a", b""))
     report(level_7, "passing", "other output")
     assert level_7.ask(ListTimeline()).index == before
     report(level_7, "critical")
@@ -341,11 +325,11 @@ def test_timeline_watcher_is_woken_by_events_and_not_by_keys(level_7: StateHarne
 def test_dates_of_locks_and_tokens_follow_the_wall_clock(level_7: StateHarness, days: int) -> None:
     """The cluster was bootstrapped with a wrong clock."""
     level_7.time = 100 * 86_400 * SECOND
-    level_7.done(NoteLeader(level_7.term, "a", ahead := days * 86_400 * SECOND))
+    level_7.done(c.NoteLeader(level_7.term, "a", ahead := days * 86_400 * SECOND))
     for session in ("past", "holds", "waits"):
-        level_7.done(CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=0, node_checks=()))
-        level_7.run(AcquireLocks(session, (WantedLock("l"),), wait_ms=60_000))
-    level_7.done(DestroySession("past"))
+        level_7.done(c.CreateSession(session, "", ttl_ms=60_000, lock_delay_ms=0, node_checks=()))
+        level_7.run(c.AcquireLocks(session, (WantedLock("l"),), wait_ms=60_000))
+    level_7.done(c.DestroySession("past"))
     level_7.done(AclStart("root", bytes(32)))
     (lock,), (token,) = (
         level_7.get(Locks, ListLocks("l", past=True)).locks,
@@ -359,12 +343,12 @@ def test_timeline_times_follow_the_wall_clock(level_7: StateHarness) -> None:
     """The replicated time falls an hour behind while there is no leader."""
     report(level_7, "passing")
     hour = 3600 * SECOND
-    level_7.done(NoteLeader(level_7.term, "a", 0))
+    level_7.done(c.NoteLeader(level_7.term, "a", 0))
     report(level_7, "critical")
     level_7.time += SECOND
-    level_7.done(NoteLeader(level_7.term, "a", hour))
+    level_7.done(c.NoteLeader(level_7.term, "a", hour))
     report(level_7, "passing")
-    level_7.failed(NoteLeader(level_7.term, "a", 1 << 63))
+    level_7.failed(c.NoteLeader(level_7.term, "a", 1 << 63))
     later, earlier, leads = (row for row in page(level_7).rows if row.kind in ("check", "server"))
     assert (later.time, earlier.time) == (level_7.time + hour, level_7.time - 2 * SECOND)
     assert leads.what == "leads"  # It is recorded once per term.
@@ -376,5 +360,5 @@ def test_clock_table_is_bounded(level_7: StateHarness, monkeypatch: pytest.Monke
     monkeypatch.setattr(wall_clock, "_MAX_ROWS", 100)
     for number in range(300):
         level_7.time += SECOND
-        level_7.done(NoteLeader(level_7.term, "a", number))
+        level_7.done(c.NoteLeader(level_7.term, "a", number))
     assert len(rows(level_7.machine)["clock"]) <= 100

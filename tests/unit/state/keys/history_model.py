@@ -6,22 +6,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from coordd.messages import keyspace as k
 from coordd.messages.key_bytes import byte_range, bytes_of
-from coordd.messages.keyspace import (
-    Choice,
-    Compare,
-    Deleted,
-    DeleteRange,
-    KvEvent,
-    KvPair,
-    Operation,
-    OperationResult,
-    Put,
-    PutDone,
-    Range,
-    ReadRange,
-    TxnResult,
-)
 
 OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     "=": operator.eq,
@@ -39,11 +25,11 @@ class HistoryModel:
     def __init__(self, begin: int, *, by_bytes: bool = False) -> None:
         """With `by_bytes`, keys sort by their bytes instead of their code points."""
         self._order: Callable[[str], str | bytes] = bytes_of if by_bytes else str
-        self.pairs: dict[str, KvPair] = {}
+        self.pairs: dict[str, k.KvPair] = {}
         self.leases: set[str] = set()
         self.revision = self.compacted = begin
         self.past = {begin: self.pairs}
-        self.events: list[KvEvent] = []
+        self.events: list[k.KvEvent] = []
         self.index = begin
         self.reached: int | None = None
         """The revision before the running operation, which cannot read at its own revision."""
@@ -55,7 +41,7 @@ class HistoryModel:
     def put(self, key: str, value: bytes, lease: str = "") -> None:
         old = self.pairs.get(key)
         created, version = (old.create_index, old.version) if old else (self.index, 0)
-        self._set(key, KvPair(key, value, 0, created, self.index, 0, version + 1, lease))
+        self._set(key, k.KvPair(key, value, 0, created, self.index, 0, version + 1, lease))
 
     def consul_put(self, key: str, value: bytes) -> None:
         """Put a key. An identical value creates no event, but raises the version of the last one."""
@@ -77,19 +63,19 @@ class HistoryModel:
         for key in sorted(key for key, pair in self.pairs.items() if pair.session == lease):
             self.delete(key)
 
-    def _set(self, key: str, pair: KvPair | None) -> None:
+    def _set(self, key: str, pair: k.KvPair | None) -> None:
         old = self.pairs.get(key)
         self.pairs = {name: kept for name, kept in self.pairs.items() if name != key}
         if pair is not None:
             self.pairs[key] = pair
         self.revision = self.index
         self.past[self.index] = self.pairs
-        shown = pair or KvPair(key, b"", 0, 0, self.index, 0, 0)
-        self.events.append(KvEvent(self.index, shown, pair is None, old))
+        shown = pair or k.KvPair(key, b"", 0, 0, self.index, 0, 0)
+        self.events.append(k.KvEvent(self.index, shown, pair is None, old))
 
     # --- operations -----------------------------------------------------------------------------------------------------
 
-    def run(self, operation: Operation) -> OperationResult:
+    def run(self, operation: k.Operation) -> k.OperationResult:
         """Run an operation, or raise `RefusedError` without any change."""
         before = self.pairs, self.revision, dict(self.past), list(self.events)
         self.reached = self.revision
@@ -101,12 +87,12 @@ class HistoryModel:
         finally:
             self.reached = None
 
-    def _run(self, operation: Operation, first: dict[str, KvPair]) -> OperationResult:
+    def _run(self, operation: k.Operation, first: dict[str, k.KvPair]) -> k.OperationResult:
         """Run an operation. All comparisons, including nested ones, read the state `first`."""
         match operation:
-            case ReadRange():
+            case k.ReadRange():
                 return self.read(operation)
-            case Put():
+            case k.Put():
                 old = self.pairs.get(operation.key)
                 if old is None and None in (operation.value, operation.lease):
                     raise RefusedError
@@ -116,18 +102,18 @@ class HistoryModel:
                 self.put(
                     operation.key, value, old.session if old and operation.lease is None else operation.lease or ""
                 )
-                return PutDone(old if operation.previous else None)
-            case DeleteRange():
+                return k.PutDone(old if operation.previous else None)
+            case k.DeleteRange():
                 gone = self.within(self.pairs, operation.key, operation.end)
                 for pair in gone:
                     self.delete(pair.key)
-                return Deleted(len(gone), tuple(gone) if operation.previous else ())
-            case Choice():
+                return k.Deleted(len(gone), tuple(gone) if operation.previous else ())
+            case k.Choice():
                 holds = all(self.holds(first, item) for item in operation.compare)
                 taken = operation.success if holds else operation.failure
-                return TxnResult(holds, tuple(self._run(item, first) for item in taken))
+                return k.TxnResult(holds, tuple(self._run(item, first) for item in taken))
 
-    def holds(self, pairs: dict[str, KvPair], compare: Compare) -> bool:
+    def holds(self, pairs: dict[str, k.KvPair], compare: k.Compare) -> bool:
         matched = self.within(pairs, compare.key, compare.end)
         if not matched and compare.attribute == "value":
             return False
@@ -138,17 +124,17 @@ class HistoryModel:
         against = others.get(compare.attribute, compare.number)
         return all(
             OPERATORS[compare.operator](getattr(pair, name), against)
-            for pair in matched or [KvPair("", b"", 0, 0, 0, 0, 0)]
+            for pair in matched or [k.KvPair("", b"", 0, 0, 0, 0, 0)]
         )
 
-    def within(self, pairs: dict[str, KvPair], key: str, end: str | None) -> list[KvPair]:
+    def within(self, pairs: dict[str, k.KvPair], key: str, end: str | None) -> list[k.KvPair]:
         if end is None:
             return [pairs[key]] if key in pairs else []
         first, last = byte_range(key, end) if self._order is bytes_of else (key, end)
         ordered = sorted((self._order(name), name) for name in pairs)
         return [pairs[name] for sort_key, name in ordered if sort_key >= first and (not last or sort_key < last)]  # type: ignore[operator]
 
-    def read(self, read: ReadRange) -> Range:
+    def read(self, read: k.ReadRange) -> k.Range:
         last = self.revision if self.reached is None else self.reached
         if (read.revision and read.revision < self.compacted) or read.revision > last:
             raise RefusedError
@@ -157,7 +143,7 @@ class HistoryModel:
             pairs = self.past[max(past_holder for past_holder in self.past if past_holder <= read.revision)]
         whole = self.within(pairs, read.key, read.end)
         if read.count_only:
-            return Range(count=len(whole))
+            return k.Range(count=len(whole))
         matched = [
             pair
             for pair in whole
@@ -172,9 +158,9 @@ class HistoryModel:
         shown = rest[: read.limit or None]
         if read.keys_only:
             shown = [replace(pair, value=b"") for pair in shown]
-        return Range(tuple(shown), 0 if read.skip else len(whole), len(shown) < len(rest))
+        return k.Range(tuple(shown), 0 if read.skip else len(whole), len(shown) < len(rest))
 
-    def events_after(self, revision: int, key: str, end: str | None) -> list[KvEvent]:
+    def events_after(self, revision: int, key: str, end: str | None) -> list[k.KvEvent]:
         names = {event.pair.key: event.pair for event in self.events}
         wanted = {pair.key for pair in self.within(names, key, end)}
         return [event for event in self.events if event.revision > revision and event.pair.key in wanted]

@@ -6,28 +6,9 @@ from typing import Any
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages.command import (
-    Command,
-    DestroySession,
-    Expect,
-    KvDelete,
-    KvDeleteTree,
-    KvPut,
-    LockAcquire,
-    Step,
-    Transaction,
-)
+from coordd.messages import command as c
+from coordd.messages import keyspace as k
 from coordd.messages.key_index import KeyIndex, Selector, selector_of
-from coordd.messages.keyspace import (
-    AFTER_ALL_REVISIONS,
-    DeleteRange,
-    KeyDelta,
-    KvChange,
-    KvEvents,
-    ListKvEvents,
-    Put,
-    SetHistory,
-)
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.keys.schema import KvRow
 from coordd.state.stream import key_log, keys
@@ -44,30 +25,30 @@ def state() -> StateHarness:
 
 
 def delta(
-    state: StateHarness, after: int = AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
-) -> KeyDelta:
-    return state.get(KeyDelta, ListKvEvents(key, end, after_index=after, **more))
+    state: StateHarness, after: int = k.AFTER_ALL_REVISIONS, key: str = "a/", end: str | None = "a0", **more: Any
+) -> k.KeyDelta:
+    return state.get(k.KeyDelta, k.ListKvEvents(key, end, after_index=after, **more))
 
 
-def written(result: KeyDelta) -> list[str]:
+def written(result: k.KeyDelta) -> list[str]:
     return [change.pair.key for change in result.changes]
 
 
-def random_command(state: StateHarness, rng: random.Random, session: str) -> Command:
+def random_command(state: StateHarness, rng: random.Random, session: str) -> c.Command:
     key, value = rng.choice("ab") + "/" + rng.choice("xyz"), rng.choice((b"1", b"2"))
-    failing = Step(expect=Expect("key", "missing", index=state.index))
+    failing = c.Step(expect=c.Expect("key", "missing", index=state.index))
     return rng.choice(
         (
-            KvPut(key, value),
-            KvPut(key, value, acquire=session),
-            KvChange(Put(key, value)),
-            KvChange(DeleteRange(key, "c")),
-            KvDelete(key),
-            KvDeleteTree(key[:2]),
-            LockAcquire(key, session),
-            DestroySession(session),
-            Transaction((Step(change=KvPut(key, value)), Step(change=KvPut(key, value)))),
-            Transaction((Step(change=KvPut(key, b"undone")), failing)),
+            c.KvPut(key, value),
+            c.KvPut(key, value, acquire=session),
+            k.KvChange(k.Put(key, value)),
+            k.KvChange(k.DeleteRange(key, "c")),
+            c.KvDelete(key),
+            c.KvDeleteTree(key[:2]),
+            c.LockAcquire(key, session),
+            c.DestroySession(session),
+            c.Transaction((c.Step(change=c.KvPut(key, value)), c.Step(change=c.KvPut(key, value)))),
+            c.Transaction((c.Step(change=c.KvPut(key, b"undone")), failing)),
         )
     )
 
@@ -75,7 +56,7 @@ def random_command(state: StateHarness, rng: random.Random, session: str) -> Com
 @pytest.mark.parametrize("seed", range(4))
 def test_deltas_rebuild_the_range_and_match_the_history(state: StateHarness, seed: int) -> None:
     rng = random.Random(seed)
-    state.done(SetHistory())
+    state.done(k.SetHistory())
     state.node()
     position, pairs, session = delta(state), {}, ""
     for step in range(200):
@@ -89,7 +70,7 @@ def test_deltas_rebuild_the_range_and_match_the_history(state: StateHarness, see
             if change.deleted:
                 del pairs[change.pair.key]
         assert pairs == {pair.key: pair for pair in state.get(KvPairs, KvList("a/")).pairs}
-        history = state.get(KvEvents, ListKvEvents("a/", "a0", position.revision, previous=True))
+        history = state.get(k.KvEvents, k.ListKvEvents("a/", "a0", position.revision, previous=True))
         assert result.revision == history.revision
         assert [(event.revision, event.pair.value, event.deleted, event.previous) for event in history.events] == [
             (change.revision, change.pair.value, change.deleted, change.previous)
@@ -100,9 +81,9 @@ def test_deltas_rebuild_the_range_and_match_the_history(state: StateHarness, see
 
 
 def test_identical_put_is_reported_without_the_history(state: StateHarness) -> None:
-    state.done(KvPut("a/x", b"1"))
+    state.done(c.KvPut("a/x", b"1"))
     start = delta(state).index
-    state.done(KvPut("a/x", b"1"))
+    state.done(c.KvPut("a/x", b"1"))
     result = delta(state, start, previous=True)
     (change,) = result.changes
     assert (change.is_identical, change.pair.version, change.previous, result.revision) == (True, 2, None, 0)
@@ -110,7 +91,7 @@ def test_identical_put_is_reported_without_the_history(state: StateHarness) -> N
 
 def test_writes_before_the_first_query_are_a_gap(state: StateHarness) -> None:
     start = state.index
-    state.done(KvPut("a/x", b"1"))
+    state.done(c.KvPut("a/x", b"1"))
     assert delta(state, start).after == state.index
 
 
@@ -118,7 +99,7 @@ def test_only_keys_of_the_range_are_reported(state: StateHarness) -> None:
     start = delta(state, key="a/m", end="a/p").index
     delta(state, key="a/n", end=None)
     for key in ("a/l", "a/n", "a/nn", "a/p", "b"):
-        state.done(KvPut(key, b""))
+        state.done(c.KvPut(key, b""))
     assert written(delta(state, start, "a/m", "a/p")) == ["a/n", "a/nn"]
     assert written(delta(state, start, "a/n", None)) == ["a/n"]
 
@@ -129,10 +110,10 @@ def test_busy_range_does_not_displace_a_quiet_one(state: StateHarness, monkeypat
     delta(state, key="b/", end="b0")
     delta(state, key="c/", end="c0")
     for number in range(50):
-        state.done(KvPut(f"b/{number}", b""))
-        state.done(KvPut(f"c/{number}", b""))
+        state.done(c.KvPut(f"b/{number}", b""))
+        state.done(c.KvPut(f"c/{number}", b""))
         assert written(delta(state, state.index - 2, "b/", "b0")) == [f"b/{number}"]
-    state.done(KvPut("a/x", b""))
+    state.done(c.KvPut("a/x", b""))
     assert written(delta(state, start)) == ["a/x"]
     assert delta(state, start, "b/", "b0").after == state.index
     assert delta(state, state.index - 3, "c/", "c0").after == state.index, "an unread range is not logged any more"
@@ -144,15 +125,15 @@ def test_number_of_ranges_is_bounded(state: StateHarness, monkeypatch: pytest.Mo
     for key in "xyz":
         delta(state, key=key, end=None)
     for key in "xyz":
-        state.done(KvPut(key, b""))
+        state.done(c.KvPut(key, b""))
     assert [delta(state, start, key, None).after for key in "zyx"] == [start, start, state.index]
 
 
 def test_delta_ends_with_a_whole_command(state: StateHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
     start = delta(state).index
-    state.run(Transaction((Step(change=KvPut("a/x", b"")), Step(change=KvPut("a/y", b"")))))
-    state.done(KvPut("a/z", b""))
+    state.run(c.Transaction((c.Step(change=c.KvPut("a/x", b"")), c.Step(change=c.KvPut("a/y", b"")))))
+    state.done(c.KvPut("a/z", b""))
     first = delta(state, start)
     assert (written(first), first.index, first.more) == (["a/x", "a/y"], start + 1, True)
     assert (written(last := delta(state, first.index)), last.more) == (["a/z"], False)
@@ -168,9 +149,9 @@ def test_large_command_is_a_gap(
     monkeypatch.setattr(keys, "PAGE_BYTES", 1)
     monkeypatch.setattr(module, limit, value)
     for number in range(10):
-        state.done(KvPut(f"a/{number}", b""))
+        state.done(c.KvPut(f"a/{number}", b""))
     start = delta(state).index
-    state.done(KvDeleteTree("a/"))
+    state.done(c.KvDeleteTree("a/"))
     assert ((result := delta(state, start)).after, result.changes) == (state.index, ())
 
 
@@ -180,12 +161,12 @@ def test_large_command_leaves_other_ranges_complete(
 ) -> None:
     monkeypatch.setattr(key_log, limit, value)
     for number in range(10):
-        state.done(KvPut(f"b/{number}", b""))
+        state.done(c.KvPut(f"b/{number}", b""))
     others, affected = [("a/", "a0"), ("b/", None), ("c/", "c0")], [("b/", "b0"), ("b/9", None), ("", "")]
     start = state.index
     for key, end in (*others, *affected):
         delta(state, key=key, end=end)
-    batch = [(state.term, entry(command)) for command in (KvPut("a/x", b""), KvDeleteTree("b/"))]
+    batch = [(state.term, entry(command)) for command in (c.KvPut("a/x", b""), c.KvDeleteTree("b/"))]
     state.machine.apply(start + 1, batch)
     assert [delta(state, start, *keys).after for keys in others] == [start] * 3
     assert [delta(state, start, *keys).after for keys in affected] == [state.index] * 3
@@ -193,7 +174,7 @@ def test_large_command_leaves_other_ranges_complete(
 
 
 def test_restore_is_a_gap(state: StateHarness) -> None:
-    state.done(KvPut("a/x", b""))
+    state.done(c.KvPut("a/x", b""))
     start = delta(state).index
     state.restore_tables()
     assert ((result := delta(state, start)).after, result.restored) == (state.index, state.index)
@@ -201,15 +182,15 @@ def test_restore_is_a_gap(state: StateHarness) -> None:
 
 def test_rollback_neither_loses_nor_repeats_writes(state: StateHarness) -> None:
     start, machine = delta(state).index, state.machine
-    machine.apply(start + 1, [(state.term, entry(KvPut("a/held", b"")))], held=True)
+    machine.apply(start + 1, [(state.term, entry(c.KvPut("a/held", b"")))], held=True)
 
     def failing_batch() -> Any:
-        yield state.term, entry(KvPut("a/undone", b""))
+        yield state.term, entry(c.KvPut("a/undone", b""))
         raise OSError
 
     with pytest.raises(OSError):  # noqa: PT011
         machine.apply(start + 2, failing_batch())
-    state.done(KvPut("a/next", b""))
+    state.done(c.KvPut("a/next", b""))
     assert written(delta(state, start)) == ["a/held", "a/next"]
 
 
@@ -222,24 +203,24 @@ def test_range_opened_during_a_command_detects_a_gap() -> None:
 
 
 def test_subscription_starts_at_the_present(state: StateHarness) -> None:
-    query, feeds = ListKvEvents("a/", "a0", after_index=1), state.machine.feeds
+    query, feeds = k.ListKvEvents("a/", "a0", after_index=1), state.machine.feeds
     assert has_feed(query)
-    assert not has_feed(ListKvEvents("a/", "a0"))
+    assert not has_feed(k.ListKvEvents("a/", "a0"))
     page = feeds.page(query, ALLOW_ALL, "")
     idle = feeds.changes(query, ALLOW_ALL, page.position)
     assert idle is not None
     assert (page.cursor, idle.changed) == ("", 0)
-    state.done(KvPut("a/x", b""))
+    state.done(c.KvPut("a/x", b""))
     changes = feeds.changes(query, ALLOW_ALL, page.position)
     assert changes is not None
-    assert isinstance(changes.value, KeyDelta)
+    assert isinstance(changes.value, k.KeyDelta)
     assert (written(changes.value), changes.changed, feeds.version(query)) == (["a/x"], state.index, state.index)
 
 
 def test_no_deltas_before_ranges_are_in_byte_order() -> None:
     state = StateHarness(level=6)
-    state.done(SetHistory())
-    assert isinstance(state.value(ListKvEvents("a", revision=AFTER_ALL_REVISIONS, after_index=1)), KvEvents)
+    state.done(k.SetHistory())
+    assert isinstance(state.value(k.ListKvEvents("a", revision=k.AFTER_ALL_REVISIONS, after_index=1)), k.KvEvents)
 
 
 def test_key_index_finds_covering_selectors() -> None:

@@ -5,19 +5,8 @@ import random
 import pytest
 
 from coordd.messages import command as c
+from coordd.messages import keyspace as k
 from coordd.messages.key_bytes import bytes_of, text_of
-from coordd.messages.keyspace import (
-    Choice,
-    DeleteRange,
-    KvChange,
-    KvOutcome,
-    KvRead,
-    Put,
-    Range,
-    ReadRange,
-    SetHistory,
-    lease_session,
-)
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet, KvList
 from coordd.state.file.tables import CACHED_VALUE_BYTES
@@ -25,12 +14,12 @@ from coordd.state.keys import kv
 from coordd.state.limits import Limits
 from tests.unit.state.harness import StateHarness, entry, trace
 
-ONE, TWO = lease_session("1"), lease_session("2")
+ONE, TWO = k.lease_session("1"), k.lease_session("2")
 
 
 def with_leases(level: int = SUPPORTED, **limits: int) -> StateHarness:
     state = StateHarness(limits=Limits(**limits), level=level)
-    state.done(SetHistory())
+    state.done(k.SetHistory())
     for lease in (ONE, TWO):
         state.session(lease, behavior="delete", lock_delay_ms=0)
     return state
@@ -42,7 +31,7 @@ def lease_command(lease: str) -> c.CreateSession:
 
 def random_command(rng: random.Random) -> c.Command:
     key, lease = f"{rng.choice('ab')}/{rng.choice(('1', '2', '.lock', 'x', 'y'))}", rng.choice((ONE, TWO))
-    put = Put(key, bytes(rng.choice((0, CACHED_VALUE_BYTES + 1))), rng.choice((lease, lease, "")))
+    put = k.Put(key, bytes(rng.choice((0, CACHED_VALUE_BYTES + 1))), rng.choice((lease, lease, "")))
     others: tuple[c.Command, ...] = (
         lease_command(lease),
         c.DestroySession(lease),
@@ -50,10 +39,10 @@ def random_command(rng: random.Random) -> c.Command:
         c.KvDeleteTree(key[:2]),
         c.KvPut(key, b"", release=lease),
         c.LockAcquire(key[0], lease, wait_ms=1_000),
-        KvChange(Choice(success=(Put("c", b""), DeleteRange("a/2", "b/2", previous=True)))),
+        k.KvChange(k.Choice(success=(k.Put("c", b""), k.DeleteRange("a/2", "b/2", previous=True)))),
         c.Transaction((c.Step(change=c.KvDeleteTree("")), c.Step(c.Expect("key", "none", exists=True)))),
     )
-    return KvChange(put) if rng.random() < 0.6 else rng.choice((*others, lease_command(lease)))
+    return k.KvChange(put) if rng.random() < 0.6 else rng.choice((*others, lease_command(lease)))
 
 
 def assert_counts_match_keys(state: StateHarness) -> None:
@@ -79,10 +68,10 @@ def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monk
     assert (replica.machine.digest, replica.machine.verify()) == (state.machine.digest, True)
 
 
-@pytest.mark.parametrize("deletion", [c.DestroySession(ONE), KvChange(DeleteRange("k", "l")), c.KvDeleteTree("k")])
+@pytest.mark.parametrize("deletion", [c.DestroySession(ONE), k.KvChange(k.DeleteRange("k", "l")), c.KvDeleteTree("k")])
 def test_bulk_deletion_needs_no_query_for_each_key(deletion: c.Command) -> None:
     state = with_leases()
-    state.machine.apply(state.index + 1, [(1, entry(KvChange(Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
+    state.machine.apply(state.index + 1, [(1, entry(k.KvChange(k.Put(f"k{n}", b"", ONE)))) for n in range(1_000)])
     statements = trace(state.machine)
     state.run(deletion)
     assert state.machine.row_counts["kv"] == 0
@@ -92,7 +81,7 @@ def test_bulk_deletion_needs_no_query_for_each_key(deletion: c.Command) -> None:
 def test_deletion_without_tombstones_raises_the_index_of_its_keys() -> None:
     state = with_leases(topics=8)
     for number in range(9):
-        state.run(KvChange(Put(f"k/{number}", b"", ONE)))
+        state.run(k.KvChange(k.Put(f"k/{number}", b"", ONE)))
     assert state.ask(KvList("k/")).index == state.index
     state.done(c.DestroySession(ONE))
     assert {("kv", "k/0"), ("kv", "k/8")} <= state.machine.changes
@@ -102,16 +91,16 @@ def test_deletion_without_tombstones_raises_the_index_of_its_keys() -> None:
 def test_keys_from_before_level_13_count_towards_the_limit_of_their_lease() -> None:
     state = with_leases(12, keys_deleted_at_once=2)
     for key in "ab":
-        state.run(KvChange(Put(key, b"", ONE)))
+        state.run(k.KvChange(k.Put(key, b"", ONE)))
     state.raise_level()
-    assert "holds 2 keys" in state.failed(KvChange(Put("c", b"", ONE)), "busy")
+    assert "holds 2 keys" in state.failed(k.KvChange(k.Put("c", b"", ONE)), "busy")
     state.done(c.KvDelete("a"))
-    assert isinstance(state.run(KvChange(Put("c", b"", ONE))), KvOutcome)
+    assert isinstance(state.run(k.KvChange(k.Put("c", b"", ONE))), k.KvOutcome)
 
 
 def test_restore_leaves_no_counts() -> None:
     state = with_leases()
-    state.run(KvChange(Put("a", b"", ONE)))
+    state.run(k.KvChange(k.Put("a", b"", ONE)))
     state.restore_tables(kv=[("b", 0, 1, 1, 0, 1, TWO, b"")])
     assert state.content()["held_keys"] == []
 
@@ -124,21 +113,21 @@ def test_lease_lists_its_keys_at_every_revision(level: int) -> None:
     for _ in range(150):
         name = rng.choice(names)
         if name in leases and (rng.random() < 0.4 or name in names[4:]):
-            state.run(KvChange(DeleteRange(text_of(name))))
+            state.run(k.KvChange(k.DeleteRange(text_of(name))))
             del leases[name]
         else:
             leases[name] = rng.choice((ONE, ONE, TWO))
-            state.run(KvChange(Put(text_of(name), b"", leases[name])))
+            state.run(k.KvChange(k.Put(text_of(name), b"", leases[name])))
         history[state.index] = sorted(key for key, lease in leases.items() if lease == ONE)
         revision, first = rng.choice(list(history)[-4:]), rng.choice((b"", *names))
-        result = state.get(KvOutcome, KvRead(ReadRange(text_of(first), "", revision, lease=ONE))).result
-        assert isinstance(result, Range)
+        result = state.get(k.KvOutcome, k.KvRead(k.ReadRange(text_of(first), "", revision, lease=ONE))).result
+        assert isinstance(result, k.Range)
         expected = [key for key in history[revision] if key >= first]
         assert ([bytes_of(pair.key) for pair in result.pairs], result.count) == (expected, len(expected))
 
 
 def test_leases_leave_sessions_for_locks() -> None:
     state = with_leases(sessions=2, reserved_sessions=1)
-    state.failed(lease_command(lease_session("3")), "busy")
+    state.failed(lease_command(k.lease_session("3")), "busy")
     assert state.grant(c.LockAcquire("job", state.session())).token
     state.failed(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()), "busy")

@@ -5,27 +5,12 @@ import random
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages.keyspace import (
-    Choice,
-    DeleteRange,
-    KvChange,
-    KvEvents,
-    KvOutcome,
-    KvPair,
-    KvRead,
-    ListKvEvents,
-    Put,
-    Range,
-    ReadRange,
-    SetHistory,
-    TxnResult,
-    lease_session,
-)
+from coordd.messages import keyspace as k
 from coordd.messages.query import KvList, KvPairs, Transacted
 from coordd.state.limits import Limits
 from tests.unit.state.harness import LOCK_FLAGS, SECOND, StateHarness
 
-EVERYTHING = ReadRange("", "")
+EVERYTHING = k.ReadRange("", "")
 TICK = c.ExpireClients(1, ())
 
 
@@ -33,12 +18,12 @@ TICK = c.ExpireClients(1, ())
 def state() -> StateHarness:
     state = StateHarness(limits=Limits(portion=4))
     state.raise_level()
-    state.done(SetHistory())
+    state.done(k.SetHistory())
     return state
 
 
 def grant(state: StateHarness, number: int) -> str:
-    return state.session(lease_session(f"{number:x}"), behavior="delete", lock_delay_ms=0)
+    return state.session(k.lease_session(f"{number:x}"), behavior="delete", lock_delay_ms=0)
 
 
 def expire_leases(state: StateHarness, count: int) -> None:
@@ -46,26 +31,26 @@ def expire_leases(state: StateHarness, count: int) -> None:
     leases = []
     for number in range(1, count + 1):
         leases.append((grant(state, number), state.index))
-        state.run(KvChange(Put(f"m/{number}", b"", leases[-1][0])))
+        state.run(k.KvChange(k.Put(f"m/{number}", b"", leases[-1][0])))
     state.done(c.ExpireSessions(1, tuple(leases)))
     assert state.machine.has_ending_sessions
 
 
-def pairs_at(state: StateHarness, revision: int = 0) -> tuple[KvPair, ...]:
-    result = state.get(KvOutcome, KvRead(ReadRange("", "", revision))).result
-    assert isinstance(result, Range)
+def pairs_at(state: StateHarness, revision: int = 0) -> tuple[k.KvPair, ...]:
+    result = state.get(k.KvOutcome, k.KvRead(k.ReadRange("", "", revision))).result
+    assert isinstance(result, k.Range)
     return result.pairs
 
 
-def assert_ranges_match_history(state: StateHarness, write: Put | DeleteRange) -> None:
-    outcome = state.run(KvChange(Choice(success=(EVERYTHING, write, EVERYTHING))))
+def assert_ranges_match_history(state: StateHarness, write: k.Put | k.DeleteRange) -> None:
+    outcome = state.run(k.KvChange(k.Choice(success=(EVERYTHING, write, EVERYTHING))))
     if isinstance(outcome, c.Failure):
         return
-    assert isinstance(outcome, KvOutcome)
-    assert isinstance(outcome.result, TxnResult)
+    assert isinstance(outcome, k.KvOutcome)
+    assert isinstance(outcome.result, k.TxnResult)
     before, _, after = outcome.result.results
-    assert isinstance(before, Range)
-    assert isinstance(after, Range)
+    assert isinstance(before, k.Range)
+    assert isinstance(after, k.Range)
     assert before.pairs == pairs_at(state, outcome.previous_revision or outcome.revision)
     assert after.pairs == pairs_at(state, outcome.revision) == pairs_at(state)
 
@@ -78,7 +63,7 @@ def assert_read_matches_state(state: StateHarness, write: c.KvPut | c.KvDelete |
 
 def test_transactions_agree_with_their_revision_while_leases_expire(state: StateHarness) -> None:
     expire_leases(state, 12)
-    assert_ranges_match_history(state, Put("new", b""))
+    assert_ranges_match_history(state, k.Put("new", b""))
     assert_read_matches_state(state, c.KvPut("other", b""))
 
 
@@ -87,7 +72,7 @@ def test_deferred_expiry_runs_in_entries_of_the_leader(state: StateHarness) -> N
     start = state.index
     state.done(c.KvPut("new", b""))
     state.session()
-    assert [event.pair.key for event in state.get(KvEvents, ListKvEvents("", "", start)).events] == ["new"]
+    assert [event.pair.key for event in state.get(k.KvEvents, k.ListKvEvents("", "", start)).events] == ["new"]
     for _ in range(5):
         assert state.machine.lock_deadlines() == state.time
         state.tick()
@@ -95,9 +80,9 @@ def test_deferred_expiry_runs_in_entries_of_the_leader(state: StateHarness) -> N
 
 
 def test_range_shows_the_lock_handover_that_its_transaction_caused(state: StateHarness) -> None:
-    state.run(KvChange(Put("job/1", b"", grant(state, 1))))
+    state.run(k.KvChange(k.Put("job/1", b"", grant(state, 1))))
     state.run(c.LockAcquire("job", state.session("waiter"), wait_ms=60_000))
-    assert_ranges_match_history(state, DeleteRange("job/1"))
+    assert_ranges_match_history(state, k.DeleteRange("job/1"))
     assert [(pair.key, pair.session) for pair in pairs_at(state)] == [("job/.lock", "waiter")]
 
 
@@ -106,18 +91,18 @@ def test_lock_delay_does_not_end_in_the_revision_of_a_put(state: StateHarness) -
     state.run(c.LockAcquire("job", state.session("waiter"), wait_ms=60_000))
     state.done(c.DestroySession("holder"))
     state.time += 2 * SECOND
-    assert_ranges_match_history(state, Put("new", b""))
+    assert_ranges_match_history(state, k.Put("new", b""))
     assert pairs_at(state)[0].session == ""
     state.tick()
     assert pairs_at(state)[0].session == "waiter"
 
 
 def test_waiter_past_its_deadline_is_not_granted_the_lock(state: StateHarness) -> None:
-    state.run(KvChange(Put("job/1", b"", grant(state, 1))))
+    state.run(k.KvChange(k.Put("job/1", b"", grant(state, 1))))
     state.run(c.LockAcquire("job", state.session("late"), wait_ms=1_000))
     state.run(c.LockAcquire("job", state.session("patient"), wait_ms=60_000))
     state.time += 2 * SECOND
-    state.run(KvChange(DeleteRange("job/1")))
+    state.run(k.KvChange(k.DeleteRange("job/1")))
     assert [(pair.key, pair.session) for pair in pairs_at(state)] == [("job/.lock", "patient")]
 
 
@@ -153,9 +138,9 @@ def test_random_transactions_agree_with_their_revision(state: StateHarness, seed
             case 2:
                 state.run(c.ExpireSessions(1, tuple(sessions.items())) if step % 3 else TICK)
             case 3 | 4:
-                assert_ranges_match_history(state, Put(key, b"", new if step % 2 else ""))
+                assert_ranges_match_history(state, k.Put(key, b"", new if step % 2 else ""))
             case 5:
-                assert_ranges_match_history(state, DeleteRange(key))
+                assert_ranges_match_history(state, k.DeleteRange(key))
             case _:
                 writes = c.KvDelete(key), c.KvPut(key, b"v", acquire=session), c.DestroySession(session)
                 assert_read_matches_state(state, rng.choice(writes))

@@ -2,19 +2,8 @@
 
 import pytest
 
+from coordd.messages import command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.command import (
-    CheckDefinition,
-    CreateSession,
-    Deregister,
-    ExpireSessions,
-    Failure,
-    KvPut,
-    NodeStatus,
-    Register,
-    ServiceDefinition,
-    SetNodeStatus,
-)
 from coordd.messages.query import KvGet, KvList, KvPairs, ListSessions, SessionInfo, Sessions
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Limits
@@ -29,7 +18,7 @@ def ids(state: StateHarness, query: ListSessions | None = None) -> list[str]:
 
 def test_sessions_are_created_and_listed(state: StateHarness) -> None:
     state.node()
-    state.done(CreateSession("s2", "n1", "web", ttl_ms=10_000, lock_delay_ms=1, behavior="delete"))
+    state.done(c.CreateSession("s2", "n1", "web", ttl_ms=10_000, lock_delay_ms=1, behavior="delete"))
     state.session("s1")
     assert ids(state) == ["s1", "s2"]
     assert ids(state, ListSessions(node="N1")) == ["s2"]
@@ -43,41 +32,41 @@ def test_sessions_are_created_and_listed(state: StateHarness) -> None:
 
 def test_sessions_without_ttl_have_no_timer(state: StateHarness) -> None:
     state.node()
-    state.done(CreateSession("s1", "n1"))
+    state.done(c.CreateSession("s1", "n1"))
     assert state.machine.sessions_alive() == state.machine.sessions_alive({"s1"}) == []
 
 
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        (CreateSession("", "n1"), "missing session id"),
-        (CreateSession("a b", "n1"), "letters"),
-        (CreateSession("s", "n2"), "missing node registration"),
-        (CreateSession("s", "n1", node_checks=("nope",)), "missing check"),
-        (CreateSession("s", "n1", service_checks=("nope",)), "missing check"),
-        (CreateSession("s", "n1", node_checks=("bad",)), "critical"),
-        (CreateSession("s", "n1", ttl_ms=999), "TTL"),
-        (CreateSession("s", "n1", ttl_ms=-1), "TTL"),
-        (CreateSession("s", "n1", ttl="1" * 65), "TTL"),
-        (CreateSession("s", "n1", ttl_ms=24 * 3600 * 1000 + 1), "TTL"),
-        (CreateSession("s", "n1", lock_delay_ms=1 << 60), "lock delay"),
-        (CreateSession("s", "", node_checks=()), "needs a TTL"),
-        (CreateSession("s", "", ttl_ms=2_000), "can't have checks"),
-        (CreateSession("s", "n1", node_checks=("x",) * 65), "at most"),
+        (c.CreateSession("", "n1"), "missing session id"),
+        (c.CreateSession("a b", "n1"), "letters"),
+        (c.CreateSession("s", "n2"), "missing node registration"),
+        (c.CreateSession("s", "n1", node_checks=("nope",)), "missing check"),
+        (c.CreateSession("s", "n1", service_checks=("nope",)), "missing check"),
+        (c.CreateSession("s", "n1", node_checks=("bad",)), "critical"),
+        (c.CreateSession("s", "n1", ttl_ms=999), "TTL"),
+        (c.CreateSession("s", "n1", ttl_ms=-1), "TTL"),
+        (c.CreateSession("s", "n1", ttl="1" * 65), "TTL"),
+        (c.CreateSession("s", "n1", ttl_ms=24 * 3600 * 1000 + 1), "TTL"),
+        (c.CreateSession("s", "n1", lock_delay_ms=1 << 60), "lock delay"),
+        (c.CreateSession("s", "", node_checks=()), "needs a TTL"),
+        (c.CreateSession("s", "", ttl_ms=2_000), "can't have checks"),
+        (c.CreateSession("s", "n1", node_checks=("x",) * 65), "at most"),
     ],
 )
-def test_invalid_sessions_fail(state: StateHarness, command: CreateSession, reason: str) -> None:
+def test_invalid_sessions_fail(state: StateHarness, command: c.CreateSession, reason: str) -> None:
     state.node()
-    state.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
+    state.done(c.Register("n1", "10.0.0.1", checks=(c.CheckDefinition("bad", "bad", "critical"),)))
     assert reason in state.failed(command)
 
 
 def test_expiry_needs_the_current_term_and_create_index(state: StateHarness) -> None:
     state.session("s1")
-    state.refused(ExpireSessions(2, (("s1", 1),)))
-    state.done(ExpireSessions(1, (("s1", 9), ("missing", 1))))
+    state.refused(c.ExpireSessions(2, (("s1", 1),)))
+    state.done(c.ExpireSessions(1, (("s1", 9), ("missing", 1))))
     assert ids(state) == ["s1"]
-    state.done(ExpireSessions(1, (("s1", 1),)))
+    state.done(c.ExpireSessions(1, (("s1", 1),)))
     assert ids(state) == []
 
 
@@ -85,10 +74,10 @@ def test_sessions_are_bounded_per_command_and_in_total() -> None:
     state = StateHarness(limits=Limits(rows_for_one_command=2, sessions=2))
     state.session("s1")
     state.session("s2")
-    state.failed(CreateSession("s3", "", ttl_ms=2_000, node_checks=()), "busy")
-    state.failed(ExpireSessions(1, (("s1", 1), ("s2", 2), ("s3", 3))))
+    state.failed(c.CreateSession("s3", "", ttl_ms=2_000, node_checks=()), "busy")
+    state.failed(c.ExpireSessions(1, (("s1", 1), ("s2", 2), ("s3", 3))))
     assert ids(state) == ["s1", "s2"]
-    state.done(ExpireSessions(1, (("s1", 1),)))
+    state.done(c.ExpireSessions(1, (("s1", 1),)))
     state.session("s3")
     assert ids(state) == ["s2", "s3"]
 
@@ -96,29 +85,29 @@ def test_sessions_are_bounded_per_command_and_in_total() -> None:
 def bound(state: StateHarness) -> None:
     """Create s1 bound to serfHealth, s2 bound to a service check, and s3 bound only to the node."""
     state.node()
-    web = ServiceDefinition("web1", "web")
-    checks = (CheckDefinition("alive", "alive", "warning", "web1"), CheckDefinition("disk", "disk", "passing"))
-    state.done(Register("n1", "10.0.0.1", services=(web,), checks=checks))
-    state.done(CreateSession("s1", "n1"))
-    state.done(CreateSession("s2", "n1", node_checks=(), service_checks=("alive",)))
-    state.done(CreateSession("s3", "n1", node_checks=()))
-    state.done(KvPut("k", b"", acquire="s1"))
+    web = c.ServiceDefinition("web1", "web")
+    checks = (c.CheckDefinition("alive", "alive", "warning", "web1"), c.CheckDefinition("disk", "disk", "passing"))
+    state.done(c.Register("n1", "10.0.0.1", services=(web,), checks=checks))
+    state.done(c.CreateSession("s1", "n1"))
+    state.done(c.CreateSession("s2", "n1", node_checks=(), service_checks=("alive",)))
+    state.done(c.CreateSession("s3", "n1", node_checks=()))
+    state.done(c.KvPut("k", b"", acquire="s1"))
 
 
 @pytest.mark.parametrize(
     ("command", "left"),
     [
-        (SetNodeStatus(1, (NodeStatus("n1", "critical"),)), ["s2", "s3"]),
-        (SetNodeStatus(1, (NodeStatus("n1", "warning"),)), ["s1", "s2", "s3"]),
-        (Register("n1", "10.0.0.1", checks=(CheckDefinition("alive", "", "critical", "web1"),)), ["s1", "s3"]),
-        (Register("n1", "10.0.0.1", checks=(CheckDefinition("disk", "", "critical"),)), ["s1", "s2", "s3"]),
-        (Deregister("n1", check_id="alive"), ["s1", "s3"]),
-        (Deregister("n1", service_id="web1"), ["s1", "s3"]),
-        (Deregister("n1"), []),
+        (c.SetNodeStatus(1, (c.NodeStatus("n1", "critical"),)), ["s2", "s3"]),
+        (c.SetNodeStatus(1, (c.NodeStatus("n1", "warning"),)), ["s1", "s2", "s3"]),
+        (c.Register("n1", "10.0.0.1", checks=(c.CheckDefinition("alive", "", "critical", "web1"),)), ["s1", "s3"]),
+        (c.Register("n1", "10.0.0.1", checks=(c.CheckDefinition("disk", "", "critical"),)), ["s1", "s2", "s3"]),
+        (c.Deregister("n1", check_id="alive"), ["s1", "s3"]),
+        (c.Deregister("n1", service_id="web1"), ["s1", "s3"]),
+        (c.Deregister("n1"), []),
     ],
 )
 def test_failed_or_removed_check_invalidates_its_sessions(
-    state: StateHarness, command: SetNodeStatus | Register | Deregister, left: list[str]
+    state: StateHarness, command: c.SetNodeStatus | c.Register | c.Deregister, left: list[str]
 ) -> None:
     bound(state)
     state.done(command)
@@ -128,9 +117,9 @@ def test_failed_or_removed_check_invalidates_its_sessions(
 
 def test_node_check_may_be_listed_as_a_service_check(state: StateHarness) -> None:
     state.node()
-    state.done(Register("n1", "10.0.0.1", checks=(CheckDefinition("disk", "disk", "passing"),)))
-    state.done(CreateSession("s", "n1", node_checks=(), service_checks=("disk",)))
-    state.done(Deregister("n1", check_id="disk"))
+    state.done(c.Register("n1", "10.0.0.1", checks=(c.CheckDefinition("disk", "disk", "passing"),)))
+    state.done(c.CreateSession("s", "n1", node_checks=(), service_checks=("disk",)))
+    state.done(c.Deregister("n1", check_id="disk"))
     assert ids(state) == []
 
 
@@ -147,7 +136,7 @@ def holding(state: StateHarness, sessions: int, keys: int) -> None:
     for session in range(sessions):
         state.session(f"s{session}", behavior="delete", lock_delay_ms=0)
         for key in range(keys):
-            state.done(KvPut(f"k/{session}/{key}", b"", acquire=f"s{session}"))
+            state.done(c.KvPut(f"k/{session}/{key}", b"", acquire=f"s{session}"))
 
 
 def kept(state: StateHarness) -> int:
@@ -156,7 +145,7 @@ def kept(state: StateHarness) -> int:
 
 def expire_all(state: StateHarness) -> None:
     alive = state.machine.sessions_alive()
-    state.done(ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive)))
+    state.done(c.ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive)))
 
 
 def test_sessions_expire_in_bounded_batches() -> None:
@@ -167,8 +156,8 @@ def test_sessions_expire_in_bounded_batches() -> None:
     assert state.machine.has_ending_sessions
     assert state.machine.sessions_alive() == [], "a new leader must not let clients renew them"
     assert state.machine.lock_deadlines() == state.machine.state_time, "the leader must continue at once"
-    again = state.run(CreateSession("s2", "", ttl_ms=10_000, node_checks=()))
-    assert isinstance(again, Failure), "the session still exists"
+    again = state.run(c.CreateSession("s2", "", ttl_ms=10_000, node_checks=()))
+    assert isinstance(again, c.Failure), "the session still exists"
     assert (ids(state), kept(state)) == (["s4", "s5"], 4)
     state.tick()
     assert (ids(state), kept(state)) == ([], 0)
@@ -183,14 +172,14 @@ def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(port
     state.node()
     for name in ("s1", "s2", "s3", "s4"):
         state.session(name, node="n1", ttl_ms=10_000, lock_delay_ms=0)
-    state.done(KvPut("k", b"", acquire="s4"))
+    state.done(c.KvPut("k", b"", acquire="s4"))
     alive = state.machine.sessions_alive()
-    state.done(ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive), early=True))
-    state.done(Deregister("n1"))
+    state.done(c.ExpireSessions(state.term, tuple((session.id, session.create_index) for session in alive), early=True))
+    state.done(c.Deregister("n1"))
     while state.machine.has_ending_sessions:
         state.tick()
     state.session("next")
-    state.refused(KvPut("k", b"", acquire="next"))
+    state.refused(c.KvPut("k", b"", acquire="next"))
 
 
 def test_restore_destroys_sessions_whose_expiry_is_pending() -> None:

@@ -2,19 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import (
-    AcquireLocks,
-    DestroySession,
-    Done,
-    ExpireSessions,
-    Fence,
-    KvDelete,
-    KvPut,
-    LockAcquire,
-    LockCancel,
-    LockRelease,
-    ReleaseLocks,
-)
+from coordd.messages import command as c
 from coordd.messages.lock import (
     MAX_LOCKS,
     AcquiredLocks,
@@ -55,7 +43,7 @@ def test_tokens_rise_when_one_entry_makes_several_grants() -> None:
     release(many, "s1")
     group = holders(many)
     assert sorted(group.values()) == [many.index, many.index + 1, many.index + 2]
-    many.done(ExpireSessions(many.term, tuple((id, index) for id, index in created(many) if id in group)))
+    many.done(c.ExpireSessions(many.term, tuple((id, index) for id, index in created(many) if id in group)))
     assert lock_info(many) is None
     later = acquire(many, "s5", "l").token
     assert later > max(group.values()), "although this entry's index is lower"
@@ -70,7 +58,7 @@ def test_token_is_not_reissued_by_the_entry_with_that_index() -> None:
         acquire(state, session, lock)
     release(state, "s1")
     before = holders(state)
-    state.done(ExpireSessions(state.term, tuple((id, index) for id, index in created(state) if id in before)))
+    state.done(c.ExpireSessions(state.term, tuple((id, index) for id, index in created(state) if id in before)))
     assert holders(state)["s4"] > max(before.values())
 
 
@@ -81,11 +69,11 @@ def created(state: StateHarness) -> list[tuple[str, int]]:
 def test_each_holder_writes_under_its_own_token(many: StateHarness) -> None:
     first, second = acquire(many, "s1", "l+").token, acquire(many, "s2", "l+").token
     for token in (first, second):
-        many.done(KvPut("k", b"", fence=Fence("l", token)))
+        many.done(c.KvPut("k", b"", fence=c.Fence("l", token)))
     release(many, "s1")
-    many.failed(KvPut("k", b"", fence=Fence("l", first)), "conflict")
-    many.done(KvDelete("k", fence=Fence("l", second)))
-    many.refused(LockRelease("l", first))
+    many.failed(c.KvPut("k", b"", fence=c.Fence("l", first)), "conflict")
+    many.done(c.KvDelete("k", fence=c.Fence("l", second)))
+    many.refused(c.LockRelease("l", first))
 
 
 def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: StateHarness) -> None:
@@ -101,7 +89,7 @@ def test_upgrade_waits_for_the_other_readers_and_goes_before_the_queue(many: Sta
     assert many.failed(lock_request("s2", "l"), "conflict").startswith("another session")
     release(many, "s2")
     assert holders(many) == {"s1": many.index}
-    many.refused(LockRelease("l", token))
+    many.refused(c.LockRelease("l", token))
     assert acquire(many, "s1", "l").token == many.index - 2, "a retry returns the same token"
     release(many, "s1")
     assert list(holders(many)) == ["s3"]
@@ -131,9 +119,9 @@ def test_retried_upgrade_replaces_its_expired_request() -> None:
 
 
 def test_lock_acquired_before_level_5_can_be_downgraded_to_shared(state: StateHarness) -> None:
-    token = state.run(LockAcquire("l", state.session("old"))).token  # type: ignore[union-attr]
+    token = state.run(c.LockAcquire("l", state.session("old"))).token  # type: ignore[union-attr]
     state.session("waits")
-    state.run(LockAcquire("l", "waits", WAIT))
+    state.run(c.LockAcquire("l", "waits", WAIT))
     with_sessions(state)
     assert lock_info(state) == LockInfo(
         "l",
@@ -157,7 +145,7 @@ def test_all_holders_must_give_the_same_limit(many: StateHarness) -> None:
     acquire(many, "s1", "l/2")
     assert "has 2 places" in many.failed(lock_request("s2", "l/3"), "conflict")
     assert "has 2 places" in many.failed(lock_request("s2", "l+"), "conflict")
-    assert "has 2 places" in many.failed(LockAcquire("l", "s2"), "conflict")
+    assert "has 2 places" in many.failed(c.LockAcquire("l", "s2"), "conflict")
     release(many, "s1")
     acquire(many, "s1", "l")
     assert "has no places" in many.failed(lock_request("s2", "l/3"), "conflict")
@@ -180,14 +168,14 @@ def test_multi_lock_request_is_atomic(many: StateHarness) -> None:
     token = many.index
     assert [holders(many, name) for name in "abc"] == [{"s2": token}] * 3
     assert acquire(many, "s2", "c", "b", "a").tokens == (token,) * 3
-    assert release(many, "s2", "a", "b", "c") == Done(many.index)
+    assert release(many, "s2", "a", "b", "c") == c.Done(many.index)
     assert many.value(ListLocks()) == Locks(())
 
 
 def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     acquire(many, "s1", "a", "b")
     acquire(many, "s2", "a", "b")
-    many.done(LockCancel("b", "s2"))
+    many.done(c.LockCancel("b", "s2"))
     assert (queued(many, "a"), queued(many, "b")) == ([], [])
     acquire(many, "s2", "a", "b")
     assert acquire(many, "s2", "b", "a", wait=0).position == 0
@@ -195,7 +183,7 @@ def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
     many.run(lock_request("s2", "a", "b", wait=1_000))
     many.tick(2)
     assert (queued(many, "a"), queued(many, "b")) == ([], [])
-    assert release(many, "s2", "a") == Done(many.index, ok=False)
+    assert release(many, "s2", "a") == c.Done(many.index, ok=False)
 
 
 @pytest.mark.parametrize(
@@ -211,11 +199,11 @@ def test_leaving_one_queue_leaves_all(many: StateHarness) -> None:
         lock_request("s1", "a/5000"),
         lock_request("s1", "a", user=LockUser(purpose="x" * 513)),
         lock_request("s1", "a", user=LockUser(host="x" * 129)),
-        ReleaseLocks("s1", ("a",) * (MAX_LOCKS + 1)),
+        c.ReleaseLocks("s1", ("a",) * (MAX_LOCKS + 1)),
     ],
     ids=lambda command: repr(command)[:60],
 )
-def test_invalid_lock_requests_fail(many: StateHarness, command: AcquireLocks | ReleaseLocks) -> None:
+def test_invalid_lock_requests_fail(many: StateHarness, command: c.AcquireLocks | c.ReleaseLocks) -> None:
     many.failed(command)
 
 
@@ -241,11 +229,11 @@ def test_lock_delay_blocks_a_new_session_with_the_same_id(state: StateHarness) -
     state.raise_level(6)
     acquire(state, "s1", "l/2")
     acquire(state, "s2", "l/2")
-    state.done(DestroySession("s1"))
+    state.done(c.DestroySession("s1"))
     state.session("s1", lock_delay_ms=0)
     acquire(state, "s1", "l/2")
     acquire(state, "s3", "l/2")
-    state.done(DestroySession("s3"))
+    state.done(c.DestroySession("s3"))
     assert list(holders(state)) == ["s2"]
     state.tick(5)
     assert list(holders(state)) == ["s2", "s1"]
@@ -257,7 +245,7 @@ def test_destroyed_session_leaves_all_queues_and_locks(many: StateHarness) -> No
     acquire(many, "s3", "b", "c")
     acquire(many, "s2", "a")
     for session in ("s2", "s3", "s1"):
-        many.done(DestroySession(session))
+        many.done(c.DestroySession(session))
     assert many.value(ListLocks()) == Locks(())
     assert many.machine.row_counts["lock_requests"] == 0
 
@@ -270,19 +258,19 @@ def test_shared_lock_blocks_consul_clients(many: StateHarness) -> None:
     acquire(many, "s2", "l+")
     pairs = many.get(KvPairs, KvGet("l/.lock"))
     assert (pairs.pairs[0].session, pairs.pairs[0].flags) == ("", LOCK_FLAGS)
-    many.refused(KvPut("l/.lock", b"", acquire="s3"))
+    many.refused(c.KvPut("l/.lock", b"", acquire="s3"))
     release(many, "s1")
-    many.refused(KvPut("l/.lock", b"", acquire="s3"))
+    many.refused(c.KvPut("l/.lock", b"", acquire="s3"))
     release(many, "s2")
     assert many.value(KvGet("l/.lock")) == KvPairs(())
-    many.done(KvPut("l/.lock", b"", acquire="s3"))
+    many.done(c.KvPut("l/.lock", b"", acquire="s3"))
     assert acquire(many, "s1", "l+").position == 1
-    many.done(KvDelete("l/.lock"))
+    many.done(c.KvDelete("l/.lock"))
     assert list(holders(many)) == ["s1"]
 
 
 def test_lock_acquired_through_its_key_can_be_released_natively(many: StateHarness) -> None:
-    many.done(KvPut("b/.lock", b"who", acquire="s1"))
+    many.done(c.KvPut("b/.lock", b"who", acquire="s1"))
     acquire(many, "s2", "a", "b+")
     release(many, "s1", "b")
     assert list(holders(many, "b")) == ["s2"]
@@ -290,15 +278,15 @@ def test_lock_acquired_through_its_key_can_be_released_natively(many: StateHarne
 
 
 def test_consul_semaphore_is_not_a_counting_lock(many: StateHarness) -> None:
-    many.done(KvPut("l/.lock", b"{}", SEMAPHORE_FLAGS))
+    many.done(c.KvPut("l/.lock", b"{}", SEMAPHORE_FLAGS))
     many.failed(lock_request("s1", "l/3"), "conflict")
 
 
 def test_acquired_key_blocks_a_multi_lock_request(many: StateHarness) -> None:
-    many.done(KvPut("b/.lock", b"", acquire="s1"))
+    many.done(c.KvPut("b/.lock", b"", acquire="s1"))
     acquire(many, "s2", "a", "b")
-    many.refused(KvPut("a/.lock", b"", acquire="s3"))
-    many.done(KvPut("b/.lock", b"", release="s1"))
+    many.refused(c.KvPut("a/.lock", b"", acquire="s3"))
+    many.done(c.KvPut("b/.lock", b"", release="s1"))
     assert [list(holders(many, name)) for name in "ab"] == [["s2"], ["s2"]]
 
 
@@ -334,7 +322,7 @@ def test_lock_lists_holders_waiters_and_past_holders(many: StateHarness) -> None
         holders=(LockHolder("s1", token, True, ME, since),),
     )
     release(many, "s1")
-    many.done(DestroySession("s2"))
+    many.done(c.DestroySession("s2"))
     assert lock_info(many) is None
     value = many.get(Locks, ListLocks("l", past=True))
     (lock,) = value.locks

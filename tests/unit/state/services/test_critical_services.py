@@ -2,15 +2,7 @@
 
 import pytest
 
-from coordd.messages.command import (
-    CheckDefinition,
-    CheckDetails,
-    Deregister,
-    NodeStatus,
-    Register,
-    ServiceDefinition,
-    SetNodeStatus,
-)
+from coordd.messages import command as c
 from coordd.server.leader.expiry import CriticalServiceTimers
 from coordd.state.services import health
 from coordd.state.services.health import CriticalService
@@ -19,16 +11,16 @@ from tests.unit.state.harness import StateHarness
 LIMIT = '{"DeregisterCriticalServiceAfter":"1m30s"}'
 
 
-def register(node: str, status: str, definition: str = LIMIT, service: str = "web") -> Register:
-    check = CheckDefinition("c", "c", status, service)  # type: ignore[arg-type]
-    services = (ServiceDefinition("web", "web"),)
-    return Register(
-        node, "10.0.0.1", services=services, checks=(check,), check_details=(CheckDetails("c", definition),)
+def register(node: str, status: str, definition: str = LIMIT, service: str = "web") -> c.Register:
+    check = c.CheckDefinition("c", "c", status, service)  # type: ignore[arg-type]
+    services = (c.ServiceDefinition("web", "web"),)
+    return c.Register(
+        node, "10.0.0.1", services=services, checks=(check,), check_details=(c.CheckDetails("c", definition),)
     )
 
 
 def set_agent_status(state: StateHarness, node: str, status: str) -> None:
-    state.done(SetNodeStatus(state.term, (NodeStatus(node, status),)))  # type: ignore[arg-type]
+    state.done(c.SetNodeStatus(state.term, (c.NodeStatus(node, status),)))  # type: ignore[arg-type]
 
 
 def test_leader_deregisters_only_if_the_agent_is_dead(state: StateHarness) -> None:
@@ -39,7 +31,7 @@ def test_leader_deregisters_only_if_the_agent_is_dead(state: StateHarness) -> No
     assert state.machine.critical_services() == [CriticalService("n1", "web", "c", 90.0)]
     state.done(register("n1", "passing"))
     assert state.machine.critical_services(), "the status from a dead agent is stale"
-    state.done(Deregister("n1", "web"))
+    state.done(c.Deregister("n1", "web"))
     assert state.machine.critical_services() == []
 
 
@@ -71,12 +63,12 @@ def test_each_service_has_its_own_timer() -> None:
     timers.sync([a, short], 1000.0)
     timers.sync([a, b, short], 1050.0)
     assert timers.due(1059.9) == []
-    assert timers.due(1060.0) == [Deregister("n", "s")], "the minimum is one minute"
+    assert timers.due(1060.0) == [c.Deregister("n", "s")], "the minimum is one minute"
     timers.sync([b], 1080.0)
     timers.sync([a, b], 1081.0)
     assert timers.due(1139.9) == []
-    assert timers.due(1140.0) == [Deregister("n", "b")]
-    assert timers.due(1171.0) == [Deregister("n", "a")]
+    assert timers.due(1140.0) == [c.Deregister("n", "b")]
+    assert timers.due(1171.0) == [c.Deregister("n", "a")]
     assert timers.due(2000.0) == []
 
 

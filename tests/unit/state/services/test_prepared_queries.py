@@ -6,16 +6,8 @@ import msgspec
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer
+from coordd.messages import command as c
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.command import (
-    CheckDefinition,
-    CreateSession,
-    DestroySession,
-    Done,
-    Register,
-    ServiceDefinition,
-    ServiceDetails,
-)
 from coordd.messages.prepared_query import (
     OUTLINE,
     DeletePreparedQuery,
@@ -86,7 +78,7 @@ def test_invalid_queries_fail(state: StateHarness, query: PreparedQuery, text: s
 def test_missing_query_is_neither_updated_nor_deleted(state: StateHarness) -> None:
     replace = PutPreparedQuery("id-1", PreparedQuery("web", "a"), create=False)
     assert state.failed(replace, "not-found") == "Cannot modify non-existent prepared query: 'id-1'"
-    assert state.run(DeletePreparedQuery("id-1")) == Done(2, ok=False)
+    assert state.run(DeletePreparedQuery("id-1")) == c.Done(2, ok=False)
 
 
 def test_number_of_queries_is_bounded() -> None:
@@ -97,17 +89,17 @@ def test_number_of_queries_is_bounded() -> None:
 
 
 def test_query_is_deleted_with_its_session(state: StateHarness) -> None:
-    state.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    state.done(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(state, "id-1", "web", session="s1")
     put(state, "id-2", "web", "stays")
     assert service_of(state, "id-1") == "web"
-    state.done(DestroySession("s1"))
+    state.done(c.DestroySession("s1"))
     assert service_of(state, "id-1") == ""
     assert service_of(state, "stays") == "web"
 
 
 def test_permissions_to_see_and_change_queries(state: StateHarness) -> None:
-    state.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    state.done(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     put(state, "id-1", "web", "a")
     put(state, "id-2", "web", session="s1")
     listed = state.ask(ListPreparedQueries(), DENY_ALL)
@@ -141,9 +133,9 @@ def lending(state: StateHarness) -> StateHarness:
     state.done(AclStart("root", hashed("root")))
     state.done(AclSetPolicy("p", "all", '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}'))
     state.done(AclSetToken("owner", OWNER, grants=Grants(("all",))))
-    services = tuple(ServiceDefinition(name, name, address="10.1.1.1") for name in ("web", "db", "proxy"))
-    details = (ServiceDetails("proxy", "connect-proxy", "web"),)
-    state.done(Register("n1", "10.0.0.1", services=services, service_details=details))
+    services = tuple(c.ServiceDefinition(name, name, address="10.1.1.1") for name in ("web", "db", "proxy"))
+    details = (c.ServiceDetails("proxy", "connect-proxy", "web"),)
+    state.done(c.Register("n1", "10.0.0.1", services=services, service_details=details))
     state.done(PutPreparedQuery("id-1", PreparedQuery("web", "a"), secret_hash=OWNER))
     return state
 
@@ -227,13 +219,13 @@ def test_editing_a_query_lends_its_token_for_no_other_instances(lending: StateHa
 
 
 def test_unselected_instances_are_not_shown_with_the_lent_token(lending: StateHarness) -> None:
-    checks = (CheckDefinition("bad", "", "critical", "bad"), CheckDefinition("old", "", "warning", "old"))
+    checks = (c.CheckDefinition("bad", "", "critical", "bad"), c.CheckDefinition("old", "", "warning", "old"))
     services = (
-        ServiceDefinition("new", "web", tags=("v2",)),
-        ServiceDefinition("old", "web", tags=("v2",)),
-        ServiceDefinition("bad", "web", tags=("v2",)),
+        c.ServiceDefinition("new", "web", tags=("v2",)),
+        c.ServiceDefinition("old", "web", tags=("v2",)),
+        c.ServiceDefinition("bad", "web", tags=("v2",)),
     )
-    lending.done(Register("n2", "10.0.0.2", services=services, checks=checks))
+    lending.done(c.Register("n2", "10.0.0.2", services=services, checks=checks))
 
     def ids(query: ServiceHealth, authorizer: Authorizer = DENY_ALL) -> list[str]:
         answer = lending.get(Health, query, authorizer)
@@ -254,7 +246,7 @@ def test_unselected_instances_are_not_shown_with_the_lent_token(lending: StateHa
 
 
 def test_token_that_may_not_read_a_query_gets_its_outline(lending: StateHarness) -> None:
-    lending.done(CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
+    lending.done(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=()))
     secret = {
         "session": "s1",
         "tags": ("x",),
