@@ -60,9 +60,9 @@ REQUESTS: dict[str, dict[str, Any]] = {
 
 def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
     """Return the fields of a request to a populated cluster."""
-    (claim,) = etcd.world.get(KvPairs, KvGet("other/e/7")).pairs
+    (claim,) = etcd.state.get(KvPairs, KvGet("other/e/7")).pairs
     leader = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": claim.create_index}}
-    own = {"MoveLeader": {"targetID": numeric_id(etcd.simulated.server.id)}, "Proclaim": leader, "Resign": leader}
+    own = {"MoveLeader": {"targetID": numeric_id(etcd.cluster.server.id)}, "Proclaim": leader, "Resign": leader}
     return {} if method.startswith("grpc.health.") else (REQUESTS | own).get(method.partition("/")[2], {})
 
 
@@ -70,7 +70,7 @@ async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Comman
     """Populate a cluster. `commands` enable ACLs and create the tokens, including the management token `root`."""
     etcd = Etcd(cluster)
     for command in commands():
-        etcd.world.run(command)
+        etcd.state.run(command)
     for role in ("web", "app"):
         await etcd.call("RoleAdd", "root", name=role)
     await etcd.call("RoleGrantPermission", "root", name="web", perm={"key": b"a"})
@@ -96,7 +96,7 @@ async def rows(
         async with UnitCluster() as cluster:
             yield await populated(cluster, commands)
 
-    async with Reused(start, lambda etcd: etcd.simulated.digests()) as agents:
+    async with Reused(start, lambda etcd: etcd.cluster.digests()) as agents:
         for method in sorted(METHODS, key=lambda method: method.name):
             service, _, name = method.name.rpartition(".")[2].partition("/")
             outcomes = []

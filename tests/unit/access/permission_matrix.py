@@ -184,7 +184,7 @@ async def served() -> AsyncIterator[Served]:
         api = Served(cluster)
         cluster.proxy.on_reply = _reproducible
         for command in (*_content(), *_tokens()):
-            cluster.world.run(command)
+            cluster.state.run(command)
         api.agent.acl_enabled = True
         api.agent.local.resolver = cast(Resolver, _Resolver())
         as_root = {"X-Consul-Token": "root"}
@@ -197,9 +197,9 @@ async def served_with_others() -> AsyncIterator[Served]:
     """Start the same agent, with a remote datacenter and a Raft group."""
     async with served() as api, UnitCluster(seed=1) as remote, UnitCluster(seed=2) as group:
         for command in (*_content(), *_tokens("there ")):
-            remote.world.run(command)
+            remote.state.run(command)
         for command in _content():
-            group.world.run(command)
+            group.state.run(command)
         remote.proxy.on_reply = group.proxy.on_reply = _reproducible
         gateway = Gateway(api.cluster)
         gateway.remotes[remote_api.JOINED] = remote
@@ -292,7 +292,7 @@ async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
         access = endpoint.access
         if access.by != "agent":
             return ["-"] * len(TOKENS)
-        permissions = [(await agents.get()).cluster.world.authorizer(secret_of(name)) for name in TOKENS]
+        permissions = [(await agents.get()).cluster.state.authorizer(secret_of(name)) for name in TOKENS]
         return [
             "yes" if authorizer.allows(access.resource, "here", access.verb) else "no" for authorizer in permissions
         ]
@@ -517,7 +517,7 @@ async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[
         api, responses = await agents.get(), {}
         lent = PutPreparedQuery(LENT, PreparedQuery("web", "lent"), secret_hash=hashed("root"))
         for command in (*_foreign_objects(), lent):
-            api.cluster.world.done(command)
+            api.cluster.state.done(command)
         own = await api.ask(
             "PUT", "/v1/agent/service/register", {"ID": TAKEN, "Name": "db"}, {"X-Consul-Token": "root"}
         )

@@ -57,13 +57,13 @@ def test_matrix_covers_every_agent_request() -> None:
 
 
 async def test_anonymous_http_requests_change_nothing(api: Served) -> None:
-    before = api.cluster.world.content(), api.agent.registry.registered
+    before = api.cluster.state.content(), api.agent.registry.registered
     for endpoint in permission_matrix.ENDPOINTS:
         if endpoint.method != "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED:
             body = permission_matrix.BODIES.get((endpoint.method, endpoint.path), b"")
             await api.ask(endpoint.method, permission_matrix.target(endpoint), body)
-            assert (api.cluster.world.content(), api.agent.registry.registered) == before, endpoint.path
-    assert not api.agent.told.told
+            assert (api.cluster.state.content(), api.agent.registry.registered) == before, endpoint.path
+    assert not api.agent.control.calls
 
 
 MISSING_NAMES = {
@@ -107,9 +107,9 @@ def _normalized(answer: Got, name: str) -> str:
 
 async def test_anonymous_etcd_calls_change_nothing(cluster: UnitCluster) -> None:
     etcd = await etcd_api.populated(cluster, permission_matrix._tokens)
-    before = cluster.world.content()
+    before = cluster.state.content()
     for method in METHODS:
         if method.name not in READ_ONLY_METHODS:
             with suppress(EtcdError):
                 await etcd.call(method.name.partition("/")[2], **etcd_api.fields_of(etcd, method.name))
-            assert cluster.world.content() == before, method.name
+            assert cluster.state.content() == before, method.name

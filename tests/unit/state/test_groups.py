@@ -240,7 +240,7 @@ def test_group_cannot_be_removed_until_it_knows_that_its_keys_moved(main: StateH
     group.done(MoveKeys(PREFIX, "main"))
     pull(main, group, PREFIX)
     assert info(main, PREFIX).in_charge
-    assert "on their way" in main.failed(RemoveGroup("metrics"), "conflict")
+    assert "still being moved" in main.failed(RemoveGroup("metrics"), "conflict")
 
 
 def test_keys_are_unavailable_while_the_last_ones_are_copied(main: StateHarness, group: StateHarness) -> None:

@@ -261,5 +261,5 @@ def test_start_without_space_reports_how_much_it_needs(tmp_path: Path, monkeypat
     store.close()
 
     monkeypatch.setattr(LogStore, "_apply_verdict", Mock(side_effect=DiskFullError("no space")))
-    with pytest.raises(DiskFullError, match=r"raft.db: free \d MiB on its disk, or make that larger"):
+    with pytest.raises(DiskFullError, match=r"raft.db: free \d MiB on its disk, or enlarge the disk"):
         LogStore.open(directory, NAME)

@@ -112,7 +112,7 @@ def test_management_token_can_be_deleted_unless_it_is_the_last(state: StateHarne
 def test_json_parser_message_is_not_replicated(state: StateHarness) -> None:
     """The message varies with the library's version, and results are part of the state."""
     for rules in ("{", "[]", '{"key": {"a": "read",}}'):
-        assert state.failed(c.AclPutPolicy("p", rules)) == "the rules are no JSON of the expected form"
+        assert state.failed(c.AclPutPolicy("p", rules)) == "the rules are not JSON of the expected form"
     assert "'kye'" in state.failed(c.AclPutPolicy("p", '{"kye": {}}'))
 
 

@@ -118,7 +118,7 @@ def test_host_proof_or_run_id_reclaims_a_node_name(
         message = started.failed(command, "conflict")
         remedy = "`coordctl acl token delete agent-h1` and `coordctl nodes deregister H1`"
         assert (remedy in message) == (PROOF not in proofs)
-        assert ("lives" in message) == (not dead)
+        assert ("running" in message) == (not dead)
 
 
 def test_agent_that_gets_no_new_token_keeps_the_former_one(started: StateHarness) -> None:
@@ -133,7 +133,7 @@ def test_proofs_are_bounded_and_count_from_feature_level_9_on(state: StateHarnes
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
     register_host(state, dead=True)
     command = AclEnrol("new", hashed("new"), "h1", "dc1", by="many", proofs=(PROOF,))
-    assert "delete it if that agent is no more" in state.failed(command, "conflict")
+    assert "delete it if that agent is gone" in state.failed(command, "conflict")
     state.raise_level(9)
     state.failed(msgspec.structs.replace(command, proofs=(PROOF,) * 21), "invalid")
     state.done(command)
@@ -144,7 +144,7 @@ def test_name_of_a_dead_node_is_free_up_to_level_3(state: StateHarness) -> None:
     state.done(AclStart("root", hashed("root"), "Bootstrap Token"))
     state.done(AclSetToken("many", hashed("many"), method=JOIN))
     state.node("h1")
-    assert "and lives" in state.failed(enrol("h1", "many"), "conflict")
+    assert "and alive" in state.failed(enrol("h1", "many"), "conflict")
     state.done(c.SetNodeStatus(state.term, (c.NodeStatus("h1", "critical"),)))
     state.done(enrol("h1", "many"))
 

@@ -38,7 +38,7 @@ def edit(**fields: Any) -> PutPreparedQuery:
 @pytest.mark.parametrize("fields", EXTENDED, ids=str)
 def test_editor_needs_the_secret_to_extend_failover(state: StateHarness, fields: dict[str, Any]) -> None:
     lend(state, 11)
-    assert "by that token's secret alone" in state.failed(edit(**fields), "denied")
+    assert "requires that token's secret" in state.failed(edit(**fields), "denied")
     state.done(replace(edit(**fields), secret_hash=SECRET_HASH))
     state.done(edit(datacenters=()))
 

@@ -215,7 +215,7 @@ def test_invalid_row_is_refused(tmp_path: Path, data: bytes, text: str) -> None:
 def test_unique_constraint_violation_leaves_the_file_empty(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
-    with pytest.raises(InvalidError, match="exclude each other"):
+    with pytest.raises(InvalidError, match="violate a unique constraint"):
         load(path, [chunk("kv", ("a", 0, 1, 1, 0, 1, "", b"")), chunk("tokens", *twins)])
     state = StateHarness(str(path))
     assert not any(state.machine.row_counts.values())

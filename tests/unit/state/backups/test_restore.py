@@ -104,10 +104,10 @@ def test_rule_93_later_table_is_not_restored_below_its_level(state: StateHarness
     data = rows(session_details=[("s1", "1m")])
     state.raise_level(2)
     state.done(BeginRestore("r", INFO))
-    assert state.failed(RestoreRows("r", 0, data)) == "an archive holds no table 'session_details'"
+    assert state.failed(RestoreRows("r", 0, data)) == "a backup can't contain the table 'session_details'"
     state.raise_level(3)
     state.done(RestoreRows("r", 0, data))
-    assert "session_details in the archive belongs to nothing in sessions" in state.failed(FinishRestore("r", 1))
+    assert "session_details in the backup refers to a missing row of sessions" in state.failed(FinishRestore("r", 1))
 
 
 def test_export_is_a_consistent_snapshot(disk: StateHarness) -> None:
@@ -377,8 +377,8 @@ KEY = ("a", 0, 1, 1, 0, 1, "", b"")
 @pytest.mark.parametrize(
     ("data", "text"),
     [
-        (b"\xff", "can't be read"),
-        (rows(clients=[(1, "", 1, 1, "")]), "holds no table 'clients'"),
+        (b"\xff", "can't be decoded"),
+        (rows(clients=[(1, "", 1, 1, "")]), "can't contain the table 'clients'"),
         (rows(kv=[KEY[:-1]]), "does not fit table kv"),
         (rows(kv=[(*KEY[:-1], "text")]), "does not fit table kv"),
         (rows(kv=[("a", 1 << 63, *KEY[2:])]), "out of range"),
@@ -395,25 +395,25 @@ def test_inconsistent_archive_changes_nothing(state: StateHarness) -> None:
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     orphan = ("n", "s", "s", "[]", "", 0, "{}", "{}", 1, 1, 0, 1, 1)
     state.done(RestoreRows("r", 0, rows(services=[orphan], kv=[])))
-    assert "belongs to nothing in nodes" in state.failed(FinishRestore("r", 1))
+    assert "refers to a missing row of nodes" in state.failed(FinishRestore("r", 1))
     clear(state)
     twins = [(name, "ff", "", "[]", 0, 1, 1) for name in ("one", "two")]
     state.done(BeginRestore("r", msgspec.structs.replace(INFO, access_control=True)))
     state.done(RestoreRows("r", 0, rows(tokens=twins)))
-    assert "exclude each other" in state.failed(FinishRestore("r", 1))
+    assert "violate a unique constraint" in state.failed(FinishRestore("r", 1))
     assert values(state) == {"a": b"1"}
 
 
 def test_restore_commands_must_come_in_order(state: StateHarness) -> None:
     state.done(BeginRestore("r", INFO))
-    assert "0 portions of this restore are here, not 1" in state.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
+    assert "0 chunks of this restore, not 1" in state.failed(RestoreRows("r", 1, rows(kv=[KEY])), "conflict")
     state.done(RestoreRows("r", 0, rows(kv=[KEY])))
-    assert "1 portions" in state.failed(FinishRestore("r", 2), "conflict")
-    assert "no such restore" in state.failed(FinishRestore("other", 1), "not-found")
+    assert "1 chunks" in state.failed(FinishRestore("r", 2), "conflict")
+    assert "not in progress" in state.failed(FinishRestore("other", 1), "not-found")
     assert "clear them first" in state.failed(BeginRestore("other", INFO), "busy")
     assert clear(state) == 1
-    assert "no such restore" in state.failed(FinishRestore("r", 1), "not-found")
-    assert "upgrade it first" in state.failed(
+    assert "not in progress" in state.failed(FinishRestore("r", 1), "not-found")
+    assert "upgrade the cluster first" in state.failed(
         BeginRestore("r", msgspec.structs.replace(INFO, feature_level=2)), "conflict"
     )
     state.raise_level(2)

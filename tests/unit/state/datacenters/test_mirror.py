@@ -130,14 +130,14 @@ WRITES: list[c.Command] = [
 @pytest.mark.parametrize("command", WRITES, ids=str)
 def test_every_write_to_a_mirror_is_refused(replica: StateHarness, command: c.Command) -> None:
     replica.done(k.SetHistory())
-    assert "datacenter 'dc1': write there" in replica.failed(command, "conflict")
+    assert "datacenter 'dc1'; write there" in replica.failed(command, "conflict")
 
 
 def test_transaction_that_writes_to_a_mirror_is_refused(replica: StateHarness) -> None:
     before = replica.content()
     result = replica.run(c.Transaction((c.Step(change=c.KvPut("free", b"")), c.Step(change=c.KvPut("app/1", b"x")))))
     assert [error.text for error in result.errors] == [
-        "keys below 'app/' are a copy of those in datacenter 'dc1': write there"
+        "keys under 'app/' are a read-only mirror of datacenter 'dc1'; write there"
     ]
     assert replica.content() == before
 

@@ -251,7 +251,7 @@ def test_steps_and_result_size_are_bounded(state: StateHarness) -> None:
     for number in range(8):
         state.done(c.KvPut(f"a/{number}", bytes(500_000)))
     ((step, text),) = errors(state, get("a", prefix=True))
-    assert (step, text) == (0, "more than 4 MiB of keys begin so; ask for a longer prefix")
+    assert (step, text) == (0, "result exceeds 4 MiB; use a longer prefix")
 
 
 def test_retried_transaction_reports_whether_it_took_effect(state: StateHarness) -> None:

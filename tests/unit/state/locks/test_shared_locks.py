@@ -143,15 +143,15 @@ def test_lock_acquired_before_level_5_can_be_downgraded_to_shared(state: StateHa
 
 def test_all_holders_must_give_the_same_limit(many: StateHarness) -> None:
     acquire(many, "s1", "l/2")
-    assert "has 2 places" in many.failed(lock_request("s2", "l/3"), "conflict")
-    assert "has 2 places" in many.failed(lock_request("s2", "l+"), "conflict")
-    assert "has 2 places" in many.failed(c.LockAcquire("l", "s2"), "conflict")
+    assert "with limit 2" in many.failed(lock_request("s2", "l/3"), "conflict")
+    assert "with limit 2" in many.failed(lock_request("s2", "l+"), "conflict")
+    assert "with limit 2" in many.failed(c.LockAcquire("l", "s2"), "conflict")
     release(many, "s1")
     acquire(many, "s1", "l")
-    assert "has no places" in many.failed(lock_request("s2", "l/3"), "conflict")
+    assert "without a limit" in many.failed(lock_request("s2", "l/3"), "conflict")
     acquire(many, "s2", "m")
     acquire(many, "s3", "n/4", "m")
-    assert "has 4 places" in many.failed(lock_request("s4", "n/3"), "conflict"), "a waiter has set the limit"
+    assert "with limit 4" in many.failed(lock_request("s4", "n/3"), "conflict"), "a waiter has set the limit"
 
 
 # --- multi-lock requests ---
@@ -392,7 +392,7 @@ def test_wait_that_would_deadlock_is_refused_on_request(many: StateHarness) -> N
     acquire(many, "s3", "c")
     assert isinstance(many.run(lock_request("s1", "b", refuse=True)), AcquiredLocks), "no session waits for s1"
     assert isinstance(many.run(lock_request("s2", "c", refuse=True)), AcquiredLocks)
-    assert "circle" in many.failed(lock_request("s3", "a", refuse=True), "conflict")
+    assert "deadlock" in many.failed(lock_request("s3", "a", refuse=True), "conflict")
     assert isinstance(many.run(lock_request("s4", "a", refuse=True)), AcquiredLocks), "it holds nothing"
     release(many, "s4", "a")
     acquire(many, "s3", "a")
@@ -402,7 +402,7 @@ def test_wait_that_would_deadlock_is_refused_on_request(many: StateHarness) -> N
 def test_deadlock_may_involve_a_waiter_for_several_locks(many: StateHarness) -> None:
     acquire(many, "s1", "b")
     acquire(many, "s2", "a", "b")
-    assert "circle" in many.failed(lock_request("s1", "a", refuse=True), "conflict")
+    assert "deadlock" in many.failed(lock_request("s1", "a", refuse=True), "conflict")
 
 
 def test_deadlock_of_others_neither_refuses_a_wait_nor_stalls_the_search(many: StateHarness) -> None:

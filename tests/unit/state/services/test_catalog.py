@@ -237,7 +237,7 @@ def test_node_name_can_be_taken_over_only_from_a_dead_node(state: StateHarness) 
                 services=(c.ServiceDefinition("s", "s"),),
                 checks=(c.CheckDefinition("serfHealth", "x", service_id="s"),),
             ),
-            "no check of a service",
+            "can't belong to a service",
         ),
         (c.Register("n", "1", meta={str(n): "" for n in range(129)}), "128"),
         (c.Register("n", "1", services=tuple(c.ServiceDefinition(str(n), "s") for n in range(513))), "512 services"),

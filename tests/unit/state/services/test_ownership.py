@@ -51,7 +51,7 @@ def test_agent_without_a_node_id_replaces_no_other_node(state: StateHarness) -> 
 
 def test_another_agent_with_the_same_name_waits_until_the_first_is_dead(state: StateHarness) -> None:
     text = refused(state, "h1", AgentRun("other"), "id-2")
-    assert text.startswith("node 'h1' belongs to the agent at 10.0.0.1, which lives; the one at 10.0.0.2 is left out.")
+    assert text.startswith("node 'h1' belongs to the agent at 10.0.0.1, not to the one at 10.0.0.2;")
     assert "the setting node" in text
     state.failed(Deregister("h1", service_id="web", run="other"), "conflict")
     dies(state)

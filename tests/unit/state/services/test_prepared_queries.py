@@ -85,7 +85,7 @@ def test_number_of_queries_is_bounded() -> None:
     state = StateHarness(limits=Limits(prepared_queries=1))
     put(state, "id-1", "web", "a")
     assert "too many" in state.failed(PutPreparedQuery("id-2", PreparedQuery("web", "b")), "busy")
-    assert "exists already" in state.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
+    assert "already exists" in state.failed(PutPreparedQuery("id-1", PreparedQuery("web", "b")), "conflict")
 
 
 def test_query_is_deleted_with_its_session(state: StateHarness) -> None:
@@ -185,9 +185,9 @@ def test_only_the_secret_gives_a_query_a_token(lending: StateHarness) -> None:
     def refused(code: str, query: PreparedQuery, secret_hash: bytes = b"") -> str:
         return lending.failed(PutPreparedQuery("id-2", query, secret_hash=secret_hash), code)
 
-    assert "by that token's secret alone" in refused("denied", PreparedQuery("web", "b", token="owner"))
+    assert "requires that token's secret" in refused("denied", PreparedQuery("web", "b", token="owner"))
     assert "does not exist" in refused("invalid", PreparedQuery("web", "b"), bytes(32))
-    assert "a template can't" in refused("invalid", PreparedQuery("web", "b", template=True), OWNER)
+    assert "a query template can't" in refused("invalid", PreparedQuery("web", "b", template=True), OWNER)
     kept = PreparedQuery("web", "renamed", token="owner")
     lending.done(PutPreparedQuery("id-1", kept, create=False))
     assert instances(lending, ServiceHealth("web", prepared="id-1")) == ["web"]
@@ -212,7 +212,7 @@ def test_editing_a_query_lends_its_token_for_no_other_instances(lending: StateHa
     kept = msgspec.structs.replace(narrow, token="owner", service="WEB", near="n1", ttl="1s")
     lending.done(PutPreparedQuery("id-1", kept, create=False, owner="editor"))
     change = PutPreparedQuery("id-1", msgspec.structs.replace(kept, **wider), create=False, owner="editor")
-    assert "by that token's secret alone" in lending.failed(change, "denied")
+    assert "requires that token's secret" in lending.failed(change, "denied")
     lending.done(msgspec.structs.replace(change, secret_hash=OWNER))
     lending.done(PutPreparedQuery("id-1", narrow, create=False, secret_hash=OWNER))
     lending.done(msgspec.structs.replace(change, owner=""))  # management can make such a token too
@@ -288,7 +288,7 @@ def test_id_is_generated_and_differs_from_all_names(state: StateHarness) -> None
     put(state, UUIDS[1], "web", "geo-", template=True)
     put(state, UUIDS[2], "web", UUIDS[3])
     for taken in ("prod-db", "PROD-DB", "geo-", UUIDS[3]):
-        assert "draw another id" in state.failed(PutPreparedQuery(taken, PreparedQuery("evil", "new")), "conflict")
+        assert "use another id" in state.failed(PutPreparedQuery(taken, PreparedQuery("evil", "new")), "conflict")
     for wrong in ("prod-web", "", UUIDS[15].upper(), UUIDS[4].replace("-", ""), "{" + UUIDS[4] + "}"):
         state.failed(PutPreparedQuery(wrong, PreparedQuery("evil", "new"), owner="t"))
     state.done(PutPreparedQuery(UUIDS[15], PreparedQuery("web", "new"), owner="t"))
@@ -304,7 +304,7 @@ def test_token_has_a_quota_and_the_last_slots_are_reserved_for_management() -> N
 
     for number in range(4):
         state.done(create(number, "greedy"))
-    assert "its share" in state.failed(create(4, "greedy"), "busy")
+    assert "its quota" in state.failed(create(4, "greedy"), "busy")
     state.done(msgspec.structs.replace(create(3, "greedy"), create=False))
     state.done(DeletePreparedQuery(UUIDS[3]))
     for number in range(3, 15):

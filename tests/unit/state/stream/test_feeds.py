@@ -8,9 +8,9 @@ from coordd.client.deltas import Assembler
 from coordd.errors import MovedError
 from coordd.messages import command as c
 from coordd.messages.query import Health, KvGet, ListNodes, Query, QueryResult, ServiceHealth
+from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.stream import Delta
 from coordd.state import groups
-from coordd.state.limits import Refused
 from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.changelog import Changelog, Position, Touch
@@ -153,7 +153,7 @@ def test_only_whole_lists_have_a_feed() -> None:
 
 def test_query_that_belongs_to_another_cluster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
-        raise Refused("moved", "another cluster owns this")
+        raise Refused(Invalid.RELAYED, "another cluster owns this", code="moved")
 
     monkeypatch.setattr(groups, "require_here", refuse)
     with pytest.raises(MovedError):
