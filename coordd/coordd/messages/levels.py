@@ -73,8 +73,8 @@ STRICT_LOCK_GRANTS = Feature(6, "Fencing tokens and lock delays survive pruning 
 
 BYTE_ORDER_RANGES = Feature(7, "Key ranges compare keys as bytes.")
 ETCD_WORK_LIMITS = Feature(7, "An etcd request may compare, scan and replace a limited number of bytes.")
-HOST_NAMES = Feature(7, "`add-peer` and `move-peer` accept host names, and addresses change automatically.")
-TIMELINE = Feature(7, "The cluster keeps a timeline of events, and the time of each check's last change.")
+HOST_NAMES = Feature(7, "`add-peer` and `move-peer` accept host names.")
+TIMELINE = Feature(7, "Events and the time of each check's last change are recorded.")
 LOCKED_KEYS_TOPIC = Feature(7, "The list of locked keys supports blocking queries.")
 STORED_PASSWORD_SALT = Feature(7, "The salt of etcd passwords survives a new cluster id.")
 AUTH_METHOD_LOCKOUT = Feature(7, "Deleting an auth method can't delete the last management token.")
@@ -96,7 +96,7 @@ FAILOVER_NEEDS_TOKEN = Feature(11, "A prepared query keeps its token only if its
 EPHEMERAL_KEY_CONFLICTS = Feature(11, "A mirror saves a conflict before it overwrites a key with a session.")
 THINNED_CLOCK_HISTORY = Feature(11, "Old wall-clock offsets are thinned out instead of dropped.")
 
-TWO_PHASE_COMMIT = Feature(12, "Transactions and fenced writes can span Raft groups.")
+TWO_PHASE_COMMIT = Feature(12, "Two-phase commit allows transactions and fenced writes across Raft groups.")
 EMBEDDED_GROUP_BACKUPS = Feature(12, "A backup file embeds the backups of the Raft groups.")
 LEADER_REPORTS = Feature(12, "Leaders exchange reports, for leader placement beyond priorities.")
 GROWING_HEARTBEAT_TIMEOUT = Feature(12, "The agents' heartbeat timeout grows in large fleets.")
@@ -110,7 +110,7 @@ NODE_RESPELLING = Feature(13, "An agent can change the case of its node name.")
 RESTORE_DROPS_NODE_OWNERS = Feature(13, "A restore drops the owners of nodes that it removes.")
 PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains permissions.")
 
-REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so a retry gets the current wording.")
+REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so their wording can change.")
 NAMES = HOST_NAMES
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}
