@@ -212,7 +212,7 @@ class RootCommits:
         for owner in groups.homes if isinstance(groups, Groups) else ():
             if owner.prefix in self.moves and owner.cluster and not owner.stage:
                 raise NotFoundError(
-                    f"at that moment the keys below {owner.prefix} were being handed over to {owner.cluster}:"
+                    f"at that moment the keys under {owner.prefix} were being handed over to {owner.cluster}:"
                     f" choose index {self.moves[owner.prefix] - 1}, or a moment after the move"
                 )
         self.index = machine.applied

@@ -183,7 +183,7 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
         for name in sorted(lost)
     ]
     steps.append((chosen.name, f"coordctl operator recover {arguments} --write"))
-    steps.append((chosen.name, "start the server: it leads a cluster of its own, and answers"))
+    steps.append((chosen.name, "start the server: it leads a single-server cluster"))
     key = _NEW_KEY if content.joining == "new key" else ""
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
         preparation = "" if name in lost else "stop the server, move its data directory away, and "

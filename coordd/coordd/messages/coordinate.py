@@ -63,8 +63,8 @@ def coordinate_problem(one: Coordinate) -> str | None:
     return None
 
 
-def _numbers(one: Coordinate) -> Vector:
-    return (*one.vector, one.error, one.adjustment, one.height)
+def _numbers(coordinate: Coordinate) -> Vector:
+    return (*coordinate.vector, coordinate.error, coordinate.adjustment, coordinate.height)
 
 
 def round_trip(one: Coordinate, other: Coordinate) -> float:

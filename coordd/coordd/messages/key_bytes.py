@@ -60,8 +60,8 @@ def text_of(key: bytes) -> str:
     return _OTHER.sub(_kept, key.decode(errors="surrogateescape"))
 
 
-def _kept(found: re.Match[str]) -> str:
-    return spelled(found[0].encode(errors="surrogateescape"))
+def _kept(match: re.Match[str]) -> str:
+    return spelled(match[0].encode(errors="surrogateescape"))
 
 
 def spelled(key: bytes) -> str:
@@ -140,7 +140,7 @@ def longest_prefix(key: str, end: str) -> str:
 
 
 def _common_length(first: Sequence[object], end: Sequence[object]) -> int:
-    differing = (place for place, (one, other) in enumerate(zip(first, end, strict=False)) if one != other)
+    differing = (place for place, (low, high) in enumerate(zip(first, end, strict=False)) if low != high)
     return next(differing, len(end))
 
 

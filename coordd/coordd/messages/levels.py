@@ -111,7 +111,9 @@ RESTORE_DROPS_NODE_OWNERS = Feature(13, "A restore drops the owners of nodes tha
 PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains permissions.")
 
 REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so their wording can change.")
-NAMES = HOST_NAMES
+
+NAMES = int(HOST_NAMES)
+"""The released name of `HOST_NAMES`."""
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}
 """The level of each kind of command, taken from its base class (`shapes.py`)."""

@@ -70,6 +70,7 @@ class Invalid(Reason):
     DATACENTER_SERVER_COUNT = "a datacenter has 1 to {} servers"
     DUPLICATE_ROWS = "the backup has two rows that violate a unique constraint"
     EVENT_TOO_LARGE = "name and payload of an event have at most {} bytes"
+    FENCE_SPANS_GROUPS = "keys below {!a} live in {}, where no write can depend on a lock"
     FLAGS_RANGE = "flags must be an unsigned 64-bit integer"
     GROUP_SECRET_LENGTH = "a group's secret must have at least {} characters"
     HASH_LENGTH = "invalid secret hash: expected 32 bytes"
@@ -174,6 +175,7 @@ class Conflict(Reason):
     DATACENTER_NAME_TAKEN = "another cluster is joined as {}: leave that first"
     DEADLOCK = "waiting would deadlock: a holder of the lock waits for this session"
     DELETE_INDEX_STALE = "failed to delete key {}, index is stale"
+    ETCD_SPANS_GROUPS = "keys below {!a} live in {}, and other requested keys don't: etcd's API has one revision counter, but each Raft group has its own. Send separate requests, or use coordctl txn or /v1/txn"
     EXTERNAL_NAME_RESERVED = (
         'Error while renaming Node ID: "{0}": Node name {1} is reserved by node {2} with name {1} ({3})'
     )
@@ -251,11 +253,19 @@ class Conflict(Reason):
     SESSION_CHECK_FAILED = 'failed session check for {}, current session "{}" != "{}"'
     SESSION_CHECK_WITHOUT_KEY = "failed to check session, {} doesn't exist"
     SESSION_EXISTS = "session {!a} already exists; use another id"
+    SESSION_IN_GROUP = "keys below {!a} live in {}, where there are no sessions, leases, locks or services"
     SET_INDEX_STALE = "failed to set key {}, index is stale"
+    SOURCE_LOST_PROMOTION = (
+        "{} has forgotten a promotion (epoch {}, here {}): promote one side, or unfollow the prefix and follow it again"
+    )
+    SPANS_GROUPS = "keys below {!a} live in {}, and other requested keys don't: send a separate request for each group"
     STALE_FENCE = "lock {!a} is not held under token {}: nothing was written"
     TEMPLATE_EXISTS = "query template with name '{}' already exists"
     TOKEN_EXISTS = "token {!a} already exists; use another accessor"
+    TOO_MANY_DELETIONS = "more than a tenth of the {} keys here would be deleted, because they are not in {}"
+    TREE_SPANS_GROUPS = "keys below {!a} live in {}, and other keys with this prefix don't: delete each prefix separately, or use a transaction"
     UNFOLLOWS_DURING_MOVE = "{} has not released the keys yet; wait for the move to finish"
+    UNFOLLOW_UNFINISHED = "unfollowing was interrupted; unfollow the prefix again"
     UNLOCK_FAILED = "failed to unlock key {}, lock isn't held, or is held by another session"
     UPGRADE_CONFLICT = "another session that shares lock {!a} already waits to upgrade it; release it"
     WAITS_IN_OTHER_MODE = "this session already waits for these locks in another mode; release them first"

@@ -27,14 +27,9 @@ from coordd.messages.keyspace import (
     prefix_end,
 )
 from coordd.messages.query import KvGet, KvList, Query, ReadTransaction
+from coordd.messages.refusals import Conflict, Invalid, Reason, Refused
 
 _NON_KEY_STATE = ByteRange(b"", b"\0")
-_ONE_REVISION = (
-    "etcd's API has one revision counter, but each Raft group has its own."
-    " Send separate requests, or use coordctl txn or /v1/txn"
-)
-_LOGGED_ADVICE = "not all that is asked for does: ask for it apart"
-"""Part of the results of logged commands, so it can't change. Clients get `advice_for` instead."""
 
 
 class _Shard(NamedTuple):
@@ -54,10 +49,11 @@ class ShardMap:
     def __bool__(self) -> bool:
         return bool(self._homes)
 
-    def of(self, item: Command | Query, *, explain: bool = True, advice: str = _LOGGED_ADVICE) -> str:
+    def of(self, item: Command | Query, *, explain: bool = True, advice: Reason = Conflict.SPANS_GROUPS) -> str:
         """Return the name of the cluster that owns a request's keys. Raises: ConflictError if they
         span clusters; InvalidError instead for a fenced write, where a conflict would mean that the
-        lock is lost. Without `explain`, errors have the texts of feature levels 8 to 11."""
+        lock is lost. Without `explain`, errors have the reasons of feature levels 8 to 11. The
+        error's cause is a `Refused`."""
         owner: _Shard | None = None
         has_others = False
         for keys in (_NON_KEY_STATE,) if _lists_lease(item) else reach(item):
@@ -69,14 +65,14 @@ class ShardMap:
             other = owner if owner is not None and owner.cluster != home.cluster else inside
             if other.cluster != home.cluster:
                 apart = home if home.cluster else other
-                live = f"keys below {apart.prefix[:64]!a} live in {apart.cluster[:64]}"
                 if getattr(item, "fence", None) is not None:
-                    raise InvalidError(f"{live}, where no write can depend on a lock")
-                if has_others:
-                    raise ConflictError(f"{live}, where there are no sessions, leases, locks or services")
-                if explain and isinstance(item, KvRead | KvChange):
-                    raise ConflictError(f"{live}, and other requested keys don't: {_ONE_REVISION}")
-                raise ConflictError(f"{live}, and {advice}")
+                    advice = Invalid.FENCE_SPANS_GROUPS
+                elif has_others:
+                    advice = Conflict.SESSION_IN_GROUP
+                elif explain and isinstance(item, KvRead | KvChange):
+                    advice = Conflict.ETCD_SPANS_GROUPS
+                refusal = Refused(advice, apart.prefix[:64], apart.cluster[:64])
+                raise refusal.as_error() from refusal
             owner = home
         return owner.cluster if owner is not None else ""
 
@@ -100,11 +96,9 @@ class ShardMap:
 _HERE = _Shard(ByteRange(b"", b""), "", "")
 
 
-def advice_for(item: Command | Query) -> str:
-    """Return the end of the error message for a request that spans clusters."""
-    if isinstance(item, KvDeleteTree):
-        return "other keys with this prefix don't: delete each prefix separately, or use a transaction"
-    return "other requested keys don't: send a separate request for each group"
+def advice_for(item: Command | Query) -> Reason:
+    """Return the reason to give a client whose request spans clusters."""
+    return Conflict.TREE_SPANS_GROUPS if isinstance(item, KvDeleteTree) else Conflict.SPANS_GROUPS
 
 
 def _lists_lease(item: Command | Query) -> bool:

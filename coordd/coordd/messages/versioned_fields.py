@@ -87,9 +87,9 @@ def _shortened(value: Any) -> Any:
         tag = value.__struct_config__.tag
         return [*([] if tag is None else [tag]), *map(_shortened, fields)]
     if isinstance(value, tuple):
-        return [_shortened(one) for one in value]
+        return [_shortened(item) for item in value]
     if isinstance(value, dict):
-        return {name: _shortened(one) for name, one in value.items()}
+        return {name: _shortened(item) for name, item in value.items()}
     return value
 
 
@@ -100,9 +100,7 @@ def _later(kind: type[msgspec.Struct]) -> tuple[_VersionedField, ...]:
     versioned: list[_VersionedField] = []
     for field in msgspec.structs.fields(kind):
         mark = next(_marks(hints[field.name]), None)
-        invariant(
-            mark is not None or not versioned, "a field that came later stands behind the others", field=field.name
-        )
+        invariant(mark is not None or not versioned, "versioned fields must come last", field=field.name)
         if mark is not None:
             made = field.default_factory is not msgspec.NODEFAULT
             default = field.default_factory() if made else field.default

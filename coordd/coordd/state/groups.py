@@ -7,6 +7,7 @@ last chunk (`mirror.py`).
 """
 
 from hashlib import sha256
+from typing import cast
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import ConflictError, InvalidError
@@ -63,7 +64,8 @@ def require_here(rows: Rows, item: Command | Query) -> None:
     except (ConflictError, InvalidError) as error:
         in_pages = isinstance(item, KvList) and item.after is not None  # clients merge such pages
         is_redirected = in_pages or (rows.feature_level >= levels.TWO_PHASE_COMMIT and _goes_to_coordinator(rows, item))
-        raise Refused(Invalid.RELAYED, error.text, code="moved" if is_redirected else error.code) from error
+        cause = cast(Refused, error.__cause__)
+        raise Refused(cause.reason, *cause.arguments, code="moved" if is_redirected else None) from error
     if cluster:
         raise Refused(Moved.KEYS_MOVED, cluster[:64])
 

@@ -353,7 +353,7 @@ class Machine(LeaderQueries):
             self._configuration_text = msgspec.json.encode(after).decode()
             self.configuration_index = index
         else:
-            invariant(kind == NOOP, "this version does not know this kind of entry", index=index, kind=kind)
+            invariant(kind == NOOP, "unknown kind of log entry", index=index, kind=kind)
         return Applied(index, 0, 0, None)
 
     def _command(self, header: CommandHeader, command: Command) -> Result:
@@ -473,11 +473,11 @@ class Machine(LeaderQueries):
             max(1, self.topic_index(self.topics(query))), value, queries.is_restricted(query, authorizer)
         )
 
-    def failing_over(self, asked: ServiceHealth, datacenter: str, date: int = 0) -> PreparedQuery | None:
+    def failing_over(self, request: ServiceHealth, datacenter: str, date: int = 0) -> PreparedQuery | None:
         """Return the prepared query that may fail over to this datacenter with its own token, or
         None if the caller's token applies."""
-        query = prepared_queries.choosing(self._rows, asked)
-        if query is None or not (query.token and self.acl_enabled and query.mesh == asked.mesh):
+        query = prepared_queries.choosing(self._rows, request)
+        if query is None or not (query.token and self.acl_enabled and query.mesh == request.mesh):
             return None
         goes_there = query.nearest_datacenters or datacenter in query.datacenters
         may_read = self._authorizers.of_accessor(query.token, date).allows("service", query.service, "read")
@@ -657,4 +657,4 @@ def _check(path: str, machine: Machine) -> bool:
 
 def _require_whole(path: str, machine: Machine) -> None:
     if not machine.verify():
-        raise DamagedError(f"{path} is damaged: its rows do not have the digest that was stored with them")
+        raise DamagedError(f"{path} is damaged: its rows do not match their stored digest")

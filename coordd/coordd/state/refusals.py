@@ -2,8 +2,8 @@
 
 From feature level 14 on, the stored string is the reason's name and the arguments, each after a
 separator, and `wording` renders it when it is read. Below that level it is the text that the
-versions of those levels stored, since digests cover it. Responses have the current
-wording at every level.
+versions of those levels stored, since digests cover it. Responses to commands have
+the current wording at every level.
 """
 
 # ruff: noqa: E501  # one text per line
@@ -161,9 +161,11 @@ FORMER_TEXTS = {
     "SECRET_IN_USE": "another token has this secret; draw a new one",
     "SEQUENCE_RANGE": "a numbered write needs 1 <= lowest <= number",
     "SESSION_EXISTS": "session {!a} exists already; draw another id",
+    "SPANS_GROUPS": "keys below {!a} live in {}, and not all that is asked for does: ask for it apart",
     "TEMPLATE_WITH_TOKEN": "a template can't have a token of its own: its names choose the service",
     "TOKEN_EXISTS": "token {!a} exists already; draw another accessor",
     "TOKEN_HASH_LENGTH": "a token's secret is given by its SHA-256, {} bytes",
+    "TOO_MANY_DELETIONS": "more than a tenth of the {} keys here would go: they are not in {}",
     "TOO_MANY_EPOCHS": "nobody can be promoted after epoch {}: unfollow the prefix",
     "TOO_MANY_GROUPS": "at most {} groups can be beside a cluster",
     "TOO_MANY_IDENTITIES": "at most {} identities",
@@ -176,6 +178,7 @@ FORMER_TEXTS = {
     "TXN_COMPARES_TOO_MUCH": "more than {} MiB would be compared: ask for less at once",
     "TXN_RESULT_TOO_LARGE": "the transaction shows more than {} MiB of keys: ask for fewer at once",
     "UNFOLLOWS_DURING_MOVE": "{} has not let go of the keys yet: that ends by itself",
+    "UNFOLLOW_UNFINISHED": "it is being unfollowed: repeat that",
     "UNKNOWN_DATACENTER": "no datacenter {!a} is joined",
     "UNKNOWN_INVITATION": "this invitation is unknown, over or used: `coordctl datacenter invite` makes another",
     "UNKNOWN_MIRROR": "no datacenter is followed for the prefix {!a}",

@@ -112,12 +112,12 @@ def coordinate(row: CoordinateRow) -> Coordinate:
     return Coordinate(tuple(map(float, vector)), float(error), float(adjustment), float(height))
 
 
-def pairs(found: Iterable[KvRow], following: str = "") -> KvPairs:
+def pairs(stored: Iterable[KvRow], following: str = "") -> KvPairs:
     return KvPairs(
         tuple(
             [  # positional arguments take half the time, and a range may have thousands
                 KvPair(key, value, unsigned(flags), created, modified, lock_index, version, session)
-                for key, flags, created, modified, lock_index, version, session, value in found
+                for key, flags, created, modified, lock_index, version, session, value in stored
             ]
         ),
         following,

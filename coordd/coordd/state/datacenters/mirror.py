@@ -202,7 +202,7 @@ def unfollow(rows: Rows, command: m.UnfollowKeys) -> Done:
     for key in doubts[: rows.chunk]:
         rows.copy_doubts.delete(command.prefix, key)
     if len(doubts) > rows.chunk:
-        _keep(rows, copy._replace(stopped="it is being unfollowed: repeat that"))
+        _keep(rows, copy._replace(stopped=refusals.stored(Refused(Conflict.UNFOLLOW_UNFINISHED), rows.feature_level)))
         return Done(rows.index, ok=False)
     rows.copies.delete(command.prefix)
     rows.invalidate_prefix_caches()
@@ -260,7 +260,9 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
         _keep(rows, copy._replace(trouble=refusals.stored(refusal, rows.feature_level, max_text=None)))
         return Done(rows.index, ok=False)
     cluster = rows.cluster_id() if groups.is_colocated(rows, command.source) else ""
-    new = mirror_rules.take(copy, command.part, _LocalKeys(rows, command.prefix, command.at), cluster)
+    new = mirror_rules.take(
+        copy, command.part, _LocalKeys(rows, command.prefix, command.at), cluster, rows.feature_level
+    )
     if new is not None:
         _keep(rows, new)
         if new.in_charge:
@@ -440,7 +442,7 @@ def _shown(rows: Rows, row: CopyRow) -> m.MirrorInfo:
         row.epoch,
         mirror_rules.position(row),
         bool(row.whole),
-        row.stopped,
+        refusals.wording(row.stopped),
         refusals.wording(row.trouble),
         row.heard_at,
         row.current_at,

@@ -28,9 +28,11 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from coordd.messages import levels
 from coordd.messages.key_bytes import bytes_of
 from coordd.messages.mirror import MAX_EPOCHS, CopiedKey, CopiedTo, CopyPart, YieldKeys
 from coordd.messages.refusals import Conflict, Invalid, Refused
+from coordd.state import refusals
 from coordd.state.datacenters.schema import CopyRow
 from coordd.types import Index
 
@@ -167,21 +169,23 @@ def restored(copy: CopyRow, here: FollowingSide) -> CopyRow:
     return _restart_comparison(copy._replace(seen=here.index, since=here.index), here)
 
 
-def take(copy: CopyRow, part: CopyPart, here: FollowingSide, cluster: str = "") -> CopyRow | None:
+def take(
+    copy: CopyRow, part: CopyPart, here: FollowingSide, cluster: str = "", level: int = levels.SUPPORTED
+) -> CopyRow | None:
     """Apply a chunk. Return the updated row, or None if the chunk does not match the position. If
     the keys were handed over to this `cluster`, it becomes primary with the last chunk."""
-    new = _taken(copy, part, here)
+    new = _taken(copy, part, here, level)
     if new is None or new.stopped or not cluster or new.holder != cluster:
         return new
     return new._replace(in_charge=int(new.whole and not part.more))
 
 
-def _taken(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow | None:
+def _taken(copy: CopyRow, part: CopyPart, here: FollowingSide, level: int) -> CopyRow | None:
     if copy.in_charge or copy.stopped or part.after != position(copy):
         return None
     if (part.epoch, part.holder) < (copy.epoch, copy.holder):
-        old = f"{copy.peer} has forgotten a promotion (epoch {part.epoch}, here {copy.epoch})"
-        return copy._replace(stopped=f"{old}: promote one side, or unfollow the prefix and follow it again")
+        refusal = Refused(Conflict.SOURCE_LOST_PROMOTION, copy.peer, part.epoch, copy.epoch)
+        return copy._replace(stopped=refusals.stored(refusal, level))
     copy = copy._replace(epoch=part.epoch, holder=part.holder, trouble="", heard_at=here.now)
     if part.anew:
         if part.forked and copy.lineage:  # the primary has lost writes that now exist only here
@@ -189,7 +193,7 @@ def _taken(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow | None
         copy = _restart_comparison(copy, here, agreed=bool(copy.agreed and not copy.revision))
         if here.doubt_count():  # left from an earlier comparison: too many for one command
             return copy
-    return _with_page(copy, part, here) if part.page else _with_changes(copy, part, here)
+    return _with_page(copy, part, here, level) if part.page else _with_changes(copy, part, here)
 
 
 def _with_changes(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow:
@@ -199,21 +203,19 @@ def _with_changes(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow
     return _settled(_at(copy, part.to), part, here)
 
 
-def _with_page(copy: CopyRow, part: CopyPart, here: FollowingSide) -> CopyRow:
+def _with_page(copy: CopyRow, part: CopyPart, here: FollowingSide, level: int) -> CopyRow:
     to = part.to
     there = {entry.key: entry for entry in part.changes}
     known = here.between(copy.upto, None if to.scanned else to.upto, KEYS_AT_ONCE + 1)
     if len(known) > KEYS_AT_ONCE:  # take less than the page has
         end = bytes_of(known[-1])
-        there = {key: one for key, one in there.items() if bytes_of(key) < end}
+        there = {key: entry for key, entry in there.items() if bytes_of(key) < end}
         to = CopiedTo(to.lineage, to.revision, to.place, to.stamp, known.pop())
     for key in known:
         if key not in there:
             here.doubt(key)
     if here.doubt_count() * MAX_PARTS > copy.had and not copy.agreed:
-        return copy._replace(
-            stopped=f"more than a tenth of the {copy.had} keys here would go: they are not in {copy.peer}"
-        )
+        return copy._replace(stopped=refusals.stored(Refused(Conflict.TOO_MANY_DELETIONS, copy.had, copy.peer), level))
     for change in there.values():
         _replace(copy, change, here)
         here.settle(change.key)

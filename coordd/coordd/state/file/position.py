@@ -33,7 +33,7 @@ def read_position(path: Path) -> Position:
                 " FROM meta WHERE name = 'machine'"
             ).fetchone()
         if row is None:
-            raise DamagedError(f"{path} is damaged: it does not say up to where it was applied")
+            raise DamagedError(f"{path} is damaged: it has no applied index")
         require_supported(str(path), row[4])
         return Position(row[0], row[1], msgspec.json.decode(row[2], type=Configuration), row[3])
     except (sqlite3.Error, *UNREADABLE) as error:

@@ -72,7 +72,7 @@ class Scrub:
                 total += hashed
                 yield
             if total % MODULUS != wanted:
-                return f"the rows of table {table.name} do not have the digest that was kept for them"
+                return f"the rows of table {table.name} do not match their stored digest"
             connection.execute("COMMIT")
             yield
         return ""
@@ -111,7 +111,7 @@ class Inspection:
 def _describe_error(path: Path, error: Exception) -> str:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code in _NOT_NOW:
-        raise StorageError(f"{path} can't be looked at now: {error}") from error
+        raise StorageError(f"{path} can't be checked now: {error}") from error
     return f"it can't be read: {error}"
 
 

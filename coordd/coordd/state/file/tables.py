@@ -453,7 +453,7 @@ class Table(Generic[Row]):
         hashed = self._hash(row)
         if hashed & _CHECKSUM != stored[-1]:
             raise DamagedError(
-                f"table {self.name} of the replicated state is damaged (a row does not fit its checksum): restart the server,"
+                f"table {self.name} of the replicated state is damaged (a row does not match its checksum): restart the server,"
                 " which then fetches the state from another one"
             )
         return row, hashed

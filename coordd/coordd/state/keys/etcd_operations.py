@@ -177,8 +177,8 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
                 raise Refused(Invalid.TXN_SCANS_TOO_MUCH, _MAX_PASSED_BYTES >> 20)
 
 
-def _compares_values(one: Operation | Compare) -> bool:
-    return (type(one) is Compare and one.attribute == "value") or (type(one) is ReadRange and one.by == "value")
+def _compares_values(part: Operation | Compare) -> bool:
+    return (type(part) is Compare and part.attribute == "value") or (type(part) is ReadRange and part.by == "value")
 
 
 def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:

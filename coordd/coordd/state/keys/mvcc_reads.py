@@ -270,8 +270,8 @@ def events(rows: Rows, query: ListKvEvents, authorizer: Authorizer, accessor: st
     first = query.revision if query.place else query.revision + 1  # a nonzero `place` resumes within the revision
     if first < at.begins and _changed_before(rows, query, at) >= first:
         raise CompactedError(
-            f"the changes behind revision {query.revision} are not kept any more: read the keys, then follow them from"
-            f" revision {at.begins} on",
+            f"the changes after revision {query.revision} have been compacted: read the keys again, then watch"
+            f" from revision {at.begins}",
             str(at.begins),
         )
     matches, end = _scan_events(rows, query)

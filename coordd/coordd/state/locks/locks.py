@@ -56,9 +56,9 @@ def acquire_several(rows: Rows, command: AcquireLocks) -> AcquiredLocks:
     if not 1 <= len({wanted.name for wanted in command.locks}) == len(command.locks) <= MAX_LOCKS:
         raise Refused(Invalid.LOCK_COUNT, MAX_LOCKS)
     maximum = rows.limits.holders_of_one_lock
-    for one in command.locks:
-        check_name("lock name", one.name)
-        if not 0 <= one.places <= maximum or (one.shared and one.places):
+    for wanted in command.locks:
+        check_name("lock name", wanted.name)
+        if not 0 <= wanted.places <= maximum or (wanted.shared and wanted.places):
             raise Refused(Invalid.LOCK_LIMIT_RANGE, maximum)
     user = command.user
     for what, text, longest in (("host", user.host, 128), ("user", user.user, 128), ("purpose", user.purpose, 512)):
@@ -96,7 +96,7 @@ def _take(rows: Rows, command: AcquireLocks, user: str) -> AcquiredLocks:
     held = [lock_holders.held(rows, entry.name, session) for entry in wanted]
     if len(wanted) == 1 and held[0] is not None and not _is_as_held(held[0], wanted[0]):
         return _change(rows, command, held[0], user)
-    tokens = tuple(row.token for one, row in zip(wanted, held, strict=True) if row and _is_as_held(row, one))
+    tokens = tuple(row.token for lock, row in zip(wanted, held, strict=True) if row and _is_as_held(row, lock))
     if len(tokens) == len(wanted):
         if len(wanted) == 1:
             _stop_waiting(rows, wanted[0].name, session)  # cancel a pending upgrade to exclusive

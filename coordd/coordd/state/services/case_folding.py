@@ -56,8 +56,8 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
     checks = {check.id: _known(rows.checks, node, check.id) for check in command.checks}
     beside = {fold(known): known for known in services.values()}
     owners = {
-        one.service_id: beside.get(fold(one.service_id)) or _known(rows.services, node, one.service_id)
-        for one in command.checks
+        check.service_id: beside.get(fold(check.service_id)) or _known(rows.services, node, check.service_id)
+        for check in command.checks
     }
     if all(given == known for ids in (services, checks, owners) for given, known in ids.items()):
         return command
@@ -66,8 +66,8 @@ def _registration(rows: Rows, command: c.Register) -> c.Register:
         services=_renamed(command.services, services),
         service_details=_renamed(command.service_details, services),
         later_fields=tuple(
-            replace(one, id={"service": services, "check": checks}.get(one.thing, {}).get(one.id, one.id))
-            for one in command.later_fields
+            replace(fields, id={"service": services, "check": checks}.get(fields.thing, {}).get(fields.id, fields.id))
+            for fields in command.later_fields
         ),
         checks=tuple(replace(part, id=checks[part.id], service_id=owners[part.service_id]) for part in command.checks),
         check_details=_renamed(command.check_details, checks),

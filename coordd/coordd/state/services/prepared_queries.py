@@ -260,15 +260,15 @@ def _outline(query: PreparedQuery, authorizer: Authorizer) -> PreparedQuery:
     return msgspec.structs.replace(outline, **{name: getattr(query, name) for name in needed})
 
 
-def choosing(rows: Rows, asked: ServiceHealth) -> PreparedQuery | None:
+def choosing(rows: Rows, request: ServiceHealth) -> PreparedQuery | None:
     """Return the prepared query that chooses among the requested instances, if there is one."""
-    if not asked.prepared or asked.address:
+    if not request.prepared or request.address:
         return None
     try:
-        matches = find(rows, asked.prepared, ALLOW_ALL)
+        matches = find(rows, request.prepared, ALLOW_ALL)
     except InvalidError:
         return None
-    return matches[0].query if matches and fold(matches[0].query.service) == fold(asked.service) else None
+    return matches[0].query if matches and fold(matches[0].query.service) == fold(request.service) else None
 
 
 def shown(row: PreparedQueryRow) -> PreparedQueryInfo:
