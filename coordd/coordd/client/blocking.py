@@ -270,7 +270,7 @@ class Client(AnyClient):
         that it fails the same way."""
         while self._inbox:
             self._inbox.popleft()(settings.clock())
-        self._deliver()  # results that were ready when a turn failed
+        self._deliver()  # results that were ready when an iteration failed
         for call in self._core.abandon():
             _end(call, failure)
         for subscription in self._core.abandon_subscriptions():

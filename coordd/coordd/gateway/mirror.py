@@ -104,7 +104,7 @@ class Mirror:
                 index, text = 0, str(error)[:MAX_TROUBLE]
                 if text != mirror.trouble:
                     await self._server.write(CopyKeys(prefix, mirror.datacenter, trouble=text))
-                await asyncio.sleep(backoff.next())
+                await asyncio.sleep(backoff.next_with_jitter())
 
     async def _pull_chunk(self, mirror: MirrorInfo, index: int) -> int:
         """Pull the next chunk, or with `index` the next change after it. Return the index for the

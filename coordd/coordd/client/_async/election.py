@@ -10,11 +10,12 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from coordd.backoff import RetryPolicy
 from coordd.client import elections
 from coordd.client._async.following import results
 from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock
 from coordd.client._async.shell import run_to_completion, sleep, start
-from coordd.client.locks import PAUSE_SECONDS, Hold
+from coordd.client.locks import Hold
 from coordd.errors import ConflictError, CoorddError, LockLostError
 
 
@@ -47,6 +48,7 @@ class AsyncElection(AsyncLock):
     async def _keep_proclaimed(self, hold: Hold) -> None:
         """Proclaim the value again whenever a client deletes the key by which observers find this
         leader. The lock itself stays held then."""
+        retry = RetryPolicy(*SURVIVABLE_ERRORS)
         while hold.tokens and not hold.guard.lost:
             try:
                 async for result in results(self._client.ask, elections.leader_query(self.name)):
@@ -55,8 +57,9 @@ class AsyncElection(AsyncLock):
                     if elections.leader_in(result) is None:
                         again = elections.proclaim(hold.fences[0], hold.session, self.value)
                         await self._client.ask(replace(again, fence=None))  # if it is refused, the lock is still held
-            except SURVIVABLE_ERRORS:
-                await sleep(PAUSE_SECONDS)
+                    retry.reset()
+            except SURVIVABLE_ERRORS as error:
+                await sleep(retry.delay_after(error))
             except CoorddError:
                 return  # no longer the leader, or another datacenter owns the key
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
+from coordd.backoff import RetryPolicy
 from coordd.client import forks, lock_steps, locks, request_types, semaphores
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
@@ -36,7 +37,7 @@ from coordd.messages.query import KvList, KvPairs
 T = TypeVar("T")
 
 SURVIVABLE_ERRORS = (TransportError, NoPathError, OutcomeUnknownError)
-"""Transient errors, which the session may survive: an agent reached over HTTP restarts, or a WAN
+"""Errors that a session may survive: an agent reached over HTTP restarts, or a WAN
 link is partitioned."""
 
 
@@ -127,20 +128,21 @@ class AsyncLock(LockState):
         """Watch the semaphore slot until the lock is released or lost, and give the lock up if the
         slot is removed or unreadable. The slot is a key, so a delete or a restore can remove it
         while the session stays valid."""
-        of, lose = hold.settings, self._client.renewer.lose
+        settings, lose, retry = hold.settings, self._client.renewer.lose, RetryPolicy(*SURVIVABLE_ERRORS)
         while hold.tokens and not hold.guard.lost:
             try:
-                async for result in results(self._client.ask, KvList(f"{of.name}/")):
+                async for result in results(self._client.ask, KvList(f"{settings.name}/")):
+                    retry.reset()
                     pairs = request_types.expect(result.value, KvPairs).pairs
-                    if not semaphores.has_slot(of.name, hold.session, of.places, pairs):
+                    if not semaphores.has_slot(settings.name, hold.session, settings.places, pairs):
                         why = (
                             "the token may no longer read its slot"
                             if result.filtered
                             else "its slot was deleted or replaced"
                         )
                         return lose(hold, why)
-            except SURVIVABLE_ERRORS:
-                await sleep(locks.PAUSE_SECONDS)
+            except SURVIVABLE_ERRORS as error:
+                await sleep(retry.delay_after(error))
             except CoorddError as error:
                 return lose(hold, f"its slot can't be watched: {error}")
 

@@ -11,6 +11,7 @@ the cluster, so `wait` needs no request.
 import threading
 from typing import Self
 
+from coordd.backoff import RetryPolicy
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests
 from coordd.client._async.shell import Worker, sleep, start
@@ -18,7 +19,6 @@ from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
 _WATCH_SECONDS = 10.0
-_RETRY_SECONDS = 0.5
 
 
 class AsyncRateLimit:
@@ -64,8 +64,10 @@ class AsyncRateLimit:
             await sleep(at - now)
 
     async def _follow(self) -> None:
+        retry = RetryPolicy(CoorddError)
         while self._group.lock.left:
             try:
                 self.members = max(1, len(await self._group.watch(_WATCH_SECONDS)))
-            except CoorddError:
-                await sleep(_RETRY_SECONDS)
+                retry.reset()
+            except CoorddError as error:
+                await sleep(retry.delay_after(error))

@@ -105,12 +105,12 @@ class BootstrapParticipant:
     def turn(self) -> Outgoing:
         """Return the messages to send now. Raises: StorageError."""
         try:
-            return self._turn()
+            return self._due_messages()
         except DiskFullError as error:
             self.obstacles[self._me.name] = f"server {self._me.name}: {error}"
             return []
 
-    def _turn(self) -> Outgoing:
+    def _due_messages(self) -> Outgoing:
         if self._record.configuration is None and (self._cluster_id() or self.paused or not self.wanted):
             self._preparing, self._commit_message = False, None
             return []
@@ -162,7 +162,7 @@ class BootstrapParticipant:
         elif self._preparing and answer.ballot == self._record.promised:
             self._answers[name] = answer
             if self._commit_message is None:
-                with suppress(DiskFullError):  # the next turn tries again, and reports the full disk
+                with suppress(DiskFullError):  # `turn` tries again, and reports the full disk
                     self._conclude()
                 return self._commits()
         return []

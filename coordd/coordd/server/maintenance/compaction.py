@@ -131,7 +131,7 @@ class Compaction:
             self._marks.popleft()
         self._written_at = self._clock()
         if self._long_entries != self._node.observed.long_entries:
-            # The next entry may be long too, and then no periodic turn would fall between them.
+            # The next entry may be long too, and then no periodic tick would fall between them.
             self._long_entries = self._node.observed.long_entries
             self.turn(self._written_at)
 

@@ -17,9 +17,11 @@ from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import KvGet, Query, ReadPart, StepError
 from coordd.messages.two_phase import ListIntents, ResolveIntent
+from coordd.quotas import Caller
 from coordd.server.consensus.node import Node
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.rpc.quotas import Standing
+from coordd.server.rpc.quotas import RequestQuota, Standing, caller_of
+from coordd.server.rpc.replies import Waiter
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
 from coordd.state.limits import MAX_TIME
@@ -124,6 +126,12 @@ class Authority:
         if identity is not None and identity[1].unrestricted:
             return "management"
         return "known" if identity is not None and identity[0] else "stranger"
+
+    def admit(self, quota: RequestQuota, waiter: Waiter) -> Caller:
+        """Acquire a quota slot for a request, and return the caller that holds it. Raises: BusyError."""
+        standing = self.standing(waiter.token)
+        quota.admit(caller := caller_of(waiter, waiter.token, standing), waiter.size, trusted=standing == "management")
+        return caller
 
     def require(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:
         """Authorize a request, and return the token's accessor and authorizer. Raises: DeniedError;

@@ -220,7 +220,7 @@ class ReadBarrier:
         for index, batch in self.applying:
             while index <= applied and batch:
                 yield batch.popleft()
-        self.applying = [each for each in self.applying if each[1]]
+        self.applying = [(index, batch) for index, batch in self.applying if batch]
 
     def resume(self, waiting: HeldRequest, now: float) -> None:
         try:

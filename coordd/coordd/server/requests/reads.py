@@ -96,7 +96,7 @@ class Reads:
         if self._watches.due.owners:
             current_at = self.views.current_at(clock())
             for watch in until(begin_slice(clock), self._watches.take_due(_MAX_WATCHES_PER_SLICE, clock)):
-                self._woken(watch, clock())
+                self._evaluate_watch(watch, clock())
                 if isinstance(watch, Subscription) and not self.views.is_behind(watch):
                     watch.current_at, watch.is_settled = current_at, True
 
@@ -225,7 +225,7 @@ class Reads:
             self._watches.end(watch)
         return self._reply(pending.read, result.answer, age)
 
-    def _woken(self, watch: Watch, now: float) -> None:
+    def _evaluate_watch(self, watch: Watch, now: float) -> None:
         if self._blocking.postpone(watch):
             return
         if isinstance(watch, Subscription):

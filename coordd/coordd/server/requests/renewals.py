@@ -29,7 +29,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.requests.barrier import ReadBarrier
-from coordd.server.rpc.quotas import RequestQuota, caller_of
+from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.fair_queue import FairQueue
 from coordd.server.runtime.time_slices import begin_slice, until
@@ -153,9 +153,7 @@ class Renewals:
     def _confirm(self, waiter: Waiter, renew: Callable[[float], Renewed], now: float) -> Renewed | None:
         if self._node.raft.lease_valid(now):
             return renew(now)
-        standing = self._authority.standing(waiter.token)
-        caller = caller_of(waiter, waiter.token, standing)
-        self._quota.admit(caller, waiter.size, trusted=standing == "management")
+        caller = self._authority.admit(self._quota, waiter)
         self._next.append(_Waiting(waiter, caller, now, renew))
         return None
 

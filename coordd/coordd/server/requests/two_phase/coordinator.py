@@ -27,7 +27,7 @@ from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
 from coordd.server.requests.two_phase.snapshot_read import SnapshotRead, steps_of
 from coordd.server.requests.two_phase.split import as_transaction, split, without_hidden_groups
 from coordd.server.requests.two_phase.sweep import Sweep
-from coordd.server.rpc.quotas import RequestQuota, caller_of
+from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys import transactions
@@ -164,9 +164,7 @@ class Coordinator:
             raise unsupported
         for part in (plan.root, *plan.groups.values()):
             transactions.check_length(part.steps)
-        standing = self._barrier.authority.standing(waiter.token)
-        caller = caller_of(waiter, waiter.token, standing)
-        self._quota.admit(caller, waiter.size, trusted=standing == "management")
+        caller = self._barrier.authority.admit(self._quota, waiter)
         ticket = Ticket(
             of_steps(plan.group_steps, plan.readable), tuple(plan.groups) if locks else (), lambda: start(run)
         )

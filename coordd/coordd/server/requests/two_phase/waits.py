@@ -18,7 +18,7 @@ from coordd.quotas import Caller
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.authorization import Authority
-from coordd.server.rpc.quotas import RequestQuota, caller_of
+from coordd.server.rpc.quotas import RequestQuota
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.keys.intents import TOPIC
@@ -61,9 +61,7 @@ class IntentWaits:
 
     def hold(self, keys: Footprint, waiter: Waiter, resume: Resume) -> None:
         """Reply with the result of `resume` once no intent conflicts with the keys. Raises: BusyError."""
-        standing = self._authority.standing(waiter.token)
-        caller = caller_of(waiter, waiter.token, standing)
-        self._quota.admit(caller, waiter.size, trusted=standing == "management")
+        caller = self._authority.admit(self._quota, waiter)
         self.waiting.append(_Waiting(keys, waiter, resume, caller, self._clock()))
 
     def would_starve(self, keys: Footprint, now: float) -> bool:
