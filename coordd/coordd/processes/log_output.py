@@ -51,8 +51,19 @@ _FORMER_EVENTS = {
         "another key than this folder knows: the cluster is asked for it"
     ),
     "unreadable join response": "unreadable answer",
+    # The agent's events.
+    "[[servers]] names a different cluster; discarding previously discovered servers": (
+        "[[servers]] names another cluster than before: its servers are forgotten"
+    ),
+    "heartbeats are accepted again": "heartbeats are taken again",
+    "no configured server responds; trying previously discovered servers": (
+        "no server in [[servers]] answers: those are asked that were learned before"
+    ),
+    "the agent has no token: set token_file; until then it has only anonymous permissions": (
+        "the agent has no token: set token_file; what the anonymous token may not do fails"
+    ),
 }
-"""Renamed events of the server. Their lines have a field `former_event`, for filters that use the old name."""
+"""Renamed events. Their lines have a field `former_event`, for filters that use the old name."""
 
 
 def write_in_background() -> LogStream:
