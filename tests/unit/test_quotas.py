@@ -31,8 +31,8 @@ STEPS = st.lists(st.tuples(st.sampled_from(CALLERS), st.integers(-6, 6)), max_si
 
 
 @given(STEPS, st.integers(1, 64))
-def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller, bool], int]], most: int) -> None:
-    quota, taken = Quota(most, "reads"), Counter[Caller]()
+def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller, bool], int]], limit: int) -> None:
+    quota, taken = Quota(limit, "reads"), Counter[Caller]()
     for (caller, trusted), count in steps:
         if count < 0:
             if left := min(-count, taken[caller]):
@@ -40,12 +40,12 @@ def test_no_caller_takes_all_and_no_slot_is_lost(steps: list[tuple[tuple[Caller,
                 taken[caller] -= left
             continue
         count += 1
-        of = Counter[object]()
-        for one, number in taken.items():
-            of.update(dict.fromkeys(one, number))
-        over = [party for party in caller if of[party] + count > max(1, party[0].part * most)]
+        used = Counter[object]()
+        for holder, number in taken.items():
+            used.update(dict.fromkeys(holder, number))
+        over = [party for party in caller if used[party] + count > max(1, party[0].part * limit)]
         over = [party for party in over if party[0].binds_trusted or not trusted]
-        fits = taken.total() + count <= most - (0 if trusted else most // RESERVED)
+        fits = taken.total() + count <= limit - (0 if trusted else limit // RESERVED)
         try:
             quota.acquire(caller, count, trusted=trusted)
         except OverShareError:
@@ -83,7 +83,7 @@ def test_one_client_without_a_token_blocks_no_other() -> None:
     quota.acquire(((OF_TOKEN, "root"),), 4, trusted=True)
 
 
-def test_a_place_is_held_for_a_block_or_a_request() -> None:
+def test_slots_are_held_by_a_block_or_a_request() -> None:
     quota = Quota(4, "bytes")
     with quota.slot(((OF_TOKEN, "a"),)):
         assert len(quota) == 1

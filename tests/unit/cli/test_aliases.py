@@ -4,8 +4,9 @@ import click
 import pytest
 
 from coordd_cli import aliases
+from tests.unit.cli.support import ignore_click_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
+pytestmark = ignore_click_warnings
 
 
 def parse(line: str) -> click.Context:

@@ -1,4 +1,4 @@
-"""Commands against a small cluster: what they send, print, and end with."""
+"""coordctl's commands against an in-process cluster: their requests, output and exit codes."""
 
 import json
 import os
@@ -7,6 +7,7 @@ import stat
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,13 +50,14 @@ from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, Node
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
+from tests.unit.cli.support import COORDCTL, Cli
 
 Environment = dict[str, str]
 
 
-def test_keys_and_values(server: SmallCluster, environment: Environment) -> None:
+def test_kv_put_get_list_and_delete(cli: Cli) -> None:
     def run(*arguments: str, stdin: bytes = b"") -> tuple[int, str]:
-        done = coordctl(*server.option, "kv", *arguments, environment=environment, stdin=stdin)
+        done = cli.run("kv", *arguments, stdin=stdin)
         return done.returncode, done.stdout
 
     assert run("get", "a/x") == (3, "")
@@ -80,20 +82,20 @@ def test_keys_and_values(server: SmallCluster, environment: Environment) -> None
     assert run("list", "--output", "json")[1].strip() == "[]"
 
 
-def test_a_first_slash_is_taken_as_consuls_command_takes_it(server: SmallCluster, environment: Environment) -> None:
+def test_leading_slash_is_stripped_as_by_consuls_cli(cli: Cli, server: SmallCluster) -> None:
     def run(*arguments: str) -> tuple[int, str]:
-        done = coordctl(*server.option, "kv", *arguments, environment=environment)
+        done = cli.run("kv", *arguments)
         return done.returncode, done.stdout
 
     assert run("put", "/app/a", "1")[0] == 0
     assert run("get", "app/a") == run("get", "/app/a") == (0, "1")
     assert run("list", "/app/", "--keys")[1].split() == ["KEY", "app/a"]
-    assert [one["key"] for one in json.loads(run("export", "/app")[1])] == ["app/a"]
+    assert [row["key"] for row in json.loads(run("export", "/app")[1])] == ["app/a"]
     assert "app/a is a different key" in run("delete", "/app/a")[1]
     assert "app/ is a different key" in run("delete", "/app/", "--recurse")[1]
     assert "nothing to delete" in run("delete", "/", "--recurse")[1]
     assert run("get", "app/a") == (0, "1")
-    server.seed(KvPut("/app/x", b"of etcd"))  # its clients name keys so
+    server.seed(KvPut("/app/x", b"of etcd"))  # etcd's clients use such keys
     assert run("put", "/app/b", "2")[0] == 0
     assert run("list", "/", "--keys")[1].split() == ["KEY", "/app/b", "/app/x"]
 
@@ -102,50 +104,50 @@ HOSTILE = "\x1b[1m\x9b31m\x7f\u202etxt.\u2028\U000e0001 é 🙂"
 
 
 @pytest.mark.parametrize("arguments", [("get", HOSTILE), ("list",), ("export",), ("put", "a", "b")])
-def test_json_shows_what_a_terminal_would_act_upon_escaped(
-    server: SmallCluster, environment: Environment, arguments: tuple[str, ...]
-) -> None:
+def test_json_output_escapes_control_characters(cli: Cli, server: SmallCluster, arguments: tuple[str, ...]) -> None:
     server.seed(KvPut(HOSTILE, HOSTILE.encode()))
     server.errors[KvPut] = Error("invalid", HOSTILE)
-    done = coordctl(*server.option, "kv", *arguments, "--output", "json", environment=environment)
+    done = cli.run("kv", *arguments, "--output", "json")
     shown = done.stdout + done.stderr
     assert "é 🙂" in shown
-    assert all(one.isprintable() or one in "\t\n" for one in shown)
+    assert all(character.isprintable() or character in "\t\n" for character in shown)
     assert json.dumps(HOSTILE) in json.dumps(json.loads(shown))
 
 
-def test_prefix_of_any_size_is_deleted(server: SmallCluster, environment: Environment) -> None:
+def test_prefix_of_any_size_is_deleted(cli: Cli, server: SmallCluster) -> None:
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         server.seed(KvPut(key, b""))
     server.state.world.machine._rows.limits = Limits(rows_for_one_command=2)
-    done = coordctl(*server.option, "kv", "delete", "a/", "--recurse", environment=environment)
+    done = cli.run("kv", "delete", "a/", "--recurse")
     assert done.returncode == 0, done.stderr
-    assert coordctl(*server.option, "kv", "list", "--keys", environment=environment).stdout.split() == ["KEY", "b"]
+    assert cli.run("kv", "list", "--keys").stdout.split() == ["KEY", "b"]
 
 
-def test_command_leaves_no_client_registration(server: SmallCluster, environment: Environment) -> None:
-    assert coordctl(*server.option, "kv", "put", "a", "b", environment=environment).returncode == 0
+def test_command_leaves_no_client_registration(cli: Cli, server: SmallCluster) -> None:
+    assert cli.run("kv", "put", "a", "b").returncode == 0
     (client,) = {body.client for body in server.seen if isinstance(body, Write) and body.client}
     assert server.seen[-1] == Keepalive(client, leaving=True)
 
 
-def test_a_wrong_command_brings_one_suggestion(environment: Environment) -> None:
+def test_unknown_command_gets_one_suggestion(environment: Environment) -> None:
     wrong = coordctl("kv", "lis", environment=environment)
     assert (wrong.returncode, wrong.stderr.count("Did you mean 'list'?")) == (2, 1)
 
 
-def test_a_value_that_looks_like_an_option_is_explained(server: SmallCluster, environment: Environment) -> None:
-    wrong = coordctl(*server.option, "kv", "put", "limit", "-5", environment=environment)
+def test_value_that_looks_like_an_option_gets_a_hint(cli: Cli) -> None:
+    wrong = cli.run("kv", "put", "limit", "-5")
     assert (wrong.returncode, "coordctl kv put KEY -- -5" in " ".join(wrong.stderr.split())) == (2, True)
-    assert coordctl(*server.option, "kv", "put", "limit", "--", "-5", environment=environment).returncode == 0
+    assert cli.run("kv", "put", "limit", "--", "-5").returncode == 0
 
 
-def test_output_on_a_full_disk_is_an_error_in_one_sentence(server: SmallCluster, environment: Environment) -> None:
-    coordctl(*server.option, "kv", "put", "a", "value", environment=environment)
+def test_output_on_a_full_disk_is_an_error_in_one_sentence(
+    cli: Cli, server: SmallCluster, environment: Environment
+) -> None:
+    cli.run("kv", "put", "a", "value")
     for arguments in (["kv", "get", "a"], ["kv", "list"], ["--version"]):
         with open("/dev/full", "w") as full:
             done = subprocess.run(
-                [sys.executable, "-m", "coordd_cli.main", *server.option, *arguments],
+                [*COORDCTL, *server.option, *arguments],
                 env=environment,
                 stdout=full,
                 stderr=subprocess.PIPE,
@@ -153,34 +155,34 @@ def test_output_on_a_full_disk_is_an_error_in_one_sentence(server: SmallCluster,
                 timeout=60,
                 check=False,
             )
-        said = "coordctl: the output can't be written: no space left on device\n"
-        assert (done.returncode, done.stderr) == (1, said)
+        message = "coordctl: the output can't be written: no space left on device\n"
+        assert (done.returncode, done.stderr) == (1, message)
 
 
-def test_non_utf8_key_is_a_usage_error(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "kv", "put", "\udcff", "v", environment=environment)
+def test_non_utf8_key_is_a_usage_error(cli: Cli) -> None:
+    done = cli.run("kv", "put", "\udcff", "v")
     assert (done.returncode, done.stderr) == (2, "coordctl: an argument is not valid UTF-8\n")
 
 
-def test_oversized_value_is_reported_before_anything_is_sent(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "kv", "put", "k", "-", environment=environment, stdin=bytes(512 * 1024 + 1))
+def test_oversized_value_is_reported_before_anything_is_sent(cli: Cli, server: SmallCluster) -> None:
+    done = cli.run("kv", "put", "k", "-", stdin=bytes(512 * 1024 + 1))
     assert (done.returncode, "at most 524288 bytes, not 524289" in done.stderr) == (1, True)
     assert not server.seen
 
 
-def test_a_fence_that_is_not_held_is_refused(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "kv", "put", "a", "b", "--fence", "no:such:7", environment=environment)
+def test_write_with_an_unheld_fence_is_refused(cli: Cli) -> None:
+    done = cli.run("kv", "put", "a", "b", "--fence", "no:such:7")
     assert done.returncode == 1
     assert "no:such" in done.stderr
-    wrong = coordctl(*server.option, "kv", "put", "a", "b", "--fence", "lock", environment=environment)
+    wrong = cli.run("kv", "put", "a", "b", "--fence", "lock")
     assert wrong.returncode == 2
     assert "NAME:TOKEN" in wrong.stderr
 
 
 def test_options_are_accepted_before_or_after_the_command(server: SmallCluster, environment: Environment) -> None:
     before = coordctl("--output", "json", *server.option, "kv", "list", environment=environment)
-    behind = coordctl("--output", "table", "kv", "list", "--output", "json", *server.option, environment=environment)
-    assert (before.stdout, behind.stdout) == ("[]\n", "[]\n")
+    after = coordctl("--output", "table", "kv", "list", "--output", "json", *server.option, environment=environment)
+    assert (before.stdout, after.stdout) == ("[]\n", "[]\n")
 
 
 @pytest.mark.parametrize(
@@ -193,17 +195,17 @@ def test_options_are_accepted_before_or_after_the_command(server: SmallCluster, 
         ("lock-lost", 6),
     ],
 )
-def test_exit_codes(server: SmallCluster, environment: Environment, code: str, status: int) -> None:
+def test_exit_codes(cli: Cli, server: SmallCluster, code: str, status: int) -> None:
     server.errors[Read] = Error(code, "because")
-    done = coordctl(*server.option, "--output", "json", "kv", "get", "a", environment=environment)
+    done = cli.run("--output", "json", "kv", "get", "a")
     assert done.returncode == status
     error = json.loads(done.stderr)
     assert (error["error"], error["exit"]) == (code, status)
     assert error["text"].startswith("because")
 
 
-def hurried(*arguments: str, environment: Environment) -> "subprocess.CompletedProcess[str]":
-    """With half a second, or more where a busy machine brings no answer at all in it."""
+def with_short_timeout(*arguments: str, environment: Environment) -> "subprocess.CompletedProcess[str]":
+    """Run coordctl with a short timeout, and with longer ones if a busy machine gave no response at all."""
     for seconds in ("0.5", "5"):
         done = coordctl("--timeout", seconds, *arguments, environment=environment)
         if done.returncode != 124:
@@ -211,19 +213,19 @@ def hurried(*arguments: str, environment: Environment) -> "subprocess.CompletedP
     return coordctl("--timeout", "50", *arguments, environment=environment)
 
 
-def test_no_leader_and_no_answer(server: SmallCluster, environment: Environment) -> None:
+def test_no_leader_and_no_answer(cli: Cli, server: SmallCluster, environment: Environment) -> None:
     server.errors[Write] = Error("no-leader", "the cluster has no leader")
-    done = hurried(*server.option, "kv", "put", "a", "b", environment=environment)
+    done = with_short_timeout(*server.option, "kv", "put", "a", "b", environment=environment)
     assert (done.returncode, "the cluster has no leader" in done.stderr) == (5, True), done.stderr
     server.errors = {KvPut: Error("outcome-unknown", "the leader has changed")}
-    unknown = hurried(*server.option, "kv", "put", "a", "b", environment=environment)
+    unknown = with_short_timeout(*server.option, "kv", "put", "a", "b", environment=environment)
     assert unknown.returncode == 7, unknown.stderr
     server.hold_replies = True
-    silent = coordctl(*server.option, "--timeout", "0.5", "kv", "get", "a", environment=environment)
+    silent = cli.run("--timeout", "0.5", "kv", "get", "a")
     assert silent.returncode == 124, silent.stderr
 
 
-def test_without_an_agent_the_error_comes_at_once_and_names_the_place(environment: Environment) -> None:
+def test_missing_agent_fails_at_once_and_names_the_socket(environment: Environment) -> None:
     done = coordctl("kv", "list", environment=environment)
     assert done.returncode == 1
     assert f"no agent can be reached at {environment['COORD_AGENT']} (COORD_AGENT): No such file" in done.stderr
@@ -237,21 +239,21 @@ main.main()
 """
 
 
-def test_without_a_named_agent_the_default_one_is_asked(environment: Environment, tmp_path: Path) -> None:
+def test_default_agent_socket_is_used(environment: Environment, tmp_path: Path) -> None:
     del environment["COORD_AGENT"]
     command = [sys.executable, "-c", DEFAULT_AGENT, "kv", "list", f"{tmp_path}/agent.sock"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
     assert f"no agent can be reached at {tmp_path}/agent.sock (default): No such file" in done.stderr
 
 
-def test_a_denied_command_names_the_source_of_its_token(server: SmallCluster, environment: Environment) -> None:
+def test_denied_command_names_the_source_of_its_token(server: SmallCluster, environment: Environment) -> None:
     server.errors[Read] = Error("denied", "permission denied")
     done = coordctl(*server.option, "kv", "get", "a", environment={**environment, "COORD_TOKEN": "s3cret"})
     assert done.stderr == "coordctl: permission denied (token: COORD_TOKEN)\n"
     assert server.tokens[-1] == "s3cret"
 
 
-def test_a_wrong_setting_is_a_usage_error(environment: Environment) -> None:
+def test_invalid_setting_is_a_usage_error(environment: Environment) -> None:
     done = coordctl("kv", "list", environment={**environment, "COORD_OUTPUT": "xml"})
     assert (done.returncode, done.stderr) == (
         2,
@@ -259,26 +261,26 @@ def test_a_wrong_setting_is_a_usage_error(environment: Environment) -> None:
     )
 
 
-def test_services_go_to_the_agent(agent: SmallCluster, server: SmallCluster, environment: Environment) -> None:
+def test_service_registration_is_sent_to_the_agent(cli: Cli, agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {RegisterService: Ok(7), DeregisterService: Ok(0, "no server can be reached")}
     register = ["services", "register", "web", "--port", "80", "--tag", "v1", "--meta", "a=b", "--http", "http://x/"]
-    done = coordctl(*agent.option, *register, "--interval", "500ms", environment=environment)
+    done = agent_cli.run(*register, "--interval", "500ms")
     assert (done.returncode, done.stdout) == (0, "service web is registered\n")
     assert agent.seen[-1] == RegisterService(
         ServiceDefinition("web", "web", ("v1",), "", 80, {"a": "b"}), (CheckSpec(http="http://x/", interval_ms=500),)
     )
-    idle = coordctl(*agent.option, "services", "register", "web", "--interval", "5s", environment=environment)
+    idle = agent_cli.run("services", "register", "web", "--interval", "5s")
     assert (idle.returncode, "nothing to check" in idle.stderr) == (0, True)
-    gone = coordctl(*agent.option, "services", "deregister", "web", environment=environment)
+    gone = agent_cli.run("services", "deregister", "web")
     assert (gone.returncode, gone.stderr) == (0, "the catalog does not know yet: no server can be reached\n")
-    direct = coordctl(*server.option, *register, environment=environment)
+    direct = cli.run(*register)
     assert direct.returncode == 2
     assert "option --server names servers; name the agent with --agent" in direct.stderr
-    both = coordctl(*agent.option, *register, "--ttl", "10s", environment=environment)
+    both = agent_cli.run(*register, "--ttl", "10s")
     assert (both.returncode, "a check is of one kind: give --http or --ttl, not both" in both.stderr) == (2, True)
 
 
-def test_what_the_agent_has_itself(agent: SmallCluster, environment: Environment) -> None:
+def test_local_option_lists_the_agents_own_services_and_checks(agent_cli: Cli, agent: SmallCluster) -> None:
     web = ServiceDefinition("web1", "web", ("v1",), port=80)
     check = CheckInfo("h1", CheckDefinition("c1", "well", "passing", "web1", notes="disk"), "web", (), 0, 0)
     node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 0, 0)
@@ -286,56 +288,56 @@ def test_what_the_agent_has_itself(agent: SmallCluster, environment: Environment
         ListLocalServices: ReadResult(1, Catalog((CatalogEntry(node, (ServiceInfo("h1", web, 0, 0),), (check,)),))),
         ListLocalChecks: ReadResult(1, Checks((check,))),
     }
-    services = coordctl(*agent.option, "services", "list", "--local", environment=environment)
+    services = agent_cli.run("services", "list", "--local")
     assert services.stdout.splitlines()[1].split() == ["web", "web1", "80", "v1"]
-    others = coordctl(*agent.option, "services", "list", "db", "--local", environment=environment)
+    others = agent_cli.run("services", "list", "db", "--local")
     assert len(others.stdout.splitlines()) == 1
-    checks = coordctl(*agent.option, "checks", "list", "--local", environment=environment)
+    checks = agent_cli.run("checks", "list", "--local")
     assert checks.stdout.splitlines()[1].split() == ["h1", "c1", "web", "passing", "disk"]
 
 
 def test_members_are_listed_without_a_leader(server: SmallCluster, environment: Environment) -> None:
     server.errors[Read] = Error("no-leader", "the cluster has no leader")
-    done = hurried(*server.option, "members", environment=environment)
+    done = with_short_timeout(*server.option, "members", environment=environment)
     assert done.returncode == 0
     assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
     assert "no agents are listed" in done.stderr
 
 
-def test_server_that_refuses_its_details_is_alive(server: SmallCluster, environment: Environment) -> None:
+def test_server_that_refuses_its_details_is_alive(cli: Cli, server: SmallCluster) -> None:
     server.errors[InfoRequest] = Error("denied", "operator:read is needed")
-    done = coordctl(*server.option, "members", environment=environment)
+    done = cli.run("members")
     assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
 
 
-def test_a_server_that_has_lost_its_data_is_not_alive(server: SmallCluster, environment: Environment) -> None:
+def test_members_reports_a_server_that_lost_its_data(cli: Cli, server: SmallCluster) -> None:
     server.replies[InfoRequest] = Info({"server": "s1#2"})
-    done = coordctl(*server.option, "members", environment=environment)
+    done = cli.run("members")
     assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "data", "lost", "leader"]
     assert "add-peer s1 --replaces s1" in done.stderr
 
 
-def test_reports_for_ttl_checks(agent: SmallCluster, environment: Environment) -> None:
+def test_ttl_check_updates(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {UpdateTtlCheck: Ok(7)}
     for word, status in (("pass", "passing"), ("warn", "warning"), ("fail", "critical")):
-        done = coordctl(*agent.option, "checks", word, "service:web", "--note", "so so", environment=environment)
+        done = agent_cli.run("checks", word, "service:web", "--note", "so so")
         assert done.returncode == 0
         assert agent.seen[-1] == UpdateTtlCheck("service:web", status, "so so")  # type: ignore[arg-type]
 
 
-def test_maintenance(agent: SmallCluster, environment: Environment) -> None:
+def test_maintenance(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {SetMaintenance: Ok(7)}
-    for words, sentence, asked in (
+    for words, sentence, request in (
         (("on", "web", "--reason", "new disk"), "maintenance of web is on\n", SetMaintenance("web", "new disk")),
         (("on",), "maintenance of this host is on\n", SetMaintenance("", "")),
         (("off", "web"), "maintenance of web is off\n", SetMaintenance("web", None)),
     ):
-        done = coordctl(*agent.option, "services", "maintenance", *words, environment=environment)
-        assert (done.returncode, done.stdout, agent.seen[-1]) == (0, sentence, asked)
+        done = agent_cli.run("services", "maintenance", *words)
+        assert (done.returncode, done.stdout, agent.seen[-1]) == (0, sentence, request)
 
 
 def seed(server: SmallCluster) -> None:
-    """A catalog with a node, a service that warns, and output that would play with the terminal."""
+    """Register a node with a service whose check warns, and whose output has escape sequences."""
     web = ServiceDefinition("web1", "web", ("v1",), port=80)
     checks = (
         CheckDefinition("serfHealth", "Agent alive", "passing"),
@@ -344,13 +346,10 @@ def seed(server: SmallCluster) -> None:
     server.seed(Register("h1", "10.0.0.1", services=(web,), checks=checks))
 
 
-def test_the_catalog(server: SmallCluster, environment: Environment) -> None:
+def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
     seed(server)
 
-    def run(*arguments: str) -> str:
-        done = coordctl(*server.option, *arguments, environment=environment)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    run = cli.stdout
 
     def cells(*arguments: str) -> list[list[str]]:
         return [line.split() for line in run(*arguments).splitlines()]
@@ -358,7 +357,7 @@ def test_the_catalog(server: SmallCluster, environment: Environment) -> None:
     assert cells("services", "list") == [["SERVICE", "TAGS", "STATUS"], ["web", "v1", "warning"]]
     assert cells("services", "list", "web")[1] == ["web", "web1", "h1", "10.0.0.1", "80", "warning", "v1"]
     checks = json.loads(run("services", "list", "web", "--output", "json"))[0]["checks"]
-    assert {one["check"]: one["output"] for one in checks}["c1"] == "slow\x1b[31m\n"
+    assert {row["check"]: row["output"] for row in checks}["c1"] == "slow\x1b[31m\n"
     assert cells("checks", "list", "--service", "web")[1] == ["h1", "c1", "web", "warning", r"slow\x1b[31m\n"]
     assert cells("checks", "list", "--status", "passing")[1][:2] == ["h1", "serfHealth"]
     server.seed(RaiseFeatureLevel(TERM, 7))
@@ -367,13 +366,13 @@ def test_the_catalog(server: SmallCluster, environment: Environment) -> None:
     assert critical["since"].startswith("20")
     assert cells("checks", "list", "--status", "critical")[1][4] == critical["since"]
     assert cells("timeline", "--service", "web", "--last", "10m")[1][1:] == ["check", "c1", "critical", "h1", "web"]
-    assert [one["what"] for one in json.loads(run("timeline", "--output", "json"))] == ["critical"]
+    assert [row["what"] for row in json.loads(run("timeline", "--output", "json"))] == ["critical"]
     assert run("timeline", "--lock", "").splitlines()[1:] == []
-    both = coordctl(*server.option, "timeline", "--service", "web", "--node", "h1", environment=environment)
+    both = cli.run("timeline", "--service", "web", "--node", "h1")
     assert (both.returncode, "give one of" in both.stderr) == (2, True)
-    keys = coordctl(*server.option, "timeline", "--key", "app/", environment=environment)
+    keys = cli.run("timeline", "--key", "app/")
     assert "operator history on" in keys.stderr
-    assert coordctl(*server.option, "checks", "list", "--status", "passed", environment=environment).returncode == 2
+    assert cli.run("checks", "list", "--status", "passed").returncode == 2
     assert cells("nodes")[1] == ["h1", "10.0.0.1", "passing"]
     assert cells("nodes", "list") == cells("nodes")
     assert cells("members") == [
@@ -386,31 +385,28 @@ def test_the_catalog(server: SmallCluster, environment: Environment) -> None:
     assert (["ready", "yes"] in cells("info"), cells("info", "ready")) == (
         True,
         [["True"]],
-    )  # scripts compare the latter
-    unknown = coordctl(*server.option, "nodes", "deregister", "none", environment=environment)
+    )  # scripts compare the bare value
+    unknown = cli.run("nodes", "deregister", "none")
     assert (unknown.returncode, "there is no node none" in unknown.stderr) == (3, True)
     assert run("nodes", "deregister", "h1") == "node h1 is deregistered\n"
     assert len(cells("nodes")) <= 1
 
 
-def test_a_list_of_servers_without_a_leader_says_so(server: SmallCluster, environment: Environment) -> None:
+def test_list_peers_reports_a_missing_leader(cli: Cli, server: SmallCluster) -> None:
     server.replies[InfoRequest] = Info({"role": "follower"})
-    done = coordctl(*server.option, "operator", "raft", "list-peers", environment=environment)
+    done = cli.run("operator", "raft", "list-peers")
     assert (done.returncode, "no server leads" in done.stderr) == (0, True)
 
 
-def test_the_operators_commands(server: SmallCluster, environment: Environment) -> None:
+def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[LogRequest] = LogTail((LogRecord(3, 1, "KvPut", "key a"),))
     server.replies[AddServerRequest] = Ok(4)
 
-    def run(*arguments: str) -> str:
-        done = coordctl(*server.option, "operator", "raft", *arguments, environment=environment)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    run = partial(cli.stdout, "operator", "raft")
 
     assert "bootstrapped" in run("bootstrap")
     peers = json.loads(run("list-peers", "--output", "json"))
-    assert [(one["name"], one["role"], one["match"]) for one in peers] == [("s1", "leader", 9)]
+    assert [(item["name"], item["role"], item["match"]) for item in peers] == [("s1", "leader", 9)]
     assert run("log").splitlines()[1].split() == ["3", "1", "KvPut", "key", "a"]
     server.replies[TransferRequest] = Ok(0, "s2#0 leads now")
     assert run("transfer-leader") == "s2 leads\n"
@@ -426,8 +422,8 @@ def test_the_operators_commands(server: SmallCluster, environment: Environment) 
     server.replies[RemoveServersRequest] = Ok()
     assert run("remove-peer", "s4") == "removed from the cluster: s4\n"
     assert run("remove-peer", "s2", "s3", "--force") == "removed from the cluster: s2, s3\n"
-    asked = [one for one in server.seen if isinstance(one, RemoveServersRequest)]
-    assert asked == [RemoveServersRequest(("s4",)), RemoveServersRequest(("s2", "s3"), force=True)]
+    removals = [item for item in server.seen if isinstance(item, RemoveServersRequest)]
+    assert removals == [RemoveServersRequest(("s4",)), RemoveServersRequest(("s2", "s3"), force=True)]
     server.replies[MoveServerRequest] = Ok(5)
     assert run("move-peer", "s4", "--raft", "1.1.1.2:1", "--force") == "updated the addresses of s4\n"
     assert MoveServerRequest("s4", "1.1.1.2:1", "", force=True) in server.seen
@@ -436,12 +432,12 @@ def test_the_operators_commands(server: SmallCluster, environment: Environment) 
     assert ChangeKeyRequest("s4", "k" * 40) in server.seen
 
 
-def test_autopilot_commands(server: SmallCluster, environment: Environment) -> None:
-    one = ServerHealth(ServerId("s1#0"), "1.1.1.1:1", True, True, True, 5, 1, 9, 20_000, zone="x")
-    server.replies[HealthRequest] = ClusterHealth(True, 0, (one,))
+def test_autopilot_commands(cli: Cli, server: SmallCluster) -> None:
+    health = ServerHealth(ServerId("s1#0"), "1.1.1.1:1", True, True, True, 5, 1, 9, 20_000, zone="x")
+    server.replies[HealthRequest] = ClusterHealth(True, 0, (health,))
 
     def run(*arguments: str) -> str:
-        return coordctl(*server.option, "operator", "autopilot", *arguments, environment=environment).stdout
+        return cli.run("operator", "autopilot", *arguments).stdout
 
     lines = run().splitlines()
     assert lines[1].split() == ["s1", "leader", "x", "yes", "20", "5"]
@@ -449,26 +445,23 @@ def test_autopilot_commands(server: SmallCluster, environment: Environment) -> N
         "Voter failures that the cluster can tolerate: 0.",
         "Autopilot has no changes planned.",
     ]
-    server.replies[HealthRequest] = ClusterHealth(True, 0, (one,), ("s2 is removed",))
+    server.replies[HealthRequest] = ClusterHealth(True, 0, (health,), ("s2 is removed",))
     assert run().splitlines()[-1] == "s2 is removed"
     assert json.loads(run("--output", "json"))["advice"] == ["s2 is removed"]
 
 
-def test_access_control(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
-    def run(*arguments: str, status: int = 0) -> str:
-        done = coordctl(*server.option, *arguments, environment=environment)
-        assert done.returncode == status, done.stderr
-        return done.stdout
+def test_acl_commands(cli: Cli, tmp_path: Path) -> None:
+    run = cli.stdout
 
     root, narrow = tmp_path / "root", tmp_path / "narrow"
     shown = json.loads(run("acl", "bootstrap", "--out", str(root), "--output", "json"))
     assert stat.S_IMODE(root.stat().st_mode) == 0o600
     assert "secret" not in shown
-    again = coordctl(*server.option, "acl", "bootstrap", environment=environment)
-    assert (again.returncode, "(reset index: " in again.stderr) == (4, True), "whose token is lost needs the index"
+    again = cli.run("acl", "bootstrap")
+    assert (again.returncode, "(reset index: " in again.stderr) == (4, True), "a reset of the bootstrap needs the index"
     run("kv", "put", "a", "b", status=4)
     for command in (["kv", "list"], ["lock", "info", "unseen"]):
-        assert "left out (token: none given)" in coordctl(*server.option, *command, environment=environment).stderr
+        assert "left out (token: none given)" in cli.run(*command).stderr
     as_root = ["--token-file", str(root)]
     run(*as_root, "acl", "policy", "put", "p", '{"key": {"a": "write"}}')
     run(*as_root, "acl", "token", "create", "--policy", "p", "--out", str(narrow))
@@ -476,7 +469,7 @@ def test_access_control(server: SmallCluster, environment: Environment, tmp_path
     run("--token-file", str(narrow), "kv", "put", "a", "b")
     run("--token-file", str(narrow), "kv", "put", "b", "b", status=4)
     made = json.loads(run(*as_root, "acl", "token", "list", "--output", "json"))
-    known = next(one["accessor"] for one in made if one["policies"] == ["p"])
+    known = next(row["accessor"] for row in made if row["policies"] == ["p"])
     why = json.loads(run(*as_root, "acl", "why", known, "key:a", "write", "--output", "json"))
     assert why == {"allowed": True, "why": 'key "a" = write, by policy p'}
     assert "none of its rules" in run(*as_root, "acl", "why", known, "operator", "read", status=4)
@@ -485,7 +478,7 @@ def test_access_control(server: SmallCluster, environment: Environment, tmp_path
     assert (loss["accessor"], loss["change"], loss["right"]) == (known, "loses", "key:write a")
     run("--token-file", str(narrow), "kv", "put", "a", "still")
     tokens = json.loads(run(*as_root, "acl", "token", "list", "--output", "json"))
-    accessor = next(one["accessor"] for one in tokens if one["policies"] == ["p"])
+    accessor = next(row["accessor"] for row in tokens if row["policies"] == ["p"])
     run(*as_root, "acl", "token", "update", "anonymous", "--policy", "p")
     run("kv", "put", "a", "anybody")
     run(*as_root, "acl", "token", "update", "anonymous")
@@ -494,7 +487,7 @@ def test_access_control(server: SmallCluster, environment: Environment, tmp_path
     run(*as_root, "acl", "token", "delete", accessor, status=3)
     policies = json.loads(run(*as_root, "acl", "policy", "list", "--output", "json"))
     names = ["global-management", "builtin/global-read-only", "builtin/agent", "p"]
-    assert [one["name"] for one in policies] == names
+    assert [row["name"] for row in policies] == names
     assert policies[0].keys() == policies[-1].keys()
     run(*as_root, "acl", "policy", "delete", "builtin/agent", status=1)
     run(*as_root, "acl", "policy", "delete", "no-such", status=3)
@@ -504,27 +497,28 @@ def test_access_control(server: SmallCluster, environment: Environment, tmp_path
     assert secret not in json.dumps(tokens)
 
 
-def test_tokens_with_roles_identities_and_an_end(server: SmallCluster, environment: Environment) -> None:
-    def run(*arguments: str, status: int = 0) -> str:
-        done = coordctl(*server.option, "acl", "token", *arguments, environment=environment)
-        assert done.returncode == status, done.stderr
-        return done.stdout + done.stderr
+def test_token_with_roles_identities_and_expiry(cli: Cli, server: SmallCluster) -> None:
+    run = partial(cli, "acl", "token")
 
-    def told(accessor: str) -> dict[str, Any]:
-        (one,) = [one for one in json.loads(run("list", "--output", "json")) if one["accessor"] == accessor]
-        names = {"service": one["details"]["grants"]["services"], "node": one["details"]["grants"]["nodes"]}
-        return {**one["details"], **one, **{kind: [each[kind] for each in found] for kind, found in names.items()}}
+    def default_policy(accessor: str) -> dict[str, Any]:
+        (token,) = [token for token in json.loads(run("list", "--output", "json")) if token["accessor"] == accessor]
+        names = {"service": token["details"]["grants"]["services"], "node": token["details"]["grants"]["nodes"]}
+        return {
+            **token["details"],
+            **token,
+            **{kind: [each[kind] for each in identities] for kind, identities in names.items()},
+        }
 
     server.seed(AclSetRole("role1", "ops"))
     begun = time.time_ns()
     options = ["--role", "ops", "--service-identity", "web", "--node-identity", "n1", "--expires-after", "8h"]
     accessor = json.loads(run("create", *options, "--description", "a", "--output", "json"))["accessor"]
-    made = told(accessor)
+    made = default_policy(accessor)
     assert (made["role_names"], made["service"], made["node"]) == (["ops"], ["web"], ["n1"])
     assert begun < made["expires"] - 8 * 3600 * 10**9 < time.time_ns()
     assert "ops    service:web node:n1" in run("list")
     run("update", accessor, "--role", "", "--service-identity", "db")
-    changed = told(accessor)
+    changed = default_policy(accessor)
     assert (changed["role_names"], changed["service"], changed["node"]) == ([], ["db"], ["n1"])
     assert (changed["description"], changed["expires"]) == ("a", made["expires"])
     assert "no role 'dev'" in run("create", "--role", "dev", status=3)
@@ -533,11 +527,9 @@ def test_tokens_with_roles_identities_and_an_end(server: SmallCluster, environme
     assert "no token with the accessor" in run("update", "none", status=3)
 
 
-def test_missing_file_marker_is_distinguished_from_invalid_text(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
+def test_missing_file_marker_is_distinguished_from_invalid_text(cli: Cli, tmp_path: Path) -> None:
     def failed(*arguments: str) -> str:
-        done = coordctl(*server.option, *arguments, environment=environment)
+        done = cli.run(*arguments)
         assert done.returncode == 1
         return done.stderr
 
@@ -550,48 +542,45 @@ def test_missing_file_marker_is_distinguished_from_invalid_text(
     assert "write" not in failed("kv", "import", "x" * 5000)
 
 
-def test_unknown_word_in_a_policy_is_reported(server: SmallCluster, environment: Environment) -> None:
-    for rules, told in (
+def test_unknown_word_in_a_policy_is_reported(cli: Cli) -> None:
+    for rules, default_policy in (
         ('kay "a" { policy = "read" }', "ignored, as in Consul: kay"),
         ('key "a" { policy = "read" }', ""),
     ):
-        done = coordctl(*server.option, "acl", "policy", "write", "p", rules, environment=environment)
-        assert (done.returncode, told in done.stderr, bool(done.stderr)) == (0, True, bool(told))
+        done = cli.run("acl", "policy", "write", "p", rules)
+        assert (done.returncode, default_policy in done.stderr, bool(done.stderr)) == (0, True, bool(default_policy))
 
 
-def test_the_default_policy(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+def test_acl_default_policy(cli: Cli, tmp_path: Path) -> None:
     root = tmp_path / "root"
 
-    def run(*arguments: str, status: int = 0) -> str:
-        done = coordctl(*server.option, *arguments, environment=environment)
-        assert done.returncode == status, done.stderr
-        return done.stdout
+    run = cli.stdout
 
-    def told() -> dict[str, object]:
+    def default_policy() -> dict[str, object]:
         return dict(json.loads(run("--token-file", str(root), "acl", "default", "--output", "json")))
 
     root.touch(0o600)
-    assert told() == {"access_control": False, "default": "allow"}
-    run("acl", "default", "allow")  # so that the bootstrap denies nobody anything
+    assert default_policy() == {"access_control": False, "default": "allow"}
+    run("acl", "default", "allow")  # so that the bootstrap locks no client out
     root.unlink()
     run("acl", "bootstrap", "--out", str(root))
     run("kv", "put", "a", "b")
     run("acl", "token", "create", "--management", status=4)
     run("acl", "default", "deny", status=4)
-    assert told() == {"access_control": True, "default": "allow"}
+    assert default_policy() == {"access_control": True, "default": "allow"}
     run("--token-file", str(root), "acl", "default", "deny")
-    assert told() == {"access_control": True, "default": "deny"}
+    assert default_policy() == {"access_control": True, "default": "deny"}
     run("kv", "put", "a", "b", status=4)
 
 
-def test_wrong_rules_are_refused_before_anything_is_sent(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "acl", "policy", "put", "p", '{"kye": {}}', environment=environment)
+def test_invalid_rules_are_refused_before_anything_is_sent(cli: Cli, server: SmallCluster) -> None:
+    done = cli.run("acl", "policy", "put", "p", '{"kye": {}}')
     assert (done.returncode, "kye" in done.stderr) == (1, True)
     assert not [body for body in server.seen if isinstance(body, Write)]
     parse_rules('{"key_prefix": {"app/": "write"}, "service": {"web": "read"}}')  # as the help says
 
 
-def test_key_pairs(environment: Environment, tmp_path: Path) -> None:
+def test_keys_generate(environment: Environment, tmp_path: Path) -> None:
     out = tmp_path / "server.key"
     done = coordctl("keys", "generate", "--out", str(out), environment=environment)
     public = done.stdout.strip()
@@ -602,10 +591,10 @@ def test_key_pairs(environment: Environment, tmp_path: Path) -> None:
     assert (again.returncode, "exists already" in again.stderr) == (2, True)
 
 
-def test_sessions(server: SmallCluster, environment: Environment) -> None:
-    empty = coordctl(*server.option, "session", "list", "--output", "json", environment=environment)
+def test_sessions(cli: Cli) -> None:
+    empty = cli.run("session", "list", "--output", "json")
     assert json.loads(empty.stdout) == []
-    done = coordctl(*server.option, "session", "destroy", "none", environment=environment)
+    done = cli.run("session", "destroy", "none")
     assert (done.returncode, done.stdout) == (0, "nothing to destroy: there is no session none\n")
 
 
@@ -620,11 +609,13 @@ def test_help_explains_each_argument_once(environment: Environment) -> None:
     assert re.findall(r"ACCESSOR  .*", shown) == ["ACCESSOR  The token's accessor, not its secret.  [required]"]
 
 
-def test_the_options_of_all_commands_are_named_once(environment: Environment) -> None:
+def test_global_options_appear_only_in_the_top_level_help(environment: Environment) -> None:
     for command in ("", "demo", "kv get", "services register"):
         shown = coordctl(*command.split(), "--help", environment=environment).stdout
         assert ("--consistency" in shown) == (not command), command
-    assert "--datacenter" in coordctl("dev", "--help", environment=environment).stdout  # one of its own
+    assert (
+        "--datacenter" in coordctl("dev", "--help", environment=environment).stdout
+    )  # `dev` has its own option of this name
 
 
 def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
@@ -633,35 +624,30 @@ def test_help_loads_neither_zeromq_nor_rich(environment: Environment) -> None:
     assert not loaded & {"zmq", "rich", "dnslib", "asyncio", "aiohttp", "sqlite3"}
 
 
-def test_a_command_loads_no_other_one(environment: Environment) -> None:
+def test_command_imports_no_other_command(environment: Environment) -> None:
     loaded = loaded_by("kv", "--help", environment=environment)
     commands = {name.removeprefix("coordd_cli.commands.") for name in loaded if name.startswith("coordd_cli.commands.")}
     assert commands == {"keys", "keys.kv", "keys.mirror"}
 
 
 def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Environment) -> None:
-    import subprocess
-    import sys
-
     reading, writing = os.pipe()
     os.close(reading)
-    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "kv", "list"]
+    command = [*COORDCTL, *server.option, "kv", "list"]
     done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, text=True, timeout=60)
     os.close(writing)
     assert "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("first", [False, True])
-def test_enabling_access_control_explains_the_effects(
-    server: SmallCluster, environment: Environment, first: bool
-) -> None:
+def test_enabling_access_control_explains_the_effects(cli: Cli, first: bool) -> None:
     if first:
-        coordctl(*server.option, "acl", "default", "allow", environment=environment)
-    done = coordctl(*server.option, "acl", "bootstrap", environment=environment)
+        cli.run("acl", "default", "allow")
+    done = cli.run("acl", "bootstrap")
     assert done.returncode == 0
-    told = "stays allowed" if first else "nothing is allowed without a token"
-    assert told in done.stderr
-    denied = coordctl(*server.option, "acl", "default", "deny", environment=environment)
+    default_policy = "stays allowed" if first else "nothing is allowed without a token"
+    assert default_policy in done.stderr
+    denied = cli.run("acl", "default", "deny")
     assert denied.returncode == 4
     reason, advice = denied.stderr.splitlines()
     assert reason.endswith("(token: none given)")

@@ -1,4 +1,4 @@
-"""Completion in a shell, and the file for a bug report."""
+"""Shell completion, and `coordctl debug`."""
 
 import json
 import os
@@ -17,20 +17,21 @@ from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDef
 from coordd.messages.local import ListLocalChecks
 from coordd.messages.query import CheckInfo, Checks
 from tests.unit.cli.small_cluster import PATIENT, SmallCluster, coordctl
+from tests.unit.cli.support import Cli
 
 Environment = dict[str, str]
 
 
 def completed(line: str, environment: Environment) -> list[str]:
-    """What bash would offer behind this line."""
-    asked = {"COMP_WORDS": line, "COMP_CWORD": str(len(line.split(" ")) - 1), "_COORDCTL_COMPLETE": "bash_complete"}
-    done = coordctl(environment=environment | asked)
+    """Return the completions that bash would offer after this line."""
+    variables = {"COMP_WORDS": line, "COMP_CWORD": str(len(line.split(" ")) - 1), "_COORDCTL_COMPLETE": "bash_complete"}
+    done = coordctl(environment=environment | variables)
     assert (done.returncode, done.stderr) == (0, "")
     return [each.removeprefix("plain,") for each in done.stdout.splitlines() if each]
 
 
 def make_program(path: Path) -> None:
-    """One that a shell finds as coordctl."""
+    """Write an executable that a shell can run as coordctl."""
     code = f"{PATIENT}\nfrom coordd_cli.main import main\nmain()"
     path.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-c", code])} "$@"\n')
     path.chmod(0o755)
@@ -45,7 +46,7 @@ def test_names_come_from_the_cluster(agent: SmallCluster, environment: Environme
     assert completed("coordctl kv get config/", environment) == ["config/web"]
 
 
-def test_a_watch_is_offered_names_of_its_kind(agent: SmallCluster, environment: Environment) -> None:
+def test_watch_completes_names_of_its_kind(agent: SmallCluster, environment: Environment) -> None:
     agent.seed(KvPut("color", b""))
     agent.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     environment["COORD_AGENT"] = agent.option[1]
@@ -56,8 +57,8 @@ def test_a_watch_is_offered_names_of_its_kind(agent: SmallCluster, environment: 
     assert completed("coordctl operator raft remove-peer ", environment) == ["s1"]
 
 
-def test_a_name_can_not_become_a_command(agent: SmallCluster, environment: Environment, tmp_path: Path) -> None:
-    """Bash puts what it is given into the line as it is."""
+def test_completed_names_are_quoted(agent: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+    """Bash inserts a completion into the command line verbatim."""
     for name in ("$(touch made)", "a b", "it's", "two\nplain,lines", "back\\'; touch made; '"):
         agent.seed(KvPut(f"x{name}", b""))
     environment["COORD_AGENT"] = agent.option[1]
@@ -65,7 +66,7 @@ def test_a_name_can_not_become_a_command(agent: SmallCluster, environment: Envir
     make_program(program)
     function = coordctl("completion", "bash", environment=environment).stdout
     ask = f"COMP_WORDS=(coordctl kv get x) COMP_CWORD=3; _coordctl_completion {program}"
-    # As if each were taken, and the line entered.
+    # Evaluate each completion, as if the user had chosen it and pressed Enter.
     script = f'{function}\n{ask}\nfor one in "${{COMPREPLY[@]}}"; do eval "printf \'%s\\n\' $one"; done'
     done = subprocess.run(
         ["bash", "-c", script], env=environment, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60
@@ -74,7 +75,7 @@ def test_a_name_can_not_become_a_command(agent: SmallCluster, environment: Envir
     assert not (tmp_path / "made").exists()
 
 
-def test_without_an_agent_nothing_is_completed_nor_said(environment: Environment) -> None:
+def test_completion_is_silent_without_an_agent(environment: Environment) -> None:
     assert completed("coordctl kv get co", environment) == []
 
 
@@ -86,22 +87,22 @@ def test_each_shell_gets_a_function(shell: str, environment: Environment) -> Non
         assert subprocess.run(["bash", "-n"], input=done.stdout, text=True, check=False).returncode == 0
 
 
-def test_an_unknown_shell_is_refused(environment: Environment) -> None:
+def test_unknown_shell_is_refused(environment: Environment) -> None:
     done = coordctl("completion", "tcsh", environment=environment)
     assert (done.returncode, "give one of bash, zsh, fish" in done.stderr) == (2, True)
 
 
-def test_debug_report_has_metrics_and_no_values(agent: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+def test_debug_report_has_metrics_and_no_values(agent_cli: Cli, agent: SmallCluster, tmp_path: Path) -> None:
     agent.seed(KvPut("password", b"hunter2"))
     file = tmp_path / "report.tar.gz"
-    done = coordctl(*agent.option, "debug", str(file), environment=environment)
+    done = agent_cli.run("debug", str(file))
     assert done.returncode == 0, done.stderr
     with tarfile.open(file) as archive:
-        parts = {one.name: archive.extractfile(one).read().decode() for one in archive}  # type: ignore[union-attr]
+        parts = {member.name: archive.extractfile(member).read().decode() for member in archive}  # type: ignore[union-attr]
     assert set(parts) == {"host.json", "agent.json", "servers.json", "log.json"}
     assert json.loads(parts["host.json"])["packages"]["coordd"]
     assert not any("hunter2" in part or "password" in part for part in parts.values())
-    again = coordctl(*agent.option, "debug", str(file), environment=environment)
+    again = agent_cli.run("debug", str(file))
     assert (again.returncode, "can't be written: File exists" in again.stderr) == (1, True)
 
 
@@ -110,7 +111,7 @@ CHECKS = ("service:db", "service:web", "service:web:2")
 
 @pytest.fixture
 def names(agent: SmallCluster, environment: Environment) -> SmallCluster:
-    """Names with the characters at which bash splits words."""
+    """Create names with the characters at which bash splits words."""
     checks = [CheckInfo("n1", CheckDefinition(id_, id_, "passing"), "", (), 1, 1) for id_ in CHECKS]
     agent.replies[ListLocalChecks] = ReadResult(1, Checks(tuple(checks)))
     agent.seed(KvPut("a=bb@c", b""))
@@ -160,7 +161,7 @@ def test_names_with_colons_are_completed_at_a_terminal(
         ):
             os.write(descriptor, f"coordctl {line}\n".encode())
         os.write(descriptor, b"exit\n")
-        with suppress(OSError):  # the terminal ends with its shell
+        with suppress(OSError):  # the terminal closes when its shell exits
             while os.read(descriptor, 4096):
                 pass
     finally:

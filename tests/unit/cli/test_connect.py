@@ -1,4 +1,4 @@
-"""Whom coordctl asks where the default agent's socket is another user's."""
+"""How coordctl connects if the default agent's socket belongs to another user."""
 
 import os
 import socket
@@ -16,18 +16,18 @@ from coordd.messages.client import Error, InfoRequest, ReadResult, Reply
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.query import ListNodes, Nodes
 from coordd_cli.settings import resolve
+from tests.unit.cli.support import ignore_click_warnings
 
 if TYPE_CHECKING:
     from coordd_cli.connect import Link
 
 NOWHERE = Path("/nonexistent/coordctl.toml")
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
-"""typer uses names that click will drop; its versions are bounded for that."""
+pytestmark = ignore_click_warnings
 
 
-class Agent(BaseHTTPRequestHandler):
-    """Denies what an ordinary user may not ask, and has no nodes."""
+class FakeAgentHandler(BaseHTTPRequestHandler):
+    """Denies `InfoRequest`, and returns an empty list of nodes for other requests."""
 
     tokens: ClassVar[list[tuple[type, str | None]]] = []
 
@@ -43,14 +43,14 @@ class Agent(BaseHTTPRequestHandler):
     def log_message(self, *_: object) -> None: ...
 
 
-class Stranger(BaseHTTPRequestHandler):
-    """Something else with the same port. http.server answers 501 to what a handler does not have."""
+class OtherServiceHandler(BaseHTTPRequestHandler):
+    """Stands for another program on the agent's port. It answers 501 to every request."""
 
     def log_message(self, *_: object) -> None: ...
 
 
 def link(monkeypatch: pytest.MonkeyPatch, address: str, environ: dict[str, str], *, lasting: bool = False) -> "Link":
-    """The default agent's socket is another user's, and it may answer at this address."""
+    """Connect while the default socket is inaccessible, with `address` as the default HTTP address."""
     from coordd_cli import connect
 
     monkeypatch.setattr(connect, "default_agent_socket", lambda environ: Path("/default.sock"))
@@ -68,29 +68,29 @@ def listening(request: pytest.FixtureRequest) -> Iterator[str]:
         server.shutdown()
 
 
-@pytest.mark.parametrize("listening", [Agent], indirect=True)
+@pytest.mark.parametrize("listening", [FakeAgentHandler], indirect=True)
 @pytest.mark.parametrize("lasting", [False, True])
-def test_the_agent_is_asked_over_http(listening: str, monkeypatch: pytest.MonkeyPatch, lasting: bool) -> None:
-    Agent.tokens.clear()
-    with closing(link(monkeypatch, listening, {"COORD_TOKEN": "secret"}, lasting=lasting)) as found:
-        assert found.read(ListNodes(), Nodes) == Nodes(())
-        assert found.asked == f"the agent at http://{listening}"
-    assert [token for body, token in Agent.tokens if body is InfoRequest] == [None] * (not lasting)
-    assert Agent.tokens[-1][1] == "secret"
+def test_cli_falls_back_to_http(listening: str, monkeypatch: pytest.MonkeyPatch, lasting: bool) -> None:
+    FakeAgentHandler.tokens.clear()
+    with closing(link(monkeypatch, listening, {"COORD_TOKEN": "secret"}, lasting=lasting)) as connection:
+        assert connection.read(ListNodes(), Nodes) == Nodes(())
+        assert connection.asked == f"the agent at http://{listening}"
+    assert [token for body, token in FakeAgentHandler.tokens if body is InfoRequest] == [None] * (not lasting)
+    assert FakeAgentHandler.tokens[-1][1] == "secret"
 
 
-@pytest.mark.parametrize("listening", [Stranger], indirect=True)
+@pytest.mark.parametrize("listening", [OtherServiceHandler], indirect=True)
 def test_missing_agent_error_names_both_ways_to_connect(listening: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))  # so that nobody else listens there
-        closed = f"127.0.0.1:{deaf.getsockname()[1]}"
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))  # bound but not listening
+        closed = f"127.0.0.1:{unused.getsockname()[1]}"
         for address, reason in ((closed, "Connection refused"), (listening, "answered 501")):
             both = rf"use /default.sock. .* \[http\] .* CONSUL_HTTP_ADDR=.*{address}.*{reason}"
             with pytest.raises(TransportError, match=both):
                 link(monkeypatch, address, {})
 
 
-def test_an_agent_that_is_named_is_the_only_one_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_agent_has_no_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(TransportError, match=r"at /a.sock \(COORD_AGENT\): Permission denied; .* without COORD_AGENT"):
         link(monkeypatch, "", {"COORD_AGENT": "/a.sock"})
 

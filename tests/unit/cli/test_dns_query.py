@@ -1,4 +1,4 @@
-"""The DNS question: asked again when lost, over TCP when truncated, and deaf to answers that are not its own."""
+"""The DNS client and `coordctl resolve`: retries, TCP fallback, and spoofed or malformed responses."""
 
 import struct
 
@@ -17,34 +17,34 @@ from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, Reg
 from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
+from tests.unit.cli.support import Cli
 
-PATIENCE = 60.0
 
-
-def test_an_answer() -> None:
+def test_query_returns_records() -> None:
     with name_server(lambda question, tcp: [reply(question, "10.0.0.1", "10.0.0.2").to_wire()]) as port:
-        answer = query("127.0.0.1", port, "Web.service.coord", "A", PATIENCE)
+        answer = query("127.0.0.1", port, "Web.service.coord", "A", TIMEOUT_S)
     assert (answer.status, answer.tcp) == ("NOERROR", False)
-    assert sorted((one.name, one.type, one.ttl, one.data) for one in answer.answers) == [
+    assert sorted((record.name, record.type, record.ttl, record.data) for record in answer.answers) == [
         ("Web.service.coord.", "A", 7, "10.0.0.1"),
         ("Web.service.coord.", "A", 7, "10.0.0.2"),
     ]
 
 
-def test_a_lost_question_is_asked_again() -> None:
-    asked = []
+def test_lost_query_is_retried() -> None:
+    ids = []
 
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
-        asked.append(question.id)
-        return [reply(question, "10.0.0.1").to_wire()] if len(asked) > 1 else []
+        ids.append(question.id)
+        return [reply(question, "10.0.0.1").to_wire()] if len(ids) > 1 else []
 
     with name_server(answer) as port:
-        assert query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers
-    assert len(asked) > 1
+        assert query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S).answers
+    assert len(ids) > 1
 
 
-def test_a_truncated_answer_is_fetched_over_tcp() -> None:
+def test_truncated_response_is_retried_over_tcp() -> None:
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
         answer = reply(question, "1 1 80 a.coord.")
         if not tcp:
@@ -53,12 +53,12 @@ def test_a_truncated_answer_is_fetched_over_tcp() -> None:
         return [answer.to_wire()]
 
     with name_server(answer) as port:
-        found = query("127.0.0.1", port, "_web._tcp.service.coord", "SRV", PATIENCE)
-    assert found.tcp
-    assert [one.data for one in found.answers] == ["1 1 80 a.coord."]
+        response = query("127.0.0.1", port, "_web._tcp.service.coord", "SRV", TIMEOUT_S)
+    assert response.tcp
+    assert [record.data for record in response.answers] == ["1 1 80 a.coord."]
 
 
-def test_answers_to_others_do_not_count() -> None:
+def test_responses_to_other_queries_are_ignored() -> None:
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
         other_id = dns.message.make_query("web.service.coord", "A", id=(question.id + 1) % 65536)
         other_name = dns.message.make_query("evil.service.coord", "A", id=question.id)
@@ -71,13 +71,13 @@ def test_answers_to_others_do_not_count() -> None:
         ]
 
     with name_server(answer) as port:
-        assert [one.data for one in query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == [
+        assert [record.data for record in query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S).answers] == [
             "10.0.0.1"
         ]
 
 
 def endless(question: dns.message.Message) -> bytes:
-    """An answer whose name points to a pointer, which points to the one before, thousands of times."""
+    """Return a response whose name is a chain of thousands of compression pointers."""
     packet = bytearray(struct.pack("!HHHHHH", question.id, 0x8180, 0, 2, 0, 0))
     chain = 4000
     packet += b"\0" + struct.pack("!HHIH", 65280, 1, 0, 2 * chain)
@@ -88,9 +88,9 @@ def endless(question: dns.message.Message) -> bytes:
     return bytes(packet + struct.pack("!HHHIH", 0xC000 | target, 1, 1, 0, 4) + bytes(4))
 
 
-def test_an_answer_with_an_endless_name_is_unreadable() -> None:
+def test_response_with_a_long_pointer_chain_is_invalid() -> None:
     with name_server(lambda question, tcp: [endless(question), reply(question, "10.0.0.1").to_wire()]) as port:
-        assert [one.data for one in query("127.0.0.1", port, "web.service.coord", "A", PATIENCE).answers] == [
+        assert [record.data for record in query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S).answers] == [
             "10.0.0.1"
         ]
 
@@ -100,21 +100,21 @@ def test_an_answer_with_an_endless_name_is_unreadable() -> None:
         return [endless(question) if tcp else truncated.to_wire()]
 
     with name_server(answer) as port, pytest.raises(TransportError, match="invalid DNS response"):
-        query("127.0.0.1", port, "web.service.coord", "A", PATIENCE)
+        query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S)
 
 
 @pytest.mark.parametrize(
     ("kind", "data", "seconds", "error"),
-    [("CAA", b"\0\1\xc0a", 0.5, TimedOutError), ("NAPTR", b"\0\1\0\1\1\xc0\0\0\0", PATIENCE, TransportError)],
+    [("CAA", b"\0\1\xc0a", 0.5, TimedOutError), ("NAPTR", b"\0\1\0\1\1\xc0\0\0\0", TIMEOUT_S, TransportError)],
     ids=["not parsed", "not shown"],
 )
 def test_answer_with_an_invalid_string_is_unreadable(
     kind: str, data: bytes, seconds: float, error: type[Exception]
 ) -> None:
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
-        answer, asked = reply(question), question.question[0]
-        record = dns.rdata.GenericRdata(asked.rdclass, asked.rdtype, data)
-        answer.answer.append(dns.rrset.from_rdata(asked.name, 7, record))
+        answer, sent = reply(question), question.question[0]
+        record = dns.rdata.GenericRdata(sent.rdclass, sent.rdtype, data)
+        answer.answer.append(dns.rrset.from_rdata(sent.name, 7, record))
         return [answer.to_wire()]
 
     with name_server(answer) as port, pytest.raises(error, match=r"DNS (answer|response)"):
@@ -125,44 +125,42 @@ def test_no_answer() -> None:
     with name_server(lambda question, tcp: []) as port, pytest.raises(TimedOutError, match="no DNS answer"):
         query("127.0.0.1", port, "web.service.coord", "A", 0.2)
     with pytest.raises(TransportError, match="no DNS server is listening"):
-        query("127.0.0.1", *own_ports(1), "web.service.coord", "A", PATIENCE)
+        query("127.0.0.1", *own_ports(1), "web.service.coord", "A", TIMEOUT_S)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("web.coord", "NO"), ("a" * 64 + ".coord", "A"), ("a" * 300, "A")])
-def test_what_can_not_be_asked(name: str, kind: str) -> None:
+def test_invalid_name_or_type_is_refused(name: str, kind: str) -> None:
     with pytest.raises(InvalidError):
         query("127.0.0.1", 9, name, kind, 1)
 
 
-def test_the_command(environment: dict[str, str]) -> None:
-    asked = []
+def test_resolve_command(environment: dict[str, str]) -> None:
+    questions = []
 
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
-        asked.append(question.question[0].to_text())
-        answer = reply(question, *(["10.0.0.1"] if "web" in asked[-1] else []))
-        if "none" in asked[-1]:
+        questions.append(question.question[0].to_text())
+        answer = reply(question, *(["10.0.0.1"] if "web" in questions[-1] else []))
+        if "none" in questions[-1]:
             answer.set_rcode(dns.rcode.NXDOMAIN)
         return [answer.to_wire()]
 
     with name_server(answer) as port:
         environment["COORD_DNS_ADDRESS"] = f"127.0.0.1:{port}"
-        found = coordctl("resolve", "web", environment=environment)
-        assert (found.returncode, found.stdout.split()[4:]) == (0, ["web.service.coord.", "7", "A", "10.0.0.1"])
+        resolved = coordctl("resolve", "web", environment=environment)
+        assert (resolved.returncode, resolved.stdout.split()[4:]) == (0, ["web.service.coord.", "7", "A", "10.0.0.1"])
         none = coordctl("resolve", "none.service.coord", "--dns-port", str(port), environment=environment)
         assert (none.returncode, none.stderr) == (3, "coordctl: none.service.coord: no such name\n")
         empty = coordctl("resolve", "h1.node.coord", "--type", "aaaa", environment=environment)
         assert (empty.returncode, empty.stderr) == (3, "coordctl: h1.node.coord: no AAAA record\n")
-    # One that is answered late is asked again.
-    assert list(dict.fromkeys(asked)) == [
+    # A query may be retried, so duplicates are dropped.
+    assert list(dict.fromkeys(questions)) == [
         "web.service.coord. IN A",
         "none.service.coord. IN A",
         "h1.node.coord. IN AAAA",
     ]
 
 
-def test_the_trace_names_instances_that_only_the_caller_may_see(
-    agent: SmallCluster, environment: dict[str, str]
-) -> None:
+def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agent: SmallCluster) -> None:
     node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 1, 1)
     entries = tuple(
         HealthEntry(node, ServiceInfo("h1", ServiceDefinition(name, "web", port=80), 1, 1), ()) for name in ("a", "b")
@@ -174,7 +172,7 @@ def test_the_trace_names_instances_that_only_the_caller_may_see(
         Read: ReadResult(1, Health(entries)),
         ListLocalServices: ReadResult(1, Registered((refused,))),
     }
-    done = coordctl(*agent.option, "resolve", "web", "--trace", environment=environment)
+    done = agent_cli.run("resolve", "web", "--trace")
     assert done.returncode == 0
     _, first, second, third = (line.split(maxsplit=5) for line in done.stdout.splitlines())
     assert first == ["a", "h1", "10.0.0.1", "80", "critical", "no        critical: c1"]
@@ -182,15 +180,15 @@ def test_the_trace_names_instances_that_only_the_caller_may_see(
     assert "the agent's token may not see it" in second[5]
     assert (third[:2], "the catalog does not take it: denied" in " ".join(third)) == (["a", "81"], True)
     assert done.stderr == "NXDOMAIN, 90 of at most 1232 bytes; the agent's view is 5 ms old\n"
-    asked = next(one for one in agent.seen if isinstance(one, TraceQuestion))
-    assert dns.message.from_wire(asked.message).question[0].to_text() == "web.service.coord. IN A"
+    request = next(body for body in agent.seen if isinstance(body, TraceQuestion))
+    assert dns.message.from_wire(request.message).question[0].to_text() == "web.service.coord. IN A"
 
 
-def test_the_trace_of_an_unknown_service_says_so(agent: SmallCluster, environment: dict[str, str]) -> None:
+def test_trace_reports_an_unknown_service(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {
         TraceQuestion: DnsTrace("none", "NXDOMAIN", 90, 1232, 5, ()),
         Read: ReadResult(1, Health(())),
         ListLocalServices: ReadResult(1, Registered(())),
     }
-    done = coordctl(*agent.option, "resolve", "none", "--trace", environment=environment)
+    done = agent_cli.run("resolve", "none", "--trace")
     assert (done.stdout, "no service 'none' is known" in done.stderr) == ("", True)

@@ -1,4 +1,4 @@
-"""What users of consul, etcdctl and kubectl type: it works, or the right command is named."""
+"""Command lines that users of consul, etcdctl and kubectl type: each works, or its error names the right command."""
 
 import json
 import os
@@ -6,7 +6,6 @@ import pty
 import re
 import select
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ import pytest
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd_cli.parsing import suggestions
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
+from tests.unit.cli.support import COORDCTL, ignore_click_warnings
 
 if TYPE_CHECKING:
     import click
@@ -63,12 +63,11 @@ template -template a:b: template --consul | members -segment=x: no segments | ac
 """
 
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
-"""typer uses names that click will drop; its versions are bounded for that."""
+pytestmark = ignore_click_warnings
 
 
 def lines(text: str) -> list[str]:
-    return [one.strip() for one in re.split(r"\||\n", text) if one.strip()]
+    return [line.strip() for line in re.split(r"\||\n", text) if line.strip()]
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +83,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallCluster]:
 
 
 @pytest.mark.timeout(600)
-def test_what_works(server: SmallCluster, environment: dict[str, str]) -> None:
+def test_familiar_commands_work(server: SmallCluster, environment: dict[str, str]) -> None:
     settings = environment | {"COORD_SERVERS": server.option[1], "COORD_TIMEOUT_S": "60"}
     server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("db", "db"),)))
     for typed in lines(WORKS):
@@ -93,7 +92,7 @@ def test_what_works(server: SmallCluster, environment: dict[str, str]) -> None:
 
 
 def test_file_name_is_not_taken_for_a_service_name(environment: dict[str, str], tmp_path: Path) -> None:
-    """`consul services register web.json` reads it."""
+    """`consul services register web.json` reads the file."""
     file = tmp_path / "web.json"
     file.write_text('{"service": {"name": "web"}}')
     done = coordctl("services", "register", str(file), environment=environment)
@@ -101,16 +100,16 @@ def test_file_name_is_not_taken_for_a_service_name(environment: dict[str, str], 
 
 
 @pytest.mark.timeout(600)
-def test_what_has_another_name_here_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_commands_suggest_the_equivalent(capsys: pytest.CaptureFixture[str]) -> None:
     from coordd_cli.main import app
 
     for line in lines(NAMED):
         typed, _, name = line.partition(": ")
         with pytest.raises(SystemExit) as ended:
             app(typed.split(), prog_name="coordctl")
-        told = capsys.readouterr().err
+        errors = capsys.readouterr().err
         assert ended.value.code == 2
-        assert name in told, (typed, told)
+        assert name in errors, (typed, errors)
 
 
 @pytest.mark.parametrize(
@@ -118,11 +117,17 @@ def test_what_has_another_name_here_is_named(capsys: pytest.CaptureFixture[str])
 )
 def test_usage_error_is_json_if_json_was_requested(typed: str, environment: dict[str, str]) -> None:
     done = coordctl(*typed.split(), environment=environment)
-    said = json.loads(done.stderr.splitlines()[-1])
-    assert (done.returncode, done.stdout, said["error"], said["exit"], bool(said["text"])) == (2, "", "usage", 2, True)
+    error = json.loads(done.stderr.splitlines()[-1])
+    assert (done.returncode, done.stdout, error["error"], error["exit"], bool(error["text"])) == (
+        2,
+        "",
+        "usage",
+        2,
+        True,
+    )
 
 
-def test_an_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) -> None:
     from coordd_cli.main import app
 
     for typed, is_value in (("lock -bogus a", False), ("kv put a -bogus", True), ("lock -5", True)):
@@ -131,7 +136,7 @@ def test_an_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) 
         assert ("Put -- before" in capsys.readouterr().err) == is_value, typed
 
 
-def test_a_command_without_its_arguments_says_which_is_missing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     import click
     import typer
 
@@ -140,19 +145,19 @@ def test_a_command_without_its_arguments_says_which_is_missing(capsys: pytest.Ca
     root = typer.main.get_command(app)
     tried = 0
     for words, command in commands_below(click.Context(root, info_name="coordctl")):
-        wanted = [one for one in command.params if one.required]
+        wanted = [parameter for parameter in command.params if parameter.required]
         if not wanted or words == ["lock", "run"]:  # `run` is never typed
             continue
         tried += 1
         with pytest.raises(SystemExit) as ended:
             app(words, prog_name="coordctl")
-        told = capsys.readouterr().err
-        assert (ended.value.code, f"Missing {wanted[0].param_type_name} '" in told) == (2, True), (words, told)
+        errors = capsys.readouterr().err
+        assert (ended.value.code, f"Missing {wanted[0].param_type_name} '" in errors) == (2, True), (words, errors)
     assert tried > 40
 
 
 def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click.Command]]":
-    """Every command that has none of its own, with the words that lead to it."""
+    """Yield every leaf command, with the words that lead to it."""
     import click
 
     assert isinstance(context.command, click.Group)
@@ -161,12 +166,12 @@ def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click
         assert command is not None
         if isinstance(command, click.Group):
             inner = click.Context(command, info_name=name, parent=context)
-            yield from (([name, *words], found) for words, found in commands_below(inner))
+            yield from (([name, *words], leaf) for words, leaf in commands_below(inner))
         else:
             yield [name], command
 
 
-def test_every_command_that_is_named_exists() -> None:
+def test_suggested_commands_exist() -> None:
     import click
     import typer
 
@@ -178,12 +183,12 @@ def test_every_command_that_is_named_exists() -> None:
         for word in re.split(r"[ ,;]", typed):
             if not isinstance(command, click.Group) or not re.fullmatch("[a-z-]+", word) or word.startswith("-"):
                 break
-            found = command.get_command(context, word)
-            assert found is not None, typed
-            command = found
+            subcommand = command.get_command(context, word)
+            assert subcommand is not None, typed
+            command = subcommand
 
 
-def test_the_manual_names_the_same_commands() -> None:
+def test_suggestions_match_the_manual() -> None:
     page = (Path(__file__).parents[3] / "docs/from-consul.md").read_text(encoding="utf-8")
     for typed, here in suggestions.CONSUL.items():
         assert f"| `{typed}` | {here} |" in page, f"| `{typed}` | {here} |"
@@ -192,7 +197,7 @@ def test_the_manual_names_the_same_commands() -> None:
 def test_closed_pipe_is_not_an_error(cluster: SmallCluster, environment: dict[str, str]) -> None:
     for number in range(3):
         cluster.seed(KvPut(f"pipe/{number}", b"x" * 100))
-    command = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://"), "kv", "list"]
+    command = [*COORDCTL, "--agent", cluster.address.removeprefix("ipc://"), "kv", "list"]
     reading, writing = os.pipe()
     os.close(reading)
     try:
@@ -202,9 +207,9 @@ def test_closed_pipe_is_not_an_error(cluster: SmallCluster, environment: dict[st
     assert done.stderr == b""
 
 
-def test_what_another_encoding_lacks_is_escaped(cluster: SmallCluster, environment: dict[str, str]) -> None:
+def test_characters_outside_the_output_encoding_are_escaped(cluster: SmallCluster, environment: dict[str, str]) -> None:
     cluster.seed(KvPut("encoding/łü", b""))
-    command = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://")]
+    command = [*COORDCTL, "--agent", cluster.address.removeprefix("ipc://")]
     for encoding, name in (
         ("ascii", r"encoding/\u0142\u00fc"),
         ("latin-1", r"encoding/\u0142ü"),
@@ -222,12 +227,12 @@ def test_what_another_encoding_lacks_is_escaped(cluster: SmallCluster, environme
             assert output == "table" or json.loads(done.stdout.decode(encoding))[0]["key"] == "encoding/łü"
 
 
-def test_at_a_narrow_terminal_no_word_is_broken_and_what_is_not_well_comes_first_in_colour(
+def test_narrow_terminal_keeps_words_whole_and_shows_critical_rows_first(
     cluster: SmallCluster, environment: dict[str, str]
 ) -> None:
     name = "0123abcd-0123-4567-89ab-0123456789ab"
     cluster.seed(Register(name, "10.0.0.2", services=(ServiceDefinition(name, name, ("one", "two", "three", "four")),)))
-    program = [sys.executable, "-m", "coordd_cli.main", "--agent", cluster.address.removeprefix("ipc://"), "services"]
+    program = [*COORDCTL, "--agent", cluster.address.removeprefix("ipc://"), "services"]
     pid, descriptor = pty.fork()
     if pid == 0:
         os.execve(program[0], program, environment | {"COLUMNS": "50", "TERM": "xterm"})
@@ -235,7 +240,7 @@ def test_at_a_narrow_terminal_no_word_is_broken_and_what_is_not_well_comes_first
     while select.select([descriptor], [], [], 60)[0]:
         try:
             shown += os.read(descriptor, 4096)
-        except OSError:  # it has ended
+        except OSError:  # the process has exited
             break
     os.waitpid(pid, 0)
     os.close(descriptor)
@@ -245,7 +250,7 @@ def test_at_a_narrow_terminal_no_word_is_broken_and_what_is_not_well_comes_first
     assert "\x1b[1;31mcritical" in text
 
 
-def test_a_value_from_a_file(cluster: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
+def test_kv_put_reads_a_value_from_a_file(cluster: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
     file = tmp_path / "value"
     file.write_bytes(b"\xff from a file")
 

@@ -1,4 +1,4 @@
-"""What `coordctl members` asks of the servers: what it costs them follows from the agents, not from all checks."""
+"""`coordctl members`: its cost grows with the number of agents, not of checks."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,26 +15,26 @@ from tests.unit.state.harness import StateHarness
 def test_only_agent_checks_are_read() -> None:
     from coordd_cli.commands.members.cluster import _agents
 
-    world = StateHarness()
-    told = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
-    own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in told.items())
+    state = StateHarness()
+    outputs = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
+    own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in outputs.items())
     many = tuple(CheckDefinition(f"c{number}", "", "passing", "web", "fine") for number in range(50))
-    world.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(*own, *many)))
+    state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(*own, *many)))
     read: list[str] = []
 
     def answer(query: Query, kind: type, consistency: str) -> Any:
-        found = world.value(query)
-        if isinstance(found, Checks):
-            read.extend(one.check.id for one in found.checks)
-        return found
+        result = state.value(query)
+        if isinstance(result, Checks):
+            read.extend(info.check.id for info in result.checks)
+        return result
 
     notes: list[str] = []
     call = SimpleNamespace(link=SimpleNamespace(read=answer), render=SimpleNamespace(note=notes.append))
     (agent,) = _agents(cast(Any, call))
     assert (agent["name"], agent["state"]) == ("n1", "alive")
     assert notes == ["two agents", f"n1: check script is not run: {SCRIPTS_OFF}"]
-    assert sorted(read) == sorted(told)
-    world.close()
+    assert sorted(read) == sorted(outputs)
+    state.close()
 
 
 def test_hosts_with_the_same_address_are_named() -> None:

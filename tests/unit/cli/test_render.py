@@ -1,4 +1,4 @@
-"""Tables on the screen: columns that fit, colours at a terminal."""
+"""Table output: column widths, wrapping and colours."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def test_wide_characters_take_two_columns() -> None:
     assert _joined(["日本", "x"], [5, 1]) == "日本   x"
 
 
-def test_a_sentence_gets_several_lines_and_no_word_is_broken() -> None:
+def test_cells_wrap_at_word_boundaries() -> None:
     assert _wrapped("one two three", 8) == ["one two", "three"]
     assert _wrapped("a-long-id", 3) == ["a-long-id"]
     assert _fitted([5, 30], [5, 10], 25) == [5, 20]
@@ -32,6 +32,6 @@ def test_colours_mark_words_and_no_other_text() -> None:
     assert _joined(["web", "critical"], [3, 8]) == "web  critical"
 
 
-def test_no_rows_leave_the_head(capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_table_has_a_header(capsys: pytest.CaptureFixture[str]) -> None:
     Renderer("table").rows([], ["key"])
     assert capsys.readouterr().out == "KEY\n"

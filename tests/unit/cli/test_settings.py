@@ -1,4 +1,4 @@
-"""Where settings come from, which place wins, and that errors name it."""
+"""coordctl's settings: precedence of options, variables and files, and errors that name the source."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ def write(path: Path, text: str) -> Path:
     return path
 
 
-def test_the_first_place_wins(tmp_path: Path) -> None:
+def test_options_override_variables_and_files(tmp_path: Path) -> None:
     system = write(
         tmp_path / "system.toml", 'output = "json"\ntimeout_s = 1\nconsistency = "stale"\nagent = "own.sock"'
     )
@@ -97,7 +97,7 @@ def test_consul_https_variables() -> None:
         ({}, {}, "output", "{file}: is not valid TOML"),
     ],
 )
-def test_errors_name_the_place(
+def test_errors_name_the_source(
     tmp_path: Path, options: dict[str, object], environ: dict[str, str], content: str, sentence: str
 ) -> None:
     file = write(tmp_path / "user.toml", content)
@@ -110,7 +110,7 @@ def resolved(options: dict[str, object], environ: dict[str, str]) -> Resolved:
     return resolve(options, environ, NOWHERE, NOWHERE)
 
 
-def test_servers_or_the_agent_as_the_stronger_place_says() -> None:
+def test_servers_or_agent_follow_precedence() -> None:
     servers = f"127.0.0.1:1@{KEY},[::1]:2@{KEY}"
     assert not resolved({}, {}).direct
     assert resolved({}, {"COORD_SERVERS": servers}).direct
@@ -120,7 +120,7 @@ def test_servers_or_the_agent_as_the_stronger_place_says() -> None:
     assert resolved({}, {"COORD_AGENT": "ipc:///a"}).settings.agent == Path("/a")
 
 
-def test_the_token_of_the_stronger_place(tmp_path: Path) -> None:
+def test_token_follows_precedence(tmp_path: Path) -> None:
     file = write(tmp_path / "token", "from-file\n")
     assert resolved({"token_file": str(file)}, {"COORD_TOKEN": "secret"}).read_token() == "from-file"
     assert resolved({}, {"COORD_TOKEN": "secret", "COORD_TOKEN_FILE": str(file)}).read_token() == "secret"
@@ -130,7 +130,7 @@ def test_the_token_of_the_stronger_place(tmp_path: Path) -> None:
         resolved({}, {"COORD_TOKEN_FILE": "/nowhere"}).read_token()
 
 
-def test_a_token_as_it_was_printed(tmp_path: Path) -> None:
+def test_token_file_may_hold_the_output_of_token_create(tmp_path: Path) -> None:
     file = write(tmp_path / "token", "accessor  a1\nsecret    from-file\n")
     assert resolved({"token_file": str(file)}, {}).read_token() == "from-file"
     assert resolved({}, {"COORD_TOKEN": "secret\r\n"}).read_token() == "secret"
@@ -139,8 +139,7 @@ def test_a_token_as_it_was_printed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_token_file_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
-    """The mark at its beginning is no part of the secret."""
+def test_byte_order_mark_is_not_part_of_the_token(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "token"
     file.write_text("secret\r\n", encoding=encoding)
     assert resolved({"token_file": str(file)}, {}).read_token() == "secret"
@@ -156,6 +155,6 @@ def test_default_locations(tmp_path: Path) -> None:
     assert default_agent_socket({"XDG_RUNTIME_DIR": "/x"}, system) == system
 
 
-def test_the_example_changes_nothing() -> None:
+def test_example_file_has_the_defaults() -> None:
     assert load(CliSettings, CONFIGS / "coordctl.toml") == CliSettings()
     check_strict({}, CliSettings, "")

@@ -1,4 +1,4 @@
-"""Regular expressions mean what they mean in Go: compared with its answers to random ones."""
+"""Random regular expressions, compared with Go's recorded results."""
 
 import json
 
@@ -7,7 +7,7 @@ from coordd.expressions.patterns import Pattern
 from tests.compat.go_golden.recording import REGEXES
 
 
-def test_random_expressions_find_what_go_finds() -> None:
+def test_random_patterns_match_like_go() -> None:
     different = []
     for line in REGEXES.read_text(encoding="utf-8").splitlines():
         pattern, text, new, go = json.loads(line)

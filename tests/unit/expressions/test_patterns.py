@@ -1,4 +1,4 @@
-"""Regular expressions of others: bounded before a library sees them."""
+"""Limits on users' regular expressions, checked before the `regex` library compiles them."""
 
 import time
 from unittest.mock import Mock
@@ -30,7 +30,7 @@ from coordd.expressions.patterns import Pattern, compile_pattern
     ],
     ids=lambda value: value[:20],
 )
-def test_what_would_end_a_program_or_hold_it_up_is_refused(text: str, fault: str) -> None:
+def test_excessive_nesting_and_repetition_are_refused(text: str, fault: str) -> None:
     with pytest.raises(InvalidError) as raised:
         Pattern(text)
     assert raised.value.text == f"error parsing regexp: {fault}"
@@ -47,20 +47,20 @@ def test_what_would_end_a_program_or_hold_it_up_is_refused(text: str, fault: str
     ],
     ids=lambda value: value[:20],
 )
-def test_what_people_write_is_taken(text: str, fitting: str) -> None:
+def test_ordinary_patterns_are_accepted(text: str, fitting: str) -> None:
     assert Pattern(text).matches(fitting)
 
 
-def test_a_pattern_is_not_slow_because_other_threads_are_busy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`regex` counts their processor time, too."""
+def test_timeout_caused_by_other_threads_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout of `regex` counts the CPU time of all threads."""
     pattern = Pattern("a+")
     searched = Mock(side_effect=[TimeoutError, TimeoutError, pattern._compiled.search("baa")])
     monkeypatch.setattr(pattern, "_compiled", Mock(search=searched))
     assert pattern.groups("baa") == ("aa",)
 
 
-def test_what_was_refused_is_not_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has stored it may make others read it at each request."""
+def test_refusal_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stored invalid pattern would otherwise be parsed again at each request."""
     text = f"a**{time.monotonic()}"
     for _ in range(2):
         with pytest.raises(InvalidError, match="invalid nested repetition"):

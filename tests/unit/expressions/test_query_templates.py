@@ -8,7 +8,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.services.query_templates import render
 
 
-def test_every_text_is_filled_in_for_the_name() -> None:
+def test_all_fields_are_interpolated() -> None:
     template = PreparedQuery(
         "${match(2)}",
         "geo-",
@@ -36,7 +36,7 @@ def test_every_text_is_filled_in_for_the_name() -> None:
         ("${match(1) + 1}", "8"),
     ],
 )
-def test_numbers_can_be_reckoned_with(text: str, filled: str) -> None:
+def test_integer_arithmetic(text: str, filled: str) -> None:
     assert render(PreparedQuery(text, regexp="x([0-9])"), "x7").service == filled
 
 
@@ -60,7 +60,7 @@ def test_empty_tags_can_be_removed() -> None:
         ("${- -1}", 'parse error at 1:4: expected expression but found "-"'),
     ],
 )
-def test_a_faulty_text_is_named(text: str, fault: str) -> None:
+def test_invalid_template_names_the_error(text: str, fault: str) -> None:
     with pytest.raises(InvalidError) as raised:
         render(PreparedQuery(text), "x")
     assert raised.value.text == f"Bad format '{text}' in Service.Service: {fault}"
@@ -78,13 +78,13 @@ def test_a_faulty_text_is_named(text: str, fault: str) -> None:
         ("[b-a]", "invalid character class range: `b-a`"),
     ],
 )
-def test_a_faulty_pattern_is_named_as_go_does(text: str, fault: str) -> None:
+def test_invalid_pattern_has_gos_error_text(text: str, fault: str) -> None:
     with pytest.raises(InvalidError) as raised:
         Pattern(text)
     assert raised.value.text == f"error parsing regexp: {fault}"
 
 
-def test_a_pattern_that_goes_back_and_forth_is_given_up_once_and_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catastrophic_backtracking_disables_the_pattern(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Pattern("^(a|aa)+$")
     assert pattern.matches("aaaa")
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""Names of servers become numeric addresses beside the loop, and are looked up again when nobody is reached there."""
+"""Server names are resolved off the event loop, and resolved again when an address is unreachable."""
 
 import threading
 from collections.abc import Callable
@@ -13,42 +13,41 @@ from coordd.resolver import hosts
 from coordd.resolver.hosts import MAX_ADDRESSES, MAX_NAMES, Resolver, look_up
 from coordd.settings.formats import SEED_ADDRESS, SERVER_ADDRESS, with_port
 from tests.support.name_server import name_server, reply
+from tests.support.waiting import TIMEOUT_S
 
-WAIT_SECONDS = 60.0
 
-
-class Names:
-    """Stands for the system's names. Look-ups are done at once, and counted."""
+class FakeDns:
+    """A resolver whose lookups finish at once, from a table, and are recorded."""
 
     def __init__(self, **known: tuple[str, ...]) -> None:
         self.now = 1000.0
         self.known = known
-        self.asked: list[str] = []
+        self.lookups: list[str] = []
         self.resolver = Resolver(look_up=self.look_up, clock=lambda: self.now, start=lambda work: work())
 
     def look_up(self, address: str) -> tuple[str, ...]:
-        self.asked.append(address)
+        self.lookups.append(address)
         host, _, port = address.partition(":")
-        if not (found := self.known.get(host)):
+        if not (numbers := self.known.get(host)):
             raise ConfigError(f"the name {host} can't be resolved")
-        return tuple(f"{number}:{port}" for number in found)
+        return tuple(f"{number}:{port}" for number in numbers)
 
 
 def test_numeric_address_resolves_to_itself() -> None:
-    names = Names()
+    names = FakeDns()
     for address in ("10.0.0.1:8310", "[fd00::1]:8310", "[fe80::1%eth0]:8310"):
         assert names.resolver.addresses(address) == (address,)
         assert names.resolver.choose(address) == address
         names.resolver.failed(address, address)
         assert names.resolver.error(address) == ""
-    assert names.asked == []
+    assert names.lookups == []
 
 
-def test_no_call_waits_and_the_loop_is_woken() -> None:
+def test_lookup_does_not_block_and_wakes_the_loop() -> None:
     woken, may_end = threading.Event(), threading.Event()
 
     def slow(address: str) -> tuple[str, ...]:
-        assert may_end.wait(WAIT_SECONDS)
+        assert may_end.wait(TIMEOUT_S)
         return ("10.0.0.1:1",)
 
     resolver = Resolver(woken.set, look_up=slow)
@@ -56,7 +55,7 @@ def test_no_call_waits_and_the_loop_is_woken() -> None:
     assert resolver.choose("s1:1") == ""
     assert resolver.changes == 0
     may_end.set()
-    assert woken.wait(WAIT_SECONDS)
+    assert woken.wait(TIMEOUT_S)
     assert resolver.changes == 1
     assert resolver.choose("s1:1") == "10.0.0.1:1"
 
@@ -72,11 +71,11 @@ def test_no_callback_after_close() -> None:
     assert not woken.is_set()
 
 
-def test_each_address_of_a_name_gets_its_turn() -> None:
-    names = Names(all=("10.0.0.1", "10.0.0.2"))
+def test_failover_rotates_through_the_addresses_of_a_name() -> None:
+    names = FakeDns(all=("10.0.0.1", "10.0.0.2"))
     names.resolver.addresses("all:1")
     assert names.resolver.addresses("all:1") == ("10.0.0.1:1", "10.0.0.2:1")
-    for _ in range(3):  # saying it again changes nothing
+    for _ in range(3):  # reporting the same failure again has no effect
         names.resolver.failed("all:1", "10.0.0.1:1")
         assert names.resolver.choose("all:1") == "10.0.0.2:1"
     names.resolver.failed("all:1", "10.0.0.2:1")
@@ -84,7 +83,7 @@ def test_each_address_of_a_name_gets_its_turn() -> None:
 
 
 def test_reordered_addresses_are_not_a_change() -> None:
-    names = Names(all=("10.0.0.1", "10.0.0.2"))
+    names = FakeDns(all=("10.0.0.1", "10.0.0.2"))
     names.resolver.addresses("all:1")
     assert names.resolver.changes == 1
     names.known["all"] = ("10.0.0.2", "10.0.0.1")
@@ -95,7 +94,7 @@ def test_reordered_addresses_are_not_a_change() -> None:
 
 
 def test_name_is_resolved_again_when_unreachable_or_after_a_while() -> None:
-    names = Names(s1=("10.0.0.1",))
+    names = FakeDns(s1=("10.0.0.1",))
     names.resolver.addresses("s1:1")
     names.known["s1"] = ("10.0.0.2",)
     names.now += 29
@@ -106,38 +105,38 @@ def test_name_is_resolved_again_when_unreachable_or_after_a_while() -> None:
     names.now += 2
     names.resolver.failed("s1:1", "10.0.0.2:1")
     assert names.resolver.choose("s1:1") == "10.0.0.9:1"
-    assert len(names.asked) == 3
+    assert len(names.lookups) == 3
 
 
-def test_a_name_is_looked_up_once_for_all_its_ports() -> None:
-    names = Names(s1=("10.0.0.1", "[fd00::1]"))
+def test_name_is_resolved_once_for_all_ports() -> None:
+    names = FakeDns(s1=("10.0.0.1", "[fd00::1]"))
     assert names.resolver.addresses("s1:1") == ("10.0.0.1:1", "[fd00::1]:1")
     assert names.resolver.addresses("s1:2") == ("10.0.0.1:2", "[fd00::1]:2")
     names.resolver.failed("s1:2", "10.0.0.1:2")
     assert names.resolver.choose("s1:1") == "[fd00::1]:1"
-    assert names.asked == ["s1:1"]
+    assert names.lookups == ["s1:1"]
 
 
 def test_lookups_of_a_failing_name_back_off() -> None:
-    names = Names(s1=("10.0.0.1",))
+    names = FakeDns(s1=("10.0.0.1",))
     names.resolver.addresses("s1:1")
 
     def count(seconds: int) -> int:
-        before = len(names.asked)
+        before = len(names.lookups)
         for _ in range(10 * seconds):
             names.now += 0.1
             names.resolver.failed("s1:1", "10.0.0.1:1")
-        return len(names.asked) - before
+        return len(names.lookups) - before
 
     assert 5 <= count(8) <= 8
     count(100)
     assert 5 <= count(60) <= 6
-    names.now += 3600  # all was well
+    names.now += 3600  # a long time without failures resets the backoff
     assert 5 <= count(8) <= 9
 
 
-def test_what_is_not_found_keeps_its_earlier_address_and_says_why() -> None:
-    names = Names(s1=("10.0.0.1",))
+def test_failed_lookup_keeps_the_previous_address_and_reports_the_error() -> None:
+    names = FakeDns(s1=("10.0.0.1",))
     names.resolver.addresses("s1:1")
     names.known.clear()
     names.now += 60
@@ -146,8 +145,8 @@ def test_what_is_not_found_keeps_its_earlier_address_and_says_why() -> None:
     assert "s1" in names.resolver.error("s1:1")
 
 
-def test_a_name_that_comes_later_is_found_by_asking_again() -> None:
-    names = Names()
+def test_name_that_appears_later_is_resolved() -> None:
+    names = FakeDns()
     assert names.resolver.choose("s1:1") == ""
     assert "s1" in names.resolver.error("s1:1")
     names.known["s1"] = ("10.0.0.1",)
@@ -157,15 +156,15 @@ def test_a_name_that_comes_later_is_found_by_asking_again() -> None:
     assert names.resolver.error("s1:1") == ""
 
 
-def test_limits() -> None:
-    names = Names(**{f"s{n}": tuple(f"10.0.{n}.{m}" for m in range(100)) for n in range(MAX_NAMES + 1)})
+def test_names_and_addresses_are_bounded() -> None:
+    names = FakeDns(**{f"s{n}": tuple(f"10.0.{n}.{m}" for m in range(100)) for n in range(MAX_NAMES + 1)})
     for _ in range(2):
         for n in range(MAX_NAMES):
             names.resolver.addresses(f"s{n}:1")
     assert len(names.resolver.addresses("s0:1")) == MAX_ADDRESSES
     assert names.resolver.addresses(f"s{MAX_NAMES}:1") == ()
     assert "names" in names.resolver.error(f"s{MAX_NAMES}:1")
-    assert len(names.asked) == MAX_NAMES
+    assert len(names.lookups) == MAX_NAMES
     names.now += 61
     names.resolver.addresses(f"s{MAX_NAMES}:1")
     assert names.resolver.addresses(f"s{MAX_NAMES}:1")
@@ -184,7 +183,7 @@ def test_silent_name_servers_take_few_threads() -> None:
     assert len(begun) == 9
 
 
-def test_without_a_thread_it_is_tried_again() -> None:
+def test_failure_to_start_a_thread_is_reported() -> None:
     def none(work: Callable[[], None]) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -202,11 +201,11 @@ def test_invalid_address_is_refused(address: str) -> None:
 
 
 def test_srv_records_give_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[str] = []
+    lookups: list[str] = []
 
     def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
-        asked.append(str(question.question[0].name))
-        if asked[-1].endswith("example.com."):
+        lookups.append(str(question.question[0].name))
+        if lookups[-1].endswith("example.com."):
             return [reply(question, "2 0 8311 127.0.0.2.", "1 0 8400 127.0.0.1.", "1 9 8311 127.0.0.3.").to_wire()]
         absent = reply(question)
         absent.set_rcode(dns.rcode.NXDOMAIN)
@@ -217,12 +216,12 @@ def test_srv_records_give_hosts_and_ports(monkeypatch: pytest.MonkeyPatch) -> No
             hosts, "_read_resolv_conf", lambda path: ([("127.0.0.1", port)], ["example.org", "example.com"])
         )
         assert look_up("_coordd._tcp.prod") == ("127.0.0.3:8311", "127.0.0.1:8400", "127.0.0.2:8311")
-        assert asked == ["_coordd._tcp.prod.", "_coordd._tcp.prod.example.org.", "_coordd._tcp.prod.example.com."]
+        assert lookups == ["_coordd._tcp.prod.", "_coordd._tcp.prod.example.org.", "_coordd._tcp.prod.example.com."]
         with pytest.raises(ConfigError, match=r"_other\._tcp\.prod\. has no SRV records"):
             look_up("_other._tcp.prod.")
 
 
-def test_the_systems_name_servers_are_read(tmp_path: Path) -> None:
+def test_resolv_conf_is_parsed(tmp_path: Path) -> None:
     file = tmp_path / "resolv.conf"
     file.write_text(
         "# mine\nnameserver 10.0.0.53\nnameserver fd00::53\nnameserver dns\nsearch a.example. b.example\n\n"
@@ -234,7 +233,7 @@ def test_the_systems_name_servers_are_read(tmp_path: Path) -> None:
     assert hosts._read_resolv_conf(tmp_path / "none") == ([("127.0.0.1", 53)], [])
 
 
-def test_forms() -> None:
+def test_address_formats() -> None:
     for good in ("10.0.0.1:8310", "[fd00::1]:8310", "s1:8310", "s_1.example.com:8310"):
         assert SERVER_ADDRESS.find_error(good) is None
         assert SEED_ADDRESS.find_error(good) is None
@@ -253,5 +252,5 @@ def test_forms() -> None:
         ("_coordd._tcp.example.com", "_coordd._tcp.example.com"),
     ],
 )
-def test_a_port_is_added_where_it_is_missing(text: str, whole: str) -> None:
+def test_default_port_is_added(text: str, whole: str) -> None:
     assert with_port(text, 8312) == whole

@@ -1,11 +1,10 @@
-"""`coordctl backup`, the same as `snapshot`, and `kv export` and `import`."""
+"""`coordctl backup`, its alias `snapshot`, and `kv export` and `kv import`."""
 
 import json
 import os
 import re
 import stat
 import subprocess
-import sys
 from datetime import UTC, datetime, tzinfo
 from pathlib import Path
 from typing import Any
@@ -23,70 +22,56 @@ from coordd.messages.command import BringPast, CreateSession, DestroySession, Kv
 from coordd.messages.keyspace import KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
 from coordd_cli.settings import resolve
-from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
+from tests.unit.cli.small_cluster import TERM, SmallCluster
+from tests.unit.cli.support import COORDCTL, Cli, ignore_click_warnings
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
-"""typer uses names that click will drop; its versions are bounded for that."""
+pytestmark = ignore_click_warnings
 
 Environment = dict[str, str]
 
 
-class _Runner:
-    def __init__(self, server: SmallCluster, environment: Environment) -> None:
-        self._server, self._environment = server, environment
-
-    def __call__(self, *arguments: str, status: int = 0, stdin: bytes = b"") -> str:
-        done = coordctl(*self._server.option, *arguments, environment=self._environment, stdin=stdin)
-        assert done.returncode == status, done.stderr
-        return done.stdout + done.stderr
-
-
-def test_a_backup_is_saved_checked_looked_into_and_restored(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
-    run, file = _Runner(server, environment), str(tmp_path / "a.snap")
-    run("kv", "put", "a", "1")
-    saved = json.loads(run("backup", "save", file, "--output", "json"))
+def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
+    file = str(tmp_path / "a.snap")
+    cli("kv", "put", "a", "1")
+    saved = json.loads(cli("backup", "save", file, "--output", "json"))
     assert stat.S_IMODE(Path(file).stat().st_mode) == 0o600
     assert list(tmp_path.glob(".a.snap*")) == []
     assert saved["rows"] == {"kv": 1}
-    assert json.loads(run("snapshot", "inspect", file, "--output", "json")) == saved
-    assert "rows of kv" in run("backup", "check", file)
-    assert run("backup", "show", file, "a") == run("backup", "show", file, "kv", "a") == "1"
-    run("backup", "show", file, "service", "a", status=2)
-    run("backup", "restore", str(Path(file).parent), status=2)
-    run("backup", "save", str(Path(file).parent), status=2)
+    assert json.loads(cli("snapshot", "inspect", file, "--output", "json")) == saved
+    assert "rows of kv" in cli("backup", "check", file)
+    assert cli("backup", "show", file, "a") == cli("backup", "show", file, "kv", "a") == "1"
+    cli("backup", "show", file, "service", "a", status=2)
+    cli("backup", "restore", str(Path(file).parent), status=2)
+    cli("backup", "save", str(Path(file).parent), status=2)
     of_consul = Path(__file__).parents[3] / "compat/consul_fixtures/state.snap"
-    assert "coordctl import consul --from" in run("backup", "restore", str(of_consul), status=1)
-    run("backup", "show", file, "b", status=3)
-    run("kv", "put", "a", "2")
-    run("snapshot", "restore", file)
-    assert run("kv", "get", "a") == "1"
+    assert "coordctl import consul --from" in cli("backup", "restore", str(of_consul), status=1)
+    cli("backup", "show", file, "b", status=3)
+    cli("kv", "put", "a", "2")
+    cli("snapshot", "restore", file)
+    assert cli("kv", "get", "a") == "1"
 
 
-def test_one_prefix_comes_back_and_the_rest_stays(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
-    run, file = _Runner(server, environment), str(tmp_path / "a.snap")
+def test_prefix_restore_leaves_other_keys_unchanged(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    file = str(tmp_path / "a.snap")
     for key, flags in (("config/a", 1), ("config/b", (1 << 64) - 1), ("config/same", 3), ("other", 4)):
         server.seed(KvPut(key, b"old", flags))
-    run("backup", "save", file)
+    cli("backup", "save", file)
     for change in (KvPut("config/a", b"\xff", 1), KvDelete("config/b"), KvPut("config/new", b""), KvPut("other", b"2")):
         server.seed(change)
-    before = run("kv", "list", "-o", "json")
+    before = cli("kv", "list", "-o", "json")
     restore = ("backup", "restore", file, "--prefix")
-    rows = json.loads(run(*restore, "config/", "--dry-run", "-o", "json"))
-    assert [(one["key"], one["change"], one["now"], one["then"]) for one in rows] == [
+    rows = json.loads(cli(*restore, "config/", "--dry-run", "-o", "json"))
+    assert [(row["key"], row["change"], row["now"], row["then"]) for row in rows] == [
         ("config/a", "changed", None, "old"),
         ("config/b", "deleted", None, "old"),
         ("config/new", "new", "", None),
     ]
-    assert r"changed  \xff  old" in run(*restore, "config/", "--dry-run")
-    assert run("kv", "list", "-o", "json") == before
-    told = run(*restore, "config/")
-    assert ": 2\n" in told
-    assert "config/new" in told
-    keys = {one["key"]: (one["value"], one["flags"]) for one in json.loads(run("kv", "list", "-o", "json"))}
+    assert r"changed  \xff  old" in cli(*restore, "config/", "--dry-run")
+    assert cli("kv", "list", "-o", "json") == before
+    output = cli(*restore, "config/")
+    assert ": 2\n" in output
+    assert "config/new" in output
+    keys = {row["key"]: (row["value"], row["flags"]) for row in json.loads(cli("kv", "list", "-o", "json"))}
     assert keys == {
         "config/a": ("old", 1),
         "config/b": ("old", (1 << 64) - 1),
@@ -94,9 +79,9 @@ def test_one_prefix_comes_back_and_the_rest_stays(
         "config/same": ("old", 3),
         "other": ("2", 0),
     }
-    assert "nothing to restore" in run(*restore, "config/")
-    assert "no key began with 'none/'" in run(*restore, "none/", status=3)
-    run("backup", "restore", file, "--dry-run", status=2)
+    assert "nothing to restore" in cli(*restore, "config/")
+    assert "no key began with 'none/'" in cli(*restore, "none/", status=3)
+    cli("backup", "restore", file, "--dry-run", status=2)
 
 
 def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment: Environment) -> None:
@@ -113,7 +98,7 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
         server.seed(KvPut("c", b"newer"))
         with pytest.raises(ConflictError, match="a, c: modified concurrently"):
             put_back(link, changes)
-        assert {one.key: one.value for one in link.read(KvList(""), KvPairs).pairs} == {
+        assert {pair.key: pair.value for pair in link.read(KvList(""), KvPairs).pairs} == {
             "a": b"newer",
             "b": b"then",
             "c": b"newer",
@@ -123,7 +108,7 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
 
 
 @pytest.mark.parametrize(("now", "meant"), [("14:06", "2026-03-02T14:05"), ("14:04", "2026-03-01T14:05")])
-def test_a_time_of_day_is_the_last_one(now: str, meant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_of_day_means_its_latest_occurrence(now: str, meant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from coordd_cli.commands import backups
 
     class Clock(datetime):
@@ -137,86 +122,80 @@ def test_a_time_of_day_is_the_last_one(now: str, meant: str, monkeypatch: pytest
         assert backups._moment(f"14:05{zone}").time == int(expected.timestamp()) * 10**9
 
 
-def test_a_damaged_backup_is_refused_and_a_save_that_fails_leaves_the_last_one(
-    server: SmallCluster, environment: Environment, tmp_path: Path
+def test_damaged_backup_is_refused_and_failed_save_keeps_the_previous_file(
+    cli: Cli, server: SmallCluster, tmp_path: Path
 ) -> None:
-    run, file = _Runner(server, environment), tmp_path / "a.snap"
-    run("kv", "put", "a", "1")
-    run("backup", "save", str(file))
+    file = tmp_path / "a.snap"
+    cli("kv", "put", "a", "1")
+    cli("backup", "save", str(file))
     whole = file.read_bytes()
     damaged = bytearray(whole)
     damaged[len(damaged) // 2] ^= 1
     (tmp_path / "b.snap").write_bytes(damaged)
     for name in ("check", "restore"):
-        assert "snapshot" in run("backup", name, str(tmp_path / "b.snap"), status=1)
+        assert "snapshot" in cli("backup", name, str(tmp_path / "b.snap"), status=1)
     server.errors[SaveRequest] = Error("denied", "acl:write is needed")
-    run("backup", "save", str(file), status=4)
+    cli("backup", "save", str(file), status=4)
     assert file.read_bytes() == whole
-    assert "can't be read" in run("backup", "check", str(tmp_path / "none"), status=1)
-    assert "can't be written" in run("backup", "save", str(tmp_path / "no" / "folder"), status=1)
+    assert "can't be read" in cli("backup", "check", str(tmp_path / "none"), status=1)
+    assert "can't be written" in cli("backup", "save", str(tmp_path / "no" / "folder"), status=1)
 
 
-def test_as_many_backups_are_kept_as_asked_for(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
-    run = _Runner(server, environment)
+def test_keep_deletes_the_oldest_backups(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     names = ["other.snap", "state-20200101T000000Z.snap", "state-20210101T000000Z.snap", "state-notes.snap"]
     for name in names:
         (tmp_path / name).touch()
-    run("kv", "put", "a", "1")
-    saved = json.loads(run("backup", "save", "--keep", "2", str(tmp_path), "--output", "json"))
+    cli("kv", "put", "a", "1")
+    saved = json.loads(cli("backup", "save", "--keep", "2", str(tmp_path), "--output", "json"))
     assert re.fullmatch(rf"state-\d{{8}}T\d{{6}}Z-{saved['index']}\.snap", Path(saved["file"]).name)
     left = [names[0], names[2], Path(saved["file"]).name, names[3]]
-    assert sorted(one.name for one in tmp_path.iterdir()) == left
-    run("backup", "check", saved["file"])
+    assert sorted(file.name for file in tmp_path.iterdir()) == left
+    cli("backup", "check", saved["file"])
     server.errors[SaveRequest] = Error("denied", "acl:write is needed")
-    run("backup", "save", "--keep", "1", str(tmp_path), status=4)
-    assert sorted(one.name for one in tmp_path.iterdir()) == left
+    cli("backup", "save", "--keep", "1", str(tmp_path), status=4)
+    assert sorted(file.name for file in tmp_path.iterdir()) == left
 
 
-def test_a_full_disk_costs_no_backup(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
-    run = _Runner(server, environment)
-    run("kv", "put", "a", "1")
-    run("backup", "save", "--keep", "1", str(tmp_path))
+def test_full_disk_deletes_no_backup(cli: Cli, server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
+    cli("kv", "put", "a", "1")
+    cli("backup", "save", "--keep", "1", str(tmp_path))
     kept = list(tmp_path.iterdir())
     server.seed(KvPut("large", bytes(200_000)))
-    save = [sys.executable, "-m", "coordd_cli.main", *server.option, "backup", "save", "--keep", "1", str(tmp_path)]
+    save = [*COORDCTL, *server.option, "backup", "save", "--keep", "1", str(tmp_path)]
     done = subprocess.run(
         ["prlimit", "--fsize=100000", *save], env=environment, capture_output=True, text=True, check=False
     )
     assert done.returncode == 1
     assert "can't be written: File too large" in done.stderr
     assert list(tmp_path.iterdir()) == kept
-    run("backup", "check", str(kept[0]))
+    cli("backup", "check", str(kept[0]))
 
 
-def test_what_a_killed_save_left_goes_after_a_day(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
+def test_temporary_file_of_a_killed_save_is_deleted_after_a_day(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     old, new = tmp_path / ".state.old", tmp_path / ".state.new"
-    for one in (old, new):
-        one.touch()
+    for file in (old, new):
+        file.touch()
     os.utime(old, (0, 0))
     server.seed(KvPut("a", b"1"))
-    _Runner(server, environment)("backup", "save", "--keep", "1", str(tmp_path))
+    cli("backup", "save", "--keep", "1", str(tmp_path))
     assert (old.exists(), new.exists()) == (False, True)
 
 
-def test_keys_that_end_with_a_process_do_not_come_back(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
-    run, file = _Runner(server, environment), str(tmp_path / "a.snap")
+def test_ephemeral_keys_are_not_restored(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    file = str(tmp_path / "a.snap")
     server.seed(KvPut("a/lasting", b"1"))
     server.seed(CreateSession("s", "", ttl_ms=600_000, behavior="delete", node_checks=()))
     server.seed(KvPut("a/worker", b"2", acquire="s"))
-    run("backup", "save", file)
-    exported = run("kv", "export", "a/")
+    cli("backup", "save", file)
+    exported = cli("kv", "export", "a/")
     answered = [{"Key": "a/worker", "Value": "Mg==", "Session": "s"}, {"Key": "a/lasting", "Value": "MQ=="}]
-    assert "new" not in run("backup", "restore", file, "--prefix", "a/")
-    assert run("backup", "show", file, "a/worker") == "2"
+    assert "new" not in cli("backup", "restore", file, "--prefix", "a/")
+    assert cli("backup", "show", file, "a/worker") == "2"
 
     def keys_after(*arguments: str, stdin: str = "") -> list[str]:
-        run("kv", "delete", "--recurse", "a/")
-        run(*arguments, stdin=stdin.encode())
-        return [one["key"] for one in json.loads(run("kv", "list", "a/", "-o", "json"))]
+        cli("kv", "delete", "--recurse", "a/")
+        cli(*arguments, stdin=stdin.encode())
+        return [row["key"] for row in json.loads(cli("kv", "list", "a/", "-o", "json"))]
 
     server.seed(DestroySession("s"))
     assert keys_after("backup", "restore", file, "--prefix", "a/") == ["a/lasting"]
@@ -224,10 +203,8 @@ def test_keys_that_end_with_a_process_do_not_come_back(
     assert keys_after("kv", "import", "-", stdin=json.dumps(answered)) == ["a/lasting"]
 
 
-def test_a_leader_is_found_under_its_own_address_and_not_under_that_of_the_one_before(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
-    run, file = _Runner(server, environment), str(tmp_path / "a.snap")
+def test_restore_and_import_keep_the_keys_of_the_current_leader(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    file = str(tmp_path / "a.snap")
 
     def lead(session: str) -> None:
         server.seed(CreateSession(session, "", ttl_ms=600_000, lock_delay_ms=0, node_checks=()))
@@ -236,60 +213,58 @@ def test_a_leader_is_found_under_its_own_address_and_not_under_that_of_the_one_b
 
     lead("old")
     server.seed(KvPut("a/pool/.lock", b"old places", semaphores.FLAGS))
-    run("backup", "save", file)
-    exported = run("kv", "export", "a/")
+    cli("backup", "save", file)
+    exported = cli("kv", "export", "a/")
     server.seed(DestroySession("old"))
     lead("new")
     server.seed(KvPut("a/pool/.lock", b"new places", semaphores.FLAGS))
-    before = run("kv", "list", "-o", "json")
-    assert "lease were kept: a/primary" in run("backup", "restore", file, "--prefix", "a/")
-    assert run("kv", "list", "-o", "json") == before
-    assert [one["key"] for one in json.loads(exported)] == ["a/primary"]
+    before = cli("kv", "list", "-o", "json")
+    assert "lease were kept: a/primary" in cli("backup", "restore", file, "--prefix", "a/")
+    assert cli("kv", "list", "-o", "json") == before
+    assert [row["key"] for row in json.loads(exported)] == ["a/primary"]
     text = json.dumps([{"key": "a/boss/.lock", "flags": elections.FLAGS, "value": "b2xk"}])
-    assert "left out: a/boss/.lock" in run("kv", "import", text)
-    assert "left out: a/primary" in run("kv", "import", exported)
-    assert "left out: primary" in run("kv", "import", "--prefix", "a/", exported.replace("a/", ""))
-    assert run("kv", "list", "-o", "json") == before
+    assert "left out: a/boss/.lock" in cli("kv", "import", text)
+    assert "left out: a/primary" in cli("kv", "import", exported)
+    assert "left out: primary" in cli("kv", "import", "--prefix", "a/", exported.replace("a/", ""))
+    assert cli("kv", "list", "-o", "json") == before
 
 
-def test_keys_in_consuls_json(server: SmallCluster, environment: Environment, tmp_path: Path) -> None:
-    run = _Runner(server, environment)
+def test_export_and_import_use_consuls_json(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
     server.seed(KvPut("a/1", b"\xff\0", flags=(1 << 64) - 1))
     server.seed(KvPut("a/2", b""))
     server.seed(KvPut("b", b"other"))
-    text = run("kv", "export", "a/")
+    text = cli("kv", "export", "a/")
     pairs: list[dict[str, Any]] = json.loads(text)
     assert pairs == [{"key": "a/1", "flags": (1 << 64) - 1, "value": "/wA="}, {"key": "a/2", "flags": 0, "value": ""}]
-    run("kv", "delete", "", "--recurse")
-    run("kv", "import", "-", "--prefix", "new/", stdin=text.encode())
-    assert [one["key"] for one in json.loads(run("kv", "export"))] == ["new/a/1", "new/a/2"]
-    run("kv", "import", '[{"key": "c", "value": "MQ=="}]')
-    assert run("kv", "get", "c") == "1"
-    assert "not the JSON" in run("kv", "import", '{"key": "c"}', status=1)
+    cli("kv", "delete", "", "--recurse")
+    cli("kv", "import", "-", "--prefix", "new/", stdin=text.encode())
+    assert [row["key"] for row in json.loads(cli("kv", "export"))] == ["new/a/1", "new/a/2"]
+    cli("kv", "import", '[{"key": "c", "value": "MQ=="}]')
+    assert cli("kv", "get", "c") == "1"
+    assert "not the JSON" in cli("kv", "import", '{"key": "c"}', status=1)
     file = tmp_path / "keys.json"
     file.write_text(text)
-    assert f"write @{file}" in run("kv", "import", str(file), status=1)
+    assert f"write @{file}" in cli("kv", "import", str(file), status=1)
     file.write_text(text, encoding="utf-16")
-    run("kv", "import", f"@{file}", "--prefix", "notepad/")
-    run("kv", "import", "-", "--prefix", "marked/", stdin=text.encode("utf-8-sig"))
-    assert run("kv", "get", "marked/a/2") == run("kv", "get", "notepad/a/2") == ""
+    cli("kv", "import", f"@{file}", "--prefix", "notepad/")
+    cli("kv", "import", "-", "--prefix", "marked/", stdin=text.encode("utf-8-sig"))
+    assert cli("kv", "get", "marked/a/2") == cli("kv", "get", "notepad/a/2") == ""
 
 
-def test_keys_as_http_answers_them(server: SmallCluster, environment: Environment) -> None:
-    run = _Runner(server, environment)
+def test_import_accepts_a_response_of_the_http_api(cli: Cli) -> None:
     answer = [
         {"LockIndex": 0, "Key": "a", "Flags": 7, "Value": "MQ==", "CreateIndex": 5, "ModifyIndex": 5},
         {"LockIndex": 0, "Key": "b", "Flags": 0, "Value": None, "CreateIndex": 6, "ModifyIndex": 6},
     ]
-    run("kv", "import", json.dumps(answer))
-    assert [(one["key"], one["value"], one["flags"]) for one in json.loads(run("kv", "list", "-o", "json"))] == [
+    cli("kv", "import", json.dumps(answer))
+    assert [(row["key"], row["value"], row["flags"]) for row in json.loads(cli("kv", "list", "-o", "json"))] == [
         ("a", "1", 7),
         ("b", "", 0),
     ]
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ('[{"key": "url", "vlaue": "aHR0cA=="}]', "unknown field `vlaue`"),
         ('[{"key": "new", "value": "MQ=="}, {"key": "url"}]', "missing required field `value`"),
@@ -298,53 +273,48 @@ def test_keys_as_http_answers_them(server: SmallCluster, environment: Environmen
         (" \n", "is empty"),
     ],
 )
-def test_malformed_entry_empties_no_key(server: SmallCluster, environment: Environment, text: str, told: str) -> None:
-    run = _Runner(server, environment)
-    run("kv", "put", "url", "http://db")
-    assert told in run("kv", "import", "-", stdin=text.encode(), status=1)
-    assert run("kv", "list", "--keys").split() == ["KEY", "url"]
-    assert run("kv", "get", "url") == "http://db"
+def test_malformed_entry_empties_no_key(cli: Cli, text: str, message: str) -> None:
+    cli("kv", "put", "url", "http://db")
+    assert message in cli("kv", "import", "-", stdin=text.encode(), status=1)
+    assert cli("kv", "list", "--keys").split() == ["KEY", "url"]
+    assert cli("kv", "get", "url") == "http://db"
 
 
-def test_a_refused_key_is_named_and_the_others_are_written(server: SmallCluster, environment: Environment) -> None:
-    run = _Runner(server, environment)
+def test_import_names_a_refused_key_and_writes_the_others(cli: Cli) -> None:
     pairs = [{"key": key, "value": "MQ=="} for key in ("a", "b" * 3000, "c")]
-    told = run("kv", "import", json.dumps(pairs), status=1)
-    assert ("b" * 3000 + ": a key has 1 to 512 bytes" in told, "Keys written: 2" in told) == (True, True)
-    assert run("kv", "get", "c") == "1"
+    message = cli("kv", "import", json.dumps(pairs), status=1)
+    assert ("b" * 3000 + ": a key has 1 to 512 bytes" in message, "Keys written: 2" in message) == (True, True)
+    assert cli("kv", "get", "c") == "1"
 
 
-def test_values_that_only_etcds_clients_can_put_come_back(
-    server: SmallCluster, environment: Environment, tmp_path: Path
-) -> None:
-    run, file, large = _Runner(server, environment), str(tmp_path / "a.snap"), b"v" * 700_000
+def test_values_above_consuls_size_limit_are_restored(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
+    file, large = str(tmp_path / "a.snap"), b"v" * 700_000
     for command in (RaiseFeatureLevel(TERM, 5), SetHistory()):
         server.seed(command)
     for key in ("a/large", "a/small"):
         server.seed(KvChange(Put(key, large if key == "a/large" else b"1")))
-    run("backup", "save", file)
-    exported = run("kv", "export", "a/")
-    run("kv", "delete", "a/", "--recurse")
+    cli("backup", "save", file)
+    exported = cli("kv", "export", "a/")
+    cli("kv", "delete", "a/", "--recurse")
     server.seed(SetHistory(enabled=False))
-    told = run("backup", "restore", file, "--prefix", "a/", status=1)
-    assert ("a/large: the cluster keeps no history" in told, "Keys written: 1" in told) == (True, True)
+    message = cli("backup", "restore", file, "--prefix", "a/", status=1)
+    assert ("a/large: the cluster keeps no history" in message, "Keys written: 1" in message) == (True, True)
     server.seed(SetHistory())
-    run("backup", "restore", file, "--prefix", "a/")
-    assert run("kv", "get", "a/large") == large.decode()
-    run("kv", "import", "-", "--prefix", "b/", stdin=exported.encode())
-    assert run("kv", "get", "b/a/large") == large.decode()
+    cli("backup", "restore", file, "--prefix", "a/")
+    assert cli("kv", "get", "a/large") == large.decode()
+    cli("kv", "import", "-", "--prefix", "b/", stdin=exported.encode())
+    assert cli("kv", "get", "b/a/large") == large.decode()
 
 
-def test_more_keys_than_one_answer_holds(server: SmallCluster, environment: Environment) -> None:
-    run = _Runner(server, environment)
+def test_export_spans_several_responses(cli: Cli, server: SmallCluster) -> None:
     for number in range(20):
         server.seed(KvPut(f"k{number:02}", bytes(400_000)))
-    pairs = json.loads(run("kv", "export"))
-    assert [one["key"] for one in pairs] == [f"k{number:02}" for number in range(20)]
-    assert {len(one["value"]) for one in pairs} == {533_336}
+    pairs = json.loads(cli("kv", "export"))
+    assert [pair["key"] for pair in pairs] == [f"k{number:02}" for number in range(20)]
+    assert {len(pair["value"]) for pair in pairs} == {533_336}
 
 
-def test_a_past_that_the_servers_refuse_prevents_no_restore() -> None:
+def test_rejected_timeline_does_not_prevent_a_restore() -> None:
     ask, archive = Mock(side_effect=InvalidError("a row of the timeline can't be read")), Mock()
     archive.timeline_commands.return_value = [BringPast(1), BringPast(2)]
     _import_timeline(ask, archive)

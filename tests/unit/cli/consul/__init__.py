@@ -1,1 +1,1 @@
-"""What coordctl takes over from Consul: settings, state and templates."""
+"""Tests of importing Consul's settings, state and templates."""

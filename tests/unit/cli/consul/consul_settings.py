@@ -1,7 +1,4 @@
-"""The tables of Consul's settings in docs/from-consul.md, written from `coordd_cli.consul.settings`.
-
-`python -m tests.unit.cli.consul.consul_settings` writes them anew; a test looks whether they are up to date.
-"""
+"""Generates the tables of Consul's settings in docs/from-consul.md from `coordd_cli.consul.settings`."""
 
 import re
 from collections.abc import Iterable
@@ -19,14 +16,14 @@ def main() -> None:
 
 
 def current() -> str:
-    """The page as it should be."""
+    """Return the page with up-to-date tables."""
     taken, others = [], dict[str, list[str]]()
-    for one in SETTINGS:
-        file, _, key = one.here.partition(".")
+    for setting in SETTINGS:
+        file, _, key = setting.here.partition(".")
         if file:
-            taken.append((_names(one.names), f"`{key}`{' in server.toml' * (file == 'server')}", one.note))
+            taken.append((_names(setting.names), f"`{key}`{' in server.toml' * (file == 'server')}", setting.note))
         else:
-            others.setdefault(one.note, []).extend(one.names)
+            others.setdefault(setting.note, []).extend(setting.names)
     page = _with_rows(PAGE.read_text(encoding="utf-8"), TAKEN, taken)
     return _with_rows(page, OTHERS, [(_names(names), note) for note, names in others.items()])
 

@@ -1,4 +1,4 @@
-"""Templates as consul-template's users write them: what they become, from the cluster's answers."""
+"""Rendering of templates in consul-template's syntax."""
 
 import json
 from pathlib import Path
@@ -207,7 +207,7 @@ def text_of(template: str) -> str:
             "124",
         ),
         ('{{ define "row" }}<{{ . }}>{{ end }}{{ range loop 2 }}{{ template "row" . }}{{ end }}', "<0><1>"),
-        # what Go's rules say
+        # Go's semantics
         ('{{ if regexMatch "^[[:alpha:]]+$" "web" }}yes{{ end }} {{ "a b" | regexReplaceAll " " "\\\\" }}', "yes a\\b"),
         ('{{ 1234567.5 }} {{ "1e6" | parseFloat }} {{ 3.0 }} {{ printf "%.1f" 2.25 }}', "1.2345675e+06 1e+06 3 2.2"),
         (
@@ -217,7 +217,7 @@ def text_of(template: str) -> str:
         ('{{ "\\xc3\\xbc" }}{{ len "ü" }}{{ 0x1F }} {{ 017 }} {{ 1_000 }}', "ü231 15 1000"),
         ("a\u00a0{{- 1 -}}\t b", "a\u00a01b"),
         ("{{ $n := node `none` }}{{ $n.Node.Address }}", "<no value>"),
-        # what consul-template has besides
+        # further functions of consul-template
         (
             '{{ define "row" }}<{{ . }}>{{ end }}{{ executeTemplate "row" 1 | trimSuffix ">" }}{{ executeTemplate "row" }}',
             "<1<<no value>>",
@@ -231,7 +231,7 @@ def text_of(template: str) -> str:
         ('{{ range service "web" }}{{ .Tags | sprig_join "," | sprig_default "none" }};{{ end }}', "main,v1;v1;"),
         ('{{ datacenters }} {{ file "note" | len }} {{ hmacSHA256Hex "a" "b" | sprig_trunc 8 }}', "[dc1] 12 cb448b44"),
         ('{{ containsNotAll (split "," "a,b") (split "," "a") }}', "true"),
-        # the form
+        # syntax
         ("a {{- /* a }} note */ -}} b\n{{- 1 -}}\n c", "ab1c"),
         ('{{ "{{ x }}" }}{{ `"raw"` }}{{ \'a\' }}', '{{ x }}"raw"97'),
         ("plain } text { 100%", "plain } text { 100%"),
@@ -241,7 +241,7 @@ def text_of(template: str) -> str:
         ),
     ],
 )
-def test_a_template_gives_what_consul_template_gives(template: str, text: str) -> None:
+def test_template_renders_like_consul_template(template: str, text: str) -> None:
     assert text_of(template) == text
 
 
@@ -258,25 +258,30 @@ and call eq ge gt html index js le len lt ne not or print printf println slice u
 """
 
 
-def test_each_function_of_consul_template_is_here_or_refused_by_name() -> None:
+def test_consul_template_functions_are_supported_or_refused_by_name() -> None:
     require_known(dict.fromkeys(CONSUL_TEMPLATE.split(), 1))
     with pytest.raises(TemplateError, match="line 7: there is no function servce"):
         require_known({"key": 1, "servce": 7})
 
 
-def test_maintenance_is_a_state_of_its_own() -> None:
+def test_maintenance_is_a_separate_status() -> None:
     checks = [
         q.CheckInfo("n1", CheckDefinition(id_, id_, status), "web", (), 1, 1)
         for id_, status in (("_service_maintenance:web", "critical"), ("c", "critical"))
     ]
     entry = instance(N1, "passing", 80)
-    found = q.Health((q.HealthEntry(N1, entry.service, tuple(checks)), instance(N2, "critical", 90)))
-    for asked, ports in (("maintenance", "80"), ("critical", "90"), ("any", "8090"), ("critical,maintenance", "8090")):
-        text = f'{{{{ range service "web|{asked}" }}}}{{{{ .Port }}}}{{{{ end }}}}'
-        assert Evaluation(parse(text), functions(lambda query: found, str, FILES.__getitem__)).text() == ports
+    health = q.Health((q.HealthEntry(N1, entry.service, tuple(checks)), instance(N2, "critical", 90)))
+    for statuses, ports in (
+        ("maintenance", "80"),
+        ("critical", "90"),
+        ("any", "8090"),
+        ("critical,maintenance", "8090"),
+    ):
+        text = f'{{{{ range service "web|{statuses}" }}}}{{{{ .Port }}}}{{{{ end }}}}'
+        assert Evaluation(parse(text), functions(lambda query: health, str, FILES.__getitem__)).text() == ports
 
 
-def test_random_templates_become_what_go_makes_of_them() -> None:
+def test_random_templates_render_like_go() -> None:
     different = []
     for line in TEMPLATES.read_text(encoding="utf-8").splitlines():
         template, go = json.loads(line)
@@ -300,11 +305,11 @@ def test_random_templates_become_what_go_makes_of_them() -> None:
         ("Janet at 1", "Janet at 3"),
     ],
 )
-def test_a_time_is_written_by_gos_layouts(layout: str, text: str) -> None:
+def test_time_layouts_match_go(layout: str, text: str) -> None:
     assert go_time(layout, MOMENT) == text
 
 
-def test_random_layouts_give_the_times_that_go_gives() -> None:
+def test_random_time_layouts_match_go() -> None:
     for line in TIMES.read_text(encoding="utf-8").splitlines():
         layout, go = json.loads(line)
         assert (layout, go_time(layout, MOMENT)) == (layout, go.get("written", ""))
@@ -353,14 +358,14 @@ def test_template_error_names_its_line(template: str, reason: str, monkeypatch: 
     assert isinstance(error.value, TemplateError)
 
 
-def test_what_is_asked_for_is_noted_until_all_of_it_is_here(tmp_path: Path) -> None:
+def test_rendering_collects_queries_until_all_results_are_known(tmp_path: Path) -> None:
     file = tmp_path / "web.ctmpl"
     file.write_bytes(b'\xef\xbb\xbf{{ range service "web" }}{{ .Port }}{{ end }}\r\n{{ key "late" }}')
     template = ConsulTemplate(file, str)
     nothing = template.render(lambda query: None)
     assert (nothing.whole, nothing.queries) == (False, {q.ServiceHealth("web"), q.KvGet("late")})
-    found = template.render(lookup)
-    assert found == Rendering("", nothing.queries, True, f"{file} can't be rendered: there is no key 'late'")
+    failed = template.render(lookup)
+    assert failed == Rendering("", nothing.queries, True, f"{file} can't be rendered: there is no key 'late'")
     late = q.KvPairs((q.KvPair("late", b"now", 0, 1, 1, 0, 1),))
     done = template.render(lambda query: late if query == q.KvGet("late") else lookup(query))
     assert done.text == "8070\nnow"

@@ -1,4 +1,4 @@
-"""`coordctl import consul` with the folder of `tests/compat/consul_fixtures`, and a state that a real Consul 1.8.7 has saved."""
+"""`coordctl import consul`, with the files in `tests/compat/consul_fixtures` and a snapshot of a real Consul 1.8.7."""
 
 import io
 import json
@@ -34,6 +34,7 @@ from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
 from tests.unit.cli.consul import consul_settings
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
+from tests.unit.cli.support import Cli
 
 TEAM = Path(__file__).parents[3] / "compat" / "consul_fixtures"
 DIRECTORIES = [str(TEAM / "consul.d"), str(TEAM / "services")]
@@ -47,8 +48,8 @@ def run(environment: dict[str, str]) -> Run:
     def run(*arguments: str, **more: str) -> dict[str, Any]:
         done = coordctl("import", "consul", *arguments, "-o", "json", environment=environment | more)
         assert done.returncode == 0, done.stderr
-        found: dict[str, Any] = json.loads(done.stdout)
-        return found
+        report: dict[str, Any] = json.loads(done.stdout)
+        return report
 
     return run
 
@@ -57,13 +58,13 @@ def converted(settings: Mapping[str, Any], **host: Any) -> Any:
     return convert(settings, Host("h1", lambda text: text or "10.0.0.5", **host))
 
 
-def test_the_table_names_settings_that_exist_and_is_that_of_the_manual() -> None:
+def test_settings_table_matches_the_settings_and_the_manual() -> None:
     files = {"agent": AgentSettings, "server": ServerSettings}
     known = {f"{file}.{row.key}" for file, table in files.items() for row in describe(table)}
-    assert {one.here for one in SETTINGS if one.here} - known == {"agent.tagged_addresses.wan"}
-    names = [name for one in SETTINGS for name in one.names]
+    assert {setting.here for setting in SETTINGS if setting.here} - known == {"agent.tagged_addresses.wan"}
+    names = [name for setting in SETTINGS for name in setting.names]
     assert len(names) == len(set(names))
-    assert all(one.here or one.note for one in SETTINGS)
+    assert all(setting.here or setting.note for setting in SETTINGS)
     assert consul_settings.current() == consul_settings.PAGE.read_text(encoding="utf-8"), (
         "python -m tests.unit.cli.consul.consul_settings writes it"
     )
@@ -80,70 +81,70 @@ def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, 
     assert agent.checks.scripts == "files"
     files = read_files(agent.services_dir)
     assert files.errors == {}
-    services = {one.definition.id: one for content in files.contents for one in content.services}
+    services = {row.definition.id: row for content in files.contents for row in content.services}
     assert set(services) == {"web", "pg-main", "pg-replica", "smtp", "imap", "redis"}
     assert services["redis"].definition.meta == {"note": "für alle"}
     assert services["imap"].definition.tags == ("größer",)
     assert services["pg-main"].definition.tagged_addresses["wan"] == ("203.0.113.7", 15432)
     # Consul registers services of files with the default token, and the node with the agent's.
-    assert {name: one.token[-1] for name, one in services.items()} == dict.fromkeys(services, "2") | {"redis": "3"}
+    assert {name: row.token[-1] for name, row in services.items()} == dict.fromkeys(services, "2") | {"redis": "3"}
     assert agent.token_file is not None
     assert agent.token_file.read_text().strip()[-1] == "1"
     assert agent.token_file.stat().st_mode & 0o777 == 0o600
-    assert {one["part"] for one in report["settings"]} == {TAKEN, DIFFERS, MISSING}
-    (watch,) = [one["note"] for one in report["settings"] if one["setting"] == "watches"]
+    assert {row["part"] for row in report["settings"]} == {TAKEN, DIFFERS, MISSING}
+    (watch,) = [row["note"] for row in report["settings"] if row["setting"] == "watches"]
     assert "coordctl watch kv 'shop/*' -- /bin/true 'shop changed'" in watch
-    assert all(one["note"] for one in report["settings"] if one["part"] == MISSING)
+    assert all(row["note"] for row in report["settings"] if row["part"] == MISSING)
 
 
 def test_local_programs_get_the_local_address_after_the_import() -> None:
-    """Consul's `translate_wan_addrs` counts only for other datacenters, `dns.wan_addresses` for the agent's own, too."""
+    """Consul's `translate_wan_addrs` applies only to other datacenters, but `dns.wan_addresses` also to the local one."""
     given = {"translate_wan_addrs": True, "advertise_addr": "10.1.0.9", "advertise_addr_wan": "203.0.113.9"}
-    found = converted(given)
-    assert "wan_addresses" not in found.agent.get("dns", {})
-    assert (found.agent["address"], found.agent["tagged_addresses"]) == ("10.1.0.9", {"wan": "203.0.113.9"})
-    (remark,) = [one for one in found.remarks if one.setting == "translate_wan_addrs"]
+    conversion = converted(given)
+    assert "wan_addresses" not in conversion.agent.get("dns", {})
+    assert (conversion.agent["address"], conversion.agent["tagged_addresses"]) == ("10.1.0.9", {"wan": "203.0.113.9"})
+    (remark,) = [item for item in conversion.remarks if item.setting == "translate_wan_addrs"]
     assert (remark.part, remark.note[:13]) == (MISSING, "nothing to do")
 
 
-def test_done_twice_it_changes_nothing_and_what_people_changed_stays(run: Run, tmp_path: Path) -> None:
+def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -> None:
     arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
-    assert {one["state"] for one in run(*arguments)["files"]} == {"written"}
+    assert {row["state"] for row in run(*arguments)["files"]} == {"written"}
     (tmp_path / "agent.toml").write_text("mine")
-    again = {Path(one["file"]).name: one["state"] for one in run(*arguments)["files"]}
+    again = {Path(row["file"]).name: row["state"] for row in run(*arguments)["files"]}
     assert again.pop("agent.toml").startswith("left alone")
     assert set(again.values()) == {"unchanged"}
     assert (tmp_path / "agent.toml").read_text() == "mine"
 
 
-def test_a_dry_run_writes_nothing_and_says_what_would_leave_dns(run: Run, tmp_path: Path) -> None:
+def test_dry_run_writes_nothing_and_lists_services_that_would_leave_dns(run: Run, tmp_path: Path) -> None:
     (tmp_path / "web.json").write_text(
         '{"service": {"name": "web", "check": {"args": ["/bin/true"], "interval": "1s"}}}'
     )
     out = tmp_path / "out"
     report = run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)
     assert not out.exists()
-    ((service, file, reason),) = [one.values() for one in report["leaves_dns"]]
+    ((service, file, reason),) = [row.values() for row in report["leaves_dns"]]
     assert (service, file) == ("web", "web.json")
     assert "checks.scripts" in reason
     (tmp_path / "more.hcl").write_text("enable_local_script_checks = true")
     assert run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)["leaves_dns"] == []
 
 
-def test_settings_that_the_agent_would_refuse_are_reported_before_it_starts(run: Run, tmp_path: Path) -> None:
+def test_settings_that_the_agent_would_refuse_are_reported(run: Run, tmp_path: Path) -> None:
     (tmp_path / "web.json").write_text('{"service": {"name": "web", "port": "8080"}}')
     (tmp_path / "tls.hcl").write_text('ports { https = 8501 }\ntls { https { cert_file = "/no/such.pem" } }')
     options = ("--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)
-    found = {one["file"]: one["reason"] for one in run(str(tmp_path), *options)["leaves_dns"]}
-    assert found.keys() == {"agent.toml"}
-    assert "/no/such.pem" in found["agent.toml"]
+    reasons = {row["file"]: row["reason"] for row in run(str(tmp_path), *options)["leaves_dns"]}
+    assert reasons.keys() == {"agent.toml"}
+    assert "/no/such.pem" in reasons["agent.toml"]
     (tmp_path / "tls.hcl").unlink()
-    ((service, file, reason),) = [one.values() for one in run(str(tmp_path), *options)["leaves_dns"]]
+    ((service, file, reason),) = [row.values() for row in run(str(tmp_path), *options)["leaves_dns"]]
     assert (service, file) == ("all of services.d/web.json", "web.json")
     assert 'port = "8080": must be a whole number' in reason
 
 
-def test_a_program_or_file_that_the_services_user_can_not_use_is_named(run: Run, tmp_path: Path) -> None:
+def test_check_program_that_the_service_user_cannot_run_is_reported(run: Run, tmp_path: Path) -> None:
     program = tmp_path / "check.sh"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o700)
@@ -153,13 +154,13 @@ def test_a_program_or_file_that_the_services_user_can_not_use_is_named(run: Run,
             {"enable_script_checks": True, "checks": [check, {"name": "b", "args": ["/no/such"], "interval": "1s"}]}
         )
     )
-    found = run(str(tmp_path), "--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)["leaves_dns"]
-    assert [one["service"] for one in found] == ["all of this host"] * 2
-    assert "the user coordd may not" in found[0]["reason"]
-    assert "no such program" in found[1]["reason"]
+    rows = run(str(tmp_path), "--out", str(tmp_path / "out"), "--dry-run", "--server", SERVER)["leaves_dns"]
+    assert [row["service"] for row in rows] == ["all of this host"] * 2
+    assert "the user coordd may not" in rows[0]["reason"]
+    assert "no such program" in rows[1]["reason"]
 
 
-def test_a_host_without_a_server_needs_the_name_of_one(run: Run, environment: dict[str, str], tmp_path: Path) -> None:
+def test_client_host_needs_the_server_option(run: Run, environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.hcl").write_text('node_name = "h1"')
     out = tmp_path / "out"
     done = coordctl("import", "consul", str(tmp_path), "--out", str(out), environment=environment)
@@ -171,10 +172,10 @@ def test_a_host_without_a_server_needs_the_name_of_one(run: Run, environment: di
     assert step["command"].endswith("systemctl enable --now coordd-agent")
 
 
-def test_what_is_to_be_typed_next_names_this_server() -> None:
+def test_next_steps_name_this_server() -> None:
     first = converted({"server": True}, public_key=KEY)
     steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")]))
-    assert [one.command.split()[0] for one in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
+    assert [step.command.split()[0] for step in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
     assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
     second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
     added = list(next_steps(second.agent, second.server, KEY, []))[1]
@@ -182,48 +183,48 @@ def test_what_is_to_be_typed_next_names_this_server() -> None:
     assert f"add-peer h1 --raft 10.0.0.5:8310 --client 10.0.0.5:8311 --public-key '{KEY}'" in added.command
 
 
-def test_a_client_of_consul_gets_an_agent_alone_and_a_further_server_joins(tmp_path: Path) -> None:
+def test_consul_client_becomes_an_agent_and_a_further_server_joins(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"node_name": "h_2", "addresses": {"http": "0.0.0.0 unix:///run/x"}}
     client = converted(settings, servers=(("10.0.0.1:8311", KEY),))
     assert client.server is None
     assert client.agent["servers"] == [{"address": "10.0.0.1:8311", "public_key": KEY}]
     assert client.agent["http"]["address"] == "0.0.0.0:8500"
-    told = {(one.part, one.setting): one.note for one in client.remarks}
-    assert "h-2 here" in told[DIFFERS, "node_name"]
-    assert "names that other hosts use" in told[DIFFERS, "addresses.http"]
+    notes = {(remark.part, remark.setting): remark.note for remark in client.remarks}
+    assert "h-2 here" in notes[DIFFERS, "node_name"]
+    assert "names that other hosts use" in notes[DIFFERS, "addresses.http"]
     server = converted({**settings, "server": True}, servers=(("10.0.0.1:8311", KEY),), public_key=KEY).server
     assert server["join"] == {"address": "10.0.0.1:8311", "public_key": KEY}
     assert "bootstrap" not in server
 
 
 def test_invalid_values_are_reported_and_the_others_imported() -> None:
-    found = converted(
+    conversion = converted(
         {
             "dns_config": {"udp_answer_limit": 50, "node_ttl": "soon", "only_passing": "true"},
             "no_such": 1,
             "advertise_addr": "10.0.0.9",
         }
     )
-    assert found.agent["dns"]["udp_answer_limit"] == 8
-    assert found.agent["dns"]["only_passing"] is True
-    assert found.agent["address"] == "10.0.0.9"
-    told = {one.setting: (one.part, one.note) for one in found.remarks}
-    assert told["dns_config.node_ttl"][0] == told["no_such"][0] == MISSING
+    assert conversion.agent["dns"]["udp_answer_limit"] == 8
+    assert conversion.agent["dns"]["only_passing"] is True
+    assert conversion.agent["address"] == "10.0.0.9"
+    notes = {remark.setting: (remark.part, remark.note) for remark in conversion.remarks}
+    assert notes["dns_config.node_ttl"][0] == notes["no_such"][0] == MISSING
     assert converted({"dns_config": {"soa": {"min_ttl": "30s"}}}).remarks[0].note.endswith("30s is not an integer")
-    assert 'invalid duration "soon"' in told["dns_config.node_ttl"][1]
-    assert told["dns_config.udp_answer_limit"][0] == DIFFERS
+    assert 'invalid duration "soon"' in notes["dns_config.node_ttl"][1]
+    assert notes["dns_config.udp_answer_limit"][0] == DIFFERS
 
 
 def test_service_defined_in_two_files_is_reported_with_their_names(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "10.0.0.5"}')
     for name in ("b.json", "c.json"):
         (tmp_path / name).write_text('{"service": {"name": "web"}}')
-    (found,) = run(str(tmp_path), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
-    assert (found["file"], found["reason"]) == ("c.json", "service web is defined in services.d/b.json too")
+    (row,) = run(str(tmp_path), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert (row["file"], row["reason"]) == ("c.json", "service web is defined in services.d/b.json too")
 
 
-def test_an_empty_setting_is_not_given() -> None:
-    """Templates of settings leave them so, as `"node_name": ""` or null."""
+def test_empty_settings_count_as_unset() -> None:
+    """Configuration management often renders an unset value as "" or null."""
     empty = {
         "node_name": None,
         "datacenter": "",
@@ -234,41 +235,41 @@ def test_an_empty_setting_is_not_given() -> None:
     assert converted(empty) == converted({})
 
 
-def test_no_limit_of_connections_stays_none() -> None:
+def test_connection_limit_of_zero_means_unlimited() -> None:
     for number, here in ((0, 1_000_000), (250.0, 250)):
-        found = converted({"limits": {"http_max_conns_per_client": number}})
-        assert found.agent["http"]["connections_per_address"] == here
+        conversion = converted({"limits": {"http_max_conns_per_client": number}})
+        assert conversion.agent["http"]["connections_per_address"] == here
 
 
-def test_a_datacenter_has_small_letters_as_for_consul() -> None:
+def test_datacenter_name_is_lowercased() -> None:
     assert converted({"datacenter": "Paris-1"}).agent["dns"]["datacenter"] == "paris-1"
 
 
-def test_what_is_for_servers_is_not_taken_over_where_there_is_none() -> None:
+def test_server_settings_are_not_imported_for_a_client() -> None:
     settings = {"log_level": "warn", "node_name": "a"}
     for server, part in ((True, TAKEN), (False, MISSING)):
-        told = {one.setting: one.part for one in converted({**settings, "server": server}).remarks}
-        assert (told["log_level"], told["node_name"]) == (part, TAKEN)
+        parts = {remark.setting: remark.part for remark in converted({**settings, "server": server}).remarks}
+        assert (parts["log_level"], parts["node_name"]) == (part, TAKEN)
 
 
-def test_what_a_shell_ran_for_a_watch_is_run_by_one() -> None:
+def test_watch_handler_with_shell_syntax_runs_in_a_shell() -> None:
     lines = ("/bin/handler -v x", "cat >> /tmp/log 2>&1", "echo it's here")
     watches = [{"type": "key", "key": "a", "handler": line} for line in lines]
-    told = [
-        one.note.partition(" -- ")[2] for one in converted({"watches": watches}).remarks if one.setting == "watches"
+    commands = [
+        item.note.partition(" -- ")[2] for item in converted({"watches": watches}).remarks if item.setting == "watches"
     ]
-    assert [shlex.split(one) for one in told] == [
+    assert [shlex.split(item) for item in commands] == [
         ["/bin/handler", "-v", "x"],
-        *(["sh", "-c", one] for one in lines[1:]),
+        *(["sh", "-c", item] for item in lines[1:]),
     ]
 
 
 def test_port_that_the_unit_may_not_bind_is_reported() -> None:
-    told = [one for one in converted({"ports": {"dns": 53}}).remarks if "CAP_NET_BIND_SERVICE" in one.note]
-    assert [(one.part, one.setting) for one in told] == [(DIFFERS, "ports.dns")]
+    remarks = [remark for remark in converted({"ports": {"dns": 53}}).remarks if "CAP_NET_BIND_SERVICE" in remark.note]
+    assert [(remark.part, remark.setting) for remark in remarks] == [(DIFFERS, "ports.dns")]
 
 
-def test_https_takes_its_files_from_either_form() -> None:
+def test_https_files_are_read_from_old_and_new_settings() -> None:
     files = {"cert_file": "/a.pem", "key_file": "/a.key", "ca_file": "/ca.pem", "verify_incoming": True}
     for tls in ({"tls": {"defaults": files}}, files):
         assert converted({**tls, "ports": {"https": 8501}}).agent["http"]["tls"] == {
@@ -279,7 +280,7 @@ def test_https_takes_its_files_from_either_form() -> None:
         }
 
 
-def test_addresses_are_found_as_consuls_templates_ask() -> None:
+def test_sockaddr_templates_select_addresses() -> None:
     known = [Interface("lo", "127.0.0.1"), Interface("eth0", "10.0.0.5"), Interface("wg0", "192.168.7.1")]
     for text, address in {
         "": "10.0.0.5",
@@ -310,15 +311,17 @@ def test_addresses_are_found_as_consuls_templates_ask() -> None:
             find_address(text, known)
 
 
-def test_a_template_says_where_to_listen_also_beside_another_address() -> None:
+def test_client_addr_may_mix_templates_and_addresses() -> None:
     private = "{{ GetPrivateIP }}"
 
     def listens(client_addr: str) -> Any:
         host = Host("h1", lambda text: "10.0.0.5" if text in ("", private) else text)
         http, dns = (convert({"client_addr": client_addr}, host).agent[key] for key in ("http", "dns"))
-        places = [http["address"], *http.get("more_addresses", ())]
-        assert [dns["address"], *dns.get("more_addresses", ())] == [one.replace(":8500", ":8600") for one in places]
-        return places
+        addresses = [http["address"], *http.get("more_addresses", ())]
+        assert [dns["address"], *dns.get("more_addresses", ())] == [
+            address.replace(":8500", ":8600") for address in addresses
+        ]
+        return addresses
 
     assert listens(private) == ["10.0.0.5:8500"]
     assert listens(f"{private} 127.0.0.1") == ["10.0.0.5:8500", "127.0.0.1:8500"]
@@ -330,7 +333,7 @@ def test_a_template_says_where_to_listen_also_beside_another_address() -> None:
 @pytest.mark.parametrize(
     "settings", [{"addresses": {"http": "unix:///run/consul.sock"}}, {"ports": {"http": 0}}, {"ports": {"http": -1}}]
 )
-def test_what_consul_keeps_closed_stays_closed(settings: dict[str, Any]) -> None:
+def test_disabled_http_port_stays_disabled(settings: dict[str, Any]) -> None:
     for client_addr in ("", "0.0.0.0"):
         assert converted({"client_addr": client_addr, **settings}).agent["http"] == {"address": ""}
 
@@ -370,18 +373,18 @@ def test_files_are_read_in_consuls_order_and_merged_by_its_rules(tmp_path: Path)
     (tmp_path / "c.txt").write_text("not read")
     (tmp_path / "inner").mkdir()
     (tmp_path / "inner" / "d.json").write_text("{}")
-    found = read_directories([tmp_path])
-    assert found.settings == {
+    config = read_directories([tmp_path])
+    assert config.settings == {
         "node_name": "second",
         "retry_join": ["1", "2"],
         "ports": {"http": 3, "dns": 2},
         "watches": [{"type": "key"}, {"type": "nodes"}],
     }
-    assert len(found.left_out) == 1
-    assert "inner" in found.left_out[0]
+    assert len(config.left_out) == 1
+    assert "inner" in config.left_out[0]
 
 
-def test_tokens_that_consul_was_given_by_command_are_taken_over(tmp_path: Path) -> None:
+def test_persisted_tokens_override_those_of_the_settings(tmp_path: Path) -> None:
     kept = tmp_path / "acl-tokens.json"
     acl = 'acl { enabled = true, enable_token_persistence = true, tokens { agent = "old", dns = "d" } }'
     (tmp_path / "a.hcl").write_text(f'data_dir = "{tmp_path}"\n{acl}')
@@ -398,7 +401,7 @@ def test_tokens_that_consul_was_given_by_command_are_taken_over(tmp_path: Path) 
     assert "acl-tokens.json can't be read" in read_directories([tmp_path / "a.hcl"]).left_out[0]
 
 
-def test_a_file_that_can_not_be_read_is_named_with_its_place(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"node_name": }')
     with pytest.raises(ConfigError, match=r"a\.json: .*line 1"):
         read_directories([tmp_path])
@@ -409,10 +412,10 @@ def test_a_file_that_can_not_be_read_is_named_with_its_place(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     "name", ["dns_config.soa.min_ttl", "acl.tokens.agent", "telemetry.statsd_address", "ports.grpc"]
 )
-def test_a_setting_is_found_by_the_longest_name_that_the_table_has(name: str) -> None:
-    found = setting_for(name)
-    assert found is not None
-    assert any(name == one or name.startswith(f"{one}.") for one in found.names)
+def test_setting_is_looked_up_by_its_longest_prefix(name: str) -> None:
+    setting = setting_for(name)
+    assert setting is not None
+    assert any(name == known or name.startswith(f"{known}.") for known in setting.names)
 
 
 # --- the state ------------------------------------------------------------------------------------------------------------
@@ -421,9 +424,7 @@ MANAGEMENT, TEAM_TOKEN = "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10", "6f2a1c55-0d3e-
 SNAPSHOT = TEAM / "state.snap"
 
 
-def test_a_snapshot_of_a_real_consul_is_taken_over_once(
-    run: Run, server: SmallCluster, environment: dict[str, str]
-) -> None:
+def test_snapshot_import_is_idempotent(run: Run, server: SmallCluster, environment: dict[str, str]) -> None:
     def ask(*arguments: str, token: str = MANAGEMENT) -> str:
         done = coordctl(*server.option, *arguments, environment=environment | {"COORD_TOKEN": token})
         return done.stdout if done.returncode == 0 else done.stderr
@@ -432,24 +433,24 @@ def test_a_snapshot_of_a_real_consul_is_taken_over_once(
     assert ask("kv", "list", "--keys", token="").split() == ["KEY"]
     first = run(*server.option, "--from", str(SNAPSHOT))
     expected = {"policies": 1, "roles": 1, "tokens": 3, "keys": 4, "external nodes": 1, "prepared queries": 2}
-    assert {one["kind"]: one["new"] for one in dry["state"]} == expected
-    # Access control begins with the old token of management.
-    assert {one["kind"]: one["new"] + one["the same"] for one in first["state"]} == expected
+    assert {row["kind"]: row["new"] for row in dry["state"]} == expected
+    # The old management token bootstraps access control.
+    assert {row["kind"]: row["new"] + row["the same"] for row in first["state"]} == expected
     assert first["refused"] == [{"kind": "sessions", "name": "all 1", "reason": "they are not taken over"}]
     assert ask("kv", "get", "app/ü") == "ß"
     assert json.loads(ask("kv", "get", "app/b", "-o", "json"))["flags"] == 7
     (instance,) = json.loads(ask("services", "list", "pg", "-o", "json", token=TEAM_TOKEN))
     assert (instance["node"], instance["port"], instance["status"]) == ("ext1", 5432, "passing")
     again = run(*server.option, "--from", str(SNAPSHOT))
-    assert {one["kind"]: one["the same"] for one in again["state"]} == expected
+    assert {row["kind"]: row["the same"] for row in again["state"]} == expected
     ask("kv", "put", "app/a", "other")
-    assert [one["changed"] for one in run(*server.option, "--from", str(SNAPSHOT))["state"]] == [0, 0, 0, 1, 0, 0]
+    assert [row["changed"] for row in run(*server.option, "--from", str(SNAPSHOT))["state"]] == [0, 0, 0, 1, 0, 0]
 
 
-def test_access_control_does_not_vanish_without_a_token_of_management(
-    server: SmallCluster, environment: dict[str, str]
+def test_import_is_refused_without_a_permanent_management_token(
+    cli: Cli, server: SmallCluster, environment: dict[str, str]
 ) -> None:
-    """One that ends soon must not become the first one here, which lasts."""
+    """An expiring token must not become the bootstrap token, which never expires."""
     old = from_file(SNAPSHOT)
     permissions = OldPermissions(old)
     manager = permissions.manager()
@@ -459,11 +460,11 @@ def test_access_control_does_not_vanish_without_a_token_of_management(
     resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
     with pytest.raises(ConflictError, match="acl bootstrap"):
         list(transfer(old, resolved, "", dry_run=False))
-    done = coordctl(*server.option, "kv", "list", "--keys", environment=environment)
+    done = cli.run("kv", "list", "--keys")
     assert done.stdout.split() == ["KEY"]
 
 
-def test_what_belongs_to_peers_is_left_to_them() -> None:
+def test_records_of_cluster_peers_are_skipped() -> None:
     node = {"Datacenter": "dc1", "Node": "far", "Address": "10.9.0.1", "Service": None, "Check": None}
     state, nodes = OldState(), dict[str, Any]()
     snapshot_file._add(0, {**node, "PeerName": "other"}, state, nodes)
@@ -482,10 +483,10 @@ def test_old_token_permissions_show_which_services_would_leave_dns(run: Run, tmp
             }
         )
     )
-    # The cluster is not there yet.
-    found = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
-    assert [one["service"] for one in found] == ["all of this host", "other"]
-    assert "may not register the node h1" in found[0]["reason"]
+    # The cluster does not exist yet.
+    rows = run(str(tmp_path), "--from", str(SNAPSHOT), "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert [row["service"] for row in rows] == ["all of this host", "other"]
+    assert "may not register the node h1" in rows[0]["reason"]
 
 
 def test_invalid_or_damaged_snapshot_is_refused(tmp_path: Path) -> None:
@@ -500,11 +501,11 @@ def test_invalid_or_damaged_snapshot_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="coordctl backup restore"):
         from_file(tmp_path / "ours")
     with tarfile.open(SNAPSHOT) as old, tarfile.open(tmp_path / "changed", "w:gz") as new:
-        for one in old:
-            content = old.extractfile(one).read()  # type: ignore[union-attr]
-            if one.name == "state.bin":
+        for member in old:
+            content = old.extractfile(member).read()  # type: ignore[union-attr]
+            if member.name == "state.bin":
                 content = content.replace(b"app/a", b"app/x")
-            new.addfile(one, io.BytesIO(content))
+            new.addfile(member, io.BytesIO(content))
     with pytest.raises(ConfigError, match="damaged"):
         from_file(tmp_path / "changed")
 
@@ -513,14 +514,14 @@ def token(**more: Any) -> dict[str, Any]:
     return {"AccessorID": "a", "SecretID": "s", "Description": "", **more}
 
 
-def test_what_can_not_be_taken_over_is_named_with_its_reason() -> None:
+def test_unimportable_records_are_reported_with_a_reason() -> None:
     state = OldState(
         tokens=[token(ExpirationTime="2020-01-01T00:00:00Z"), token(SecretID=HIDDEN), token(AuthMethod="k8s")],
         policies=[{"ID": "p", "Name": "p", "Description": "", "Rules": "key {"}],
         queries=[{"ID": "q", "Name": "q", "Service": {"Service": "web"}, "Token": HIDDEN}],
     )
     present = Present({}, {}, {}, {}, {}, {})
-    reasons = [one.reason for kind in KINDS for one in changes(kind, state, present)]
+    reasons = [change.reason for kind in KINDS for change in changes(kind, state, present)]
     assert len(reasons) == 5
     assert all(reasons)
 
@@ -531,7 +532,7 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
 
     state = OldState(queries=[query({"Datacenter": "dc2"}, {"Datacenter": "dc3", "Peer": ""}), query({"Peer": "p"})])
     present = Present({}, {}, {}, {}, {}, {})
-    taken, left = (one for kind in KINDS for one in changes(kind, state, present))
+    taken, left = (change for kind in KINDS for change in changes(kind, state, present))
     assert isinstance(taken.command, PutPreparedQuery)
     assert taken.command.query.datacenters == ("dc2", "dc3")
     assert (left.command, "peer" in left.reason) == (None, True)
@@ -539,15 +540,15 @@ def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
 
 @contextmanager
 def consul(answers: Mapping[str, Any]) -> Iterator[str]:
-    """Answers these paths, and others with 404; a number is a status."""
+    """Run a fake Consul that serves these paths, and 404 for others. An integer value is an HTTP status."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_GET(self) -> None:
-            found = answers.get(self.path.removeprefix("/v1/"), 404)
-            content = json.dumps(found).encode()
-            self.send_response(found if isinstance(found, int) else 200)
+            body = answers.get(self.path.removeprefix("/v1/"), 404)
+            content = json.dumps(body).encode()
+            self.send_response(body if isinstance(body, int) else 200)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
@@ -578,7 +579,7 @@ WITHOUT_ACL: dict[str, Any] = {
 }
 
 
-def test_a_running_consul_is_asked_for_all_that_has_no_agent() -> None:
+def test_http_import_reads_keys_and_external_nodes() -> None:
     with consul(WITHOUT_ACL) as address:
         state = from_http(address, "", Tls())
     assert state.keys == [Key("a", b"\0\xff", 3), Key("empty", b"", 0)]
@@ -587,15 +588,15 @@ def test_a_running_consul_is_asked_for_all_that_has_no_agent() -> None:
     assert (node["Node"], node["NodeMeta"], node["Services"]) == ("x/1", {"a": "b"}, [{"ID": "s", "Service": "s"}])
 
 
-def test_services_that_no_file_defines_are_named(run: Run, tmp_path: Path) -> None:
+def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "service": {"id": "w1", "name": "web"}}')
     with consul(WITHOUT_ACL) as address:
-        found = run(str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
-    assert [(one["service"], "over HTTP" in one["reason"]) for one in found] == [("by hand", True)]
+        rows = run(str(tmp_path), "--from", address, "--dry-run", "--out", str(tmp_path / "out"))["leaves_dns"]
+    assert [(row["service"], "over HTTP" in row["reason"]) for row in rows] == [("by hand", True)]
 
 
-def test_a_token_that_sees_a_part_is_refused(environment: dict[str, str]) -> None:
-    """Consul leaves out what it may not read, and says nothing."""
+def test_import_with_a_restricted_token_is_refused(environment: dict[str, str]) -> None:
+    """Consul silently omits the records that the token may not read."""
     answers = WITHOUT_ACL | {"acl/policies": [], "acl/roles": [], "acl/tokens": []}
     for more, reason in (({}, "a token of management is needed"), ({"kv/?recurse": 403}, "refuses /v1/kv/")):
         with consul(answers | more) as address:

@@ -1,9 +1,8 @@
-"""The demo: each step expects something, what does not hold fails it, and nothing is left behind."""
+"""`coordctl demo`: its steps check expectations, and it cleans up."""
 
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 from coordd_cli.demo.report import Report
 from coordd_cli.demo.stage import CommandError, Stage
 from coordd_cli.demo.steps import STEPS, Step, play
+from tests.unit.cli.support import COORDCTL
 
 
 def good(stage: Stage) -> None:
@@ -40,31 +40,31 @@ def step(name: str, function: Callable[[Stage], None]) -> Step:
     return Step(name, name.title(), function)
 
 
-def test_a_play_in_which_all_goes_well(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_steps_pass(capsys: pytest.CaptureFixture[str]) -> None:
     document = run(capsys, [step("a", good), step("b", good)])
     assert document["ok"]
-    assert [one["status"] for one in document["steps"]] == ["ok", "ok"]
+    assert [row["status"] for row in document["steps"]] == ["ok", "ok"]
     assert document["steps"][0]["commands"] == ["echo 'two words'"]
 
 
 def test_unmet_expectation_fails_but_the_demo_continues(capsys: pytest.CaptureFixture[str]) -> None:
     document = run(capsys, [step("a", bad), step("b", good)])
     assert document["steps"][0]["expected"] == "all is well"
-    assert [one["status"] for one in document["steps"]] == ["failed", "ok"]
+    assert [row["status"] for row in document["steps"]] == ["failed", "ok"]
     assert document["steps"][0]["error"] == "did not hold: all is well"
 
 
-def test_a_step_that_can_not_be_done_ends_the_play(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_command_skips_the_remaining_steps(capsys: pytest.CaptureFixture[str]) -> None:
     document = run(capsys, [step("a", impossible), step("b", good)])
-    assert [one["status"] for one in document["steps"]] == ["failed", "skipped"]
+    assert [row["status"] for row in document["steps"]] == ["failed", "skipped"]
 
 
-def test_a_broken_step_expects_the_opposite(capsys: pytest.CaptureFixture[str]) -> None:
+def test_break_option_inverts_expectations(capsys: pytest.CaptureFixture[str]) -> None:
     document = run(capsys, [step("a", good), step("b", good), step("c", bad)], {"a", "c"})
-    assert [one["status"] for one in document["steps"]] == ["failed", "ok", "ok"]
+    assert [row["status"] for row in document["steps"]] == ["failed", "ok", "ok"]
 
 
-def test_the_stage_is_cleared(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_removes_its_files_and_processes(capsys: pytest.CaptureFixture[str]) -> None:
     seen: list[Stage] = []
 
     def look(stage: Stage) -> None:
@@ -76,15 +76,15 @@ def test_the_stage_is_cleared(capsys: pytest.CaptureFixture[str]) -> None:
     assert not seen[0].helpers[0].alive
 
 
-def test_steps_have_names_of_their_own() -> None:
-    names = [one.name for one in STEPS]
+def test_step_names_are_unique() -> None:
+    names = [demo_step.name for demo_step in STEPS]
     assert len(names) == len(set(names))
     assert "all" not in names
 
 
 def demo(environment: dict[str, str], directory: Path) -> tuple[int, dict[str, Any]]:
     done = subprocess.run(
-        [sys.executable, "-m", "coordd_cli.main", "demo", "--json"],
+        [*COORDCTL, "demo", "--json"],
         env={**environment, "TMPDIR": str(directory)},
         capture_output=True,
         text=True,
@@ -96,15 +96,15 @@ def demo(environment: dict[str, str], directory: Path) -> tuple[int, dict[str, A
 
 
 @pytest.mark.timeout(600)
-def test_the_demo(environment: dict[str, str], short_folder: Path) -> None:
-    status, document = demo(environment, short_folder)
-    assert {one["name"]: one["error"] for one in document["steps"] if one["status"] != "ok"} == {}
-    assert [one["name"] for one in document["steps"] if not one["expected"]] == []
+def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
+    status, document = demo(environment, short_dir)
+    assert {row["name"]: row["error"] for row in document["steps"] if row["status"] != "ok"} == {}
+    assert [row["name"] for row in document["steps"] if not row["expected"]] == []
     assert (status, document["ok"]) == (0, True)
-    assert os.listdir(short_folder) == []
+    assert os.listdir(short_dir) == []
 
 
-def test_an_unknown_step_can_not_be_broken(environment: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "coordd_cli.main", "demo", "--break", "leg"]
+def test_break_option_refuses_an_unknown_step(environment: dict[str, str]) -> None:
+    command = [*COORDCTL, "demo", "--break", "leg"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
     assert (done.returncode, "there is no step leg; there are http, " in done.stderr) == (2, True)

@@ -1,4 +1,4 @@
-"""`coordctl dev`: up in a moment, usable by others, and gone without a trace."""
+"""`coordctl dev`: startup, use by other programs, and cleanup."""
 
 import os
 import signal
@@ -17,51 +17,52 @@ from coordd_cli.dev import cluster as dev_cluster
 from coordd_cli.render import Renderer
 from tests.support.dev_ports import dev_ports, told_by
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
-
-GENEROUS_SECONDS = 60.0
-"""It takes 1.5 s where nothing else runs; a test must bear a busy host."""
+from tests.unit.cli.support import COORDCTL
 
 
 @pytest.mark.promised
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_dev(environment: dict[str, str], short_folder: Path, number: signal.Signals) -> None:
+def test_dev_serves_clients_and_cleans_up_on_a_signal(
+    environment: dict[str, str], short_dir: Path, number: signal.Signals
+) -> None:
     process = subprocess.Popen(
-        [sys.executable, "-m", "coordd_cli.main", "dev", "--output", "json", *dev_ports()],
-        env={**environment, "TMPDIR": str(short_folder)},
+        [*COORDCTL, "dev", "--output", "json", *dev_ports()],
+        env={**environment, "TMPDIR": str(short_dir)},
         stdout=subprocess.PIPE,
         text=True,
     )
     try:
-        where = told_by(process)
-        with Client(agent=where["agent"], timeout=GENEROUS_SECONDS) as client:
+        addresses = told_by(process)
+        with Client(agent=addresses["agent"], timeout=TIMEOUT_S) as client:
             assert client.kv_put("hello", b"world").ok
-        host, port = where["dns"].split(":")
+        host, port = addresses["dns"].split(":")
         question = dns.message.make_query("dev.node.coord", "A")
-        answer = dns.query.udp(question, host, GENEROUS_SECONDS, int(port))
+        answer = dns.query.udp(question, host, TIMEOUT_S, int(port))
         assert [record.to_text() for record in answer.answer[0]] == ["127.0.0.1"]
-        for option in (["--agent", where["agent"].removeprefix("ipc://")], ["--server", where["server"]]):
+        for option in (["--agent", addresses["agent"].removeprefix("ipc://")], ["--server", addresses["server"]]):
             assert coordctl(*option, "kv", "get", "hello", environment=environment).stdout == "world"
         process.send_signal(number)
-        assert process.wait(GENEROUS_SECONDS) == 0
-        assert os.listdir(short_folder) == []
+        assert process.wait(TIMEOUT_S) == 0
+        assert os.listdir(short_dir) == []
     finally:
         process.kill()
         process.communicate()
 
 
-def test_what_it_says_to_export_serves_a_shell_and_a_program(environment: dict[str, str], short_folder: Path) -> None:
+def test_printed_exports_work_for_the_cli_and_the_library(environment: dict[str, str], short_dir: Path) -> None:
     program = "from coordd.client import Client; Client.from_environment(timeout=60).kv_get('a')"
     process = subprocess.Popen(
-        [sys.executable, "-m", "coordd_cli.main", "dev", *dev_ports()],
-        env={**environment, "TMPDIR": str(short_folder)},
+        [*COORDCTL, "dev", *dev_ports()],
+        env={**environment, "TMPDIR": str(short_dir)},
         stdout=subprocess.PIPE,
         text=True,
     )
     try:
         assert process.stdout is not None
-        said, export = ("; ".join(map(str.strip, iter(process.stdout.readline, "\n"))) for _ in range(2))
-        assert "everything is allowed" in said
+        intro, export = ("; ".join(map(str.strip, iter(process.stdout.readline, "\n"))) for _ in range(2))
+        assert "everything is allowed" in intro
         assert "ETCDCTL_ENDPOINTS=127.0.0.1:" in export
         for options in (
             ["-m", "coordd_cli.main", "kv", "put", "a", "b"],
@@ -78,16 +79,16 @@ def test_what_it_says_to_export_serves_a_shell_and_a_program(environment: dict[s
             assert done.returncode == 0, (options, done.stderr)
             assert "-c" not in options or not done.stderr, options
         process.terminate()
-        assert process.wait(GENEROUS_SECONDS) == 0
+        assert process.wait(TIMEOUT_S) == 0
     finally:
         process.kill()
         process.communicate()
 
 
-def test_a_server_that_dies_ends_it_with_its_last_words(environment: dict[str, str], short_folder: Path) -> None:
+def test_server_crash_is_reported_and_stops_dev(environment: dict[str, str], short_dir: Path) -> None:
     process = subprocess.Popen(
-        [sys.executable, "-m", "coordd_cli.main", "dev", *dev_ports()],
-        env={**environment, "TMPDIR": str(short_folder)},
+        [*COORDCTL, "dev", *dev_ports()],
+        env={**environment, "TMPDIR": str(short_dir)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -98,9 +99,9 @@ def test_a_server_that_dies_ends_it_with_its_last_words(environment: dict[str, s
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         server = next(int(pid) for pid in children if b"server.toml" in Path(f"/proc/{pid}/cmdline").read_bytes())
         os.kill(server, signal.SIGKILL)
-        _, errors = process.communicate(timeout=GENEROUS_SECONDS)
+        _, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, "server ended with signal 9" in errors) == (1, True), errors
-        assert os.listdir(short_folder) == []
+        assert os.listdir(short_dir) == []
     finally:
         process.kill()
         process.communicate()
@@ -111,23 +112,23 @@ def test_a_server_that_dies_ends_it_with_its_last_words(environment: dict[str, s
     [("consul", "build-7", "build-7"), ("consul", "build_7", "dev"), ("coord", "build-7", "dev")],
 )
 def test_node_has_the_host_name_for_users_coming_from_consul(
-    domain: str, host: str, node: str, short_folder: Path, monkeypatch: pytest.MonkeyPatch
+    domain: str, host: str, node: str, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     options = dev_cluster.DevOptions(1, 2, domain=domain, raft_port=3, client_port=4)
-    place = dev_cluster._place(short_folder, options)
+    place = dev_cluster._place(short_dir, options)
     assert (place.agent.name, place.server.name) == (node, node)
     place.server.name = "first"
     dev_cluster._configure_agent(place, options)
     dev_cluster._configure_server(place, options)
     monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
-    place = dev_cluster._place(short_folder, options)
+    place = dev_cluster._place(short_dir, options)
     assert (place.agent.name, place.server.name) == (node, "first")
 
 
 @pytest.mark.parametrize("choice", ["server", "dns", "http", "etcd"])
-def test_a_port_that_is_taken_meanwhile_is_exchanged(
-    choice: str, short_folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_port_taken_after_its_selection_is_replaced(
+    choice: str, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chosen: list[str] = []
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -135,15 +136,15 @@ def test_a_port_that_is_taken_meanwhile_is_exchanged(
         def choose(count: int, preferred: list[int]) -> list[int]:
             names = {dev_cluster.DNS_PORT: "dns", dev_cluster.HTTP_PORT: "http", dev_cluster.ETCD_PORT: "etcd"}
             chosen.append(names.get(preferred[0], "server"))
-            found = own_ports(count)
+            ports = own_ports(count)
             first = chosen[-1] == choice and chosen.count(choice) == 1
-            return [other.getsockname()[1], *found[1:]] if first else found
+            return [other.getsockname()[1], *ports[1:]] if first else ports
 
         monkeypatch.setattr(dev_cluster, "free_ports", choose)
         running: list[LocalProgram] = []
         try:
-            place = dev_cluster._start_both(short_folder, dev_cluster.DevOptions(), running)
-            with Client(agent=f"ipc://{place.agent.socket}", timeout=GENEROUS_SECONDS) as client:
+            place = dev_cluster._start_both(short_dir, dev_cluster.DevOptions(), running)
+            with Client(agent=f"ipc://{place.agent.socket}", timeout=TIMEOUT_S) as client:
                 assert client.kv_put("hello", b"world").ok
             assert chosen.count(choice) == 2
         finally:
@@ -151,8 +152,8 @@ def test_a_port_that_is_taken_meanwhile_is_exchanged(
 
 
 @pytest.mark.needs("mounts", "ip")
-def test_dev_on_a_host_with_ipv6_alone(environment: dict[str, str], short_folder: Path) -> None:
-    """In a network of its own, whose loopback has lost its other address."""
+def test_dev_runs_on_an_ipv6_only_host(environment: dict[str, str], short_dir: Path) -> None:
+    """The test uses a network namespace whose loopback interface has no IPv4 address."""
     alone = 'ip link set lo up && ip address del 127.0.0.1/8 dev lo && exec "$@"'
     process = subprocess.Popen(
         [
@@ -162,35 +163,33 @@ def test_dev_on_a_host_with_ipv6_alone(environment: dict[str, str], short_folder
             "-c",
             alone,
             "sh",
-            sys.executable,
-            "-m",
-            "coordd_cli.main",
+            *COORDCTL,
             "dev",
             "--output",
             "json",
         ],
-        env={**environment, "TMPDIR": str(short_folder)},
+        env={**environment, "TMPDIR": str(short_dir)},
         stdout=subprocess.PIPE,
         text=True,
     )
     try:
-        where = told_by(process)
-        assert where["server"].startswith("[::1]:")
-        with Client(agent=where["agent"], timeout=GENEROUS_SECONDS) as client:
+        addresses = told_by(process)
+        assert addresses["server"].startswith("[::1]:")
+        with Client(agent=addresses["agent"], timeout=TIMEOUT_S) as client:
             assert client.kv_put("hello", b"world").ok
         process.send_signal(signal.SIGTERM)
-        assert process.wait(GENEROUS_SECONDS) == 0
+        assert process.wait(TIMEOUT_S) == 0
     finally:
         process.kill()
         process.communicate()
 
 
-def test_without_protobuf_etcds_api_is_off_and_that_is_said(
-    short_folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_missing_protobuf_disables_the_etcd_api_with_a_note(
+    short_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(dev_cluster, "find_spec", lambda name: None)
     options = dev_cluster.DevOptions(1, 2, raft_port=3, client_port=4)
-    place = dev_cluster._place(short_folder, options)
+    place = dev_cluster._place(short_dir, options)
     assert not place.etcd
     dev_cluster._announce(Renderer("table"), place, options)
     assert "etcd's API is off: it needs the package protobuf" in capsys.readouterr().out

@@ -1,12 +1,12 @@
-"""`coordctl group` against a small cluster that has no groups: what is refused before anything is done."""
+"""Argument validation of `coordctl group`, against a cluster without groups."""
 
 import pytest
 
-from tests.unit.cli.small_cluster import SmallCluster, coordctl
+from tests.unit.cli.support import Cli
 
 
 @pytest.mark.parametrize(
-    ("arguments", "status", "told"),
+    ("arguments", "status", "message"),
     [
         ("add metrics --prefix a/ --prefix a/b", 1, "overlap"),
         ("add metrics --prefix=", 1, "not all keys"),
@@ -18,8 +18,6 @@ from tests.unit.cli.small_cluster import SmallCluster, coordctl
         ("list", 0, ""),
     ],
 )
-def test_what_makes_no_sense_changes_nothing(
-    server: SmallCluster, environment: dict[str, str], arguments: str, status: int, told: str
-) -> None:
-    done = coordctl(*server.option, "group", *arguments.split(), environment=environment)
-    assert (done.returncode, told in done.stderr) == (status, True), done.stderr
+def test_invalid_group_commands_are_refused(cli: Cli, arguments: str, status: int, message: str) -> None:
+    done = cli.run("group", *arguments.split())
+    assert (done.returncode, message in done.stderr) == (status, True), done.stderr

@@ -1,4 +1,4 @@
-"""Moves of a prefix between clusters by `coordctl group`, on the real state, interrupted at every point."""
+"""`coordctl group move` on real state machines, interrupted at every point."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -28,25 +28,25 @@ KEYS = {f"{P}{number}": (b"%d" % number, 0) for number in range(3)}
 
 
 class Interrupted(BaseException):
-    """Somebody has pressed Ctrl-C."""
+    """Stands for Ctrl-C."""
 
 
-class Place:
-    """The first cluster and two groups, whose copiers do a step after each request."""
+class GroupedCluster:
+    """A root cluster and two groups, whose mirrors make one step after each request."""
 
     def __init__(self) -> None:
-        self.worlds = {name: cluster(name, member(1), member(2)) for name in ("main", *GROUPS)}
-        main = self.worlds["main"]
+        self.states = {name: cluster(name, member(1), member(2)) for name in ("main", *GROUPS)}
+        main = self.states["main"]
         there = (ServerElsewhere("10.0.0.1:1", "1" * 40),)
         for name in GROUPS:
             main.done(AddGroup(name, "main", SECRET))
             main.done(RenewDatacenter(name, f"id-of-{name}", there))
-            self.worlds[name].done(BelongTo("main", "id-of-main", there, name, SECRET))
+            self.states[name].done(BelongTo("main", "id-of-main", there, name, SECRET))
         for key, (value, _) in KEYS.items():
             main.done(c.KvPut(key, value))
-        self.left = 10**9
-        """After so many requests somebody interrupts the command."""
-        self.asked = 0
+        self.interrupt_at = 10**9
+        """The number of the request after which the command is interrupted."""
+        self.requests = 0
         self.copies = True
 
     def clusters(self) -> Clusters:
@@ -60,50 +60,50 @@ class Place:
         if isinstance(body, Elsewhere):
             name, body = body.datacenter, unwrap_forwarded(body)
         answer = ask.result(self._answer(name, body))
-        self.asked += 1
+        self.requests += 1
         if self.copies:
-            for one in self.worlds:
-                self._copy(one)
-        if self.asked >= self.left:
+            for state_name in self.states:
+                self._copy(state_name)
+        if self.requests >= self.interrupt_at:
             raise Interrupted
         return answer
 
     def _answer(self, name: str, body: Body) -> Any:
-        world = self.worlds[name]
+        state = self.states[name]
         match body:
             case ServersRequest():
                 return Servers("id", name, (ServerInfo(ServerId("s1"), "", "", "1" * 40, voter=True, leader=True),))
             case Read():
-                return ReadResult(1, world.value(body.query))
+                return ReadResult(1, state.value(body.query))
             case Write():
-                return Written(world.run(command_decoder.decode(bytes(body.command))))
+                return Written(state.run(command_decoder.decode(bytes(body.command))))
         raise AssertionError(body)
 
     def _copy(self, name: str) -> None:
-        """Do what the copier of a cluster does next."""
-        here = self.worlds[name]
-        found = here.value(ListCopies())
-        assert isinstance(found, Mirrors)
-        for one in found.copies:
-            there = self.worlds[one.datacenter]
-            if one.tells is not None:
-                told = there.run(one.tells)
-                if isinstance(told, c.Done) and told.version == 2:
-                    here.run(EndMove(one.prefix))
+        """Make one step of a cluster's mirrors."""
+        here = self.states[name]
+        mirrors = here.value(ListCopies())
+        assert isinstance(mirrors, Mirrors)
+        for mirror in mirrors.copies:
+            there = self.states[mirror.datacenter]
+            if mirror.tells is not None:
+                result = there.run(mirror.tells)
+                if isinstance(result, c.Done) and result.version == 2:
+                    here.run(EndMove(mirror.prefix))
             else:
                 try:
-                    here.run(CopyKeys(one.prefix, one.datacenter, part(here, there, one.prefix)))
+                    here.run(CopyKeys(mirror.prefix, mirror.datacenter, part(here, there, mirror.prefix)))
                 except RequestError as error:
-                    here.run(CopyKeys(one.prefix, one.datacenter, trouble=error.text))
+                    here.run(CopyKeys(mirror.prefix, mirror.datacenter, trouble=error.text))
 
-    def require(self, home: str) -> None:
-        """Check that one cluster alone answers for the keys, and that nothing is under way."""
-        assert pairs(self.worlds[home], P) == KEYS
-        for name, world in self.worlds.items():
-            assert world.value(ListCopies()) == Mirrors(())
-            if name != home:
+    def require(self, owner: str) -> None:
+        """Assert that only `owner` serves the keys, and that no move is in progress."""
+        assert pairs(self.states[owner], P) == KEYS
+        for name, state in self.states.items():
+            assert state.value(ListCopies()) == Mirrors(())
+            if name != owner:
                 with pytest.raises(MovedError):
-                    pairs(world, P)
+                    pairs(state, P)
 
 
 @pytest.fixture(autouse=True)
@@ -112,17 +112,17 @@ def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_move_waits_for_an_intent(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    place.clusters().move(P, "metrics")
-    group = place.worlds["metrics"]
+    grouped = GroupedCluster()
+    grouped.clusters().move(P, "metrics")
+    group = grouped.states["metrics"]
     group.run(c.PrepareTransaction("t", (c.Step(change=c.KvDelete(f"{P}0")),)))
     assert group.machine.two_phase.has_intents
     monkeypatch.setattr("time.sleep", lambda seconds: group.run(ResolveIntent("t")))
-    place.clusters().move(P, "main")
-    place.require("main")
+    grouped.clusters().move(P, "main")
+    grouped.require("main")
 
 
-WAYS: dict[str, Callable[[Clusters], None]] = {
+MOVES: dict[str, Callable[[Clusters], None]] = {
     "metrics": lambda clusters: clusters.move(P, "metrics"),
     "logs": lambda clusters: clusters.move(P, "logs"),
     "main": lambda clusters: clusters.move(P, "main"),
@@ -132,47 +132,47 @@ WAYS: dict[str, Callable[[Clusters], None]] = {
 @pytest.mark.parametrize(
     ("start", "second"), [("main", "metrics"), ("main", "logs"), ("main", "main"), ("metrics", "main")]
 )
-def test_after_an_interruption_at_any_point_any_move_succeeds(start: str, second: str) -> None:
-    """The keys are on their way from `start` to the group logs when somebody interrupts that."""
-    left = 1
+def test_any_move_succeeds_after_an_interruption_at_any_point(start: str, second: str) -> None:
+    """A move from `start` to the group `logs` is interrupted, and a move to `second` follows."""
+    interrupt_at = 1
     while True:
-        place = Place()
-        WAYS[start](place.clusters())
-        place.left = place.asked + left
+        grouped = GroupedCluster()
+        MOVES[start](grouped.clusters())
+        grouped.interrupt_at = grouped.requests + interrupt_at
         try:
-            WAYS["logs"](place.clusters())
+            MOVES["logs"](grouped.clusters())
         except Interrupted:
-            place.left = 10**9
+            grouped.interrupt_at = 10**9
         else:
             break
-        WAYS[second](place.clusters())
-        place.require(second)
-        left += 1
-    place.require("logs")
-    assert left > 5
+        MOVES[second](grouped.clusters())
+        grouped.require(second)
+        interrupt_at += 1
+    grouped.require("logs")
+    assert interrupt_at > 5
 
 
 def test_keys_of_a_session_stay_and_can_move_later() -> None:
-    place = Place()
-    main = place.worlds["main"]
+    grouped = GroupedCluster()
+    main = grouped.states["main"]
     main.session("s1")
     main.done(c.KvPut(f"{P}0", b"0", acquire="s1"))
     with pytest.raises(ConflictError, match=r"m/ stays in main: 'm/0' belongs to a session"):
-        WAYS["metrics"](place.clusters())
+        MOVES["metrics"](grouped.clusters())
     main.done(c.KvPut(f"{P}0", b"0", release="s1"))
-    WAYS["metrics"](place.clusters())
-    place.require("metrics")
+    MOVES["metrics"](grouped.clusters())
+    grouped.require("metrics")
 
 
 def test_group_is_not_addressed_as_the_root_cluster() -> None:
-    place = Place()
-    place.worlds["main"] = place.worlds["metrics"]
+    grouped = GroupedCluster()
+    grouped.states["main"] = grouped.states["metrics"]
     with pytest.raises(ConflictError, match="is a group of main"):
-        place.clusters()
+        grouped.clusters()
 
 
 def test_servers_that_know_no_groups_are_named() -> None:
-    """They don't answer the question for groups."""
+    """Old servers don't answer the query for groups."""
 
     def ask(ask: Any) -> Any:
         raise TimedOutError("no answer")
@@ -191,27 +191,27 @@ def test_servers_that_know_no_groups_are_named() -> None:
     assert moves.groups_beside(call, own.servers, {"k": Info({"feature_level": 7})}) == []
 
 
-def test_a_wait_says_what_it_waits_for_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    place.copies = False
+def test_stalled_move_times_out_and_names_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    grouped = GroupedCluster()
+    grouped.copies = False
     monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
     with pytest.raises(TimedOutError, match="metrics copies m/ from main"):
-        WAYS["metrics"](place.clusters())
+        MOVES["metrics"](grouped.clusters())
 
 
-def test_keys_that_are_written_faster_than_mirrored_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place()
-    late = replace(copy_of(place), whole=True, heard_at=2, current_at=1)
+def test_move_times_out_if_the_mirror_never_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    grouped = GroupedCluster()
+    late = replace(copy_of(grouped), whole=True, heard_at=2, current_at=1)
     monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(moves.Side, "copy", lambda self, prefix: late if self.name == "metrics" else None)
     with pytest.raises(TimedOutError, match="has not caught up with the writes under m/"):
-        WAYS["metrics"](place.clusters())
+        MOVES["metrics"](grouped.clusters())
 
 
-def copy_of(place: Place) -> MirrorInfo:
-    """A copy that the group metrics has just begun."""
-    place.worlds["metrics"].done(FollowKeys(P, "main"))
-    return info(place.worlds["metrics"], P)
+def copy_of(grouped: GroupedCluster) -> MirrorInfo:
+    """Start a mirror in the group `metrics`, and return its status."""
+    grouped.states["metrics"].done(FollowKeys(P, "main"))
+    return info(grouped.states["metrics"], P)
 
 
 def test_wait_continues_while_there_is_progress() -> None:

@@ -2,48 +2,49 @@
 
 import json
 import subprocess
-import sys
+from functools import partial
 
 from coordd.messages.client import Error, Ok, ReadResult
 from coordd.messages.command import CheckDefinition
 from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload, SetMaintenance
 from coordd.messages.query import CheckInfo, Checks
-from tests.unit.cli.small_cluster import SmallCluster, coordctl
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import COORDCTL, Cli
 
 Environment = dict[str, str]
 
 
-def test_maintenance_by_consuls_flags(agent: SmallCluster, environment: Environment) -> None:
+def test_maint_accepts_consuls_flags(agent_cli: Cli, agent: SmallCluster) -> None:
     kept_out = CheckDefinition("_service_maintenance:web", "m", "critical", "web", notes="new disk", type="maintenance")
     other = CheckDefinition("c", "c", "critical", "web", notes="other", type="http")
-    found = Checks(tuple(CheckInfo("h1", one, "", (), 0, 0) for one in (kept_out, other)))
-    agent.replies = {SetMaintenance: Ok(7), ListLocalChecks: ReadResult(1, found)}
-    for words, asked in (
+    checks = Checks(tuple(CheckInfo("h1", check, "", (), 0, 0) for check in (kept_out, other)))
+    agent.replies = {SetMaintenance: Ok(7), ListLocalChecks: ReadResult(1, checks)}
+    for words, request in (
         ("-enable -service=web -reason=disk", SetMaintenance("web", "disk")),
         ("-enable", SetMaintenance("", "")),
         ("-disable -service web", SetMaintenance("web")),
     ):
-        done = coordctl(*agent.option, "maint", *words.split(), environment=environment)
-        assert (done.returncode, agent.seen[-1]) == (0, asked), done
-    done = coordctl(*agent.option, "maint", "-o", "json", environment=environment)
+        done = agent_cli.run("maint", *words.split())
+        assert (done.returncode, agent.seen[-1]) == (0, request), done
+    done = agent_cli.run("maint", "-o", "json")
     assert json.loads(done.stdout) == [{"node": "h1", "service": "web", "reason": "new disk"}]
     for wrong in ("-enable -disable", "-reason=x"):
-        assert coordctl(*agent.option, "maint", *wrong.split(), environment=environment).returncode == 2
+        assert agent_cli.run("maint", *wrong.split()).returncode == 2
 
 
-def test_reload_names_each_invalid_file_on_its_own_line(agent: SmallCluster, environment: Environment) -> None:
+def test_reload_names_each_invalid_file_on_its_own_line(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {Reload: Ok(), Leave: Ok()}
     for name in ("reload", "leave"):
-        assert coordctl(*agent.option, name, environment=environment).returncode == 0
+        assert agent_cli.run(name).returncode == 0
     agent.errors = {Reload: Error("invalid", "not reloaded: a.toml: empty\nnot reloaded: b.toml: empty")}
-    done = coordctl(*agent.option, "reload", environment=environment)
+    done = agent_cli.run("reload")
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == "not reloaded: a.toml: empty\ncoordctl: not reloaded: b.toml: empty\n"
 
 
 def test_monitor_prints_the_log_and_resumes_from_there(agent: SmallCluster, environment: Environment) -> None:
     agent.replies = {ReadLog: Ok(5, "one\x1b[31m\ntwo")}
-    command = [sys.executable, "-m", "coordd_cli.main", *agent.option, "monitor", "-log-level=warn"]
+    command = [*COORDCTL, *agent.option, "monitor", "-log-level=warn"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -54,11 +55,8 @@ def test_monitor_prints_the_log_and_resumes_from_there(agent: SmallCluster, envi
     assert agent.seen[:2] == [ReadLog(0, "warn", False, 10_000), ReadLog(5, "warn", False, 10_000)]
 
 
-def test_an_event_is_sent_and_listed(server: SmallCluster, environment: Environment) -> None:
-    def run(*words: str, status: int = 0) -> str:
-        done = coordctl(*server.option, "event", *words, environment=environment)
-        assert done.returncode == status, done
-        return done.stdout + done.stderr
+def test_event_is_fired_and_listed(cli: Cli) -> None:
+    run = partial(cli, "event")
 
     sent = json.loads(run("-name=deploy", "-service=^web$", "-tag=v2", "{}", "-o", "json"))
     [listed] = json.loads(run("-o", "json"))

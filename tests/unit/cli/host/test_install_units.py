@@ -1,4 +1,4 @@
-"""`coordctl install-units`: what systemd's own tools say of the files."""
+"""`coordctl install-units`, checked with systemd's own tools."""
 
 import re
 import subprocess
@@ -25,7 +25,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_the_units_start_the_programs_of_this_installation(root: Path) -> None:
+def test_units_start_the_programs_of_this_installation(root: Path) -> None:
     for unit, name in PROGRAMS.items():
         text = (root / "etc/systemd/system" / unit).read_text()
         (started,) = re.findall(r"^ExecStart=(\S+)", text, re.MULTILINE)
@@ -53,10 +53,10 @@ def test_files_are_restricted_before_their_private_directory_is_opened(tmp_path:
         (directory / name).chmod(mode)
     (directory / "tls").mkdir(mode=0o755)
     directory.chmod(0o750)
-    told = install(tmp_path)
+    output = install(tmp_path)
     assert modes(directory) == {"agent.toml": 0o640, "server.key": 0o600, "tool": 0o750, "tls": 0o750}
-    assert "agent.toml" in told
-    assert "server.key" not in told
+    assert "agent.toml" in output
+    assert "server.key" not in output
 
 
 def test_modes_stay_in_an_open_directory(tmp_path: Path) -> None:
@@ -69,12 +69,12 @@ def test_modes_stay_in_an_open_directory(tmp_path: Path) -> None:
 
 @pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize("unit", PROGRAMS)
-def test_systemd_finds_nothing_wrong_and_little_exposed(root: Path, unit: str) -> None:
+def test_units_pass_systemd_verify_and_security_analysis(root: Path, unit: str) -> None:
     path = str(root / "etc/systemd/system" / unit)
     verified = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, text=True, check=False)
     assert (verified.returncode, verified.stdout, verified.stderr) == (0, "", "")
-    judged = subprocess.run(
+    analysis = subprocess.run(
         ["systemd-analyze", "security", "--offline=yes", "--no-pager", path], capture_output=True, text=True, check=True
     )
-    (exposure,) = re.findall(r"exposure level for \S+: ([\d.]+)", judged.stdout)
+    (exposure,) = re.findall(r"exposure level for \S+: ([\d.]+)", analysis.stdout)
     assert float(exposure) <= MAX_EXPOSURE

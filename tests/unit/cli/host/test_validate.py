@@ -1,4 +1,4 @@
-"""`coordctl validate`: real programs read the files."""
+"""`coordctl validate`, which runs the real programs on the files."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ AGENT = (
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def etc(tmp_path: Path) -> Path:
     directory = tmp_path / "etc"
     (directory / "services.d").mkdir(parents=True)
     (directory / "agent.toml").write_text(AGENT)
@@ -24,32 +24,32 @@ def folder(tmp_path: Path) -> Path:
     return directory
 
 
-def test_directory_of_settings_and_definitions(folder: Path, environment: Environment) -> None:
+def test_directory_of_settings_and_definitions(etc: Path, environment: Environment) -> None:
     def run(*paths: Path, status: int = 0) -> str:
         done = coordctl("validate", *map(str, paths), environment=environment)
         assert done.returncode == status, done
         return done.stdout + done.stderr
 
-    assert run(folder, folder / "services.d").count("valid\n") == 3
-    (folder / "services.d" / "db.json").write_text('{"service": {"name": "db", "port": "x"}}')
-    for place in (folder, folder / "services.d", folder / "services.d" / "db.json"):
-        assert f'{folder / "services.d" / "db.json"}: service: port = "x"' in run(place, status=2)
-    (folder / "services.d" / "db.json").unlink()
-    with (folder / "agent.toml").open("a") as file:
+    assert run(etc, etc / "services.d").count("valid\n") == 3
+    (etc / "services.d" / "db.json").write_text('{"service": {"name": "db", "port": "x"}}')
+    for path in (etc, etc / "services.d", etc / "services.d" / "db.json"):
+        assert f'{etc / "services.d" / "db.json"}: service: port = "x"' in run(path, status=2)
+    (etc / "services.d" / "db.json").unlink()
+    with (etc / "agent.toml").open("a") as file:
         file.write("[audit]\nfile = 'none/audit.log'\n")
-    assert f"{folder / 'none'} does not exist" in run(folder, status=2)
-    (folder / "coordctl.toml").write_text("\ntimeout_s = 0\n")
-    assert "(line 2)" in run(folder / "coordctl.toml", status=2)
-    environment["COORDD_AGENT_NODE"] = "no name"  # of this host's agent: the file is judged alone
-    (folder / "agent.toml").write_text(AGENT)
-    assert "valid" in run(folder / "agent.toml")
-    assert "does not exist" in run(folder / "other", status=2)
+    assert f"{etc / 'none'} does not exist" in run(etc, status=2)
+    (etc / "coordctl.toml").write_text("\ntimeout_s = 0\n")
+    assert "(line 2)" in run(etc / "coordctl.toml", status=2)
+    environment["COORDD_AGENT_NODE"] = "no name"  # the environment must not affect validation
+    (etc / "agent.toml").write_text(AGENT)
+    assert "valid" in run(etc / "agent.toml")
+    assert "does not exist" in run(etc / "other", status=2)
 
 
-def test_a_servers_file_is_known_by_what_it_holds(folder: Path, environment: Environment) -> None:
-    key = folder / "server.key"
+def test_server_file_is_recognized_by_its_content(etc: Path, environment: Environment) -> None:
+    key = etc / "server.key"
     assert coordctl("keys", "generate", "--out", str(key), environment=environment).returncode == 0
-    file = folder / "alpha.toml"
+    file = etc / "alpha.toml"
     file.write_text(
         "name = 'alpha'\ncluster_name = 'c'\ndata_dir = 'data'\nkey_file = 'server.key'\nraft_address = '10.0.0.1:8310'\n"
         f"client_address = '10.0.0.1:8311'\n[[servers]]\nname = 'alpha'\nraft_address = '10.0.0.1:8310'\n"
@@ -67,7 +67,7 @@ def test_a_servers_file_is_known_by_what_it_holds(folder: Path, environment: Env
 
 
 def test_all_errors_of_a_server_file_are_reported_and_files_can_be_skipped(environment: Environment) -> None:
-    """On a laptop and in CI there is no key file."""
+    """A laptop or a CI job has no key file, so `--no-files` skips that check."""
     file = Path(__file__).parents[4] / "configs" / "server.toml"
     done = coordctl("validate", str(file), environment=environment)
     assert done.returncode == 2
@@ -78,7 +78,7 @@ def test_all_errors_of_a_server_file_are_reported_and_files_can_be_skipped(envir
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ('[[service]]\nname = "web"\n', "the nearest is services"),
         ('name = "web"\n', "the nearest is services[].name"),
@@ -87,10 +87,10 @@ def test_all_errors_of_a_server_file_are_reported_and_files_can_be_skipped(envir
         ('```toml\n[[services]]\nname = "web"\n```\n', "Markdown"),
     ],
 )
-def test_the_cause_is_named_in_a_file_of_services(
-    text: str, told: str, tmp_path: Path, environment: Environment
+def test_error_in_a_services_file_names_its_cause(
+    text: str, message: str, tmp_path: Path, environment: Environment
 ) -> None:
     file = tmp_path / "web.toml"
     file.write_text(text, encoding="utf-8")
     done = coordctl("validate", str(file), environment=environment)
-    assert (done.returncode, told in done.stderr) == (2, True), done.stderr
+    assert (done.returncode, message in done.stderr) == (2, True), done.stderr

@@ -30,7 +30,7 @@ os.symlink(" ".join(received) or "none", "signals")
 
 
 class Shell:
-    """In its command lines, $JOB runs `JOB`, $PYTHON is Python, and $LOCK is `wrapper`."""
+    """A bash session. In its command lines, $JOB runs `JOB`, $PYTHON is Python, and $LOCK is `wrapper`."""
 
     def __init__(self, directory: Path, wrapper: list[str], environment: Mapping[str, str]) -> None:
         self.directory = directory

@@ -1,4 +1,4 @@
-"""The guard of a locked command: its deadline, signals, and upgrades of the package under a waiter."""
+"""The guard process of a locked command: deadlines, signals, and package upgrades while it waits."""
 
 import os
 import shutil

@@ -6,7 +6,6 @@ does not need: a job never runs while another client holds its lock.
 
 import os
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from coordd.client import Client
 from tests.support.ended import has_ended
 from tests.unit.cli.locks.shell import PROMPT, TIMEOUT, Shell
 from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import COORDCTL
 
 pytestmark = pytest.mark.needs("bash", "flock")
 
@@ -25,7 +25,7 @@ CTRL_C, CTRL_Z, CTRL_BACKSLASH = "\x03", "\x1a", "\x1c"
 
 
 def coordctl_lock(server: SmallCluster, ttl: str) -> list[str]:
-    return [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--ttl", ttl, "--pass-exit", "--"]
+    return [*COORDCTL, *server.option, "lock", "a", "--ttl", ttl, "--pass-exit", "--"]
 
 
 @pytest.fixture(params=["flock", "coordctl"])

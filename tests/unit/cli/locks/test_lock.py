@@ -1,4 +1,4 @@
-"""Locked commands: what they are given, how they end, and that they never outlive their lock."""
+"""`coordctl lock`: the command's environment and exit code, and that the command never outlives its lock."""
 
 import json
 import os
@@ -18,7 +18,9 @@ from coordd.messages.command import KvPut
 from tests.support.ended import has_ended
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.runner.needs import control_groups
-from tests.unit.cli.small_cluster import SmallCluster, coordctl
+from tests.support.waiting import wait_for
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import COORDCTL, Cli
 
 Environment = dict[str, str]
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -26,8 +28,10 @@ Start = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
-    """Starts coordctl and goes on; what still runs at the end is killed, and its command with it. `first`: Python code that runs
-    before. No lock ends by its TTL, which a busy machine may use up, unless a test gives another."""
+    """Yield a function that starts `coordctl lock` in the background, after running the Python code `first`.
+
+    The default TTL is long, so that no lock expires on a busy machine. Remaining processes are killed at the end.
+    """
     started: list[subprocess.Popen[str]] = []
 
     def begin(*arguments: str, first: str = "") -> "subprocess.Popen[str]":
@@ -49,34 +53,27 @@ def start(server: SmallCluster, environment: Environment) -> Iterator[Start]:
         process.communicate()
 
 
-def wait_for(condition: Callable[[], object], seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.01)
-
-
 def first_line(process: "subprocess.Popen[str]") -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
 
-def locks(server: SmallCluster, environment: Environment, field: str = "holder") -> dict[str, str]:
-    done = coordctl(*server.option, "lock", "list", "--output", "json", environment=environment)
-    return {one["name"]: one[field] for one in json.loads(done.stdout)}
+def locks(cli: Cli, field: str = "holder") -> dict[str, str]:
+    done = cli.run("lock", "list", "--output", "json")
+    return {row["name"]: row[field] for row in json.loads(done.stdout)}
 
 
-def test_the_command_knows_its_token_and_the_lock_is_given_back(server: SmallCluster, environment: Environment) -> None:
+def test_command_gets_its_fencing_token_and_the_lock_is_released(cli: Cli) -> None:
     script = "echo $COORD_LOCK_NAME $COORD_LOCK_TOKEN"
     tokens = []
     for _ in range(2):
-        done = coordctl(*server.option, "lock", "a", "--wait", "0", "--", "sh", "-c", script, environment=environment)
+        done = cli.run("lock", "a", "--wait", "0", "--", "sh", "-c", script)
         assert done.returncode == 0, done.stderr
         name, token = done.stdout.split()
         assert name == "a"
         tokens.append(int(token))
     assert 0 < tokens[0] < tokens[1]
-    assert not any(locks(server, environment).values())
+    assert not any(locks(cli).values())
 
 
 @pytest.mark.parametrize(
@@ -88,31 +85,27 @@ def test_the_command_knows_its_token_and_the_lock_is_given_back(server: SmallClu
         (["--pass-exit"], "kill -TERM $$", 143),
     ],
 )
-def test_exit_codes(
-    server: SmallCluster, environment: Environment, arguments: list[str], script: str, status: int
-) -> None:
-    done = coordctl(*server.option, "lock", "a", *arguments, "--", "sh", "-c", script, environment=environment)
+def test_exit_codes(cli: Cli, arguments: list[str], script: str, status: int) -> None:
+    done = cli.run("lock", "a", *arguments, "--", "sh", "-c", script)
     assert done.returncode == status, done.stderr
 
 
-def test_no_such_command(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "lock", "a", "--pass-exit", "--", "/no/such", environment=environment)
+def test_no_such_command(cli: Cli) -> None:
+    done = cli.run("lock", "a", "--pass-exit", "--", "/no/such")
     assert (done.returncode, "can't run /no/such: No such file" in done.stderr) == (127, True)
-    line = coordctl(
-        *server.option, "lock", "a", "echo 1; echo 2", environment=environment
-    )  # `consul lock` has a shell run it
+    line = cli.run("lock", "a", "echo 1; echo 2")
     assert "sh -c" in line.stderr
 
 
-def test_a_lock_may_be_called_list(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "lock", "list", "--", "sh", "-c", "echo $COORD_LOCK_NAME", environment=environment)
+def test_lock_may_be_named_list(cli: Cli) -> None:
+    done = cli.run("lock", "list", "--", "sh", "-c", "echo $COORD_LOCK_NAME")
     assert done.stdout == "list\n"
-    bare = coordctl(*server.option, "lock", "a", environment=environment)
+    bare = cli.run("lock", "a")
     assert (bare.returncode, "coordctl lock a -- COMMAND" in bare.stderr) == (2, True)
 
 
-def test_options_of_the_command_are_its_own(server: SmallCluster, environment: Environment) -> None:
-    done = coordctl(*server.option, "lock", "a", "--", "echo", "--ttl", "--", "--output", environment=environment)
+def test_options_after_the_separator_belong_to_the_command(cli: Cli) -> None:
+    done = cli.run("lock", "a", "--", "echo", "--ttl", "--", "--output")
     assert done.stdout == "--ttl -- --output\n"
 
 
@@ -124,29 +117,27 @@ def test_options_of_the_command_are_its_own(server: SmallCluster, environment: E
         "elect a --value b echo --timeout 30 a -- -x",
     ],
 )
-def test_options_after_the_program_belong_to_it(server: SmallCluster, environment: Environment, line: str) -> None:
-    done = coordctl(*server.option, *line.split(), environment=environment)
+def test_options_after_the_program_belong_to_it(cli: Cli, line: str) -> None:
+    done = cli.run(*line.split())
     assert done.stdout == "--timeout 30 a -- -x\n", done.stderr
 
 
-def test_waiting_ends(server: SmallCluster, environment: Environment, start: Start) -> None:
+def test_wait_option_limits_the_wait(cli: Cli, start: Start) -> None:
     first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
-    at_once = coordctl(*server.option, "lock", "a", "--wait", "0", "--", "true", environment=environment)
+    at_once = cli.run("lock", "a", "--wait", "0", "--", "true")
     assert (at_once.returncode, "is held by session" in at_once.stderr) == (1, True)
-    late = coordctl(*server.option, "lock", "a", "--wait", "300ms", "--", "true", environment=environment)
+    late = cli.run("lock", "a", "--wait", "300ms", "--", "true")
     assert (late.returncode, "was not granted" in late.stderr) == (124, True)
 
 
-def test_the_list_says_which_process_on_which_host_holds_a_lock(
-    server: SmallCluster, environment: Environment, start: Start
-) -> None:
+def test_lock_list_names_the_holders_host_and_process(cli: Cli, start: Start) -> None:
     holder = start("job", "--", "sh", "-c", "echo held; exec sleep 60")
     assert first_line(holder) == "held"
     process = f"lock job ({socket.gethostname()}, process {holder.pid})"
-    assert locks(server, environment, "held_by") == {"job": process}
+    assert locks(cli, "held_by") == {"job": process}
 
 
-def test_the_next_in_the_queue_is_granted(start: Start) -> None:
+def test_next_waiter_gets_the_lock(start: Start) -> None:
     first = start("a", "--", "sh", "-c", "echo $COORD_LOCK_TOKEN; sleep 0.5")
     token = int(first_line(first))
     second = start("a", "--wait", "60s", "--", "sh", "-c", "echo $COORD_LOCK_TOKEN")
@@ -156,7 +147,7 @@ def test_the_next_in_the_queue_is_granted(start: Start) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
 def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, number: signal.Signals) -> None:
-    # Short sleeps: a signal that comes right before `signal.pause` begins would not end it.
+    # The script sleeps in a loop, because `signal.pause` would miss a signal that arrives just before it.
     script = (
         "import signal, sys, time\nsignal.signal(int(sys.argv[1]), lambda *a: sys.exit(9))\nprint('up', flush=True)\n"
         "while True: time.sleep(0.1)"
@@ -170,14 +161,12 @@ def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, num
     assert (process.returncode, output) == (5, "child ended with 9\n"), errors
 
 
-def test_a_signal_while_waiting_gives_up_the_place(
-    server: SmallCluster, environment: Environment, start: Start
-) -> None:
+def test_signal_removes_a_waiter_from_the_queue(cli: Cli, start: Start) -> None:
     first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
     waiter = start("a", "--", "true")
 
     def waiting() -> int:
-        done = coordctl(*server.option, "lock", "list", "--output", "json", environment=environment)
+        done = cli.run("lock", "list", "--output", "json")
         return int(json.loads(done.stdout)[0]["waiting"])
 
     wait_for(lambda: waiting() == 1)
@@ -186,10 +175,10 @@ def test_a_signal_while_waiting_gives_up_the_place(
     assert waiting() == 0
 
 
-def test_the_command_is_ended_before_the_ttl_runs_out(
+def test_command_is_terminated_before_the_ttl_expires(
     server: SmallCluster, environment: Environment, start: Start
 ) -> None:
-    """Nobody answers when the lock is given back, and that is not waited for any longer than the lock could have lived."""
+    """The release gets no response either, and coordctl waits for it no longer than the TTL."""
     environment["COORD_TIMEOUT_S"] = "600"
     long_grace = (
         "from coordd_cli.locks import locked_run as run\nrun.GRACE_SHARE, run.LONGEST_GRACE_SECONDS = 0.5, 60.0"
@@ -214,38 +203,34 @@ def test_command_that_ignores_sigterm_is_killed(server: SmallCluster, start: Sta
     assert has_ended(pid)
 
 
-def test_a_session_that_is_destroyed_ends_the_command(
-    server: SmallCluster, environment: Environment, start: Start
-) -> None:
+def test_destroyed_session_terminates_the_command(cli: Cli, start: Start) -> None:
     process = start("a", "--ttl", "15s", "--", "sh", "-c", "echo $$; exec sleep 60")
     pid = int(first_line(process))
-    session = locks(server, environment)["a"]
-    assert coordctl(*server.option, "session", "destroy", session, environment=environment).returncode == 0
+    session = locks(cli)["a"]
+    assert cli.run("session", "destroy", session).returncode == 0
     assert process.wait(60) == 6
     assert has_ended(pid)
 
 
-def test_a_holder_that_was_stopped_ends_its_command_when_it_wakes(
-    server: SmallCluster, environment: Environment, start: Start
-) -> None:
+def test_suspended_holder_kills_its_command_when_resumed(cli: Cli, start: Start) -> None:
     process = start("a", "--ttl", "10s", "--", "sh", "-c", "echo $$; exec sleep 60")
     pid = int(first_line(process))
     os.kill(process.pid, signal.SIGSTOP)
-    wait_for(lambda: not locks(server, environment).get("a"))
+    wait_for(lambda: not locks(cli).get("a"))
     os.kill(process.pid, signal.SIGCONT)
     wait_for(lambda: has_ended(pid))
     assert process.wait(60) == 6
 
 
-def test_a_killed_holder_takes_its_command_with_it(start: Start) -> None:
+def test_killing_the_holder_kills_its_command(start: Start) -> None:
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $! $$; wait")
     pids = [int(pid) for pid in first_line(process).split()]
     process.kill()
     wait_for(lambda: all(map(has_ended, pids)))
 
 
-def test_the_command_of_a_killed_holder_can_clean_up(start: Start) -> None:
-    """It may have an address or a mount to remove. One that does not end is killed."""
+def test_command_of_a_killed_holder_gets_sigterm_first(start: Start) -> None:
+    """The command may have to remove an address or a mount. It is killed if it does not exit."""
     for lock, script in (("a", "trap 'echo asked; exit' TERM"), ("b", "trap 'echo asked' TERM")):
         process = start(lock, "--", "sh", "-c", f"{script}; echo $$; while :; do sleep 0.05; done")
         pid = int(first_line(process))
@@ -254,45 +239,41 @@ def test_the_command_of_a_killed_holder_can_clean_up(start: Start) -> None:
         wait_for(lambda pid=pid: has_ended(pid))
 
 
-def test_the_lock_is_held_until_all_has_ended_that_the_command_started(
-    server: SmallCluster, environment: Environment, start: Start, tmp_path: Path
+def test_lock_is_held_until_all_descendants_have_exited(
+    cli: Cli, server: SmallCluster, start: Start, tmp_path: Path
 ) -> None:
-    """The daemon leaves its process group and its parent, as daemons do."""
-    file = tmp_path / "go on"
+    """The descendant is a daemon that leaves its process group and outlives its parent."""
+    file = tmp_path / "running"
     daemon = 'echo $$; exec >&- 2>&-; touch "$0"; while test -e "$0"; do sleep 0.02; done'
     begin = f"setsid sh -c '{daemon}' '{file}' & until test -e '{file}'; do sleep 0.02; done; exit 7"
     process = start("a", "--ttl", "12s", "--pass-exit", "--", "sh", "-c", begin)
     pid = int(first_line(process))
     assert process.stderr is not None
-    told = next(line for line in process.stderr if "the lock is held until then" in line)
-    assert f"sh ({pid})" in told
+    note = next(line for line in process.stderr if "the lock is held until then" in line)
+    assert f"sh ({pid})" in note
     renewals = len(server.seen)
     wait_for(lambda: len(server.seen) > renewals + 1)
-    assert locks(server, environment)["a"]
+    assert locks(cli)["a"]
     assert not has_ended(pid)
     file.unlink()
     assert process.wait(60) == 7
     assert has_ended(pid)
-    assert not locks(server, environment).get("a")
+    assert not locks(cli).get("a")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT, signal.SIGTERM])
-def test_a_signal_ends_what_the_command_has_started_too(
-    server: SmallCluster, environment: Environment, start: Start, number: signal.Signals
-) -> None:
+def test_signal_terminates_the_commands_descendants(cli: Cli, start: Start, number: signal.Signals) -> None:
     """A shell's background job ignores SIGINT and SIGQUIT, and `setsid` leaves the group."""
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $!; setsid sleep 60 & echo $!; wait")
     children = [int(first_line(process)) for _ in range(2)]
     process.send_signal(number)
     assert process.wait(60) == -number
     assert all(map(has_ended, children))
-    assert not locks(server, environment).get("a")
+    assert not locks(cli).get("a")
 
 
-def test_repeatedly_forking_command_is_killed_too(
-    server: SmallCluster, environment: Environment, start: Start, tmp_path: Path
-) -> None:
-    """Each starts its successor and ends."""
+def test_repeatedly_forking_command_is_killed_too(cli: Cli, start: Start, tmp_path: Path) -> None:
+    """Each process forks its successor and exits."""
     chain = 'next() { (sleep 0.02; echo >>"$0"; next) & }; next; echo up'
     process = start("a", "--", "bash", "-c", chain, str(tmp_path / "links"))
     assert first_line(process) == "up"
@@ -302,12 +283,12 @@ def test_repeatedly_forking_command_is_killed_too(
     links = (tmp_path / "links").stat().st_size
     time.sleep(0.3)
     assert (tmp_path / "links").stat().st_size == links
-    assert not locks(server, environment).get("a")
+    assert not locks(cli).get("a")
 
 
-def lock_another_users(server: SmallCluster, environment: Environment, wrapper: list[str]) -> "subprocess.Popen[str]":
-    """As `coordctl lock a -- sudo job`: here it is root who may not signal another user's process."""
-    weak = ["setpriv", "--bounding-set=-kill", sys.executable, "-m", "coordd_cli.main", *server.option]
+def lock_as_other_user(server: SmallCluster, environment: Environment, wrapper: list[str]) -> "subprocess.Popen[str]":
+    """Imitate `coordctl lock a -- sudo job`: coordctl lacks CAP_KILL, and the job runs as another user."""
+    weak = ["setpriv", "--bounding-set=-kill", *COORDCTL, *server.option]
     other = ["setpriv", "--reuid=65534", "--clear-groups", "sh", "-c", "echo $$; exec sleep 60 >&- 2>&-"]
     return subprocess.Popen(
         [*wrapper, *weak, "lock", "a", "--ttl", "15s", "--", *other],
@@ -319,11 +300,13 @@ def lock_another_users(server: SmallCluster, environment: Environment, wrapper: 
 
 
 @pytest.mark.needs("mounts", "setpriv")
-def test_what_cannot_be_ended_keeps_the_lock_until_its_ttl(server: SmallCluster, environment: Environment) -> None:
-    """On a host where coordctl may make no control group."""
+def test_unkillable_command_keeps_the_lock_until_its_ttl(
+    cli: Cli, server: SmallCluster, environment: Environment
+) -> None:
+    """The cgroup hierarchy is read-only, so coordctl can only use signals."""
     read_only = "".join(f"mount -o remount,bind,ro {mount} && " for mount in control_groups())
     wrapper = [*OWN_MOUNTS, "sh", "-c", read_only + 'exec "$@"', "sh"]
-    process = lock_another_users(server, environment, wrapper)
+    process = lock_as_other_user(server, environment, wrapper)
     pid = int(first_line(process))
     try:
         wait_for(lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
@@ -331,31 +314,31 @@ def test_what_cannot_be_ended_keeps_the_lock_until_its_ttl(server: SmallCluster,
         assert process.wait(60) == 1
         assert process.stderr is not None
         assert f"can't be killed: sleep ({pid})" in process.stderr.read()
-        assert locks(server, environment)["a"]
+        assert locks(cli)["a"]
         assert not has_ended(pid)
-        wait_for(lambda: not locks(server, environment).get("a"))
+        wait_for(lambda: not locks(cli).get("a"))
     finally:
         os.kill(pid, signal.SIGKILL)
         process.communicate()
 
 
 @pytest.mark.needs("mounts", "control groups", "setpriv")
-def test_a_control_group_ends_other_users_processes_too(server: SmallCluster, environment: Environment) -> None:
-    process = lock_another_users(server, environment, [])
+def test_cgroup_kills_processes_of_other_users(cli: Cli, server: SmallCluster, environment: Environment) -> None:
+    process = lock_as_other_user(server, environment, [])
     pid = int(first_line(process))
     group = Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip()
     assert "/coordctl-lock-" in group
     process.terminate()
-    _, told = process.communicate(timeout=60)
+    _, errors = process.communicate(timeout=60)
     assert process.returncode == 1
-    assert "ended" not in told
+    assert "ended" not in errors
     assert has_ended(pid)
-    assert not locks(server, environment).get("a")
+    assert not locks(cli).get("a")
     assert not any(Path(mount + group).exists() for mount in control_groups())
 
 
 @pytest.mark.needs("mounts", "control groups", "setpriv")
-def test_a_killed_guard_leaves_no_control_group(start: Start) -> None:
+def test_killed_guard_leaves_no_cgroup(start: Start) -> None:
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $! $PPID; wait")
     child, guard = map(int, first_line(process).split())
     group = Path(f"/proc/{child}/cgroup").read_text().rpartition("0::")[2].strip()
@@ -365,11 +348,9 @@ def test_a_killed_guard_leaves_no_control_group(start: Start) -> None:
     assert not any(Path(mount + group).exists() for mount in control_groups())
 
 
-def test_a_key_that_is_locked_through_consuls_api_is_listed_and_freed(
-    server: SmallCluster, environment: Environment
-) -> None:
+def test_key_locked_through_consuls_api_is_listed_and_released(cli: Cli, server: SmallCluster) -> None:
     def lock(*arguments: str) -> "subprocess.CompletedProcess[str]":
-        return coordctl(*server.option, "lock", *arguments, environment=environment)
+        return cli.run("lock", *arguments)
 
     with Client(f"{server.address}@{server.pair.public}", timeout=60) as client:
         session = client.create_session(ttl=3600, name="web-1")
@@ -384,4 +365,6 @@ def test_a_key_that_is_locked_through_consuls_api_is_listed_and_freed(
         assert freed.returncode == 0, freed.stderr
         assert lock("list").stdout.count("app/leader") == 0
         assert lock("release", "app/leader", "--reason", "again", "--key").returncode == 3
-        assert not client.write(KvPut("app/leader", b"", acquire=client.create_session(ttl=3600))).ok  # delayed
+        assert not client.write(
+            KvPut("app/leader", b"", acquire=client.create_session(ttl=3600))
+        ).ok  # the lock delay applies

@@ -1,13 +1,13 @@
-"""A locked command at a terminal without a shell. Ctrl-Z must not stop it, since no shell could continue it."""
+"""A locked command on a terminal without a shell. Ctrl-Z must not stop it, since no shell could resume it."""
 
 import os
 import pty
 import select
 import subprocess
-import sys
 import time
 
 from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import COORDCTL
 
 SCRIPT = """
 trap 'echo interrupted; exit 3' INT
@@ -18,7 +18,7 @@ TICKS = 15
 
 
 class Terminal:
-    """The other side of a pseudo terminal."""
+    """The master side of a pseudo-terminal."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -28,7 +28,7 @@ class Terminal:
         os.write(self._descriptor, keys)
 
     def read_until(self, word: bytes, count: int = 1, seconds: float = 60.0) -> None:
-        """Wait until the word has come that often since the last call."""
+        """Wait until the word has appeared `count` times since the last call."""
         deadline = time.monotonic() + seconds
         while self._seen.count(word) < count:
             assert time.monotonic() < deadline, self._seen
@@ -38,8 +38,8 @@ class Terminal:
 
 
 def test_processes_left_by_a_shell_can_be_interrupted(server: SmallCluster, environment: dict[str, str]) -> None:
-    """An interactive shell gives the terminal to a group of its own, and keeps its jobs in others."""
-    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
+    """An interactive shell moves the terminal to its own process group, and its jobs to others."""
+    command = [*COORDCTL, *server.option, "lock", "a", "--"]
     pid, descriptor = pty.fork()
     if pid == 0:
         os.execve(command[0], [*command, "bash", "--norc", "-i"], environment)
@@ -52,15 +52,15 @@ def test_processes_left_by_a_shell_can_be_interrupted(server: SmallCluster, envi
         terminal.type(b"\x03")
         deadline = time.monotonic() + 60
         while (ended := os.waitpid(pid, os.WNOHANG))[0] == 0:
-            assert time.monotonic() < deadline, "Ctrl-C reached nobody"
+            assert time.monotonic() < deadline, "Ctrl-C had no effect"
             time.sleep(0.05)
         assert os.waitstatus_to_exitcode(ended[1]) == 0
     finally:
         os.close(descriptor)
 
 
-def test_waiter_at_a_terminal_sees_what_it_waits_for(server: SmallCluster, environment: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--"]
+def test_waiter_on_a_terminal_prints_what_it_waits_for(server: SmallCluster, environment: dict[str, str]) -> None:
+    command = [*COORDCTL, *server.option, "lock", "a", "--"]
     with subprocess.Popen(
         [*command, "sh", "-c", "echo held; read line"], env=environment, stdin=-1, stdout=-1
     ) as holder:
@@ -77,8 +77,8 @@ def test_waiter_at_a_terminal_sees_what_it_waits_for(server: SmallCluster, envir
             os.close(descriptor)
 
 
-def test_a_command_at_a_terminal(server: SmallCluster, environment: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "coordd_cli.main", *server.option, "lock", "a", "--pass-exit", "--"]
+def test_command_reads_the_terminal_and_ignores_ctrl_z(server: SmallCluster, environment: dict[str, str]) -> None:
+    command = [*COORDCTL, *server.option, "lock", "a", "--pass-exit", "--"]
     pid, descriptor = pty.fork()
     if pid == 0:
         os.execve(command[0], [*command, "sh", "-c", SCRIPT], environment)

@@ -1,19 +1,17 @@
-"""What `watch` and `template` believe when the rights of their token change."""
+"""The results that `watch` and `template` use when the permissions of their token change."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import pytest
-
 from coordd.messages.client import View
 from coordd.messages.query import Health, ServiceHealth
-from tests.unit.cli.watching.test_watching import instance
+from tests.unit.cli.support import ignore_click_warnings, instance
 
 if TYPE_CHECKING:
     from coordd_cli.watching.latest import Latest
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning")
+pytestmark = ignore_click_warnings
 
 WEB = ServiceHealth("web")
 BOTH = Health((instance("web", "a"), instance("web", "b")))
@@ -21,47 +19,47 @@ ONE = Health((instance("web", "a"),))
 NONE: Health = Health(())
 
 
-class Client:
+class FakeClient:
     """Keeps the callback of the one subscription."""
 
     connected = frozenset({"server"})
-    tell: Callable[[View], None]
+    on_view: Callable[[View], None]
 
     def subscribe(self, query: object, callback: Callable[[View], None]) -> None:
-        self.tell = callback
+        self.on_view = callback
 
 
-def following() -> "tuple[Latest, Client, list[str]]":
+def following() -> "tuple[Latest, FakeClient, list[str]]":
     from coordd_cli.watching.latest import Latest
 
-    client, said = Client(), []  # type: ignore[var-annotated]
+    client, notes = FakeClient(), []  # type: ignore[var-annotated]
     call: Any = SimpleNamespace(
         lasting_link=SimpleNamespace(client=client, filtered=False),
-        render=SimpleNamespace(note=said.append),
+        render=SimpleNamespace(note=notes.append),
         about_token="(token: mine)",
     )
     views = Latest(call)
     views.follow([WEB])
-    return views, client, said
+    return views, client, notes
 
 
-def test_a_result_that_lacks_what_the_token_may_no_longer_read_replaces_none() -> None:
-    views, client, said = following()
+def test_result_is_kept_when_the_token_loses_permissions() -> None:
+    views, client, notes = following()
     for number, (value, filtered, known) in enumerate(
         [(BOTH, False, BOTH), (ONE, True, BOTH), (NONE, True, BOTH), (ONE, False, ONE), (NONE, False, NONE)]
     ):
-        client.tell(View(1, number + 1, number, value, filtered))
-        found = views.get(WEB)
-        assert found is not None
-        assert found.value == known, number
-    assert len(said) == 1
-    assert "may no longer read" in said[0]
+        client.on_view(View(1, number + 1, number, value, filtered))
+        view = views.get(WEB)
+        assert view is not None
+        assert view.value == known, number
+    assert len(notes) == 1
+    assert "may no longer read" in notes[0]
 
 
-def test_a_token_that_never_saw_everything_gets_what_it_sees() -> None:
+def test_always_restricted_token_gets_its_filtered_results() -> None:
     views, client, _ = following()
     for number, (value, known) in enumerate([(BOTH, BOTH), (ONE, ONE), (NONE, ONE), (BOTH, BOTH)]):
-        client.tell(View(1, number + 1, number, value, filtered=True))
-        found = views.get(WEB)
-        assert found is not None
-        assert found.value == known, number
+        client.on_view(View(1, number + 1, number, value, filtered=True))
+        view = views.get(WEB)
+        assert view is not None
+        assert view.value == known, number

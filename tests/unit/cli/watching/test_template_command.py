@@ -1,38 +1,19 @@
-"""Templates and watches whose command or file fails. `tests/e2e/keys/test_watches.py` has them at a cluster."""
+"""Failure handling of `template` and `watch`. `tests/e2e/keys/test_watches.py` runs them against real servers."""
 
 import os
 import pty
 import signal
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from coordd.messages.client import Subscribe
 from coordd.messages.command import AclBootstrap, KvPut, Register, ServiceDefinition
-from tests.e2e.cluster import wait_for
 from tests.support.small_disk import fill, small_disk
+from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
-
-
-@contextmanager
-def going_on(
-    environment: dict[str, str], directory: Path, *arguments: str, out: Path | None = None
-) -> Iterator[tuple[Path, "subprocess.Popen[bytes]"]]:
-    """A command that does not end. Gives the file with what it says to people."""
-    said = directory / "said"
-    with said.open("wb") as errors, (out or directory / "out").open("wb") as output:
-        command = [sys.executable, "-m", "coordd_cli.main", *arguments]
-        process = subprocess.Popen(command, env=environment, stdout=output, stderr=errors)
-    try:
-        yield said, process
-        assert process.poll() is None, "it has ended"
-    finally:
-        process.kill()
-        process.wait()
+from tests.unit.cli.support import COORDCTL, Cli, running
 
 
 @pytest.mark.needs("mounts")
@@ -42,11 +23,11 @@ def test_template_survives_missing_agent_disk_space_and_command(environment: dic
     with small_disk(tmp_path / "disk", 1) as disk:
         ballast = fill(disk)
         arguments = ("template", f"{source}:{disk / 'made'}", "--", str(script))
-        with going_on(environment, tmp_path, *arguments) as (said, _):
-            wait_for(lambda: "made can't be written: No space left" in said.read_text(), "the full disk")
+        with running(environment, tmp_path, *arguments) as (stderr, _):
+            wait_for(lambda: "made can't be written: No space left" in stderr.read_text(), "the full disk")
             ballast.unlink()
-            wait_for(lambda: "later can't be run: No such file" in said.read_text(), "the missing command")
-            wait_for(lambda: f"{environment['COORD_AGENT']} can't be reached" in said.read_text(), "the agent")
+            wait_for(lambda: "later can't be run: No such file" in stderr.read_text(), "the missing command")
+            wait_for(lambda: f"{environment['COORD_AGENT']} can't be reached" in stderr.read_text(), "the agent")
             script.write_text(f"#!/bin/sh\ntouch {ran}\n")
             script.chmod(0o755)
             wait_for(ran.exists, "the command")
@@ -54,20 +35,18 @@ def test_template_survives_missing_agent_disk_space_and_command(environment: dic
 
 
 @pytest.mark.needs("mounts")
-def test_what_is_printed_on_a_full_disk_is_whole_once_there_is_space(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_output_is_completed_once_a_full_disk_has_space(environment: dict[str, str], tmp_path: Path) -> None:
     source = tmp_path / "in.j2"
     source.write_text("text " * 3000)
     with small_disk(tmp_path / "disk", 1) as disk:
         ballast = fill(disk)
-        with going_on(environment, tmp_path, "template", f"{source}:-", out=disk / "out") as (said, _):
-            wait_for(lambda: "output can't be written: no space left" in said.read_text(), "the full disk")
+        with running(environment, tmp_path, "template", f"{source}:-", out=disk / "out") as (stderr, _):
+            wait_for(lambda: "output can't be written: no space left" in stderr.read_text(), "the full disk")
             ballast.unlink()
             wait_for(lambda: (disk / "out").read_text() == "text " * 3000, "all of it")
 
 
-def test_what_can_only_fail_once_is_an_error(environment: dict[str, str], tmp_path: Path) -> None:
+def test_missing_directory_or_agent_fails_a_single_run(environment: dict[str, str], tmp_path: Path) -> None:
     source = tmp_path / "in.j2"
     source.write_text("text")
     missing = f"{source}:{tmp_path / 'none' / 'out'}"
@@ -79,7 +58,7 @@ def test_what_can_only_fail_once_is_an_error(environment: dict[str, str], tmp_pa
         assert (done.returncode, reason in done.stderr) == (status, True), done.stderr
 
 
-def test_a_file_is_not_emptied_when_its_keys_are_gone(
+def test_file_is_not_emptied_when_required_keys_are_missing(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     made = tmp_path / "authorized_keys"
@@ -96,33 +75,31 @@ def test_a_file_is_not_emptied_when_its_keys_are_gone(
         assert "there are no keys that begin with 'ssh/'" in done.stderr
 
 
-def test_templates_are_read_again_on_sighup_and_files_in_them_followed(
+def test_sighup_reloads_templates_and_included_files_are_watched(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
     source, included, made = tmp_path / "in.ctmpl", tmp_path / "included", tmp_path / "made"
     source.write_text(f'one {{{{ file "{included}" }}}}')
     arguments = (*server.option, "template", "--consul", f"{source}:{made}")
-    with going_on(environment, tmp_path, *arguments) as (said, process):
-        wait_for(lambda: "included: can't be read: no such file" in said.read_text(), "the missing file")
+    with running(environment, tmp_path, *arguments) as (stderr, process):
+        wait_for(lambda: "included: can't be read: no such file" in stderr.read_text(), "the missing file")
         included.write_text("a")
         wait_for(lambda: made.exists() and made.read_text() == "one a", "it")
         included.write_text("b")
         wait_for(lambda: made.read_text() == "one b", "its change")
         source.write_text("{{ if }}")
         process.send_signal(signal.SIGHUP)
-        wait_for(lambda: "the previous template is used" in said.read_text(), "the wrong template")
+        wait_for(lambda: "the previous template is used" in stderr.read_text(), "the wrong template")
         source.write_text(f'two {{{{ file "{included}" }}}}')
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: made.read_text() == "two b", "the new template")
 
 
-def test_a_watch_reads_its_token_again_on_sighup(
-    server: SmallCluster, environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_sighup_reloads_the_token_of_a_watch(server: SmallCluster, environment: dict[str, str], tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("")
-    with going_on(environment, tmp_path, *server.option, "watch", "kv", "--token-file", str(token)) as (_, process):
-        wait_for(lambda: any(isinstance(one, Subscribe) for one in server.seen), "the watch")
+    with running(environment, tmp_path, *server.option, "watch", "kv", "--token-file", str(token)) as (_, process):
+        wait_for(lambda: any(isinstance(body, Subscribe) for body in server.seen), "the watch")
         token.write_text("not-a-token")
         process.send_signal(signal.SIGHUP)
         wait_for(lambda: "not-a-token" in server.tokens, "the new token")
@@ -131,7 +108,7 @@ def test_a_watch_reads_its_token_again_on_sighup(
 def test_rows_hidden_by_the_token_are_reported(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """A file without it looks as if it were not there."""
+    """The rendered file alone does not show that rows are missing."""
     server.seed(KvPut("app/a", b"1"))
     server.seed(AclBootstrap("root", bytes(32)))
     source = tmp_path / "in.j2"
@@ -139,8 +116,8 @@ def test_rows_hidden_by_the_token_are_reported(
     arguments = (*server.option, "template", f"{source}:{tmp_path / 'made'}")
     done = coordctl(*arguments, "--once", environment=environment)
     assert (done.returncode, done.stderr.count("what the token may not read is left out")) == (0, 1)
-    with going_on(environment, tmp_path, *arguments) as (said, _):
-        wait_for(lambda: "what the token may not read is left out" in said.read_text(), "the remark")
+    with running(environment, tmp_path, *arguments) as (stderr, _):
+        wait_for(lambda: "what the token may not read is left out" in stderr.read_text(), "the remark")
 
 
 @pytest.mark.parametrize(
@@ -156,7 +133,7 @@ def test_rows_hidden_by_the_token_are_reported(
 def test_token_without_permissions_empties_no_file_after_a_restart(
     server: SmallCluster, environment: dict[str, str], tmp_path: Path, text: str, content: str, hidden: str
 ) -> None:
-    """Nothing is known then of what the token could read before."""
+    """After a restart, the command does not know what the token could read before."""
     server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     server.seed(KvPut("app/a", b"1"))
     source, made = tmp_path / "in.j2", tmp_path / "made"
@@ -175,11 +152,11 @@ def test_token_without_permissions_removes_nothing(
     server.seed(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     seen = tmp_path / "seen"
     watch = (*server.option, "watch", "service", "web", "--state", str(seen))
-    with going_on(environment, tmp_path, *watch):
-        wait_for(seen.exists, "what was seen")
+    with running(environment, tmp_path, *watch):
+        wait_for(seen.exists, "the state file")
     server.seed(AclBootstrap("root", bytes(32)))
-    with going_on(environment, tmp_path, *watch) as (said, _):
-        wait_for(lambda: "what the token may not read is left out" in said.read_text(), "the remark")
+    with running(environment, tmp_path, *watch) as (stderr, _):
+        wait_for(lambda: "what the token may not read is left out" in stderr.read_text(), "the remark")
         assert (tmp_path / "out").read_text() == ""
 
 
@@ -190,7 +167,7 @@ def test_closing_the_terminal_stops_a_template(
     made = tmp_path / "made"
     pid, descriptor = pty.fork()
     if not pid:
-        command = [sys.executable, "-m", "coordd_cli.main", *server.option, "template", f"{tmp_path / 'in.j2'}:{made}"]
+        command = [*COORDCTL, *server.option, "template", f"{tmp_path / 'in.j2'}:{made}"]
         os.execve(sys.executable, command, environment)
     wait_for(made.exists, "the file")
     os.close(descriptor)
@@ -204,17 +181,13 @@ def test_consul_template_command_syntax_gets_a_hint(environment: dict[str, str],
     assert f"coordctl template {tmp_path}/in.ctmpl:/x/out -- nginx -s reload" in done.stderr
 
 
-def test_a_command_that_failed_is_due_at_the_next_start(
-    server: SmallCluster, environment: dict[str, str], tmp_path: Path
-) -> None:
-    """The file is then as it should be, but whoever reads it has not heard of it."""
+def test_failed_command_is_run_again_at_the_next_start(cli: Cli, tmp_path: Path) -> None:
+    """The file is up to date by then, but its reader has not been reloaded."""
     source, target = tmp_path / "in.j2", tmp_path / "out"
     source.write_text("text")
 
     def run(*command: str) -> tuple[int, str]:
-        done = coordctl(
-            *server.option, "template", f"{source}:{target}", "--once", "--", *command, environment=environment
-        )
+        done = cli.run("template", f"{source}:{target}", "--once", "--", *command)
         return done.returncode, done.stdout
 
     assert run("false")[0] == 1
@@ -225,9 +198,7 @@ def test_a_command_that_failed_is_due_at_the_next_start(
     assert sorted(path.name for path in tmp_path.iterdir() if "out" in path.name) == ["out"]
 
 
-def test_unwritable_file_is_reported_before_anything_is_done(
-    server: SmallCluster, environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_unwritable_file_is_reported_before_anything_is_done(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "loop").symlink_to("loop")
     for name in ("missing/state", "file/state", "loop", "n" * 300):
@@ -236,6 +207,6 @@ def test_unwritable_file_is_reported_before_anything_is_done(
             ("watch", "kv", "--state", str(state), "--", "echo", "run"),
             ("template", f"{tmp_path / 'file'}:{state}"),
         ):
-            done = coordctl(*server.option, *arguments, environment=environment)
+            done = cli.run(*arguments)
             assert (done.returncode, done.stdout) == (2, "")
             assert done.stderr.startswith(f"coordctl: {state} can't be written: ")

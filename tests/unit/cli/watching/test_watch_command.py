@@ -1,4 +1,4 @@
-"""Where `coordctl watch --changes` resumes, and how it splits the name from the command."""
+"""How `coordctl watch --changes` resumes, and how `watch` separates the name from the command."""
 
 import json
 from pathlib import Path
@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.command import KvPut, Register
-from tests.e2e.cluster import wait_for
+from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster
-from tests.unit.cli.watching.test_template_command import going_on
+from tests.unit.cli.support import running
 
 
 def keys_until(last: str, environment: dict[str, str], directory: Path, *arguments: str) -> list[str]:
@@ -21,7 +21,7 @@ def keys_until(last: str, environment: dict[str, str], directory: Path, *argumen
         is_saved = json.loads((directory / "seen").read_text())["index"] == lines[-1]["index"]
         return [line["id"] for line in lines] if is_saved else None
 
-    with going_on(environment, directory, *arguments):
+    with running(environment, directory, *arguments):
         return wait_for(printed, f"the change of {last}")
 
 
@@ -30,7 +30,7 @@ def test_restart_neither_skips_nor_repeats_changes(
 ) -> None:
     seen = tmp_path / "seen"
     watch = (*server.option, "watch", "kv", "orders/*", "--changes", "--json", "--state", str(seen))
-    with going_on(environment, tmp_path, *watch):
+    with running(environment, tmp_path, *watch):
         wait_for(seen.exists, "the starting position")
     start = json.loads(seen.read_text())["index"]
     server.seed(KvPut("orders/1", b"a"))
@@ -61,5 +61,5 @@ def test_first_word_after_the_separator_is_a_command_or_a_name(
 ) -> None:
     for command in (Register("n1", "10.0.0.1"), KvPut("-x", b"1"), KvPut("cat", b"1")):
         server.seed(command)
-    with going_on(environment, tmp_path, *server.option, "watch", *words):
+    with running(environment, tmp_path, *server.option, "watch", *words):
         wait_for(lambda: output in (tmp_path / "out").read_text(), output)

@@ -1,4 +1,4 @@
-"""What a watch and a template make of what the cluster says: without a cluster."""
+"""The pure parts of `watch` and `template`: differences between results, and rendering."""
 
 import re
 from pathlib import Path
@@ -8,22 +8,16 @@ from msgspec.structs import replace
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages import query as q
-from coordd.messages.command import CheckDefinition, ServiceDefinition
 from coordd.messages.keyspace import KvEvent, KvPair
 from coordd_cli.documents import key_document
 from coordd_cli.files import replace_file
 from coordd_cli.watching.changes import ITEMS, QUERIES, Change, changes_of, difference, fingerprints, items_of
 from coordd_cli.watching.templates import ConsulTemplate, Template, _Functions
+from tests.unit.cli.support import instance
 
 
 def pair(key: str, value: bytes = b"1") -> q.KvPair:
     return q.KvPair(key, value, 0, 1, 1, 0, 1)
-
-
-def instance(name: str, node: str, status: str = "passing", tags: tuple[str, ...] = ()) -> q.HealthEntry:
-    check = q.CheckInfo(node, CheckDefinition("alive", "Alive", status), "", (), 1, 1)
-    service = q.ServiceInfo(node, ServiceDefinition(name, name, tags, port=80), 1, 1)
-    return q.HealthEntry(q.NodeInfo(node, f"{node}.example", "", {}, {}, 1, 1), service, (check,))
 
 
 KNOWN = {
@@ -49,7 +43,7 @@ def render(tmp_path: Path):
     return rendered
 
 
-def test_a_difference_names_what_came_changed_and_went() -> None:
+def test_difference_lists_added_changed_and_removed_items() -> None:
     before = fingerprints({"a": {"n": 1}, "b": {"n": 1}, "c": {"n": 1}})
     now = {"a": {"n": 1}, "b": {"n": 2}, "d": {"n": 1}}
     assert difference(before, now) == [
@@ -73,7 +67,7 @@ def test_check_output_is_not_a_change() -> None:
     ):
         known = fingerprints(items_of(before))
         assert difference(known, items_of(same)) == []
-        assert [one.change for one in difference(known, items_of(worse))] == ["changed"]
+        assert [change.change for change in difference(known, items_of(worse))] == ["changed"]
 
 
 @pytest.mark.parametrize(
@@ -90,16 +84,16 @@ def test_check_output_is_not_a_change() -> None:
         ("lock", "", q.ListLocks()),
     ],
 )
-def test_what_can_be_watched(kind: str, name: str, query: q.Query) -> None:
+def test_watch_kind_and_name_select_a_query(kind: str, name: str, query: q.Query) -> None:
     assert QUERIES[kind](name) == query
 
 
-def test_two_instances_with_one_id_on_two_nodes_are_two_items() -> None:
+def test_same_service_id_on_two_nodes_gives_two_items() -> None:
     assert set(items_of(KNOWN[q.ServiceHealth("web")])) == {"a/web", "b/web"}
     assert {type(result) for result in KNOWN.values()} <= set(ITEMS)
 
 
-def test_a_template_has_services_keys_and_nodes(render) -> None:
+def test_template_reads_services_keys_and_nodes(render) -> None:
     text = (
         '{% for one in service("web") %}{{ one.address }}:{{ one.port }} {% endfor %}'
         '{{ service("web", status="any")|length }} {{ service("web", tag="v2")|length }} {{ services()[0].service }} '
@@ -116,7 +110,7 @@ def test_history_changes_are_reported_like_differences() -> None:
     gone = KvEvent(7, KvPair("c", b"", 0, 0, 7, 0, 0), deleted=True)
     events = [KvEvent(7, new), KvEvent(7, old), gone]
     for name in ("", "*"):
-        assert [(one.change, one.id) for one in changes_of(events, name)] == [
+        assert [(change.change, change.id) for change in changes_of(events, name)] == [
             ("added", "a"),
             ("changed", "a/b"),
             ("removed", "c"),
@@ -130,7 +124,7 @@ def test_docs_list_the_template_functions() -> None:
     assert set(re.findall(r"`(\w+)\(", table)) == set(_Functions(KNOWN.get).table())
 
 
-def test_until_all_is_here_a_template_only_says_what_it_needs(render) -> None:
+def test_incomplete_rendering_lists_its_queries(render) -> None:
     done = render('{{ service("web")[0].address }}{{ key("color") }}', {})
     assert not done.whole
     assert done.queries == {q.ServiceHealth("web")}
@@ -154,7 +148,7 @@ def test_until_all_is_here_a_template_only_says_what_it_needs(render) -> None:
         ("{{ 1 / 0 }}", "division by zero"),
     ],
 )
-def test_why_a_template_has_no_text(render, text: str, reason: str) -> None:
+def test_rendering_error_names_its_cause(render, text: str, reason: str) -> None:
     done = render(text)
     assert done.whole
     assert done.fault.endswith(f"template.j2 can't be rendered: {reason}")
@@ -171,15 +165,14 @@ def test_template_error_names_its_line(tmp_path: Path, render) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_a_template_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
-    """Also one that it includes, and a file that is put into it."""
+def test_templates_and_includes_are_read_in_any_unicode_encoding(tmp_path: Path, encoding: str) -> None:
     jinja, consul, part = (tmp_path / name for name in ("in.j2", "in.ctmpl", "part"))
     part.write_bytes("ü\r\n".encode(encoding))
     jinja.write_bytes('{% include "part" %}{{ key("color") }}é'.encode(encoding))
     consul.write_bytes('{{ key "color" }}é'.encode(encoding))
     assert Template(jinja).render(KNOWN.get).text == "ü\nredé"
     assert ConsulTemplate(consul, str).render(KNOWN.get).text == "redé"
-    if encoding in ("utf-8-sig", "utf-16"):  # nothing else tells these from other bytes
+    if encoding in ("utf-8-sig", "utf-16"):  # without a byte-order mark, `file` treats the content as bytes
         consul.write_text(f'{{{{ file "{part}" }}}}')
         assert ConsulTemplate(consul, str).render(KNOWN.get).text == "ü\n"
 
@@ -191,7 +184,7 @@ def test_template_in_a_legacy_encoding_is_refused_with_its_line(tmp_path: Path) 
             read(tmp_path / name)
 
 
-def test_a_replaced_file_keeps_its_mode_and_its_link(tmp_path: Path) -> None:
+def test_replaced_file_keeps_its_mode_and_symlink(tmp_path: Path) -> None:
     real, link = tmp_path / "real.conf", tmp_path / "link.conf"
     real.write_text("old")
     real.chmod(0o640)
