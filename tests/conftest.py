@@ -1,4 +1,4 @@
-"""What holds for every test. Fixtures live beside the tests that use them."""
+"""Hooks and fixtures for all tests. Other fixtures live beside the tests that use them."""
 
 import gc
 import logging
@@ -17,8 +17,8 @@ from tests.support.runner.selection import leave_out
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    told = "what `pytest` alone leaves out or skips on a bare machine; of the longest tests the K-th of N parts"
-    parser.addoption("--rest", type=parse_part, metavar="K/N", help=told)
+    description = "run the tests that plain `pytest` omits or may skip; of the longest tests, only part K of N"
+    parser.addoption("--rest", type=parse_part, metavar="K/N", help=description)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -31,7 +31,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Thousands of tests and their modules stay until the end: the garbage collector need not look at them again and again."""
+    """Exclude the collected tests from garbage collection, since they live until the end."""
     gc.disable()
     try:
         return (yield)
@@ -56,7 +56,7 @@ def _restore_log_level() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _signals_of_a_terminal() -> None:
-    """`nohup` and `&` have signals ignored, also by each program that a test starts. What has a handler here is as usual there."""
+    """Handle the signals that `nohup` and `&` ignore, so that child processes start with the default action."""
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, lambda *_: None)

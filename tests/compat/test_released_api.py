@@ -1,24 +1,25 @@
-"""Every public name of the last release still exists, and takes the same arguments.
+"""Every released Python name still exists, and takes the same arguments.
 
-`released_api.txt` has a line for each module, class and function of the public packages. To write it for
-a new release, run this file with that release's interpreter.
+`released_api.txt` has a line for each module, class and function. Early releases froze every name without an
+underscore. Later ones add only the names of docs/reference/python.md: run this file as a module, with the new
+release installed, and append its output.
 """
 
 import ast
 import importlib
 import inspect
-import pkgutil
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
 
+from tests.reference.pages import DIRECTORY
+
 RELEASED = Path(__file__).with_name("released_api.txt")
-PUBLIC = ("backoff", "client", "errors", "messages", "pause", "testing", "types", "version")
 
 
 def defined_in(node: ast.Module | ast.ClassDef) -> set[str]:
@@ -30,30 +31,40 @@ def defined_in(node: ast.Module | ast.ClassDef) -> set[str]:
         targets = child.targets if isinstance(child, ast.Assign) else [getattr(child, "target", None)]
         names |= {target.id for target in targets if isinstance(target, ast.Name)}
     if isinstance(node, ast.ClassDef):
-        stores = (one for one in ast.walk(node) if isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store))
+        stores = (
+            child_node
+            for child_node in ast.walk(node)
+            if isinstance(child_node, ast.Attribute) and isinstance(child_node.ctx, ast.Store)
+        )
         names |= {store.attr for store in stores if ast.unparse(store.value) == "self"}
     return {name for name in names if not name.startswith("_")}
 
 
-def describe(module: ModuleType) -> Iterator[str]:
-    def functions(node: ast.Module | ast.ClassDef, prefix: str) -> Iterator[str]:
-        for child in node.body:
-            is_function = isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef)
-            if is_function and (child.name == "__init__" or not child.name.startswith("_")):
-                arguments = [
-                    one.arg for one in (*child.args.args, *child.args.kwonlyargs) if one.arg not in ("self", "cls")
-                ]
-                if arguments and not any("setter" in ast.unparse(one) for one in child.decorator_list):
-                    yield " ".join((f"{prefix}{child.name}()", *arguments))
+def reference_names() -> Iterator[tuple[str, list[str]]]:
+    """Yield the locations and names of docs/reference/python.md, as `released_api.txt` writes them."""
+    module = owner = ""
+    for line in (DIRECTORY / "python.md").read_text(encoding="utf-8").splitlines():
+        if line.startswith("## "):
+            module = line[3:]
+        elif line.startswith("### "):
+            owner = line[4:]
+            yield module, [owner]
+        elif line.startswith(("For asyncio: ", "| `")):
+            yield module, re.findall(r"`(\w+)`", line.partition(" | ")[0])
+        elif member := re.match(r"(?:- )?`(\w+)(\(.*?\))?(?:(?::| ->) [^`]*)?`$", line):
+            location = f"{module}:{owner}"
+            if member[1] != owner:
+                yield location, [member[1]]
+                location += f".{member[1]}"
+            elif line.startswith("- "):
+                location += ".__init__"
+            yield f"{location}()", _argument_names(member[2] or "()")
 
-    tree = ast.parse(inspect.getsource(module))
-    names = defined_in(tree) | set(getattr(module, "__all__", ()))
-    yield " ".join((module.__name__, *sorted(name for name in names if hasattr(module, name))))
-    yield from functions(tree, f"{module.__name__}:")
-    for node in tree.body:
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-            yield " ".join((f"{module.__name__}:{node.name}", *sorted(defined_in(node))))
-            yield from functions(node, f"{module.__name__}:{node.name}.")
+
+def _argument_names(signature: str) -> list[str]:
+    (function,) = ast.parse(f"def f{signature}: ...").body
+    assert isinstance(function, ast.FunctionDef)
+    return [argument.arg for argument in (*function.args.args, *function.args.kwonlyargs)]
 
 
 def available_in(owner: Any) -> set[str]:
@@ -132,8 +143,8 @@ def test_argument_given_under_both_names_is_refused() -> None:
 
 
 if __name__ == "__main__":
-    import coordd
-
-    for info in pkgutil.walk_packages(coordd.__path__, "coordd."):
-        if info.name.split(".")[1] in PUBLIC:
-            print(*describe(importlib.import_module(info.name)), sep="\n")
+    frozen = {(words[0], name) for words in map(str.split, RELEASED.read_text().splitlines()) for name in words[1:]}
+    added: dict[str, list[str]] = {}
+    for location, names in reference_names():
+        added.setdefault(location, []).extend(name for name in names if (location, name) not in frozen)
+    print(*(" ".join((location, *names)) for location, names in added.items() if names), sep="\n")

@@ -1,1 +1,1 @@
-"""Shared fixtures: ports, disks, certificates, odd values and an in-memory cluster."""
+"""Helpers for tests of all levels: waiting, ports, disks, certificates and edge-case values."""

@@ -1,4 +1,4 @@
-"""Certificates that are their own authority, without the program openssl."""
+"""Self-signed certificates, created without the openssl program."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

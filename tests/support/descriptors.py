@@ -1,4 +1,4 @@
-"""A process that has no file descriptor left."""
+"""Simulates a process that has run out of file descriptors."""
 
 import gc
 import os
@@ -11,7 +11,7 @@ __all__ = ["no_descriptors"]
 
 @contextmanager
 def no_descriptors() -> Iterator[None]:
-    """Nothing can be opened meanwhile; what is open stays so, also what other tests have left to the garbage collector."""
+    """Make every attempt to open a file fail. The garbage collector is off, so that it frees no descriptor."""
     gc.collect()
     gc.disable()
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,4 +1,4 @@
-"""Options of `coordctl dev` for tests: with them it takes none of its usual ports, which others may want."""
+"""Helpers to run `coordctl dev` on ports that no other test or program uses."""
 
 import json
 import subprocess
@@ -14,12 +14,12 @@ def dev_ports() -> list[str]:
 
 
 def told_by(process: "subprocess.Popen[str]") -> dict[str, str]:
-    """Where `coordctl dev --output json` says that everything is, once it runs."""
+    """Wait until `coordctl dev --output json` is ready, and return the addresses that it prints."""
     assert process.stdout is not None
     text = ""
     while not text.endswith("}\n"):
         line = process.stdout.readline()
-        assert line, "it ended early"
+        assert line, "coordctl dev exited early"
         text += line
-    where: dict[str, str] = json.loads(text)
-    return where
+    addresses: dict[str, str] = json.loads(text)
+    return addresses

@@ -1,4 +1,4 @@
-"""Whether a process that is no child of this one has ended."""
+"""Detects the exit of a process that is not a child of this one."""
 
 from pathlib import Path
 
@@ -6,8 +6,8 @@ __all__ = ["has_ended"]
 
 
 def has_ended(pid: int) -> bool:
-    """No such process, or a zombie that nobody has waited for yet."""
+    """Return whether the process is gone or a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the second if it goes while the file is read
+    except (FileNotFoundError, ProcessLookupError):  # the latter if it exits during the read
         return True

@@ -1,4 +1,4 @@
-"""What would stay in memory until the garbage collector runs, which it seldom does in a server."""
+"""Detects objects that only the garbage collector would free, which rarely runs in a server."""
 
 import gc
 from collections.abc import Callable, Iterator
@@ -9,13 +9,13 @@ __all__ = ["no_collector"]
 
 @contextmanager
 def no_collector(kind: type) -> Iterator[Callable[[], bool]]:
-    """It does not run meanwhile. What is given says whether an object of this kind has come since and is still there."""
+    """Disable the collector. Yield a function that returns whether a new instance of `kind` is still alive."""
     gc.collect()
     gc.disable()
     earlier = [each for each in gc.get_objects() if isinstance(each, kind)]
     try:
         yield lambda: any(
-            isinstance(each, kind) and not any(each is one for one in earlier) for each in gc.get_objects()
+            isinstance(each, kind) and not any(each is old for old in earlier) for each in gc.get_objects()
         )
     finally:
         gc.enable()

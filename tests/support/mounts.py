@@ -1,7 +1,7 @@
-"""Mounts of a test's own.
+"""Mount namespaces for tests.
 
-A process with mounts of its own begins with a copy of all that there are. Unless it hears of their ends, it keeps a disk in use
-that another test has taken away, and perhaps wants to mount anew.
+A new namespace starts with a copy of all mounts. Unless unmounts propagate to it, it keeps a disk in use that
+another test has unmounted and may want to mount again.
 """
 
 import subprocess
@@ -12,12 +12,12 @@ from pathlib import Path
 __all__ = ["OWN_MOUNTS", "ask_names_at", "told_to_all"]
 
 OWN_MOUNTS = ["unshare", "--mount", "--propagation=slave"]
-"""Begins a command whose process has them, and hears of what happens below `told_to_all`."""
+"""Command prefix for a new mount namespace that receives the unmounts below `shared_mount`."""
 
 
 @contextmanager
 def told_to_all(directory: Path) -> Iterator[None]:
-    """Processes with mounts of their own hear when one below this folder ends."""
+    """Make the directory a shared mount, so that unmounts below it propagate to other namespaces."""
     subprocess.run(["mount", "--bind", str(directory), str(directory)], check=True, timeout=30)
     try:
         subprocess.run(["mount", "--make-shared", str(directory)], check=True, timeout=30)
@@ -27,6 +27,6 @@ def told_to_all(directory: Path) -> Iterator[None]:
 
 
 def ask_names_at(address: str, resolv_conf: Path) -> list[str]:
-    """Begins a command whose process asks this name server alone, at port 53."""
+    """Return a command prefix that makes `address`, on port 53, the only name server."""
     resolv_conf.write_text(f"nameserver {address}\n")
     return [*OWN_MOUNTS, "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"', str(resolv_conf)]

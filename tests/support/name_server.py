@@ -1,4 +1,4 @@
-"""A name server on loopback that answers what a test wants."""
+"""A fake DNS server on loopback."""
 
 import socket
 import threading
@@ -11,12 +11,12 @@ import dns.rrset
 from tests.support.ports import own_ports
 
 Answer = Callable[[dns.message.Message, bool], list[bytes]]
-"""Packets to send for a question; the flag says that it came over TCP."""
+"""Returns the packets to send for a query. The flag is true if the query came over TCP."""
 
 
 @contextmanager
 def name_server(answer: Answer) -> Iterator[int]:
-    """One on UDP and TCP; gives its port."""
+    """Serve on UDP and TCP, and yield the port."""
     (port,) = own_ports(1)
     stream = socket.create_server(("127.0.0.1", port))
     datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -38,7 +38,7 @@ def name_server(answer: Answer) -> Iterator[int]:
                 if not packet:
                     return
                 for reply in answer(dns.message.from_wire(packet[2:]), True):
-                    # In two pieces: a stream has no packets.
+                    # Two writes test that the client reassembles the stream.
                     framed = len(reply).to_bytes(2, "big") + reply
                     connection.sendall(framed[:5])
                     connection.sendall(framed[5:])
@@ -61,7 +61,7 @@ def name_server(answer: Answer) -> Iterator[int]:
 
 def reply(question: dns.message.Message, *records: str) -> dns.message.Message:
     answer = dns.message.make_response(question)
-    asked = question.question[0]
+    query = question.question[0]
     if records:
-        answer.answer.append(dns.rrset.from_text(asked.name, 7, "IN", asked.rdtype, *records))
+        answer.answer.append(dns.rrset.from_text(query.name, 7, "IN", query.rdtype, *records))
     return answer

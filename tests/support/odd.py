@@ -1,4 +1,4 @@
-"""Well-typed values that make no sense, for whatever takes requests."""
+"""Hypothesis strategies for well-typed edge-case values, to fuzz request handlers."""
 
 from functools import cache
 from types import NoneType, UnionType
@@ -37,7 +37,7 @@ STRINGS = st.sampled_from(
         "::ffff:1",
     ]
 )
-"""Names that fit each other, and texts at which some reader may stumble."""
+"""Names that refer to each other, and strings that may break a parser."""
 _PLAIN: dict[Any, st.SearchStrategy[Any]] = {
     int: st.integers(0, 3) | st.sampled_from([-(1 << 63), -1, 1 << 31, (1 << 63) - 1, (1 << 64) - 1]),
     float: st.sampled_from([0.0, -1.5, 1e308, float("inf"), float("nan")]),
@@ -50,23 +50,23 @@ _PLAIN: dict[Any, st.SearchStrategy[Any]] = {
 
 
 def of_type(declared: Any) -> st.SearchStrategy[Any]:
-    """Any value that this type allows on the wire."""
+    """Return a strategy for the values that this type allows on the wire."""
     if declared in _PLAIN:
         return _PLAIN[declared]
-    origin, of = get_origin(declared), get_args(declared)
+    origin, args = get_origin(declared), get_args(declared)
     if origin is Annotated:
-        bounds = [(one.ge, one.le) for one in of[1:] if isinstance(one, msgspec.Meta) and one.ge is not None]
-        return st.integers(0, 3) | st.sampled_from(bounds[0]) if bounds else of_type(of[0])
+        bounds = [(meta.ge, meta.le) for meta in args[1:] if isinstance(meta, msgspec.Meta) and meta.ge is not None]
+        return st.integers(0, 3) | st.sampled_from(bounds[0]) if bounds else of_type(args[0])
     if origin is Literal:
-        return st.sampled_from(of)
+        return st.sampled_from(args)
     if origin is dict:
-        return st.dictionaries(of_type(of[0]), of_type(of[1]), max_size=2)
-    if origin is tuple and of[-1] is Ellipsis:
-        return st.lists(of_type(of[0]), max_size=2).map(tuple)
+        return st.dictionaries(of_type(args[0]), of_type(args[1]), max_size=2)
+    if origin is tuple and args[-1] is Ellipsis:
+        return st.lists(of_type(args[0]), max_size=2).map(tuple)
     if origin is tuple:
-        return st.tuples(*map(of_type, of))
+        return st.tuples(*map(of_type, args))
     if origin in (Union, UnionType):
-        return st.one_of(*map(of_type, of))
+        return st.one_of(*map(of_type, args))
     if hasattr(declared, "__supertype__"):
         return of_type(declared.__supertype__)
     return _of_struct(declared)
@@ -74,7 +74,7 @@ def of_type(declared: Any) -> st.SearchStrategy[Any]:
 
 @cache
 def _of_struct(kind: type) -> st.SearchStrategy[Any]:
-    """One for each kind, since it may hold itself."""
+    """Return one cached, deferred strategy for each struct, since structs may be recursive."""
 
     def build() -> st.SearchStrategy[Any]:
         hints = get_type_hints(kind, include_extras=True)

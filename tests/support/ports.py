@@ -1,4 +1,4 @@
-"""Ports for what a test starts, perhaps later or again: no other process of tests gets them as long as this one lives."""
+"""Reserves ports until this process exits, so that a test can restart a program on the same port."""
 
 import fcntl
 import functools
@@ -14,17 +14,17 @@ _given: set[int] = set()
 
 
 def own_ports(count: int) -> list[int]:
-    found: list[int] = []
-    while len(found) < count:
+    ports: list[int] = []
+    while len(ports) < count:
         (port,) = free_ports(1)
         if port not in _given and _lock(port):
             _given.add(port)
-            found.append(port)
-    return found
+            ports.append(port)
+    return ports
 
 
 def _lock(port: int) -> bool:
-    """A byte of a file for each port. The kernel gives them back when the process ends."""
+    """Lock the port's byte in a shared file. The kernel releases the lock when the process exits."""
     try:
         fcntl.lockf(_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except OSError:

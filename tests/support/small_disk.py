@@ -1,4 +1,4 @@
-"""Small file systems of their own, to be filled up. They need root."""
+"""Small file systems for tests of a full disk. They need root."""
 
 import os
 import subprocess
@@ -12,27 +12,25 @@ BALLAST = "ballast"
 
 
 @contextmanager
-def small_disk(place: Path, mib: int) -> Iterator[Path]:
-    """Mounted while in its `with`."""
-    place.mkdir(mode=0o700)
-    subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={mib}m,mode=700", "tmpfs", str(place)], check=True, timeout=300
-    )
+def small_disk(path: Path, mib: int) -> Iterator[Path]:
+    """Mount a tmpfs for the duration of the block."""
+    path.mkdir(mode=0o700)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mib}m,mode=700", "tmpfs", str(path)], check=True, timeout=300)
     try:
-        yield place
+        yield path
     finally:
-        subprocess.run(["umount", "-l", str(place)], check=True, timeout=300)
+        subprocess.run(["umount", "-l", str(path)], check=True, timeout=300)
 
 
-def free(place: Path) -> int:
-    """Bytes that are left."""
-    disk = os.statvfs(place)
+def free(path: Path) -> int:
+    """Return the number of free bytes."""
+    disk = os.statvfs(path)
     return disk.f_bavail * disk.f_frsize
 
 
-def fill(place: Path) -> Path:
-    """Take all space that is left, once more if some was given back since."""
-    ballast = place / BALLAST
+def fill(path: Path) -> Path:
+    """Use up all free space, and return the file that occupies it. May be called again."""
+    ballast = path / BALLAST
     with ballast.open("ab", buffering=0) as file:
         for size in (4096, 1):
             try:

@@ -1,4 +1,4 @@
-"""A pipe that is full and that nobody reads."""
+"""A full pipe without a reader."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ __all__ = ["full_pipe"]
 
 @contextlib.contextmanager
 def full_pipe() -> Iterator[tuple[int, int]]:
-    """The reading and the writing end."""
+    """Yield the descriptors of the read end and the write end."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     for size in (65536, 4096, 1):

@@ -63,10 +63,10 @@ CLIENTS: dict[str, Callable[[], bool]] = {
     "lowest-versions": lowest_versions.run,
 }
 LONG = {"patroni", "containers", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
-"""Run only if they are named."""
-AT_ONCE = 3
+"""These run only if they are named."""
+CONCURRENCY = 3
 WORKS, FAILED = range(2)
-"""Exit statuses, beside `LEFT_OUT`: nothing is known of a client that can no longer be had, so with one no run ends with 0."""
+"""Exit codes. A client that is no longer available is untested, so the run then exits with `LEFT_OUT`."""
 
 
 def main(names: list[str]) -> int:
@@ -77,8 +77,8 @@ def main(names: list[str]) -> int:
         except LeftOutError as gone:
             print(gone)
             return LEFT_OUT
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        return overall(set(pool.map(_run_apart, wanted)))
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        return overall(set(pool.map(_run_in_subprocess, wanted)))
 
 
 def overall(statuses: set[int]) -> int:
@@ -87,8 +87,8 @@ def overall(statuses: set[int]) -> int:
     return LEFT_OUT if statuses <= {WORKS, LEFT_OUT} else FAILED
 
 
-def _run_apart(name: str) -> int:
-    """Shows what it has printed once it has ended. Its exit status."""
+def _run_in_subprocess(name: str) -> int:
+    """Run one client, print its output afterwards, and return its exit code."""
     began = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-m", "tests.compat.clients", name],

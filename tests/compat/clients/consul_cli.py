@@ -1,21 +1,21 @@
-"""Consul's own command line, and with it the official client library in Go: from the last Debian that has it."""
+"""Consul's CLI, and thereby its official Go client, from the last Debian release that has it."""
 
 import json
 import os
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
 from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["run"]
 
 RELEASE = "bullseye"
 TOKEN = "5b0ff1a1-3c4b-4f0e-8e0e-0d6a3b1c9f11"
-PATIENCE_S = 30
+
 SERVICE = {"id": "r1", "name": "redis", "port": 8000, "tags": ["first"], "check": {"ttl": "1h", "status": "passing"}}
 
 
@@ -25,14 +25,14 @@ class _Consul:
         self.environment = {**os.environ, "CONSUL_HTTP_ADDR": f"127.0.0.1:{port}", "CONSUL_HTTP_TOKEN": TOKEN}
 
     def __call__(self, *arguments: str, token: str = TOKEN, fails: bool = False) -> str:
-        """What it prints, errors too."""
+        """Run a command, and return its output and errors."""
         done = subprocess.run(
             [self.program, *arguments],
             env={**self.environment, "CONSUL_HTTP_TOKEN": token},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
         assert bool(done.returncode) == fails, f"{arguments}: exit status {done.returncode}: {done.stdout}"
@@ -67,7 +67,7 @@ def _keys(consul: _Consul) -> None:
 
 
 def _services(consul: _Consul, directory: Path) -> None:
-    """A watch runs its command at once, and after each change."""
+    """Check that a watch runs its handler at once, and after each change."""
     file, seen = directory / "redis.json", directory / "seen"
     file.write_text(json.dumps({"service": SERVICE}))
     consul("services", "register", str(file))
@@ -79,12 +79,9 @@ def _services(consul: _Consul, directory: Path) -> None:
         stderr=subprocess.DEVNULL,
     )
     try:
-        until = time.monotonic() + PATIENCE_S
-        while not seen.exists() or not seen.read_text().endswith("\n"):
-            assert time.monotonic() < until, "the watch shows nothing"
-            time.sleep(0.1)
+        wait_for(lambda: seen.exists() and seen.read_text().endswith("\n"), "the first run of the handler")
         consul("maint", "-enable", "-service=r1", "-reason=test")
-        watch.wait(PATIENCE_S)
+        watch.wait(TIMEOUT_S)
     finally:
         watch.kill()
         watch.wait()
@@ -104,7 +101,7 @@ def _access_control(consul: _Consul) -> None:
 
 
 def _locks(consul: _Consul) -> None:
-    """`coordctl lock` and `consul lock` keep each other out."""
+    """Check that `coordctl lock` and `consul lock` exclude each other."""
     ours = [*json.loads(suite_environment()["COORDCTL"]), "lock", "job"]
     inner = f"{consul.program} lock -try=1s job true"
     held = subprocess.run([*ours, "--pass-exit", "--", "sh", "-c", inner], env=consul.environment, check=False)

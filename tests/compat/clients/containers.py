@@ -1,13 +1,13 @@
-"""The image and configs/containers/compose.yaml, as real containers: python -m tests.compat.clients.containers [ROUNDS]
+"""The image and configs/containers/compose.yaml in real containers: python -m tests.compat.clients.containers
+[ROUNDS]
 
-Three servers and an agent come up without a key or an address. While programs write, each server's container is removed and made
-anew with another address, one after the other, ROUNDS times in all; then all three at once, and one with an empty disk. No write
-that was acknowledged may be lost, and there may be one cluster only. The longest time without a write is printed for each kind of
-restart.
+Three servers and an agent start without configured keys or addresses. Under write load, the servers' containers are
+recreated with new addresses: one at a time (ROUNDS times), then all at once, and then one with an empty disk. No
+acknowledged write may be lost, and only one cluster may exist. The longest write gap of each kind of restart is
+printed.
 
-It needs podman and podman-compose, and the image's base, which it makes by mmdebstrap where there is none. Variables:
-COORDD_IMAGE names an image to use instead of building one; COORDD_BUILD_OPTIONS has more options for `podman build`, such as
-`--network host`.
+The test needs podman and podman-compose, and builds a missing base image with mmdebstrap. COORDD_IMAGE names an
+image to use instead of building one. COORDD_BUILD_OPTIONS adds options to `podman build`, such as `--network host`.
 """
 
 import contextlib
@@ -30,8 +30,8 @@ from typing import NamedTuple
 
 from coordd.errors import CoorddError
 from coordd.resolver.dns_query import query as ask_dns
-from tests.e2e.cluster import wait_for
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["run"]
 
@@ -40,10 +40,10 @@ DIRECTORY = ROOT / "configs" / "containers"
 SERVERS = ("s1", "s2", "s3")
 HEALTH_PORT = 8313
 ROUNDS = 6
-PATIENCE_S = 120.0
+START_TIMEOUT_S = 2 * TIMEOUT_S
 WRITERS = 4
 UNKNOWN_S = 60.0
-"""For so long a write without an answer may still take effect."""
+"""How long a write without a response may still take effect."""
 
 
 def podman(*words: str) -> str:
@@ -68,7 +68,7 @@ def built_image() -> str:
 
 
 class Containers:
-    """What compose.yaml describes, as a project of its own."""
+    """The containers of compose.yaml, under a project name of their own."""
 
     def __init__(self, image: str) -> None:
         self.http_port, self.dns_port = own_ports(2)
@@ -76,7 +76,7 @@ class Containers:
         ports = {"HTTP_PORT": str(self.http_port), "DNS_PORT": str(self.dns_port)}
         self._environment = {**os.environ, **ports, "COORDD_IMAGE": image}
         self.clusters: set[str] = set()
-        """Ids that servers have told in their logs."""
+        """The cluster ids in the servers' logs."""
 
     def compose(self, *words: str) -> None:
         command = ["podman-compose", "-p", self._project, "-f", str(DIRECTORY / "compose.yaml"), *words]
@@ -95,8 +95,7 @@ class Containers:
         return str(network["IPAddress"])
 
     def replace(self, *services: str, emptied: bool = False) -> None:
-        """Remove the containers, and make new ones as they were made, with other addresses. Their volumes stay, unless
-        `emptied`."""
+        """Recreate containers with new addresses. Their volumes are kept, unless `emptied` is set."""
         before = {service: self.address(service) for service in services}
         made = {
             service: json.loads(podman("inspect", "--format", "{{json .Config.CreateCommand}}", self.name(service)))
@@ -109,19 +108,19 @@ class Containers:
         podman("rm", *names)
         if emptied:
             podman("volume", "rm", *(f"{self._project}_{service}" for service in services))
-        # In another order: where all are replaced at once, some get the address that another one had.
+        # In reverse order, so that some containers get another's former address.
         for service in reversed(services):
             podman(*made[service][1:])
             if self.address(service) == before[service]:
                 raise AssertionError(f"{service} has got its old address again")
 
     def serves_since(self, service: str) -> float:
-        """Return when the server had started, in monotonic seconds. How long a process takes to load says little of coordd."""
+        """Return the monotonic time at which the server became ready, which excludes the time to load the program."""
         (moment,) = re.findall(r"^timestamp=(\S+) .* event=ready ", self._log(service), re.MULTILINE)
         return datetime.fromisoformat(moment).timestamp() - time.time() + time.monotonic()
 
     def read_log(self, service: str) -> None:
-        """Note of which cluster the server was. To be called before its container is removed, and at the end."""
+        """Record the server's cluster id. Call this before its container is removed, and at the end."""
         self.clusters |= set(re.findall(r" cluster=([0-9a-f]+)", self._log(service)))
 
     def _log(self, service: str) -> str:
@@ -129,7 +128,7 @@ class Containers:
         return subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
 
     def is_ready(self, service: str) -> bool:
-        """Ask as Kubernetes does."""
+        """Probe readiness as Kubernetes does."""
         connection = http.client.HTTPConnection(self.address(service), HEALTH_PORT, timeout=5)
         try:
             connection.request("GET", "/ready")
@@ -140,7 +139,7 @@ class Containers:
             connection.close()
 
     def remove_network(self) -> None:
-        """Older versions of podman-compose leave it."""
+        """Remove the network, which older versions of podman-compose leave behind."""
         subprocess.run(["podman", "network", "rm", f"{self._project}_default"], check=False, capture_output=True)
 
     def show_logs(self) -> None:
@@ -157,37 +156,37 @@ class Unknown(NamedTuple):
 
 
 class Writer(threading.Thread):
-    """Counts in a key of its own, and reads it after each write."""
+    """Increments its own key, and reads it back after each write."""
 
     def __init__(self, port: int, name: str) -> None:
         super().__init__(name=name, daemon=True)
         self._port, self._path = port, f"/v1/kv/{name}"
         self._connection: http.client.HTTPConnection | None = None
         self.acknowledged: list[float] = []
-        """When, in monotonic seconds."""
+        """The monotonic time of each acknowledgement."""
         self.lost: list[str] = []
-        self.ends = threading.Event()
+        self.stop = threading.Event()
 
     def run(self) -> None:
         known, unknown = "", list[Unknown]()
         for number in itertools.count(1):
-            if self.ends.wait(0.005):
+            if self.stop.wait(0.005):
                 return
             value, now = str(number), time.monotonic()
-            unknown = [one for one in unknown if one.until > now]
-            if self._ask("PUT", self._path, value) == "true":
+            unknown = [write for write in unknown if write.until > now]
+            if self._request("PUT", self._path, value) == "true":
                 known = value
                 self.acknowledged.append(time.monotonic())
             else:
                 unknown.append(Unknown(value, now + UNKNOWN_S))
-            read = self._ask("GET", f"{self._path}?raw&consistent")
+            read = self._request("GET", f"{self._path}?raw&consistent")
             if read is not None and read != known:
-                if read not in {one.value for one in unknown}:
+                if read not in {write.value for write in unknown}:
                     self.lost.append(f"{self.name}: {known} was acknowledged, and {read or 'nothing'} is there")
                 known = read
 
-    def _ask(self, method: str, path: str, body: str | None = None) -> str | None:
-        """Return the answer, "" for a key that is not there, or None if the outcome is unknown."""
+    def _request(self, method: str, path: str, body: str | None = None) -> str | None:
+        """Return the response body, "" for a missing key, or None if the outcome is unknown."""
         try:
             if self._connection is None:
                 self._connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=30)
@@ -203,7 +202,7 @@ class Writer(threading.Thread):
 
 
 class Load:
-    """Several writers, and how long none of them got a write through."""
+    """Several writers, and the gaps between their acknowledged writes."""
 
     def __init__(self, port: int) -> None:
         self.writers = [Writer(port, f"writer-{number}") for number in range(WRITERS)]
@@ -223,9 +222,9 @@ class Load:
 
     def await_write(self) -> None:
         before = self.count
-        wait_for(lambda: self.count > before, "a write", PATIENCE_S)
+        wait_for(lambda: self.count > before, "a write", timeout_s=START_TIMEOUT_S)
 
-    def require_whole(self) -> None:
+    def assert_no_loss(self) -> None:
         lost = [text for writer in self.writers for text in writer.lost]
         if lost:
             raise AssertionError("; ".join(lost))
@@ -237,7 +236,7 @@ def running(image: str) -> Iterator[Containers]:
     began = time.monotonic()
     try:
         containers.compose("up", "-d")
-        wait_for(lambda: _answers(containers), "the agent to answer DNS and HTTP", PATIENCE_S)
+        wait_for(lambda: _is_serving(containers), "the agent to answer DNS and HTTP", timeout_s=START_TIMEOUT_S)
         print(f"three servers and an agent answer after {time.monotonic() - began:.1f} s", flush=True)
         yield containers
     except BaseException:
@@ -248,8 +247,8 @@ def running(image: str) -> Iterator[Containers]:
         containers.remove_network()
 
 
-def _ask(containers: Containers, method: str, path: str, body: str | None = None) -> str:
-    """Return what the agent answers. Raises: OSError, HTTPException."""
+def _request(containers: Containers, method: str, path: str, body: str | None = None) -> str:
+    """Return the agent's response body. Raises: OSError, HTTPException."""
     connection = http.client.HTTPConnection("127.0.0.1", containers.http_port, timeout=30)
     try:
         connection.request(method, path, body)
@@ -258,9 +257,9 @@ def _ask(containers: Containers, method: str, path: str, body: str | None = None
         connection.close()
 
 
-def _answers(containers: Containers) -> bool:
+def _is_serving(containers: Containers) -> bool:
     try:
-        has_leader = ":" in _ask(containers, "GET", "/v1/status/leader")
+        has_leader = ":" in _request(containers, "GET", "/v1/status/leader")
         return has_leader and bool(ask_dns("127.0.0.1", containers.dns_port, "agent.node.consul", "A", 2.0).answers)
     except (OSError, http.client.HTTPException, CoorddError):
         return False
@@ -277,15 +276,15 @@ def run(rounds: int = ROUNDS) -> bool:
         common = _replace_all(containers, load)
         lost_disk = _lose_disk(containers, load)
         for writer in load.writers:
-            writer.ends.set()
+            writer.stop.set()
             writer.join()
-        load.require_whole()
+        load.assert_no_loss()
         for service in SERVERS:
             containers.read_log(service)
         if len(containers.clusters) != 1:
             raise AssertionError(f"there is more than one cluster: {containers.clusters}")
         print(
-            f"{load.count} writes, none lost. {rounds} times one server was made anew: at most {single[len(single) // 2]:.2f} s"
+            f"{load.count} writes, none lost. {rounds} times one server was recreated: at most {single[len(single) // 2]:.2f} s"
             f" without a write in half of them, {single[-1]:.2f} s in all."
             f" Then all three: a write {common:.2f} s after two had started."
             f" A server with an empty disk voted after {lost_disk:.1f} s"
@@ -304,7 +303,7 @@ def _replace_one(containers: Containers, load: Load, service: str) -> float:
 
 
 def _replace_all(containers: Containers, load: Load) -> float:
-    """Return the time from when two of them had started to the first write."""
+    """Return the time from the start of the second server to the first write."""
     containers.replace(*SERVERS)
     _await_ready(containers, load, *SERVERS)
     two_serve = sorted(map(containers.serves_since, SERVERS))[1]
@@ -313,7 +312,7 @@ def _replace_all(containers: Containers, load: Load) -> float:
 
 def _lose_disk(containers: Containers, load: Load) -> float:
     """Return the time until a server whose volume is empty votes again."""
-    _ask(containers, "PUT", "/v1/operator/autopilot/configuration", '{"Admit": true}')
+    _request(containers, "PUT", "/v1/operator/autopilot/configuration", '{"Admit": true}')
     began = time.monotonic()
     containers.replace(SERVERS[0], emptied=True)
     _await_ready(containers, load, SERVERS[0])
@@ -322,9 +321,9 @@ def _lose_disk(containers: Containers, load: Load) -> float:
 
 def _await_ready(containers: Containers, load: Load, *services: str) -> None:
     for service in services:
-        wait_for(partial(containers.is_ready, service), f"{service} to be ready", PATIENCE_S)
+        wait_for(partial(containers.is_ready, service), f"{service} to be ready", timeout_s=START_TIMEOUT_S)
     load.await_write()
-    load.require_whole()
+    load.assert_no_loss()
 
 
 if __name__ == "__main__":

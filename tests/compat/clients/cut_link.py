@@ -1,4 +1,4 @@
-"""The network between a client and an agent: a local port whose connections pass nothing on while the link is cut."""
+"""A TCP proxy between a client and an agent, to simulate a partition."""
 
 import contextlib
 import socket
@@ -10,26 +10,26 @@ CHUNK = 65536
 
 
 class Link:
-    """`port` leads to `target`, a port of this host. Each connection has two threads, which end with it."""
+    """Forwards connections from `port` to the local port `target`, with two threads for each connection."""
 
     def __init__(self, target: int) -> None:
         self._target = target
-        self._whole = threading.Event()
-        self._whole.set()
+        self._connected = threading.Event()
+        self._connected.set()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
-        """What is sent from now on arrives when the link is mended."""
-        self._whole.clear()
+        """Hold back all data until `reconnect`."""
+        self._connected.clear()
 
     def reconnect(self) -> None:
-        self._whole.set()
+        self._connected.set()
 
     def close(self) -> None:
-        self._whole.set()
-        # Closing alone does not wake a thread that accepts.
+        self._connected.set()
+        # `close` alone does not wake a thread that is blocked in `accept`.
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -45,7 +45,7 @@ class Link:
     def _forward(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(CHUNK):
-                self._whole.wait()
+                self._connected.wait()
                 sink.sendall(data)
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_WR)

@@ -16,12 +16,13 @@ from typing import Any, TypeVar
 import psutil
 
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-__all__ = ["TIMEOUT_S", "Deployment", "deployment", "eventually", "request", "request_json"]
+__all__ = ["START_TIMEOUT_S", "Deployment", "deployment", "request", "request_json", "retry_until"]
 
-TIMEOUT_S = 300.0
+START_TIMEOUT_S = 5 * TIMEOUT_S
 T = TypeVar("T")
 
 
@@ -81,7 +82,7 @@ class Deployment:
 
     def _start_agent(self) -> None:
         self.agent.start()
-        eventually(lambda: request("GET", f"{self.agent.http}/v1/coordd/ready"), "the agent to be ready")
+        retry_until(lambda: request("GET", f"{self.agent.http}/v1/coordd/ready"), "the agent to be ready")
 
 
 @contextmanager
@@ -109,7 +110,7 @@ def request_json(method: str, url: str, document: object = None, headers: dict[s
     return json.loads(request(method, url, body, {"Accept": "application/json", **(headers or {})}) or b"null")
 
 
-def eventually(condition: Callable[[], T | None], description: str) -> T:
+def retry_until(condition: Callable[[], T | None], description: str) -> T:
     """Wait for a true result, and return it. A failed request counts as false."""
 
     def attempt() -> T | None:
@@ -118,4 +119,4 @@ def eventually(condition: Callable[[], T | None], description: str) -> T:
         except OSError:
             return None
 
-    return wait_for(attempt, description, TIMEOUT_S)
+    return wait_for(attempt, description, timeout_s=START_TIMEOUT_S)

@@ -1,5 +1,4 @@
-"""Clients of etcd's API, unchanged: `etcdctl`, and the Python clients `etcd3` and `etcd3gw` with the suites of their source
-distributions."""
+"""Unmodified etcd clients: `etcdctl`, and the Python clients `etcd3` and `etcd3gw` with their own test suites."""
 
 import os
 import subprocess
@@ -10,11 +9,12 @@ from tests.compat.clients.packages import debian_program, environment, source
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import run_pytest, suite_environment
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 __all__ = ["run_etcd3", "run_etcd3gw", "run_etcdctl"]
 
 ETCD3, ETCD3GW = "0.12.0", "2.8.0"
-PATIENCE = 90
+
 
 COMMANDS = (
     ("put app/limit 10", "OK"),
@@ -31,7 +31,7 @@ COMMANDS = (
     ("alarm list", ""),
     ("alarm disarm", ""),
     ("defrag", "Finished defragmenting"),
-    ("snapshot save {folder}/state.snap", "Snapshot saved"),
+    ("snapshot save {directory}/state.snap", "Snapshot saved"),
     ("lock job echo held", "held"),
     ("check perf --load=s", "writes/s"),
     ("role add root", "created"),
@@ -53,16 +53,16 @@ COMMANDS = (
     ("--user root:secret auth disable", "Authentication Disabled"),
     ("get app/a --print-value-only", "1"),
 )
-"""With a part of what each prints."""
+"""Each command, with a part of its expected output."""
 
 KNOWN = {
-    # They also fail with etcd itself, with the versions of today's libraries that these clients take.
+    # These also fail against etcd, with today's versions of the client's dependencies.
     "etcd3": "test_get_key test_get_random_key test_get_have_cluster_revision test_put_key test_put_has_cluster_revision"
     " test_put_has_prev_kv test_put_if_not_exists test_lock_acquire test_lock_contended test_lock_double_acquire_release"
     " test_lock_acquire_none test_member_list test_user_pwd_auth"
-    # They want three servers of etcd's own, or one at its usual port.
+    # These need three etcd members, or one on the default port.
     " serializable TestAlarms test_compact"
-    # A new store does not begin at revision 1, and a snapshot is an archive of ours.
+    # A new store does not start at revision 1, and a snapshot is in coordd's format.
     " test_watch_key_with_revision_compacted test_snapshot",
 }
 
@@ -82,10 +82,16 @@ def run_etcdctl() -> bool:
 
 
 def _prints(program: os.PathLike[str], port: int, words: str, part: str, directory: str) -> bool:
-    command = [program, "--endpoints", f"127.0.0.1:{port}", *words.format(folder=directory).split()]
-    told = {**os.environ, "ETCDCTL_API": "3"}
+    command = [program, "--endpoints", f"127.0.0.1:{port}", *words.format(directory=directory).split()]
+    variables = {**os.environ, "ETCDCTL_API": "3"}
     done = subprocess.run(
-        command, env=told, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE, check=False
+        command,
+        env=variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=2 * TIMEOUT_S,
+        check=False,
     )
     if part in done.stdout:
         return True

@@ -6,7 +6,7 @@ It needs root. It runs in a network namespace of its own, because kubeadm probes
 import os
 import subprocess
 
-from tests.compat.clients.deployment import TIMEOUT_S, Deployment, deployment
+from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment
 from tests.compat.clients.kubernetes_cluster import installed, run_isolated
 
 __all__ = ["run"]
@@ -35,7 +35,7 @@ def _preflight(coordd: Deployment) -> str:
         env={**os.environ, "KUBEADM_INIT_DRYRUN_DIR": str(coordd.work_dir)},
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=TIMEOUT_S,
+        timeout=START_TIMEOUT_S,
     )
 
 

@@ -1,10 +1,11 @@
-"""A real Kubernetes that keeps its data in coordd, and on which coordd runs: python -m tests.compat.clients.kubernetes_cluster
+"""A real Kubernetes that stores its data in coordd, and runs coordd: python -m
+tests.compat.clients.kubernetes_cluster
 
-Its API server logs in by certificate, at two agents. On its one node run the image, configs/containers/kubernetes.yaml and the
-commands of docs/kubernetes.md, as they stand. Services and keys must outlive agents and servers whose pods are replaced, and a
-new image. The API server's log must have no complaint about its storage.
+The API server authenticates to two agents with a certificate. The single node runs the image and
+configs/containers/kubernetes.yaml, with the unchanged commands of docs/kubernetes.md. Services and keys must survive
+replaced pods and a new image, and the API server must log no storage error.
 
-All of it has network, processes and mounts of its own, which end with this program. It needs root and the programs of `NEEDS`.
+Everything runs in its own network, process and mount namespaces. The test needs root and the programs in `NEEDS`.
 """
 
 import json
@@ -21,11 +22,12 @@ from pathlib import Path
 
 from coordd.testing import Cluster
 from tests.compat.clients.containers import ROOT, built_image, podman
+from tests.compat.clients.deployment import START_TIMEOUT_S
 from tests.compat.clients.packages import DIRECTORY, LeftOutError
 from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import wait_for
 from tests.support.ports import own_ports
 from tests.support.runner.needs import is_there
+from tests.support.waiting import wait_for
 
 __all__ = ["ISOLATED_ADDRESS", "installed", "run", "run_isolated", "storage"]
 
@@ -47,10 +49,10 @@ MANIFEST, SERVERS = ROOT / "configs" / "containers" / "kubernetes.yaml", 3
 IMAGE, NEXT_IMAGE, PAUSE = "localhost/coordd-tests:1", "localhost/coordd-tests:next", "localhost/coordd-pause:1"
 GROUP = "coordd-tests"
 """The control group of all pods."""
-PATIENCE_S = 300.0
+
 ISOLATED_ADDRESS = "10.199.0.1"
 """A second address of the loopback interface in `run_isolated`."""
-COMPLAINTS = (
+STORAGE_ERRORS = (
     r".*(?:RequestWatchProgress feature|Cache consistency check error|compact failed|etcdserver:|desc = coordd:).*"
 )
 
@@ -153,14 +155,14 @@ class Node:
             subprocess.Popen(words, env=self.environment, cwd=self.directory, stdout=log, stderr=log)
 
     def shell(self, script: str, *, check: bool = True) -> str:
-        """Type these lines."""
+        """Run a script, and return its output."""
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             env=self.environment,
             cwd=ROOT,
             stdout=subprocess.PIPE,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=START_TIMEOUT_S,
             check=check,
         )
         return done.stdout.strip()
@@ -197,7 +199,7 @@ class Node:
         self.await_shell("kubectl wait --for=condition=Ready node/node1")
 
     def await_shell(self, script: str) -> None:
-        wait_for(lambda: self._is_done(script), script, PATIENCE_S)
+        wait_for(lambda: self._is_done(script), script, timeout_s=START_TIMEOUT_S)
 
     def _is_done(self, script: str) -> bool:
         done = subprocess.run(["bash", "-c", script], env=self.environment, capture_output=True, text=True, check=False)
@@ -206,7 +208,7 @@ class Node:
 
 @contextmanager
 def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
-    """A server with access control, and two agents with etcd's API. Yields what the API server is told of them."""
+    """Run a server with access control and two agents with etcd's API. Yield the API server's storage options."""
     with Cluster() as cluster:
         files = cluster.directory
         users = files / "users"
@@ -249,7 +251,7 @@ def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
 
 
 class Operator:
-    """Types what docs/kubernetes.md says, and looks whether services and keys are still there."""
+    """Runs the commands of docs/kubernetes.md, and checks that services and keys survive them."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -271,14 +273,14 @@ class Operator:
         return self._node.shell(f"export COORD_TOKEN={self._token}\n{self._ctl}\n{script}")
 
     def replace(self, pods: str, of: str) -> None:
-        """Delete these pods, and wait for others."""
+        """Delete these pods, and wait for their replacements."""
         began = time.monotonic()
         self._node.shell(f"kubectl delete pod {pods}; kubectl rollout status {of}")
-        self.require_whole()
+        self.assert_data_intact()
         print(f"{pods}: replaced after {time.monotonic() - began:.0f} s, and all is there", flush=True)
 
-    def require_whole(self) -> None:
-        wait_for(lambda: "web" in self.ctl("services list"), "the service", PATIENCE_S)
+    def assert_data_intact(self) -> None:
+        wait_for(lambda: "web" in self.ctl("services list"), "the service", timeout_s=START_TIMEOUT_S)
         assert self.ctl("kv get limit") == "10"
 
     def work(self) -> None:
@@ -290,16 +292,18 @@ class Operator:
         self._replace_all()
         self._roll_out()
         self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
-        self.require_whole()
+        self.assert_data_intact()
 
     def _roll_out(self) -> None:
         for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
             self._node.shell(f"kubectl set image {pods} '*={NEXT_IMAGE}'; kubectl rollout status {pods}")
         running = "kubectl get pod -o jsonpath='{.items[*].spec.containers[*].image}'"
         wait_for(
-            lambda: self._node.shell(running).split() == [NEXT_IMAGE] * (SERVERS + 1), "the next image", PATIENCE_S
+            lambda: self._node.shell(running).split() == [NEXT_IMAGE] * (SERVERS + 1),
+            "the next image",
+            timeout_s=START_TIMEOUT_S,
         )
-        self.require_whole()
+        self.assert_data_intact()
         print("another image is rolled out, and all is there", flush=True)
 
     def _replace_all(self) -> None:
@@ -307,9 +311,9 @@ class Operator:
         self.replace("coordd-0", "statefulset/coordd")
         self._node.shell("kubectl scale statefulset coordd --replicas=5")
         for name in ("coordd-3", "coordd-4"):
-            told = f"kubectl logs {name} | grep -o 'operator raft add-peer [^`]*' | tail -n 1 | grep ."
-            self._node.await_shell(told)
-            self.ctl(self._node.shell(told))
+            advice = f"kubectl logs {name} | grep -o 'operator raft add-peer [^`]*' | tail -n 1 | grep ."
+            self._node.await_shell(advice)
+            self.ctl(self._node.shell(advice))
         self._node.shell("kubectl rollout status statefulset/coordd")
         self.type("Scaling")
         self.replace("coordd-1", "statefulset/coordd")
@@ -317,11 +321,11 @@ class Operator:
 
 
 def _inside(directory: Path) -> None:
-    # The first process of a namespace gets no signal that it does not handle.
+    # The first process of a PID namespace ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by a signal"))
-    for place in ("/run", "/var/lib", "/var/log"):
-        (directory / place[1:]).mkdir(parents=True)
-        subprocess.run(["mount", "--bind", directory / place[1:], place], check=True)
+    for path in ("/run", "/var/lib", "/var/log"):
+        (directory / path[1:]).mkdir(parents=True)
+        subprocess.run(["mount", "--bind", directory / path[1:], path], check=True)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     node = Node(directory)
     with storage() as options:
@@ -333,12 +337,12 @@ def _inside(directory: Path) -> None:
         except BaseException:
             print(node.shell("kubectl get pod,pv,pvc -A -o wide; kubectl get events | tail -n 40", check=False))
             raise
-    complaints = set(re.findall(COMPLAINTS, (directory / "kube-apiserver.log").read_text()))
+    complaints = set(re.findall(STORAGE_ERRORS, (directory / "kube-apiserver.log").read_text()))
     assert not complaints, "\n".join(sorted(complaints)[:20])
 
 
 def installed() -> Path:
-    """The folder with Kubernetes' programs."""
+    """Install Kubernetes' programs if needed, and return their directory."""
     if not PROGRAMS.exists():
         packages = ["kubernetes-server", "kubernetes-node", "kubernetes-client", "coredns"]
         create = ["micromamba", "create", "--quiet", "--yes", "--channel", "conda-forge"]
@@ -375,8 +379,8 @@ def run() -> bool:
                 [*own, sys.executable, "-m", "tests.compat.clients.kubernetes_cluster", name], check=False
             )
         finally:
-            for place in Path("/sys/fs/cgroup").glob(f"**/{GROUP}"):
-                subprocess.run(["find", place, "-depth", "-type", "d", "-exec", "rmdir", "{}", ";"], check=False)
+            for cgroup in Path("/sys/fs/cgroup").glob(f"**/{GROUP}"):
+                subprocess.run(["find", cgroup, "-depth", "-type", "d", "-exec", "rmdir", "{}", ";"], check=False)
     return not done.returncode
 
 

@@ -1,10 +1,11 @@
-"""A day of Kubernetes' controllers in ten minutes, while servers die: python -m tests.compat.clients.kubernetes_day [SECONDS]
+"""A day of Kubernetes' controllers in ten minutes, with leader kills: python -m tests.compat.clients.kubernetes_day
+[SECONDS]
 
-An API server keeps its data in coordd, at two agents. Its controllers follow deployments that come and go, programs update config
-maps, and the leader is killed twice a minute. No acknowledged update may be missing, who watches must hear of each object in order,
-and the API server's log must have no complaint about its storage.
+An API server stores its data in coordd, through two agents. Deployments are created and deleted, clients update
+config maps, and the leader is killed twice a minute. No acknowledged update may be lost, a watch must see each
+object's updates in order, and the API server must log no storage error.
 
-All of it has a network of its own. It needs root, and kube-apiserver from conda-forge.
+The test runs in its own network namespace. It needs root, and kube-apiserver from conda-forge.
 """
 
 import contextlib
@@ -21,10 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.api_server import MAPS, TOKEN, Client, api_server
-from tests.compat.clients.kubernetes_cluster import COMPLAINTS, installed, run_isolated
+from tests.compat.clients.kubernetes_cluster import STORAGE_ERRORS, installed, run_isolated
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import PATIENCE, ServerCluster, wait_for
+from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["run"]
 
@@ -39,14 +41,14 @@ def deployment(name: str) -> dict[str, Any]:
     return {"metadata": {"name": name}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": pod}}
 
 
-class Programs:
-    """They work with the API server for some time, and note what it has acknowledged and told."""
+class Workload:
+    """Clients of the API server, which record acknowledged updates and watch events."""
 
     def __init__(self, port: int, seconds: float) -> None:
         self.port = port
         self.until = time.monotonic() + seconds
         self.acknowledged: dict[str, int] = {}
-        self.told: dict[str, list[int]] = {}
+        self.watched: dict[str, list[int]] = {}
         self.errors = Counter[str]()
         self.writes = 0
 
@@ -75,13 +77,13 @@ class Programs:
             time.sleep(1)
 
     def watch(self, revision: str) -> None:
-        while time.monotonic() < self.until + PATIENCE:
-            with contextlib.suppress(OSError):  # the API server has ended
+        while time.monotonic() < self.until + TIMEOUT_S:
+            with contextlib.suppress(OSError):  # the API server has exited
                 for line in Client(self.port).lines(f"{MAPS}?watch=1&resourceVersion={revision}"):
                     changed = json.loads(line)["object"]
                     revision = changed["metadata"]["resourceVersion"]
                     if "value" in changed.get("data", {}):
-                        self.told.setdefault(changed["metadata"]["name"], []).append(int(changed["data"]["value"]))
+                        self.watched.setdefault(changed["metadata"]["name"], []).append(int(changed["data"]["value"]))
             time.sleep(0.2)
 
 
@@ -106,32 +108,32 @@ def _inside(seconds: float) -> None:
         stack.callback(manager.wait)
         stack.callback(manager.kill)
 
-        programs = Programs(port, seconds)
+        workload = Workload(port, seconds)
         begin = Client(port).ask("GET", MAPS)["metadata"]["resourceVersion"]
-        threading.Thread(target=programs.watch, args=(begin,), daemon=True).start()
-        threads = [threading.Thread(target=programs.update, args=(number,)) for number in range(WRITERS)]
-        threads.append(threading.Thread(target=programs.deploy))
+        threading.Thread(target=workload.watch, args=(begin,), daemon=True).start()
+        threads = [threading.Thread(target=workload.update, args=(number,)) for number in range(WRITERS)]
+        threads.append(threading.Thread(target=workload.deploy))
         for thread in threads:
             thread.start()
-        while time.monotonic() + KILL_EVERY_S < programs.until:
+        while time.monotonic() + KILL_EVERY_S < workload.until:
             time.sleep(KILL_EVERY_S)
             leader = cluster.leader()
             leader.kill()
             leader.start()
         for thread in threads:
             thread.join()
-        there = {one["metadata"]["name"]: one["data"] for one in Client(port).ask("GET", MAPS)["items"]}
-        print(f"{programs.writes} updates; refused: {dict(programs.errors) or 'none'}", flush=True)
-        assert len(programs.acknowledged) == WRITERS
-        for name_of_map, value in programs.acknowledged.items():
-            assert int(there[name_of_map]["value"]) >= value, f"{name_of_map} has lost an update"
+        stored = {item["metadata"]["name"]: item["data"] for item in Client(port).ask("GET", MAPS)["items"]}
+        print(f"{workload.writes} updates; refused: {dict(workload.errors) or 'none'}", flush=True)
+        assert len(workload.acknowledged) == WRITERS
+        for name_of_map, value in workload.acknowledged.items():
+            assert int(stored[name_of_map]["value"]) >= value, f"{name_of_map} has lost an update"
         wait_for(
-            lambda: all(str(programs.told[one][-1]) == there[one]["value"] for one in programs.acknowledged),
+            lambda: all(str(workload.watched[item][-1]) == stored[item]["value"] for item in workload.acknowledged),
             "the watch's last events",
         )
-        for values in programs.told.values():
-            assert values == sorted(set(values)), "a watch was told twice, or in another order"
-        complaints = set(re.findall(COMPLAINTS, (directory / "log").read_text()))
+        for values in workload.watched.values():
+            assert values == sorted(set(values)), "a watch got duplicate or reordered events"
+        complaints = set(re.findall(STORAGE_ERRORS, (directory / "log").read_text()))
         assert not complaints, "\n".join(sorted(complaints)[:20])
 
 

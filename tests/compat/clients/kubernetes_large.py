@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.api_server import Client, api_server
-from tests.compat.clients.deployment import TIMEOUT_S, eventually
+from tests.compat.clients.deployment import START_TIMEOUT_S, retry_until
 from tests.compat.clients.kubernetes_cluster import ISOLATED_ADDRESS, run_isolated, storage
 
 __all__ = ["run"]
@@ -48,7 +48,7 @@ def _retry(port: int, description: str, call: Callable[[Client], Any]) -> Any:
             return call(Client(port))
         return None
 
-    return eventually(attempt, description)
+    return retry_until(attempt, description)
 
 
 def _list(port: int, path: str) -> list[Any]:
@@ -81,13 +81,13 @@ def _main() -> None:
     with tempfile.TemporaryDirectory() as name, storage(ISOLATED_ADDRESS) as options:
         work_dir = Path(name)
         try:
-            with api_server(options, work_dir, TIMEOUT_S) as port:
+            with api_server(options, work_dir, START_TIMEOUT_S) as port:
                 _fill(port)
                 _verify(port)
             print("all objects are stored; restarting the API server", flush=True)
             started = time.monotonic()
-            with api_server(options, work_dir, TIMEOUT_S) as port:
-                eventually(lambda: list(Client(port).lines("/readyz")) == [b"ok"], "the API server to be ready")
+            with api_server(options, work_dir, START_TIMEOUT_S) as port:
+                retry_until(lambda: list(Client(port).lines("/readyz")) == [b"ok"], "the API server to be ready")
                 print(f"the API server is ready after {time.monotonic() - started:.0f} s", flush=True)
                 _verify(port)
         except BaseException:

@@ -17,7 +17,7 @@ TESTS = [
     "tests/unit/agent/consul",
     "tests/unit/agent/etcd",
 ]
-"""They start all programs, and use what changed between versions."""
+"""These tests start all programs, and use the library features that changed between versions."""
 
 TOOLS = ["dnspython", "grpcio-health-checking", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout"]
 
@@ -26,7 +26,7 @@ def run() -> bool:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     allowed = [*project["dependencies"], *extras["etcd"], *extras["jwt"]]
-    lowest = [re.sub(r">=([^,;]+)[^;]*", r"==\1", one).replace(" ", "") for one in allowed]
+    lowest = [re.sub(r">=([^,;]+)[^;]*", r"==\1", requirement).replace(" ", "") for requirement in allowed]
     python = environment("lowest", str(ROOT), *lowest, *TOOLS)
-    source = ":".join(str(ROOT / room) for room in ("coordd", "agent", "cli"))
+    source = ":".join(str(ROOT / part) for part in ("coordd", "agent", "cli"))
     return run_pytest(python, ROOT, ["--import-mode", "importlib", "-p", "no:cacheprovider", *TESTS], PYTHONPATH=source)

@@ -1,6 +1,6 @@
-"""A team moves from a real Consul as docs/from-consul.md says, and asks the same questions before and after.
+"""Migration from a real Consul by docs/from-consul.md, with the same queries before and after.
 
-`tests/compat/consul_fixtures` has its settings. tests/e2e/systemd/test_move.py does the same with packages and units.
+The settings are in `tests/compat/consul_fixtures`. tests/e2e/systemd/test_move.py does the same with systemd units.
 """
 
 import json
@@ -15,34 +15,42 @@ from typing import Any
 
 from coordd.processes.children import Daemon, daemon_command, program, write_toml
 from tests.compat.clients.packages import debian_program
-from tests.compat.clients.team import MANAGEMENT, PATIENCE_S, TEAM, Told, answers_as_before, ask_before, copy_for_consul
+from tests.compat.clients.team import (
+    MANAGEMENT,
+    TEAM,
+    Baseline,
+    answers_as_before,
+    ask_before,
+    copy_for_consul,
+)
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 __all__ = ["run"]
 
 
 def run() -> bool:
-    with tempfile.TemporaryDirectory(prefix="move-", dir="/tmp") as name, ExitStack() as ended:
+    with tempfile.TemporaryDirectory(prefix="move-", dir="/tmp") as name, ExitStack() as stack:
         directory = Path(name)
         http, dns, *others = own_ports(7)
         ports = dict(zip(("http", "dns", "server", "serf_lan", "serf_wan"), (http, dns, *others), strict=False))
         (directory / "ports.json").write_text(json.dumps({"ports": ports | {"grpc": -1}}))
-        places = [*(str(TEAM / one) for one in ("consul.d", "services")), str(directory / "ports.json")]
-        with _consul(directory, places, (http, dns)) as before:
-            _coordctl(directory, "import", "consul", *places, "--out", str(directory / "etc"), "--encoding", "cp1252")
-            _fit(directory / "etc", *others[3:])
-            ended.enter_context(_running("coordd", directory))
+        sources = [*(str(TEAM / part) for part in ("consul.d", "services")), str(directory / "ports.json")]
+        with _consul(directory, sources, (http, dns)) as before:
+            _coordctl(directory, "import", "consul", *sources, "--out", str(directory / "etc"), "--encoding", "cp1252")
+            _use_test_paths(directory / "etc", *others[3:])
+            stack.enter_context(_running("coordd", directory))
             _coordctl(
                 directory, "import", "consul", "--from", f"http://127.0.0.1:{http}", "--out", str(directory / "etc")
             )
-        ended.enter_context(_running("coordd-agent", directory))
+        stack.enter_context(_running("coordd-agent", directory))
         return answers_as_before((http, dns), before)
 
 
 @contextmanager
-def _consul(directory: Path, places: list[str], ports: tuple[int, int]) -> Iterator[Told]:
+def _consul(directory: Path, sources: list[str], ports: tuple[int, int]) -> Iterator[Baseline]:
     copies = directory / "copies"
-    copy_for_consul(map(Path, places), copies)
+    copy_for_consul(map(Path, sources), copies)
     command = [
         str(debian_program("consul", "bullseye")),
         "agent",
@@ -57,8 +65,8 @@ def _consul(directory: Path, places: list[str], ports: tuple[int, int]) -> Itera
         old.process.wait()
 
 
-def _fit(directory: Path, raft_port: int, client_port: int) -> None:
-    """The packaged units have folders and ports that this host may need for something else."""
+def _use_test_paths(directory: Path, raft_port: int, client_port: int) -> None:
+    """Replace the default directories and ports, which this host may be using."""
     text = {name: (directory / f"{name}.toml").read_text(encoding="utf-8") for name in ("server", "agent")}
     for name, content in text.items():
         values: Mapping[str, Any] = tomllib.loads(
@@ -73,7 +81,7 @@ def _running(name: str, directory: Path) -> Iterator[None]:
     file = {"coordd": "server.toml", "coordd-agent": "agent.toml"}[name]
     started = Daemon.start(name, daemon_command(name, directory / "etc" / file), directory / f"{name}.log", os.environ)
     try:
-        started.wait_ready(PATIENCE_S)
+        started.wait_ready(TIMEOUT_S)
         yield
     finally:
         started.process.terminate()

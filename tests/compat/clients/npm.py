@@ -1,4 +1,4 @@
-"""npm's `consul` and `etcd3`. Their packages have no tests, so the scripts beside this file do what programs do with them."""
+"""npm's `consul` and `etcd3` clients. Their packages have no tests, so the scripts beside this file exercise them."""
 
 import subprocess
 from pathlib import Path
@@ -7,12 +7,11 @@ from tests.compat.clients.packages import npm_packages
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 __all__ = ["run"]
 
 PACKAGES = "consul@2.0.1", "etcd3@1.1.2"
-PATIENCE_S = 120.0
-"""Node.js does not end while a test that failed has something open."""
 
 
 def run() -> bool:
@@ -26,4 +25,4 @@ def run() -> bool:
 
 def _passes(script: str, environment: dict[str, str]) -> bool:
     file = Path(__file__).with_name(script)
-    return subprocess.run(["node", file], env=environment, timeout=PATIENCE_S, check=False).returncode == 0
+    return subprocess.run(["node", file], env=environment, timeout=2 * TIMEOUT_S, check=False).returncode == 0

@@ -1,4 +1,4 @@
-"""Clients from their own registries, in `.venv/clients`: nothing of them is in this repository, and a second run finds them."""
+"""Installs third-party clients from their registries into `.venv/clients`, where later runs reuse them."""
 
 import fcntl
 import shutil
@@ -21,7 +21,7 @@ __all__ = [
 ]
 
 DEBIAN_PYTHON = Path("/usr/bin/python3")
-"""Every user of the host may run it."""
+"""An interpreter that every user of the host may run."""
 
 DIRECTORY = Path(__file__).parents[3] / ".venv" / "clients"
 
@@ -29,15 +29,15 @@ MIRROR, KEYS = "http://deb.debian.org/debian", "/usr/share/keyrings/debian-archi
 
 
 class LeftOutError(Exception):
-    """Here is not what this needs: programs, or a release that Debian's servers no longer have."""
+    """A required program is missing, or Debian's servers no longer have the required release."""
 
 
 LEFT_OUT = 3
-"""Exit status of a program that could test nothing for that reason; 2 is wrong usage."""
+"""The exit code after a `LeftOutError`. 2 is a usage error."""
 
 
 def environment(name: str, *requirements: str) -> Path:
-    """The interpreter of a virtual environment with these packages."""
+    """Create a virtual environment with these packages, and return its interpreter."""
     directory = DIRECTORY / name
     done = directory / "requirements.txt"
     if not done.exists() or done.read_text().split() != list(requirements):
@@ -49,7 +49,7 @@ def environment(name: str, *requirements: str) -> Path:
 
 
 def libraries(name: str, *requirements: str) -> Path:
-    """A folder for the PYTHONPATH of Debian's interpreter."""
+    """Install packages for Debian's interpreter, and return the directory for its PYTHONPATH."""
     directory = DIRECTORY / name
     done = directory / "requirements.txt"
     if not done.exists() or done.read_text().split() != list(requirements):
@@ -61,16 +61,16 @@ def libraries(name: str, *requirements: str) -> Path:
 
 
 def npm_packages(name: str, *packages: str) -> Path:
-    """Their `node_modules`."""
+    """Install npm packages, and return their `node_modules`."""
     directory = DIRECTORY / name
-    # Without --prefer-offline npm asks its registry about what is here already, and waits for more than a minute if there is none.
+    # Without --prefer-offline, npm queries the registry for installed packages too, and waits a minute if it is down.
     options = ["--silent", "--no-audit", "--prefer-offline", "--prefix", directory]
     subprocess.run(["npm", "install", *options, *packages], check=True)
     return directory / "node_modules"
 
 
 def source(python: Path, name: str, version: str) -> Path:
-    """The unpacked source distribution, new in each run, since a run may change it."""
+    """Unpack a source distribution, and return its directory. It is unpacked each time, since a run may modify it."""
     archive = DIRECTORY / f"{name}-{version}.tar.gz"
     if not archive.exists():
         wanted = ["--no-deps", "--no-binary", ":all:", "--dest", str(DIRECTORY), f"{name}=={version}"]
@@ -104,28 +104,27 @@ def conda_programs(name: str, *packages: str) -> Path:
 
 
 def debian_program(name: str, release: str = "", package: str = "") -> Path:
-    """The program of Debian's package of this name, unpacked only. `release`: of another Debian than the host's. `package`: where
-    that has another name.
+    """Unpack a Debian package without installing it, and return its program `name`.
 
-    Raises: LeftOutError.
+    `release` defaults to the host's, and `package` to `name`. Raises: LeftOutError.
     """
     directory = DIRECTORY / f"{name}-{release}".rstrip("-")
-    found = directory / "usr" / "bin" / name
+    program = directory / "usr" / "bin" / name
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # tests and clients may run beside each other, and both want Consul
-        if not found.exists():
+        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests and clients may both need Consul
+        if not program.exists():
             options = _lists_of(release, directory / "apt") if release else []
             subprocess.run(["apt-get", *options, "download", "-q", package or name], cwd=directory, check=True)
             (archive,) = directory.glob("*.deb")
             subprocess.run(["dpkg-deb", "--extract", archive, directory], check=True)
-    return found
+    return program
 
 
 def _lists_of(release: str, directory: Path) -> list[str]:
-    """Options with which apt knows the packages of this release alone, and leaves the host's lists as they are."""
-    for room in ("lists/partial", "archives/partial"):
-        (directory / room).mkdir(parents=True, exist_ok=True)
+    """Return options that give apt separate package lists for this release."""
+    for part in ("lists/partial", "archives/partial"):
+        (directory / part).mkdir(parents=True, exist_ok=True)
     (directory / "sources.list").write_text(f"deb [signed-by={KEYS}] {MIRROR} {release} main\n")
     settings = {
         "Dir::State": directory,
@@ -136,8 +135,8 @@ def _lists_of(release: str, directory: Path) -> list[str]:
         "APT::Update::Error-Mode": "any",
     }
     options = [f"--option={name}={value}" for name, value in settings.items()]
-    told = subprocess.run(["apt-get", *options, "update", "-q"], capture_output=True, text=True, check=False)
-    if "does not have a Release file" in told.stderr:
+    update = subprocess.run(["apt-get", *options, "update", "-q"], capture_output=True, text=True, check=False)
+    if "does not have a Release file" in update.stderr:
         raise LeftOutError(f"Debian's servers no longer have {release}")
-    told.check_returncode()
+    update.check_returncode()
     return options

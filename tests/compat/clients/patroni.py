@@ -1,10 +1,11 @@
-"""Patroni with two PostgreSQL servers, each with an agent, and three servers of ours, through Consul's API or etcd's. There are
-never two writers.
+"""Patroni with two PostgreSQL servers, on Consul's and on etcd's API. There must never be two primaries.
 
-The leader of our servers is killed: nothing changes. One PostgreSQL is cut off from its agent: the other takes over. A
-switch-over gives the lead back. The host of the leader fails: the other takes over again.
+Each PostgreSQL host has an agent, and coordd has three servers. Killing coordd's leader changes nothing. When the
+primary is cut off from its agent, the replica takes over. A switchover reverses that, and the replica takes over
+again when the primary's host fails.
 
-PostgreSQL comes from Debian's package `postgresql`. It does not run as root, so root runs it as the user of that package.
+PostgreSQL comes from Debian's package `postgresql`. It refuses to run as root, so root runs it as the package's
+user.
 """
 
 import contextlib
@@ -15,7 +16,6 @@ import pwd
 import shutil
 import subprocess
 import tempfile
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -29,6 +29,7 @@ from tests.compat.clients.packages import DEBIAN_PYTHON, libraries
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
+from tests.support.waiting import wait_for
 
 __all__ = ["run"]
 
@@ -40,17 +41,17 @@ PASSWORD = {"username": "postgres", "password": "secret"}
 
 
 class _Api(NamedTuple):
-    """Of the agents, through which Patroni works."""
+    """One of the agent's APIs, as Patroni uses it."""
 
     settings: Callable[[int], dict[str, Any]]
-    """In Patroni's file, for a port of this host."""
+    """Returns Patroni's settings for a local port."""
     roles: Callable[["_Node"], dict[str, str]]
-    """Of all that work, as that host sees them."""
+    """Returns the roles of the healthy members, as a node sees them."""
     is_etcd: bool = False
 
 
 class _Node:
-    """A host with an agent and a Patroni with its PostgreSQL, and a client that writes to it all the time."""
+    """A host with an agent, Patroni, PostgreSQL, and a client that writes continuously."""
 
     def __init__(self, name: str, directory: Path, cluster: ServerCluster, api: _Api) -> None:
         self.name = name
@@ -119,12 +120,12 @@ class _Node:
             )
 
     def writes(self) -> list[tuple[float, float]]:
-        """Begin and end of each write that was acknowledged."""
+        """Return the start and end time of each acknowledged write."""
         lines = self._written.read_text().rpartition("\n")[0].splitlines()
         return [(float(begin), float(end)) for begin, end in map(str.split, lines)]
 
     def kill(self) -> None:
-        """All of it, as when the host fails."""
+        """Kill all processes, as when the host fails."""
         self.agent.kill()
         assert self._patroni is not None
         server = psutil.Process(int((self._directory / "data" / "postmaster.pid").read_text().split()[0]))
@@ -149,7 +150,7 @@ class _Node:
 
 def run() -> bool:
     consul = _Api(lambda port: {"consul": {"host": f"127.0.0.1:{port}", "register_service": True}}, _registered)
-    # `use_proxies`: else Patroni goes on with the agent's own address, past the link that is cut.
+    # Without `use_proxies`, Patroni would switch to the agent's own address and bypass the proxy.
     etcd3 = _Api(lambda port: {"etcd3": {"host": f"127.0.0.1:{port}", "use_proxies": True}}, _members, is_etcd=True)
     return all(_run(api) for api in (consul, etcd3))
 
@@ -159,7 +160,7 @@ def _run(api: _Api) -> bool:
     directory.chmod(0o755)
     nodes: list[_Node] = []
     try:
-        # The account may not reach into this checkout.
+        # PostgreSQL's user may have no access to this checkout.
         shutil.copytree(libraries("patroni", *PACKAGES), directory / "libraries")
         with ServerCluster(directory / "servers") as cluster:
             cluster.bootstrap()
@@ -180,55 +181,57 @@ def _run(api: _Api) -> bool:
 
 def _fail_over(cluster: ServerCluster, first: _Node, second: _Node, roles: Callable[[_Node], dict[str, str]]) -> None:
     first.start()
-    _until("the first accepts writes", lambda: bool(first.writes()), START_S)
+    wait_for(lambda: bool(first.writes()), "the first accepts writes", timeout_s=START_S)
     second.start()
-    _until("the second follows", lambda: roles(first).get("b") == "replica", START_S)
+    wait_for(lambda: roles(first).get("b") == "replica", "the second follows", timeout_s=START_S)
 
     leader = cluster.leader()
     leader.kill()
     cluster.leader()
     leader.start()
     seen = len(first.writes())
-    _until("the first goes on with another leader of our servers", lambda: len(first.writes()) > seen, START_S)
+    wait_for(
+        lambda: len(first.writes()) > seen, "the first keeps writing after coordd's leader changed", timeout_s=START_S
+    )
 
     first.link.cut()
-    _until("the second takes over from one that is cut off", lambda: bool(second.writes()), FAILOVER_S)
+    wait_for(lambda: bool(second.writes()), "the second takes over from one that is cut off", timeout_s=FAILOVER_S)
     first.link.reconnect()
-    _until("the first follows", lambda: roles(first).get("a") == "replica", FAILOVER_S)
+    wait_for(lambda: roles(first).get("a") == "replica", "the first follows", timeout_s=FAILOVER_S)
 
     seen = len(first.writes())
-    _until("a switch-over is accepted", lambda: _switch_over(second, first), FAILOVER_S)
-    _until("the first has the lead back", lambda: len(first.writes()) > seen, FAILOVER_S)
-    _until("the second follows again", lambda: roles(first).get("b") == "replica", FAILOVER_S)
+    wait_for(lambda: _switch_over(second, first), "a switch-over is accepted", timeout_s=FAILOVER_S)
+    wait_for(lambda: len(first.writes()) > seen, "the first has the lead back", timeout_s=FAILOVER_S)
+    wait_for(lambda: roles(first).get("b") == "replica", "the second follows again", timeout_s=FAILOVER_S)
 
     seen = len(second.writes())
     first.kill()
-    _until("the second takes over from a host that failed", lambda: len(second.writes()) > seen, FAILOVER_S)
+    wait_for(lambda: len(second.writes()) > seen, "the second takes over from a host that failed", timeout_s=FAILOVER_S)
 
     turns = sorted((*write, node.name) for node in (first, second) for write in node.writes())
-    changes = [(one, other) for one, other in itertools.pairwise(turns) if one[2] != other[2]]
+    changes = [(previous, other) for previous, other in itertools.pairwise(turns) if previous[2] != other[2]]
     assert [other[2] for _, other in changes] == ["b", "a", "b"], f"they took turns: {changes}"
-    assert all(one[1] < other[0] for one, other in changes), f"both wrote at once: {changes}"
-    for one, other in changes:
-        print(f"{one[2]} wrote until {other[0] - one[1]:.1f} s before {other[2]} did")
+    assert all(previous[1] < other[0] for previous, other in changes), f"both wrote at once: {changes}"
+    for previous, other in changes:
+        print(f"{previous[2]} wrote until {other[0] - previous[1]:.1f} s before {other[2]} did")
 
 
 def _registered(node: _Node) -> dict[str, str]:
-    """What Patroni has registered as its service, whose checks pass, by that host's agent."""
+    """Return the roles of the healthy instances of Patroni's service, from this node's agent."""
     with urllib.request.urlopen(f"{node.agent.http}/v1/health/service/pg?passing", timeout=START_S) as reply:
-        found = json.load(reply)
-    return {one["Service"]["ID"].rpartition("/")[2]: one["Service"]["Tags"][0] for one in found}
+        entries = json.load(reply)
+    return {entry["Service"]["ID"].rpartition("/")[2]: entry["Service"]["Tags"][0] for entry in entries}
 
 
 def _members(node: _Node) -> dict[str, str]:
-    """What Patroni there has read of its cluster."""
+    """Return the roles of the running members, from this node's Patroni."""
     with urllib.request.urlopen(f"http://127.0.0.1:{node.rest}/cluster", timeout=START_S) as reply:
-        found = json.load(reply)["members"]
-    return {one["name"]: one["role"] for one in found if one["state"] in ("running", "streaming")}
+        members = json.load(reply)["members"]
+    return {member["name"]: member["role"] for member in members if member["state"] in ("running", "streaming")}
 
 
 def _switch_over(leader: _Node, candidate: _Node) -> bool:
-    """Patroni refuses it until the candidate has caught up."""
+    """Request a switchover, and return whether it was accepted. Patroni refuses it until the candidate has caught up."""
     wanted = json.dumps({"leader": leader.name, "candidate": candidate.name}).encode()
     try:
         urllib.request.urlopen(f"http://127.0.0.1:{leader.rest}/switchover", wanted, timeout=START_S).close()
@@ -238,16 +241,8 @@ def _switch_over(leader: _Node, candidate: _Node) -> bool:
     return True
 
 
-def _until(what: str, look: Callable[[], bool], seconds: float) -> None:
-    began = time.monotonic()
-    while not look():
-        assert time.monotonic() - began < seconds, f"not within {seconds:.0f} s: {what}"
-        time.sleep(0.1)
-    print(f"{time.monotonic() - began:5.1f} s: {what}", flush=True)
-
-
 def _programs() -> Path:
-    return max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda folder: int(folder.parent.name))
+    return max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda directory: int(directory.parent.name))
 
 
 def _give_to_account(directory: Path) -> None:

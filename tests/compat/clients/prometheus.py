@@ -1,7 +1,7 @@
-"""Prometheus, from Debian's packages: it reads the figures of agent and servers, and finds its targets over HTTP, by SRV records,
-and with its own client of the catalog.
+"""Debian's Prometheus: it scrapes the agent and the servers, and discovers targets by HTTP, SRV records and the
+catalog.
 
-For names it asks the host's name servers alone, always at port 53. So it gets a resolv.conf of its own, which takes root.
+It resolves names only through resolv.conf, on port 53. That part therefore needs root, for a private resolv.conf.
 """
 
 import contextlib
@@ -11,9 +11,8 @@ import socket
 import subprocess
 import tempfile
 import threading
-import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,10 +22,11 @@ from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.support.mounts import ask_names_at
 from tests.support.ports import own_ports
+from tests.support.waiting import wait_for
 
 __all__ = ["run", "run_catalog"]
 
-PATIENCE_S = 60
+
 CONFIGURATION = """
 global: {scrape_interval: 1s}
 scrape_configs:
@@ -70,24 +70,26 @@ CATALOG_LABELS = (
 def targets(address: str) -> list[dict[str, Any]]:
     try:
         with urllib.request.urlopen(f"http://{address}/api/v1/targets", timeout=5) as reply:
-            found: list[dict[str, Any]] = json.load(reply)["data"]["activeTargets"]
+            active: list[dict[str, Any]] = json.load(reply)["data"]["activeTargets"]
     except OSError:
         return []
-    return found
+    return active
 
 
 def scraped(address: str) -> set[tuple[str, ...]]:
-    """Job, health and service of each target."""
-    return {(one["scrapePool"], one["health"], one["labels"].get("service", "")) for one in targets(address)}
+    """Return the job, health and service of each target."""
+    return {
+        (target["scrapePool"], target["health"], target["labels"].get("service", "")) for target in targets(address)
+    }
 
 
 def discovered(address: str) -> set[tuple[str, ...]]:
-    return {tuple(one["discoveredLabels"].get(label, "") for label in CATALOG_LABELS) for one in targets(address)}
+    return {tuple(target["discoveredLabels"].get(label, "") for label in CATALOG_LABELS) for target in targets(address)}
 
 
 @contextmanager
 def name_server(port: int) -> Iterator[None]:
-    """Passes questions on to a port of this host."""
+    """Forward DNS queries from port 53 to a local port."""
 
     def pass_on() -> None:
         while True:
@@ -111,7 +113,7 @@ def name_server(port: int) -> Iterator[None]:
 
 @contextmanager
 def prometheus(binary: Path, settings: str, directory: Path, before: Sequence[str] = ()) -> Iterator[str]:
-    """Its address."""
+    """Run Prometheus, and yield its address."""
     file = directory / "prometheus.yml"
     file.write_text(settings)
     address = f"127.0.0.1:{own_ports(1)[0]}"
@@ -122,14 +124,6 @@ def prometheus(binary: Path, settings: str, directory: Path, before: Sequence[st
     finally:
         process.terminate()
         process.wait()
-
-
-def shows(look: Callable[[str], set[tuple[str, ...]]], address: str, expected: set[tuple[str, ...]]) -> bool:
-    until = time.monotonic() + PATIENCE_S
-    while (found := look(address)) != expected and time.monotonic() < until:
-        time.sleep(0.2)
-    print(*sorted(found), sep="\n")
-    return found == expected
 
 
 def run() -> bool:
@@ -145,11 +139,12 @@ def run() -> bool:
             name_server(dev.dns_port) if names else contextlib.nullcontext(),
             prometheus(debian_program("prometheus"), settings, Path(directory), own_names) as address,
         ):
-            return shows(scraped, address, expected)
+            wait_for(lambda: scraped(address) == expected, f"the targets {expected}")
+    return True
 
 
 def run_catalog() -> bool:
-    """With access control and without: two instances appear, then one of them fails and the other goes."""
+    """Check discovery with and without access control: two instances appear, then one fails and the other is deregistered."""
     binary = debian_program("prometheus", WITH_CATALOG)
     with (
         Dev(environment=suite_environment()) as open_to_all,
@@ -168,9 +163,10 @@ def run_catalog() -> bool:
         with prometheus(binary, settings, Path(directory)) as address:
             labels = ("passing", ",metrics,v2,", "core")
             both = {(job, name, *labels) for job in agents for name in ("a", "b")}
-            if not shows(discovered, address, both):
-                return False
+            wait_for(lambda: discovered(address) == both, f"the targets {both}")
             for agent in agents.values():
                 agent.ask("PUT", "agent/check/fail/a")
                 agent.ask("PUT", "agent/service/deregister/b")
-            return shows(discovered, address, {(job, "a", "critical", *labels[1:]) for job in agents})
+            failed = {(job, "a", "critical", *labels[1:]) for job in agents}
+            wait_for(lambda: discovered(address) == failed, f"the targets {failed}")
+    return True

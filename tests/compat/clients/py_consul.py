@@ -1,4 +1,4 @@
-"""py-consul with the suite of its source distribution. Its conftest.py starts containers; a plugin of ours replaces it."""
+"""py-consul with its own test suite. A plugin replaces the suite's conftest.py, which starts containers."""
 
 import re
 
@@ -15,7 +15,7 @@ def run() -> bool:
     directory = source(python, "py_consul", VERSION)
     (directory / "conftest.py").unlink()
     agent_tests = directory / "tests" / "api" / "test_agent.py"
-    # There the agent is in a container of its own, where it always has port 8500.
+    # The suite expects port 8500, as in its container.
     text, count = re.subn(r'"(http://[a-z0-9.]+):8500"', r'f"\1:{consul_port}"', agent_tests.read_text())
     assert count, "the suite has changed"
     agent_tests.write_text(text)

@@ -9,7 +9,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.compat.clients.deployment import TIMEOUT_S, Deployment, deployment, eventually
+from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment, retry_until
 from tests.compat.clients.packages import conda_programs
 from tests.support.ports import own_ports
 
@@ -84,13 +84,13 @@ class Nodes:
             **self._environment,
         )
         log = coordd.work_dir / f"{name}.log"
-        eventually(lambda: process.poll() is not None or "startup complete" in log.read_text(), f"{name} to boot")
+        retry_until(lambda: process.poll() is not None or "startup complete" in log.read_text(), f"{name} to boot")
         assert process.returncode is None, f"{name} has exited"
 
     def running(self, name: str) -> list[str]:
         """Return the running members of a node's cluster."""
         command = [self._scripts / "rabbitmqctl", "-n", f"{name}@localhost", "cluster_status", "--formatter", "json"]
-        output = subprocess.check_output(command, env=self._environment, timeout=TIMEOUT_S)
+        output = subprocess.check_output(command, env=self._environment, timeout=START_TIMEOUT_S)
         return sorted(json.loads(output)["running_nodes"])
 
 

@@ -8,7 +8,7 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.compat.clients.deployment import Deployment, deployment, eventually, request, request_json
+from tests.compat.clients.deployment import Deployment, deployment, request, request_json, retry_until
 from tests.compat.clients.packages import conda_programs
 from tests.support.ports import own_ports
 
@@ -78,7 +78,7 @@ def run() -> bool:
     paths = [f"/top/tree/{directory}/{file}" for directory in directories for file in files]
     with deployment() as coordd:
         filer = Filer(coordd)
-        eventually(lambda: filer.upload(paths[0]), "the first upload")
+        retry_until(lambda: filer.upload(paths[0]), "the first upload")
         coordd.assert_loopback_only()
         small_ms = filer.listing_ms("/top")
         with ThreadPoolExecutor(UPLOADERS) as pool:
@@ -88,7 +88,7 @@ def run() -> bool:
         assert int(request_json("POST", f"http://{coordd.etcd_address}/v3/kv/range", all_keys)["count"]) > len(paths)
 
         coordd.inject_faults()
-        assert eventually(lambda: filer.names("/top"), "the filer to reconnect") == ["tree"]
+        assert retry_until(lambda: filer.names("/top"), "the filer to reconnect") == ["tree"]
         assert filer.names("/top/tree") == directories
         for directory in directories:
             assert filer.names(f"/top/tree/{directory}") == files

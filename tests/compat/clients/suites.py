@@ -1,4 +1,4 @@
-"""What the suites of clients are told about where coordd is."""
+"""Runs third-party test suites against this checkout."""
 
 import json
 import os
@@ -9,11 +9,11 @@ from pathlib import Path
 __all__ = ["run_pytest", "suite_environment"]
 
 TEST_SECONDS = 300
-"""The start of coordd counts too, and takes half a minute where much else runs."""
+"""The timeout of a test includes coordd's start, which can take half a minute on a busy machine."""
 
 
 def suite_environment(**more: str) -> dict[str, str]:
-    """`coordctl_dev` can be imported there, and starts the coordd of this checkout."""
+    """Return an environment in which `coordctl_dev` can be imported, and starts this checkout's coordd."""
     settings = {
         "COORDCTL": json.dumps([sys.executable, "-m", "coordd_cli.main"]),
         "PYTHONPATH": str(Path(__file__).parent / "plugins"),
@@ -22,7 +22,7 @@ def suite_environment(**more: str) -> dict[str, str]:
 
 
 def run_pytest(python: Path, directory: Path, options: list[str], **settings: str) -> bool:
-    """Whether all tests passed. `directory`: where the suite is."""
+    """Run the suite in `directory`, and return whether it passed."""
     common = ["-m", "pytest", "--override-ini", "addopts=", "--timeout", str(TEST_SECONDS), "-q", "--durations", "5"]
     done = subprocess.run([python, *common, *options], cwd=directory, env=suite_environment(**settings), check=False)
     return done.returncode == 0

@@ -1,9 +1,10 @@
-"""The team of `tests/compat/consul_fixtures`: what its cluster holds, and what it answers before and after the move.
+"""The example site of `tests/compat/consul_fixtures`: its data, and the queries compared before and after a
+migration.
 
     python -m tests.compat.clients.team before|after FILE
 
-asks the agent at Consul's own ports. Before, it first fills Consul, and FILE then keeps the answers. After, it exits with 1 if some
-differ.
+Both use Consul's default ports. `before` fills Consul and saves its responses in FILE. `after` exits with 1 if
+coordd's responses differ.
 """
 
 import pickle
@@ -13,16 +14,16 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from coordd.processes.children import ProcessError, wait_for
 from tests.compat.differential.accepted import is_accepted
 from tests.compat.differential.differences import differences
 from tests.compat.differential.side import Answer, Side
 from tests.compat.differential.steps import Step
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-__all__ = ["MANAGEMENT", "PATIENCE_S", "TEAM", "Told", "answers_as_before", "ask_before", "copy_for_consul"]
+__all__ = ["MANAGEMENT", "TEAM", "Baseline", "answers_as_before", "ask_before", "copy_for_consul"]
 
 TEAM = Path(__file__).parents[1] / "consul_fixtures"
-"""`consul.d` and `services` in it are folders of settings."""
+"""Its subdirectories `consul.d` and `services` hold Consul's configuration."""
 MANAGEMENT = (("X-Consul-Token", "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10"),)
 TOKEN = "6f2a1c55-0d3e-4f6b-8a67-90f4f5a1c00"
 POLICIES = {
@@ -30,9 +31,9 @@ POLICIES = {
     "default": 'service_prefix "" { policy = "write" } node_prefix "" { policy = "write" } key_prefix "shop/" { policy = "read" }',
     "redis": 'service "redis" { policy = "write" }',
 }
-PATIENCE_S = 90
+
 ABOUT_CHECKS = re.compile(r".*\.(Interval|Timeout|Type|Output): Consul (nothing|''), .*")
-"""Later versions than 1.8 tell more of a check, and coordd the exit code of a program that is silent."""
+"""Consul after 1.8 reports more fields of a check, and coordd reports the exit code of a script without output."""
 
 QUESTIONS = (
     *(
@@ -68,21 +69,23 @@ QUESTIONS = (
 )
 
 
-class Told(NamedTuple):
+class Baseline(NamedTuple):
     answers: list[Answer]
     ids: dict[str, str]
-    """They are to be the same after the move."""
+    """The placeholders of generated ids, which the migration must preserve."""
 
 
-def copy_for_consul(places: Iterable[Path], directory: Path) -> None:
-    """Consul reads no files but those in UTF-8. `places`: files and folders, in the order in which they count."""
+def copy_for_consul(sources: Iterable[Path], directory: Path) -> None:
+    """Copy configuration files and directories in order, converted to UTF-8, the only encoding that Consul reads."""
     directory.mkdir()
-    for number, file in enumerate(one for place in places for one in _files(place)):
+    for number, file in enumerate(path for source in sources for path in _files(source)):
         (directory / f"{number:02}-{file.name}").write_text(_text(file), encoding="utf-8")
 
 
-def _files(place: Path) -> list[Path]:
-    return [one for one in sorted(place.iterdir()) if one.suffix in (".json", ".hcl")] if place.is_dir() else [place]
+def _files(source: Path) -> list[Path]:
+    return (
+        [file for file in sorted(source.iterdir()) if file.suffix in (".json", ".hcl")] if source.is_dir() else [source]
+    )
 
 
 def _text(file: Path) -> str:
@@ -91,50 +94,50 @@ def _text(file: Path) -> str:
     return content.decode("cp1252" if file.name == "cache.hcl" else encoding)
 
 
-def ask_before(ports: tuple[int, int], require_alive: Callable[[], None] = lambda: None) -> Told:
-    """Fills Consul and asks it. `ports`: of HTTP and DNS. `require_alive` raises if Consul has ended."""
+def ask_before(ports: tuple[int, int], require_alive: Callable[[], None] = lambda: None) -> Baseline:
+    """Fill Consul and record its responses. `ports` are HTTP's and DNS's. `require_alive` raises if Consul has exited."""
 
     def started() -> Side | None:
         require_alive()
         try:
             return Side("Consul", ports)
-        except Exception:  # it is not there yet
+        except Exception:  # Consul is still starting
             return None
 
-    side = wait_for("Consul's leader", started, PATIENCE_S, 0.5)
+    side = wait_for(started, "Consul's leader")
     _fill(side)
-    wait_for("Consul's catalog", lambda: _is_complete(side), PATIENCE_S, 0.5)
-    return Told([side.ask(one) for one in QUESTIONS], side._ids)
+    wait_for(lambda: _is_complete(side), "Consul's catalog")
+    return Baseline([side.ask(step) for step in QUESTIONS], side._ids)
 
 
-def answers_as_before(ports: tuple[int, int], before: Told) -> bool:
-    """Prints the differences."""
+def answers_as_before(ports: tuple[int, int], before: Baseline) -> bool:
+    """Return whether coordd gives the same responses, and print all differences."""
     after = Side("coordd", ports)
     after._ids = before.ids
-    same = [_is_same(after, step, answer) for step, answer in zip(QUESTIONS, before.answers, strict=True)]  # tells all
+    same = [_is_same(after, step, answer) for step, answer in zip(QUESTIONS, before.answers, strict=True)]
     return all(same)
 
 
 def _is_same(after: Side, step: Step, before: Any) -> bool:
-    """Once the agent has told the cluster of its services and their checks."""
+    """Compare one response, allowing time for the agent's anti-entropy."""
 
-    def found() -> list[Any]:
+    def remaining() -> list[Any]:
         return [
-            one
-            for one in differences(before, after.ask(step))
-            if not is_accepted(step, one) and not ABOUT_CHECKS.fullmatch(str(one))
+            difference
+            for difference in differences(before, after.ask(step))
+            if not is_accepted(step, difference) and not ABOUT_CHECKS.fullmatch(str(difference))
         ]
 
     try:
-        wait_for("the same answer", lambda: not found(), PATIENCE_S / 9, 0.5)
-    except ProcessError:
-        print(step, *found(), sep="\n    ")
+        wait_for(lambda: not remaining(), timeout_s=TIMEOUT_S / 6)
+    except AssertionError:
+        print(step, *remaining(), sep="\n    ")
         return False
     return True
 
 
 def _fill(side: Side) -> None:
-    """What the team has in its cluster."""
+    """Create the site's policies, tokens, keys, external service and prepared query."""
 
     def put(path: str, body: Any, method: str = "PUT") -> None:
         answer = side.ask(Step(method, path, body, headers=MANAGEMENT))
@@ -153,9 +156,9 @@ def _fill(side: Side) -> None:
 
 
 def _is_complete(side: Side) -> bool:
-    """Whether all services of the files are there, and have been checked."""
-    found = side.ask(Step("GET", "health/node/shop-1", headers=MANAGEMENT)).body
-    states = {one["CheckID"]: one["Status"] for one in found} if isinstance(found, list) else {}
+    """Return whether all services of the files are registered and have been checked."""
+    remaining = side.ask(Step("GET", "health/node/shop-1", headers=MANAGEMENT)).body
+    states = {check["CheckID"]: check["Status"] for check in remaining} if isinstance(remaining, list) else {}
     return states.get("web-alive") == "passing" and states.get("disk") == "passing" and "redis-ttl" in states
 
 

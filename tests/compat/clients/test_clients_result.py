@@ -1,4 +1,4 @@
-"""What the run of other people's clients as a whole ends with."""
+"""The overall exit code of a run of third-party clients."""
 
 from tests.compat.clients.__main__ import FAILED, WORKS, overall
 from tests.compat.clients.packages import LEFT_OUT

@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tests.compat.clients.deployment import Deployment, deployment, eventually, request_json
+from tests.compat.clients.deployment import Deployment, deployment, request_json, retry_until
 from tests.compat.clients.packages import conda_programs
 from tests.support.ports import own_ports
 
@@ -43,7 +43,7 @@ class Node:
         config.write_text(STORAGE[storage] % values + NODE % {"api": self.port, "cluster": cluster_port})
         command = [conda_programs("vault", PACKAGE) / "vault", "server", f"-config={config}"]
         self.process = coordd.start(name, command, CHECKPOINT_DISABLE="1")
-        eventually(lambda: self.call("GET", "sys/seal-status"), f"{name} to start")
+        retry_until(lambda: self.call("GET", "sys/seal-status"), f"{name} to start")
 
     def call(self, method: str, path: str, document: object = None) -> Any:
         return request_json(method, f"http://127.0.0.1:{self.port}/v1/{path}", document, {"X-Vault-Token": self.token})
@@ -60,24 +60,24 @@ def run(storage: str) -> bool:
         keys = active.call("PUT", "sys/init", {"secret_shares": 1, "secret_threshold": 1})
         active.token = standby.token = keys["root_token"]
         active.call("PUT", "sys/unseal", {"key": keys["keys"][0]})
-        eventually(active.is_active, "the first node to become active")
+        retry_until(active.is_active, "the first node to become active")
         standby.call("PUT", "sys/unseal", {"key": keys["keys"][0]})
         active.call("POST", "sys/mounts/secret", {"type": "kv"})
         coordd.assert_loopback_only()
 
         acknowledged = _write_during_faults(coordd, active)
-        if eventually(lambda: active.call("GET", "sys/leader")["leader_address"], "an active node").endswith(
+        if retry_until(lambda: active.call("GET", "sys/leader")["leader_address"], "an active node").endswith(
             f":{standby.port}"
         ):
             active, standby = standby, active
         coordd.kill(active.process)
-        eventually(standby.is_active, "the standby to take over")
+        retry_until(standby.is_active, "the standby to take over")
         for number in acknowledged:
             assert standby.call("GET", f"secret/{number}")["data"] == {"number": number}
         assert set(standby.call("LIST", "secret")["data"]["keys"]) >= set(map(str, acknowledged))
         if storage == "consul":
             url = f"{coordd.agent.http}/v1/health/service/vault?tag=active&passing"
-            eventually(
+            retry_until(
                 lambda: [entry["Service"]["Port"] for entry in request_json("GET", url)] == [standby.port],
                 "the new active node in the catalog",
             )
@@ -101,10 +101,10 @@ def _write_during_faults(coordd: Deployment, node: Node) -> list[int]:
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
-            eventually(lambda: len(acknowledged) >= WRITES_PER_PHASE, "writes before the faults")
+            retry_until(lambda: len(acknowledged) >= WRITES_PER_PHASE, "writes before the faults")
             coordd.inject_faults()
             before = len(acknowledged)
-            eventually(lambda: len(acknowledged) >= before + WRITES_PER_PHASE, "writes after the faults")
+            retry_until(lambda: len(acknowledged) >= before + WRITES_PER_PHASE, "writes after the faults")
         finally:
             stop.set()
         writer.result()

@@ -1,7 +1,8 @@
-"""`python -m tests.compat.differential AREA [--seeds 1..20] [--steps 40]`: where coordd and Consul differ.
+"""Finds differences between coordd and Consul: `python -m tests.compat.differential AREA [--seeds 1..20] [--steps
+40]`
 
-Shows each difference with the fewest requests that lead to it. Ends with 1 if there is one that `accepted.py` does not have,
-and with 3 if Consul can no longer be had.
+Each difference is printed with a minimal sequence of requests. The exit code is 1 if `accepted.py` does not list one
+of them, and 3 if Consul is no longer available.
 """
 
 import argparse
@@ -20,7 +21,7 @@ from tests.compat.differential.side import Side
 from tests.compat.differential.steps import Step
 
 SETTLED_SECONDS = 5.0
-"""In which answers follow a change, and may be the same where they are drawn."""
+"""How long a request is repeated if its response is eventually consistent or randomized."""
 
 
 class Pair:
@@ -28,35 +29,37 @@ class Pair:
         self._sides = consul, coordd
 
     def first_difference(self, steps: list[Step], known: set[str]) -> tuple[int, list[Difference]]:
-        """The step after which they differ first, in another way than those known, and how; without one, how many there are."""
-        place, found = self._run(steps, known)
+        """Return the position of the first step with an unknown difference, and the differences. Without any, return
+        `len(steps)`.
+        """
+        position, new = self._run(steps, known)
         # Both programs still update their own node for a moment after they are ready, which shifts indexes.
-        if found and any(side.own_node_changed() for side in self._sides):
+        if new and any(side.own_node_changed() for side in self._sides):
             return self._run(steps, known)
-        return place, found
+        return position, new
 
     def _run(self, steps: list[Step], known: set[str]) -> tuple[int, list[Difference]]:
         for side in self._sides:
             side.empty()
-        for place, step in enumerate(steps):
-            if found := self._new_differences(step, known):
-                return place, found
+        for position, step in enumerate(steps):
+            if new := self._new_differences(step, known):
+                return position, new
         return len(steps), []
 
     def _new_differences(self, step: Step, known: set[str]) -> list[Difference]:
         until = time.monotonic() + SETTLED_SECONDS
         while True:
-            found = [
+            new = [
                 each
                 for each in differences(*(side.ask(step) for side in self._sides))
                 if not is_accepted(step, each) and _kind(step, each) not in known
             ]
-            if not found or not (step.settles or step.method == "DNS") or time.monotonic() > until:
-                return found
+            if not new or not (step.settles or step.method == "DNS") or time.monotonic() > until:
+                return new
 
 
-def _kind(step: Step, found: Difference) -> str:
-    return f"{step.method} {step.path.partition('?')[0].split('/')[:2]} {found.where} {found}"
+def _kind(step: Step, difference: Difference) -> str:
+    return f"{step.method} {step.path.partition('?')[0].split('/')[:2]} {difference.where} {difference}"
 
 
 def main() -> int:
@@ -81,24 +84,24 @@ def _compare(options: argparse.Namespace) -> int:
 
 
 def show_all(pair: Pair, steps: list[Step], known: set[str], seed: int) -> None:
-    """Each kind of difference once, however many seeds meet it."""
+    """Print each kind of difference once, even if several seeds find it."""
     while True:
-        place, found = pair.first_difference(steps, known)
-        if not found:
+        position, new = pair.first_difference(steps, known)
+        if not new:
             return
-        kinds = {_kind(steps[place], each) for each in found}
+        kinds = {_kind(steps[position], each) for each in new}
         print(f"--- seed {seed}")
         shows = partial(_shows, pair, known, kinds)
-        for step in simplify(shorten(steps[: place + 1], shows), shows):
+        for step in simplify(shorten(steps[: position + 1], shows), shows):
             print(f"  {step}")
-        for each in found:
+        for each in new:
             print(f"      {each}", flush=True)
         known |= kinds
 
 
 def _shows(pair: Pair, known: set[str], kinds: set[str], steps: list[Step]) -> bool:
-    place, found = pair.first_difference(steps, known)
-    return place == len(steps) - 1 and not kinds.isdisjoint(_kind(steps[place], each) for each in found)
+    position, new = pair.first_difference(steps, known)
+    return position == len(steps) - 1 and not kinds.isdisjoint(_kind(steps[position], each) for each in new)
 
 
 def _parse() -> argparse.Namespace:

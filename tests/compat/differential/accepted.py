@@ -1,4 +1,4 @@
-"""Differences that are meant, and those between the Consul that Debian has (1.8) and later ones."""
+"""Intended differences from Consul, and differences between Debian's Consul (1.8) and later versions."""
 
 import re
 from typing import NamedTuple
@@ -11,18 +11,18 @@ __all__ = ["is_accepted"]
 
 class Accepted(NamedTuple):
     request: str
-    """Pattern for the beginning of the request, as `Step` prints it."""
+    """A pattern that matches the start of the request, as `Step` prints it."""
     difference: str
-    """Pattern for the whole of the printed difference."""
+    """A pattern that matches the whole printed difference."""
     reason: str
 
 
 _CATALOG = "GET /v1/(catalog|health|query)/|PUT /v1/txn"
 _SOA = "consul. 0 IN SOA .*"
-_NOBODY = "an address that nobody has is no failure"
-_OTHER_FAMILY = "later versions put an address of another type than the one asked for beside the answer"
-_ALIAS_TTL = "what stands behind a node's host name holds as long as the node's own record"
-_WANTED = "where a host name leads to addresses of both families, those that were asked for are enough"
+_UNKNOWN_ADDRESS = "an unknown address is not a server failure"
+_OTHER_FAMILY = "later versions put an address of the other family in the additional section"
+_ALIAS_TTL = "the target of a node's CNAME has the TTL of the node's record"
+_WANTED = "a CNAME is followed only by addresses of the requested family"
 
 _OF_TRANSACTIONS = (
     Accepted(
@@ -56,15 +56,17 @@ _OF_ACCESS_CONTROL = (
     Accepted(
         "PUT /v1/catalog/register",
         "(status: Consul 200, coordd 403|body: Consul True, coordd '')",
-        "to change nothing takes a right, too",
+        "a write without effect needs permission too",
     ),
     Accepted(
         "PUT /v1/txn .*'(Service|Check)': .*'delete'",
         "(status|body.*): .*",
-        "it takes the same rights as /v1/catalog/deregister, and not those on a name that the asker gives",
+        "it needs the permissions of /v1/catalog/deregister, not those on a name that the client supplies",
     ),
     Accepted(
-        "GET /v1/catalog/node/", r"body\.Services(\.[^.]+)?: .*", "until 1.10 a service's id was judged, not its name"
+        "GET /v1/catalog/node/",
+        r"body\.Services(\.[^.]+)?: .*",
+        "until 1.10 Consul authorized a service's id, not its name",
     ),
     Accepted(
         "(GET /v1/acl/policy/|PUT .*/clone)", "(status|body): Consul (403|'ACL not found'), coordd .*", "as in 1.21"
@@ -81,13 +83,17 @@ _OF_ACCESS_CONTROL = (
         _ACL, "body: Consul .(Failed to parse ACL rules:|Invalid [a-z]+ policy:) .*, coordd .\\1 .*", "in plainer words"
     ),
     Accepted(
-        _ACL, "body: Consul .Invalid .*: .*Name.*, coordd 'failed acl .* lookup: .*", "of several faults another one"
+        _ACL,
+        "body: Consul .Invalid .*: .*Name.*, coordd 'failed acl .* lookup: .*",
+        "of several errors, another is reported",
     ),
     Accepted(
-        r"GET /v1/acl/\w+\?(policy|role)", r"body: Consul \[.*\], coordd \[\]", "what was taken away is still found"
+        r"GET /v1/acl/\w+\?(policy|role)", r"body: Consul \[.*\], coordd \[\]", "Consul still finds removed links"
     ),
     Accepted(
-        "PUT /v1/txn", r"body.Results: Consul \[.*, coordd nothing", "services are shown to who may read their node"
+        "PUT /v1/txn",
+        r"body.Results: Consul \[.*, coordd nothing",
+        "Consul shows a service to any token that may read its node",
     ),
     Accepted(r"PUT /v1/acl/token.*'ExpirationTTL': [\[{]", "(status|body): .*", "a list is no duration"),
     Accepted("PUT /v1/acl/token", "body: Consul .*parsing time .*", "in other words"),
@@ -100,7 +106,7 @@ _OF_ACCESS_CONTROL = (
     Accepted(
         "PUT /v1/acl/policy/0000",
         "body: Consul '(.* already exists|Changing the Datacenters .*)', coordd 'Changing .* not permitted'",
-        "of several faults another one",
+        "of several errors, another is reported",
     ),
     Accepted("GET /v1/acl/policies", r"body.*\.Datacenters: Consul \[\], coordd None", "an empty list is kept as none"),
     Accepted(
@@ -116,7 +122,7 @@ _OF_ACCESS_CONTROL = (
     Accepted(
         "PUT /v1/acl/role",
         "body: Consul '(Service|Node) identity .*', coordd 'No such ACL policy with ID .*",
-        "of several faults another one may be named first",
+        "of several errors, another may be reported first",
     ),
     Accepted(_ACL, "body: Consul 'No such policy with ID: .*, coordd 'No such ACL policy with ID .*", "as for tokens"),
     Accepted(
@@ -124,7 +130,7 @@ _OF_ACCESS_CONTROL = (
         r"(status: Consul 200, coordd 404|body: Consul \[.*, coordd (''|\[\]))",
         "an agent measures for some seconds first",
     ),
-    Accepted("GET /v1/query/", "status: Consul 404, coordd 403", "what is hidden is answered as what does not exist"),
+    Accepted("GET /v1/query/", "status: Consul 404, coordd 403", "a hidden query looks like a missing one"),
     Accepted("GET /v1/coordinate/datacenters", ".*", "it shows nodes that the token may see"),
 )
 
@@ -132,7 +138,7 @@ _OF_SESSIONS = (
     Accepted(
         "PUT /v1/kv/.*acquire=",
         "(body|status|headers.Content-Type): Consul (False|200|'application/json'), coordd (.*session.*|[45]00|'text/plain.*')",
-        "that a session is dead is told at once, and not only after the lock delay",
+        "an invalid session is reported at once, not only after the lock delay",
     ),
     Accepted(
         "(GET|PUT) /v1/session/",
@@ -155,7 +161,7 @@ _OF_SESSIONS = (
     Accepted(
         "GET /v1/session/info/",
         "index: Consul 'higher', coordd 'as before'",
-        "another session wakes nobody here",
+        "a change of another session does not raise the index",
     ),
     Accepted("(GET|PUT) /v1/session/", r"body.*\.NodeChecks: Consul None, coordd \[\]", "no checks are an empty list"),
     Accepted(
@@ -170,13 +176,13 @@ _OF_OPERATIONS = (
     Accepted(
         "PUT /v1/operator/autopilot/",
         "body: Consul .Bad request: Error parsing .*, coordd .Bad request: Error parsing .*",
-        "what is no duration is told in other words",
+        "another error text for an invalid duration",
     ),
     Accepted(
         "PUT /v1/(operator/autopilot|coordinate)/",
         "(status: Consul 200|headers.Content-Type: Consul [^,]+|body: Consul (True|False|'')), coordd "
         "([45]00|'text/plain.*'|'invalid coordinate'|'.*the numbers of these settings.*')",
-        "times below 0 and distances of centuries are refused",
+        "negative durations and absurd coordinates are refused",
     ),
     Accepted("GET /v1/event/list.*(node|service|tag)=", "body: .*", "events are chosen as Consul's documentation says"),
     Accepted(
@@ -187,7 +193,9 @@ _OF_OPERATIONS = (
     Accepted("(GET|PUT) /v1/event/", r"body.*LTime: .*", "it is the index of the change"),
     Accepted("GET /v1/event/list", "index: .*", "it is made of the last event's id"),
     Accepted(
-        "GET /v1/operator/autopilot/configuration", r"body\.(Create|Modify)Index: .*", "who made the first settings"
+        "GET /v1/operator/autopilot/configuration",
+        r"body\.(Create|Modify)Index: .*",
+        "the defaults were written at another index",
     ),
 )
 
@@ -195,7 +203,9 @@ _OF_QUERIES = (
     Accepted(
         "GET /v1/query/.*/execute", r"body\.Nodes\[0\]\.Service\.(Meta\..*|Port|Tags): .*", "the servers themselves"
     ),
-    Accepted("GET /v1/query", r"body.*\.\w+: Consul (\[\]|{}), coordd None", "none is shown, whoever gave it"),
+    Accepted(
+        "GET /v1/query", r"body.*\.\w+: Consul (\[\]|{}), coordd None", "an empty list or map is returned as null"
+    ),
     Accepted(
         "GET /v1/query", r"body.*\.Token: Consul '.+', coordd ''", "without access control there are no tokens to keep"
     ),
@@ -211,9 +221,9 @@ ACCEPTED = (
     Accepted(
         "PUT /v1/(txn|session/create)",
         "body: .* (base64|time:) .* (cannot unmarshal|unknown field) .*|body: .* cannot unmarshal .* (base64|time:) .*",
-        "of several faults another one may be named first",
+        "of several errors, another may be reported first",
     ),
-    Accepted("", "status: Consul 500, coordd 4..", "later versions tell what is the asker's fault"),
+    Accepted("", "status: Consul 500, coordd 4..", "later versions report client errors as 4xx"),
     Accepted(
         "",
         r"body.*\.(Backend|ExposedPort|Interval|Mode|NotModified|(Service)?SocketPath|TLSServerName|Timeout): "
@@ -230,11 +240,11 @@ ACCEPTED = (
     Accepted(
         "GET /v1/health/node/{node}",
         r"body\[.\]\.Output: Consul '(hello)?', coordd '(hello)?'",
-        "an output that alone has changed is told later, as by Consul with its defaults",
+        "a change of the output alone is synced later, as by Consul with its defaults",
     ),
     Accepted("GET /v1/health/checks/", "index: Consul 'as before', coordd 'higher'", "the service has changed"),
     Accepted("GET /v1/catalog/node/", "index: Consul 'as before', coordd 'higher'", "the node has come and gone"),
-    Accepted("GET /v1/health/state/\\?.*dc=dc9", ".*", "of several faults another one may be named first"),
+    Accepted("GET /v1/health/state/\\?.*dc=dc9", ".*", "of several errors, another may be reported first"),
     Accepted(
         "GET /v1/health/(connect|service)/.*(dc=|filter=|passing=x)",
         "(headers.X-Consul-KnownLeader|index): .*",
@@ -243,19 +253,23 @@ ACCEPTED = (
     Accepted(
         "PUT /v1/catalog/register",
         "body: Consul '(failed inserting check|check node).*', coordd .(check|missing check) .*",
-        "of several faults another one may be named first, in plainer words",
+        "of several errors, another may be reported first, in plainer words",
     ),
     Accepted(
         "PUT /v1/catalog/register",
         "body: Consul 'Invalid service address', coordd 'Must provide service name with ID'",
-        "of several faults another one may be named first",
+        "of several errors, another may be reported first",
     ),
-    Accepted("GET /v1/health/", r"body.*\.Service(Tags|Name)(\[.\])?: .*", "a check tells what its service has now"),
+    Accepted(
+        "GET /v1/health/",
+        r"body.*\.Service(Tags|Name)(\[.\])?: .*",
+        "a check shows its service's current name and tags",
+    ),
     Accepted("PUT", r"body: Consul '(.* cannot unmarshal) .*', coordd '\1 .*'", "names of Go's types"),
     Accepted(
         "GET /v1/(kv|catalog|coordinate|health)/",
         "index: Consul 'higher', coordd 'as before'",
-        "a neighbour's change wakes nobody here",
+        "an unrelated change does not raise the index",
     ),
     Accepted("GET /v1/kv/.*keys", "index: Consul 'lower', coordd 'higher'", "indexes never go back here"),
     Accepted("(POST|PUT) /v1/query", "body: Consul (.).*, coordd .raft apply failed: .*", "later versions say so, too"),
@@ -271,13 +285,13 @@ ACCEPTED = (
         r"body.(answer|additional): Consul \['[^']*', (.*)\], coordd \[\2\]",
         "the size that was asked for holds for the whole message, with its OPT record",
     ),
-    Accepted(r"DNS \S+arpa ", "body.rcode: Consul 'SERVFAIL', coordd 'NXDOMAIN'", _NOBODY),
-    Accepted(r"DNS \S+arpa ", r"body.flags: Consul 'QR( RD)? RA( CD)?', coordd 'QR AA( RD)?( CD)?'", _NOBODY),
-    Accepted(r"DNS \S+arpa ", rf"body.authority: Consul \[\], coordd \['{_SOA}'\]", _NOBODY),
+    Accepted(r"DNS \S+arpa ", "body.rcode: Consul 'SERVFAIL', coordd 'NXDOMAIN'", _UNKNOWN_ADDRESS),
+    Accepted(r"DNS \S+arpa ", r"body.flags: Consul 'QR( RD)? RA( CD)?', coordd 'QR AA( RD)?( CD)?'", _UNKNOWN_ADDRESS),
+    Accepted(r"DNS \S+arpa ", rf"body.authority: Consul \[\], coordd \['{_SOA}'\]", _UNKNOWN_ADDRESS),
     Accepted(r"(?i)DNS \S+\.addr\.", r"body.answer: Consul \['\S+ 0 IN A.*'\], coordd \[\]", _OTHER_FAMILY),
     Accepted(r"(?i)DNS \S+\.addr\.", r"body.additional: Consul \[\], coordd \['\S+ 0 IN A.*'\]", _OTHER_FAMILY),
-    Accepted("GET /v1/(catalog|health)/", r"body\b.*\bconsul\b.*", "the servers are told of by what they are"),
-    Accepted("GET /v1/agent/", r"body\b.*\.Datacenter: Consul nothing, coordd 'dc1'", "newer versions tell it too"),
+    Accepted("GET /v1/(catalog|health)/", r"body\b.*\bconsul\b.*", "the servers' own entries differ"),
+    Accepted("GET /v1/agent/", r"body\b.*\.Datacenter: Consul nothing, coordd 'dc1'", "later versions report it too"),
     Accepted("GET /v1/", r"body\b.*Port: Consul (-1|-5|70000), coordd (0|nothing)", "no such port can be connected to"),
     Accepted(
         "PUT /v1/agent/(check|service)/",
@@ -300,7 +314,7 @@ ACCEPTED = (
     Accepted(
         "GET /v1/agent/checks",
         """.*Consul ({}|200|'application/json'|'Selector .*), coordd (.*Selector ".*" is not valid'|400|'text/plain.*)""",
-        "a selector is judged before there are checks",
+        "a selector is validated even without checks",
     ),
     Accepted(
         "", "body: Consul '(.*) HTTP, or TCP checks', coordd '\\1 HTTP, H2PING, or TCP checks'", "newer versions say so"
@@ -308,53 +322,59 @@ ACCEPTED = (
     Accepted(
         r"GET /v1/(agent/|health/node/{node})",
         r"body\b.*\.(ServiceName|ServiceTags): .*",
-        "a check tells its service's name and tags as they are now",
+        "a check shows its service's current name and tags",
     ),
     Accepted(
         "",
         "body: Consul 'Request decode failed: json: .*', coordd '.*: time: .*",
-        "of two faults another one is told",
+        "of two errors, the other is reported",
     ),
     Accepted(
         "GET /v1/agent/(self|members)",
         r"body\b.*(\.DebugConfig|\.Stats|\.Config\.\w+|\.Tags\.\w+|\.Port|\.Meta|\.xDS)\b.*",
-        "what the agent tells of itself",
+        "the agent's own details",
     ),
-    Accepted(
-        "GET /v1/coordinate/nodes", r"body: Consul \[.*\], coordd \[\]", "an agent that has just begun has no place yet"
-    ),
+    Accepted("GET /v1/coordinate/nodes", r"body: Consul \[.*\], coordd \[\]", "a new agent has no coordinate yet"),
     Accepted("GET /v1/catalog/services.*filter=", ".*", "newer versions have it"),
     Accepted("GET /v1/agent/members", "body: Consul .*'role': 'consul'.*", "server and agent have names of their own"),
-    Accepted("GET /v1/agent/metrics", r"body\.(Counters|Gauges|Points|Samples|Timestamp)\b.*", "other figures"),
+    Accepted("GET /v1/agent/metrics", r"body\.(Counters|Gauges|Points|Samples|Timestamp)\b.*", "other metrics"),
     Accepted(
         "GET /v1/(operator|status)/",
         r"body(\[0\]|\.Servers.*\.(Address|ID|LastIndex|LastTerm|Name|Node|StableSince|Version))?: .*",
         "other servers",
     ),
     Accepted("GET /v1/operator/autopilot/configuration", r"body\.\w+: .*", "what is not given has its default here"),
-    Accepted("GET /v1/catalog/node", r"body\b.*\.ModifyIndex: Consul '<index 0>', coordd '<index 1>'", "told of twice"),
+    Accepted(
+        "GET /v1/catalog/node",
+        r"body\b.*\.ModifyIndex: Consul '<index 0>', coordd '<index 1>'",
+        "the node is registered twice",
+    ),
     Accepted(
         r"\w+ /v1/acl/",
         "(body: Consul 'ACL support disabled'|status: Consul 401|headers|index).*",
-        "where access control is off, wrong parameters and methods are told before that",
+        "invalid parameters and methods are reported before disabled ACLs",
     ),
     Accepted(r"GET /v1/event/list\?.*(consistent|stale)", ".*", "what no other list takes is refused"),
-    Accepted("PUT /v1/query/x", "(body: .*unknown field.*|status: .*)", "a wrong id is told before a wrong body"),
+    Accepted(
+        "PUT /v1/query/x", "(body: .*unknown field.*|status: .*)", "an invalid id is reported before an invalid body"
+    ),
     Accepted("GET /v1/catalog/datacenters", r"body: Consul '(.*)\[.*', coordd '\1\[\"dc1\"\]'", "-dev indents"),
     Accepted("(PUT|GET) /v1/event/", r"body\b.*\.LTime: .*", "it is the index of the change"),
-    Accepted("GET /v1/(coordinate|agent/self)", r"body\b.*\bCoord\..*", "places are measured"),
+    Accepted("GET /v1/(coordinate|agent/self)", r"body\b.*\bCoord\..*", "coordinates are measured"),
     Accepted(
         r"\w+ /v1/.*\bdc=(none|DC2)",
         "(body: .*, coordd 'No path to datacenter'|status: Consul 40., coordd 500|headers.X-Consul-KnownLeader: .*|index: .*)",
-        "an unknown datacenter is told before what else is wrong",
+        "an unknown datacenter is reported before other errors",
     ),
-    Accepted("GET /v1/.*dc=dc2", r"body\b.*\.ModifyIndex: .*", "how the other datacenter's own node came is no matter"),
-    Accepted("", "body: Consul \".*invalid character 'ÿ'.*", "what is no Unicode is read as U+FFFD"),
-    Accepted("PUT", "body: .*, coordd '.*cannot unmarshal number 18446744073709551616 .*", "it fits nowhere"),
+    Accepted("GET /v1/.*dc=dc2", r"body\b.*\.ModifyIndex: .*", "the remote server's own node has another history"),
+    Accepted("", "body: Consul \".*invalid character 'ÿ'.*", "invalid UTF-8 is read as U+FFFD"),
+    Accepted(
+        "PUT", "body: .*, coordd '.*cannot unmarshal number 18446744073709551616 .*", "the number overflows every field"
+    ),
 )
 
 
-def is_accepted(step: Step, found: Difference) -> bool:
+def is_accepted(step: Step, difference: Difference) -> bool:
     with_token = any(name == "X-Consul-Token" for name, _ in step.headers)
     rows = (*_OF_ACCESS_CONTROL, *ACCEPTED) if with_token else ACCEPTED
-    return any(re.match(one.request, str(step)) and re.fullmatch(one.difference, str(found)) for one in rows)
+    return any(re.match(row.request, str(step)) and re.fullmatch(row.difference, str(difference)) for row in rows)

@@ -1,8 +1,8 @@
-"""`python -m tests.compat.differential.datacenters [--seeds 1..20]`: where two joined clusters answer unlike
-two datacenters of Consul.
+"""Compares two joined clusters with two Consul datacenters: `python -m tests.compat.differential.datacenters
+[--seeds 1..20]`
 
-The random requests of the other areas go to `dc1`, and many of them name `dc2`. Shows each difference with the fewest requests that
-lead to it. Ends with 1 if there is one that `accepted.py` does not have, and with 3 if Consul can no longer be had.
+The random requests of the other areas go to `dc1`, and many of them name `dc2`. Output and exit codes are those of
+`python -m tests.compat.differential`.
 """
 
 import argparse
@@ -17,8 +17,8 @@ from tests.compat.differential.side import Answer, Side
 from tests.compat.differential.steps import Step
 
 AREAS = (catalog, kv, query, session)
-PLACES = ("dc2", "dc2", "dc2", "DC2", "dc1", "none", "")
-PASSED_ON = "rpc error making call: "
+DATACENTERS = ("dc2", "dc2", "dc2", "DC2", "dc1", "none", "")
+FORWARDED = "rpc error making call: "
 QUESTIONS = (
     Step("GET", "catalog/datacenters"),
     Step("DNS", "{node}.node.dc2.consul", {}),
@@ -38,17 +38,17 @@ QUESTIONS = (
 
 
 class Joined(Side):
-    """`dc1`, and `dc2` behind it."""
+    """A side whose requests go to `dc1`, which is joined with `dc2`."""
 
     def __init__(self, name: str, here: Ports, there: Ports) -> None:
         super().__init__(name, here)
         self._there = Side(name, there)
 
     def ask(self, step: Step) -> Answer:
-        """Without the words that Consul puts before an error of another datacenter."""
+        """Send a step, and remove the prefix that Consul adds to a forwarded error."""
         answer = super().ask(step)
-        told = answer.body
-        return answer._replace(body=told.removeprefix(PASSED_ON) if isinstance(told, str) else told)
+        body = answer.body
+        return answer._replace(body=body.removeprefix(FORWARDED) if isinstance(body, str) else body)
 
     def empty(self) -> None:
         super().empty()
@@ -64,10 +64,10 @@ def steps(rng: random.Random, count: int) -> list[Step]:
 
 
 def _remote(rng: random.Random, step: Step) -> Step:
-    place = rng.choice(PLACES)
+    datacenter = rng.choice(DATACENTERS)
     if isinstance(step.body, dict) and step.path.startswith("catalog/"):
-        return step._replace(body=step.body | {"Datacenter": place})
-    return step._replace(path=f"{step.path}{'&' if '?' in step.path else '?'}dc={place}")
+        return step._replace(body=step.body | {"Datacenter": datacenter})
+    return step._replace(path=f"{step.path}{'&' if '?' in step.path else '?'}dc={datacenter}")
 
 
 def main() -> int:

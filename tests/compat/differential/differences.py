@@ -1,4 +1,4 @@
-"""Where two answers differ."""
+"""Structural comparison of two responses."""
 
 from typing import Any, NamedTuple
 
@@ -25,19 +25,19 @@ _MISSING = _Missing()
 
 
 def differences(consul: Answer, coordd: Answer) -> list[Difference]:
-    """None where Consul breaks the connection off: it has failed, and there is nothing to be like."""
+    """Return the differences, or none if Consul aborted the connection, which is no behaviour to imitate."""
     return [] if not consul.status and coordd.status else _between("", consul._asdict(), coordd._asdict())
 
 
 def _between(where: str, consul: Any, coordd: Any) -> list[Difference]:
     if isinstance(consul, dict) and isinstance(coordd, dict):
         return [
-            found
+            difference
             for name in sorted({*consul, *coordd})
-            for found in _between(f"{where}.{name}", consul.get(name, _MISSING), coordd.get(name, _MISSING))
+            for difference in _between(f"{where}.{name}", consul.get(name, _MISSING), coordd.get(name, _MISSING))
         ]
     if isinstance(consul, list) and isinstance(coordd, list) and len(consul) == len(coordd):
         pairs = zip(consul, coordd, strict=True)
-        return [found for place, pair in enumerate(pairs) for found in _between(f"{where}[{place}]", *pair)]
+        return [difference for index, pair in enumerate(pairs) for difference in _between(f"{where}[{index}]", *pair)]
     same = consul == coordd and type(consul) is type(coordd)
     return [] if same else [Difference(where.removeprefix("."), consul, coordd)]

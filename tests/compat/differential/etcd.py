@@ -1,7 +1,8 @@
-"""`python -m tests.compat.differential.etcd [--seeds 1..20] [--steps 60]`: where coordd's etcd API and a real etcd 3.4 differ.
+"""Compares coordd's etcd API with etcd 3.4: `python -m tests.compat.differential.etcd [--seeds 1..20] [--steps 60]`
 
-Both get the same random requests for keys of random bytes, over the JSON gateway. Revisions are compared by their order, since ours
-have gaps, and errors by their status. Shows each difference with the fewest requests that lead to it. Ends with 1 if there is one.
+Both get the same random requests for binary keys, through the JSON gateway. Revisions are compared by their order,
+since coordd's have gaps, and errors by their status. Each difference is printed with a minimal sequence of requests,
+and makes the exit code 1.
 """
 
 import argparse
@@ -11,7 +12,6 @@ import random
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -23,8 +23,8 @@ from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.compat.differential.shorten import shorten
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
-PATIENCE_S = 30
 ALL = b"\0"
 PARTS = [
     b"\0",
@@ -45,7 +45,7 @@ REVISIONS = ("create_revision", "mod_revision", "revision")
 
 
 class Ago(NamedTuple):
-    """A revision: so many changes before the newest one."""
+    """A revision, given as the number of changes before the newest one."""
 
     changes: int
 
@@ -55,7 +55,8 @@ class Step(NamedTuple):
     body: dict[str, Any]
 
 
-# --- requests by chance -------------------------------------------------------------------------------------------------
+# --- random requests
+# ----------------------------------------------------------------------------------------------------
 
 
 def draw_steps(rng: random.Random, count: int) -> list[Step]:
@@ -109,17 +110,17 @@ def _keys(rng: random.Random, keys: list[bytes]) -> dict[str, Any]:
 
 
 def _txn(rng: random.Random, keys: list[bytes], depth: int) -> dict[str, Any]:
-    """Without deletions that etcd does not compare with the keys that are put beside them: those without an end, and inner ones."""
-    found: dict[str, Any] = {"compare": [_comparison(rng, keys) for _ in range(rng.randint(0, 2))]}
+    """Return a transaction without open-ended or nested deletions, which etcd does not check for overlap with puts."""
+    txn: dict[str, Any] = {"compare": [_comparison(rng, keys) for _ in range(rng.randint(0, 2))]}
     for branch in ("success", "failure"):
         kinds = rng.choices(["range", "put", "delete_range", "txn"], [3, 3, depth < 1, depth < 2], k=rng.randint(0, 3))
         parts = [_txn(rng, keys, depth + 1) if kind == "txn" else _operation(rng, keys, kind) for kind in kinds]
-        found[branch] = [
+        txn[branch] = [
             {f"request_{kind}": part}
             for kind, part in zip(kinds, parts, strict=True)
             if kind != "delete_range" or part.get("range_end") != ALL
         ]
-    return found
+    return txn
 
 
 def _comparison(rng: random.Random, keys: list[bytes]) -> dict[str, Any]:
@@ -143,20 +144,20 @@ class Side:
     def __init__(self, address: str) -> None:
         self._address = address
         self._revisions: list[int] = []
-        """Of each change, since it was emptied."""
+        """The revision of each change since `empty`."""
         self.error = ""
-        """Text of the last answer, if it was one."""
+        """The error text of the last response, if any."""
         self._compacted = 0
 
     def empty(self) -> None:
-        """Also of the past: watches may begin at the last change here."""
+        """Delete all keys, and forget earlier revisions. Watches start at this deletion at the earliest."""
         everything = {"key": ALL, "range_end": ALL}
         self._ask("kv/deleterange", everything)
         self._ask("kv/put", {"key": b"last"})
         self._revisions = [int(self._ask("kv/deleterange", everything)[1]["header"]["revision"])]
 
     def ask(self, step: Step, quiet_s: float = 0.2) -> Any:
-        """`quiet_s`: how long a watch may be silent before its last event is taken for the last one."""
+        """Send a step, and return its normalized response. A watch ends after `quiet_s` without an event."""
         if step.path == "watch":
             return self._watch(step.body, quiet_s)
         status, answer = self._ask(step.path, step.body)
@@ -176,24 +177,26 @@ class Side:
         except urllib.error.HTTPError as error:
             return error.code, json.load(error)
 
-    def _open(self, path: str, body: Any, timeout: float = PATIENCE_S) -> Any:
+    def _open(self, path: str, body: Any, timeout: float = TIMEOUT_S) -> Any:
         document = json.dumps(self._written(body)).encode()
         request = urllib.request.Request(f"http://{self._address}/v3/{path}", document, method="POST")
         return urllib.request.urlopen(request, timeout=timeout)
 
     def _watch(self, body: dict[str, Any], quiet_s: float) -> Any:
-        """What is told until nothing comes for so long. Not compared if it begins before the compaction: there etcd leaves out
-        deletions, and ends watches that have missed nothing."""
+        """Return a watch's events, or None if it starts before the compaction.
+
+        In that case etcd omits deletions, and cancels watches that have missed nothing.
+        """
         if self._written(body["start_revision"]) <= self._compacted:
             return None
-        found: list[Any] = []
+        events: list[Any] = []
         with suppress(TimeoutError), self._open("watch", {"create_request": body}, quiet_s) as reply:
             for line in reply:
-                told = json.loads(line)["result"]
-                if told.get("canceled"):
-                    return "canceled", "compact_revision" in told
-                found += told.get("events", [])
-        return self._shown(found)
+                result = json.loads(line)["result"]
+                if result.get("canceled"):
+                    return "canceled", "compact_revision" in result
+                events += result.get("events", [])
+        return self._shown(events)
 
     def _written(self, value: Any) -> Any:
         if isinstance(value, Ago):
@@ -204,43 +207,43 @@ class Side:
                 else self._revisions[max(0, len(self._revisions) - 1 - value.changes)]
             )
         if isinstance(value, dict):
-            return {name: self._written(one) for name, one in value.items()}
+            return {name: self._written(part) for name, part in value.items()}
         if isinstance(value, list):
-            return [self._written(one) for one in value]
+            return [self._written(part) for part in value]
         return base64.b64encode(value).decode() if isinstance(value, bytes) else value
 
     def _shown(self, value: Any, name: str = "") -> Any:
         if isinstance(value, dict):
-            if name.startswith("response_"):  # etcd tells there how far it was before the first change
+            if name.startswith("response_"):  # etcd reports the revision before the first change there
                 value = value | {"header": {}}
             return {
-                each: self._shown(one, each)
-                for each, one in value.items()
+                each: self._shown(part, each)
+                for each, part in value.items()
                 if each not in ("cluster_id", "member_id", "raft_term")
             }
         if isinstance(value, list):
-            return [self._shown(one) for one in value]
+            return [self._shown(part) for part in value]
         if name in REVISIONS:
             return self._revisions.index(int(value)) if int(value) in self._revisions else f"unknown {name}"
         return base64.b64decode(value) if name in ("key", "value") else value
 
 
 def first_difference(ours: Side, theirs: Side, steps: list[Step]) -> tuple[int, Any, Any] | None:
-    """The step whose answers differ, and these."""
+    """Return the position of the first step whose responses differ, and both responses."""
     ours.empty()
     theirs.empty()
-    for place, step in enumerate(steps):
+    for position, step in enumerate(steps):
         mine, other = ours.ask(step), theirs.ask(step)
-        if mine != other and step.path == "watch":  # one of them may have been slow
+        if mine != other and step.path == "watch":  # one side may have been slow
             mine, other = ours.ask(step, 3), theirs.ask(step, 3)
         if mine != other:
-            return place, mine, other
+            return position, mine, other
     return None
 
 
 @contextmanager
 def etcd() -> Iterator[str]:
-    """Its address."""
+    """Run etcd, and yield its address."""
     program = debian_program("etcd", package="etcd-server")
     with tempfile.TemporaryDirectory() as directory:
         client, peer = (f"127.0.0.1:{port}" for port in own_ports(2))
@@ -262,14 +265,12 @@ def etcd() -> Iterator[str]:
 
 
 def wait_until_healthy(address: str) -> None:
-    until = time.monotonic() + PATIENCE_S
-    while True:
+    def is_healthy() -> bool:
         with suppress(OSError), urllib.request.urlopen(f"http://{address}/health") as reply:
-            if json.load(reply)["health"] == "true":
-                return
-        if time.monotonic() > until:
-            raise RuntimeError(f"{address} has no leader")
-        time.sleep(0.1)
+            return json.load(reply)["health"] == "true"
+        return False
+
+    wait_for(is_healthy, f"a leader at {address}")
 
 
 def main() -> int:
@@ -279,7 +280,7 @@ def main() -> int:
     parser.add_argument("--running", nargs=2, metavar="ADDRESS", help="of coordd and of etcd: both lose all keys")
     options = parser.parse_args()
     first, _, last = options.seeds.partition("..")
-    found = 0
+    failures = 0
     with ExitStack() as stack:
         if options.running:
             addresses = options.running
@@ -293,7 +294,7 @@ def main() -> int:
             steps = draw_steps(random.Random(seed), options.steps)
             if (difference := first_difference(ours, theirs, steps)) is None:
                 continue
-            found += 1
+            failures += 1
             fewest = shorten(
                 steps[: difference[0] + 1], lambda fewer: first_difference(ours, theirs, fewer) is not None
             )
@@ -306,8 +307,8 @@ def main() -> int:
                 sep="\n  ",
                 flush=True,
             )
-    print(f"{found} seeds differ")
-    return 1 if found else 0
+    print(f"{failures} seeds differ")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""`python -m tests.compat.differential.etcd_users [--seeds 1..20] [--steps 80]`: where users and roles of
-coordd's etcd API differ from those
-of a real etcd 3.4.
+"""Compares users and roles with etcd 3.4: `python -m tests.compat.differential.etcd_users [--seeds 1..20] [--steps
+80]`
 
-Both get the same random changes of users and roles. Then access control is on, and each user asks for random ranges of keys: what
-one side allows and the other refuses is a difference. Ends with 1 if there is one.
+Both get the same random changes of users and roles. Then authentication is enabled, and each user requests random
+ranges. The exit code is 1 if one side allows a request that the other refuses.
 """
 
 import argparse
@@ -18,8 +17,9 @@ from typing import Any
 
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
-from tests.compat.differential.etcd import PATIENCE_S, etcd, wait_until_healthy
+from tests.compat.differential.etcd import etcd, wait_until_healthy
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S
 
 USERS, ROLES = ("ann", "x/y", "bob"), ("web", "a/b c", "é")
 KEYS = [b"", b"a", b"ab", b"b", b"b\xff", b"c", b"\xff"]
@@ -27,7 +27,7 @@ Step = tuple[str, dict[str, Any]]
 
 
 def draw_change(rng: random.Random) -> Step:
-    """Ranges hold something: an empty one is refused here, and taken there. So is a change of what the role `root` may do."""
+    """Return a random change. Empty ranges and changes of the role `root` are avoided: only etcd accepts them."""
     user, role = rng.choice(USERS), rng.choice(ROLES)
     span = draw_range(rng)
     perm = {"permType": rng.choice(["READ", "WRITE", "READWRITE"]), **span}
@@ -55,10 +55,10 @@ def draw_change(rng: random.Random) -> Step:
 
 
 def draw_range(rng: random.Random) -> dict[str, str]:
-    first, behind = sorted(rng.sample(KEYS, 2))
-    end = rng.choice([b"", b"\0", behind])
-    found = {"key": first or b"\0"} | ({"range_end": end} if end else {})
-    return {name: base64.b64encode(value).decode() for name, value in found.items()}
+    first, last = sorted(rng.sample(KEYS, 2))
+    end = rng.choice([b"", b"\0", last])
+    fields = {"key": first or b"\0"} | ({"range_end": end} if end else {})
+    return {name: base64.b64encode(value).decode() for name, value in fields.items()}
 
 
 def draw_request(rng: random.Random) -> Step:
@@ -76,7 +76,7 @@ def ask(address: str, path: str, body: Any, token: str = "") -> tuple[int, Any]:
     headers = {"Authorization": token} if token else {}
     request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(body).encode(), headers)
     try:
-        with urllib.request.urlopen(request, timeout=PATIENCE_S) as reply:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
             return reply.status, {name: value for name, value in json.load(reply).items() if name != "header"}
     except urllib.error.HTTPError as error:
         with error:
@@ -84,14 +84,14 @@ def ask(address: str, path: str, body: Any, token: str = "") -> tuple[int, Any]:
 
 
 def differences(sides: tuple[str, str], rng: random.Random, steps: int) -> list[str]:
-    found = []
+    mismatches = []
 
     def compare(path: str, body: Any, tokens: tuple[str, str] = ("", ""), *, status: bool = False) -> tuple[Any, Any]:
         ours, theirs = (ask(side, path, body, token) for side, token in zip(sides, tokens, strict=True))
         if (ours[0], theirs[0]) != (200, 200) or not status:
             shown = (ours[0], theirs[0]) if status else (ours, theirs)
             if shown[0] != shown[1]:
-                found.append(f"{path} {body}\n    coordd: {ours}\n    etcd:   {theirs}")
+                mismatches.append(f"{path} {body}\n    coordd: {ours}\n    etcd:   {theirs}")
         return ours[1], theirs[1]
 
     for _ in range(steps):
@@ -116,7 +116,7 @@ def differences(sides: tuple[str, str], rng: random.Random, steps: int) -> list[
         compare("auth/user/delete", {"name": user})
     for role in (*ROLES, "root"):
         compare("auth/role/delete", {"role": role})
-    return found
+    return mismatches
 
 
 def main() -> int:
@@ -132,9 +132,9 @@ def main() -> int:
         wait_until_healthy(f"127.0.0.1:{port}")
         sides = f"127.0.0.1:{port}", stack.enter_context(etcd())
         for seed in range(int(first), int(last or first) + 1):
-            found = differences(sides, random.Random(seed), options.steps)
-            count += len(found)
-            print(f"--- seed {seed}: {len(found)} answers differ", *found, sep="\n  ", flush=True)
+            mismatches = differences(sides, random.Random(seed), options.steps)
+            count += len(mismatches)
+            print(f"--- seed {seed}: {len(mismatches)} answers differ", *mismatches, sep="\n  ", flush=True)
     return 1 if count else 0
 
 

@@ -1,4 +1,4 @@
-"""Which things an answer names, without what it tells about them."""
+"""Reduces a response to the names of the objects in it."""
 
 import json
 from typing import Any
@@ -20,7 +20,7 @@ def named(value: Any) -> Any:
 
 
 def in_any_order(value: Any) -> Any:
-    """The same for lists with the same in them. Leaves out what says nothing."""
+    """Sort all lists, and drop empty values."""
     if isinstance(value, list):
         return sorted((in_any_order(part) for part in value), key=json.dumps)
     if not isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""JSON as odd clients write it."""
+"""Random mutations of JSON documents."""
 
 import random
 from collections.abc import Iterator
@@ -11,22 +11,22 @@ VALUES = (None, "", "x", 0, -1, 1.5, 1 << 64, True, [], {}, [None], ["x"], {"x":
 
 
 def odd(rng: random.Random, document: Any) -> Any:
-    """A copy in which one thing is missing, has another name, or a value that may not fit."""
+    """Return a copy in which one field is missing, renamed, or has a value that may be invalid."""
     made = [deepcopy(document)]
-    holder, place = rng.choice(list(places(made)))
+    holder, key = rng.choice(list(places(made)))
     match rng.randrange(4):
         case 0:
-            del holder[place]
-        case 1 if isinstance(place, str):
-            holder[rng.choice((place.lower(), place.upper(), f"{place}s"))] = holder.pop(place)
+            del holder[key]
+        case 1 if isinstance(key, str):
+            holder[rng.choice((key.lower(), key.upper(), f"{key}s"))] = holder.pop(key)
         case _:
-            holder[place] = rng.choice(VALUES)
+            holder[key] = rng.choice(VALUES)
     return made[0] if made else None
 
 
 def places(value: Any) -> Iterator[tuple[Any, Any]]:
-    """Every list and map in it with each of its indexes or names."""
+    """Yield (container, index or name) for every element, at any depth."""
     parts = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    for place, part in parts:
-        yield value, place
+    for key, part in parts:
+        yield value, key
         yield from places(part)

@@ -1,9 +1,8 @@
-"""Both programs, each a server with its own agent on loopback."""
+"""Starts Consul and coordd, each as a server with an agent on loopback."""
 
 import json
 import subprocess
 import tempfile
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -14,26 +13,26 @@ from typing import Any
 from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.waiting import wait_for
 
 __all__ = ["MANAGEMENT", "Ports", "consul", "coordd", "two_consuls", "two_coordds"]
 
 RELEASE = "bullseye"
 """The last Debian that has Consul: 1.8.7."""
-START_SECONDS = 30
+
 MANAGEMENT = "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10"
 ACCESS = {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}}
 Ports = tuple[int, int]
-"""Of HTTP and DNS."""
+"""The ports for HTTP and DNS."""
 
 
 @contextmanager
 def consul(
     first_port: int, *, access: bool, on_disk: bool = False, datacenter: str = "dc1", joins: int = 0
 ) -> Iterator[Ports]:
-    """Takes five ports from the first one on. Its data is in memory unless `on_disk`. `joins`: the first port of
-    another datacenter."""
+    """Run Consul on five consecutive ports, in memory unless `on_disk` is set. `joins` is another datacenter's first port."""
     names = ("http", "dns", "server", "serf_lan", "serf_wan")
-    ports = {name: first_port + place for place, name in enumerate(names)} | {"grpc": -1, "https": -1}
+    ports = {name: first_port + offset for offset, name in enumerate(names)} | {"grpc": -1, "https": -1}
     config = {
         "disable_update_check": True,
         "check_update_interval": "0s",
@@ -50,29 +49,18 @@ def consul(
         command = [program, "agent", *role, "-bind=127.0.0.1", f"-config-file={file}"]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
-            _wait_for_leader(first_port)
+            node = wait_for(lambda: _get(first_port, "agent/self"), "Consul to start")["Config"]["NodeName"]
+            wait_for(lambda: _get(first_port, f"health/node/{node}"), "Consul's node in the catalog")
             yield first_port, first_port + 1
         finally:
             process.terminate()
             process.wait()
 
 
-def _wait_for_leader(port: int) -> None:
-    """Its own node is in the catalog then, too."""
-    until = time.monotonic() + START_SECONDS
-    while time.monotonic() < until:
-        try:
-            if _ask(port, f"health/node/{_ask(port, 'agent/self')['Config']['NodeName']}"):
-                return
-        except (urllib.error.URLError, ConnectionError):
-            pass
-        time.sleep(0.1)
-    raise RuntimeError("Consul has no leader")
-
-
-def _ask(port: int, path: str) -> Any:
+def _get(port: int, path: str) -> Any:
+    """Return the decoded response, or None if the request fails."""
     request = urllib.request.Request(f"http://127.0.0.1:{port}/v1/{path}", headers={"X-Consul-Token": MANAGEMENT})
-    with urllib.request.urlopen(request) as reply:
+    with suppress(urllib.error.URLError, ConnectionError), urllib.request.urlopen(request) as reply:
         return json.loads(reply.read())
 
 
@@ -89,7 +77,7 @@ def two_consuls(first_port: int) -> Iterator[tuple[Ports, Ports]]:
         consul(first_port, access=False) as here,
         consul(first_port + 5, access=False, datacenter="dc2", joins=first_port) as there,
     ):
-        _wait_for_line(here[0])
+        wait_for(lambda: _get(here[0], "catalog/nodes?dc=dc2"), "a path to dc2")
         yield here, there
 
 
@@ -102,15 +90,5 @@ def two_coordds() -> Iterator[tuple[Ports, Ports]]:
         subprocess.run(
             [*coordctl, *there.reach, "datacenter", "join", "/dev/stdin"], check=True, input=invitation.stdout
         )
-        _wait_for_line(here.http_port)
+        wait_for(lambda: _get(here.http_port, "catalog/nodes?dc=dc2"), "a path to dc2")
         yield (here.http_port, here.dns_port), (there.http_port, there.dns_port)
-
-
-def _wait_for_line(port: int) -> None:
-    until = time.monotonic() + START_SECONDS
-    while time.monotonic() < until:
-        with suppress(urllib.error.URLError, ConnectionError):
-            if _ask(port, "catalog/nodes?dc=dc2"):
-                return
-        time.sleep(0.1)
-    raise RuntimeError("dc1 has no path to dc2")

@@ -1,4 +1,4 @@
-"""Questions to DNS as steps: `Step("DNS", "web.service.consul", {"type": "SRV", "size": 1232, "tcp": True})`."""
+"""DNS queries as steps: `Step("DNS", "web.service.consul", {"type": "SRV", "size": 1232, "tcp": True})`."""
 
 from typing import Any
 
@@ -11,20 +11,20 @@ import dns.rdatatype
 
 __all__ = ["ask"]
 
-_PATIENCE_S = 5
+_NO_ANSWER_AFTER_S = 5
 
 
 def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, Any]:
-    """The answer's sections are sorted, as text. `node`: the name of the server's own node.
+    """Send a query, and return the response with sorted sections of text. `node` is the server's own node.
 
-    `size`: by EDNS. `drawn`: the answer has some records of many, so that only their number can be compared. The other
-    options are those of `make_query`.
+    The option `size` sets the EDNS size. With `drawn`, the answer is a random subset, so record data is dropped.
+    Other options go to `make_query`.
     """
     transport = dns.query.tcp if options.get("tcp") else dns.query.udp
     others = {key: value for key, value in options.items() if key not in ("type", "size", "tcp", "drawn")}
     question = dns.message.make_query(f"{name}.", options.get("type", "A"), payload=options.get("size"), **others)
     try:
-        answer = transport(question, "127.0.0.1", _PATIENCE_S, port, one_rr_per_rrset=True)
+        answer = transport(question, "127.0.0.1", _NO_ANSWER_AFTER_S, port, one_rr_per_rrset=True)
     except (OSError, dns.exception.DNSException) as error:
         return {"rcode": f"no answer: {error!r}"}
     strings = {
@@ -41,6 +41,6 @@ def ask(port: int, name: str, options: dict[str, Any], node: str) -> dict[str, A
 
 
 def _text(record: Any, node: str) -> str:
-    """Without the serial number of a SOA record, which is the time."""
+    """Return a record as text, without the serial number of a SOA record, which is a timestamp."""
     words = record.to_text().replace(f"{node}.node.", "<node>.node.").split(" ")
     return " ".join(words[:6] + words[7:] if record.rdtype == dns.rdatatype.SOA else words)

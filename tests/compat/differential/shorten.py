@@ -1,4 +1,4 @@
-"""The fewest steps that still show a difference."""
+"""Shrinks a sequence of steps that shows a difference."""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 def shorten(steps: list[T], shows: Callable[[list[T]], bool]) -> list[T]:
-    """The last step stays. `shows`: whether these steps do. Leaves out halves first, then ever smaller parts."""
+    """Remove ever smaller chunks of steps while `shows` stays true. The last step is kept."""
     size = max(1, len(steps) // 2)
     while True:
         begin = 0
@@ -29,7 +29,7 @@ def shorten(steps: list[T], shows: Callable[[list[T]], bool]) -> list[T]:
 
 
 def simplify(steps: list[Step], shows: Callable[[list[Step]], bool]) -> list[Step]:
-    """Leaves out what their bodies need not have."""
+    """Remove fields from the steps' bodies while `shows` stays true."""
     for number in range(len(steps)):
         left = 0
         while True:
@@ -37,8 +37,8 @@ def simplify(steps: list[Step], shows: Callable[[list[Step]], bool]) -> list[Ste
             parts = list(places(body))[1:]
             if left >= len(parts):
                 break
-            holder, place = parts[left]
-            del holder[place]
+            holder, key = parts[left]
+            del holder[key]
             fewer = [*steps[:number], steps[number]._replace(body=body[0]), *steps[number + 1 :]]
             if shows(fewer):
                 steps = fewer

@@ -1,4 +1,4 @@
-"""One of the two: sends requests, and tells what came back in words that fit the other one too."""
+"""Sends requests to coordd or Consul, and normalizes the responses for comparison."""
 
 import http.client
 import json
@@ -12,12 +12,13 @@ from tests.compat.differential.named import in_any_order, named
 from tests.compat.differential.programs import MANAGEMENT, Ports
 from tests.compat.differential.questions import ask
 from tests.compat.differential.steps import Step
+from tests.support.waiting import TIMEOUT_S
 
 __all__ = ["Answer", "Side"]
 
-_PATIENCE_S = 30
+
 _ID = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
-_TOLD_INDEX = re.compile(r"(?<=modify )index \d+")
+_INDEX_IN_TEXT = re.compile(r"(?<=modify )index \d+")
 _ALL_PERMISSIONS = (("X-Consul-Token", MANAGEMENT),)
 _OF_ACL = {
     "binding-rules": "binding-rule",
@@ -27,10 +28,10 @@ _OF_ACL = {
     "policies": "policy",
 }
 _BUILT_IN = "00000000-0000-0000-0000-"
-"""How the ids of what is always there begin."""
+"""The prefix of the ids of built-in records."""
 _OK, _CONFLICT = 200, 409
 _UNLIKE = frozenset(("Hash", "CreateTime", "ContentHash", "ExpirationTime", "SecretID"))
-"""Fields of which only is compared whether they say anything, and whether that is hidden."""
+"""For these fields, the comparison only distinguishes empty, hidden and set."""
 _HIDDEN = "<hidden>"
 _HEADERS = (
     "Content-Type",
@@ -46,21 +47,21 @@ class Answer(NamedTuple):
     status: int
     headers: dict[str, str]
     index: str
-    """How X-Consul-Index stands to that of the same request before."""
+    """How X-Consul-Index compares with that of the previous identical request."""
     body: Any
     """JSON, or text."""
 
 
 class Side:
-    """A server with its own agent. `empty` before each run of steps."""
+    """A client of one server and its agent. Call `empty` before each sequence of steps."""
 
     def __init__(self, name: str, ports: Ports) -> None:
         self.name = name
         self._dns_port = ports[1]
-        self._connection = http.client.HTTPConnection("127.0.0.1", ports[0], timeout=_PATIENCE_S)
+        self._connection = http.client.HTTPConnection("127.0.0.1", ports[0], timeout=TIMEOUT_S)
         self._kept: dict[str, str] = {}
         self._given: set[str] = set()
-        """Ids that are the same for both."""
+        """Ids that the steps contain, which are equal on both sides."""
         self._ids: dict[str, str] = {}
         self._indexes: dict[str, tuple[int, bytes]] = {}
         self._index = 0
@@ -75,8 +76,8 @@ class Side:
 
     def ask(self, step: Step) -> Answer:
         if step.method == "DNS":
-            told = ask(self._dns_port, self._filled(step.path), step.body, self._filled("{node}"))
-            return Answer(0, {}, "", self._masked(told))
+            compared = ask(self._dns_port, self._filled(step.path), step.body, self._filled("{node}"))
+            return Answer(0, {}, "", self._masked(compared))
         self._given.update(_ID.findall(str(step)))
         status, headers, raw = self._send(step)
         text = raw.decode(errors="backslashreplace")
@@ -90,17 +91,17 @@ class Side:
         if step.only_names:
             shown = in_any_order(self._masked(named(body))) if status in (_OK, _CONFLICT) else ""
             return Answer(status, {}, "", shown)
-        told = {name: _ID.sub(self._name_of, headers[name]) for name in _HEADERS if name in headers}
+        compared = {name: _ID.sub(self._name_of, headers[name]) for name in _HEADERS if name in headers}
         shown = self._masked(body, step.settles)
         return Answer(
             status,
-            told,
+            compared,
             self._moved(step, headers.get("X-Consul-Index"), raw),
             in_any_order(shown) if step.unordered else shown,
         )
 
     def empty(self) -> None:
-        """Remove what earlier steps have left, and forget what the answers had."""
+        """Delete what earlier steps have created, and forget their ids and indexes."""
         self._kept = {"run": str(uuid.uuid4())}
         self._ids, self._indexes, self._index = {}, {}, 0
         self._first_index = self._own_index() + 1
@@ -118,15 +119,15 @@ class Side:
         return max(_indexes_in([node, checks]))
 
     def _empty_acl(self) -> None:
-        for many, one in _OF_ACL.items():
-            for found in self._managed("GET", f"acl/{many}"):
-                name = found.get("AccessorID") or found.get("ID") or found["Name"]
+        for many, kind in _OF_ACL.items():
+            for record in self._managed("GET", f"acl/{many}"):
+                name = record.get("AccessorID") or record.get("ID") or record["Name"]
                 if name not in self._own and not name.startswith(_BUILT_IN):
-                    self._managed("DELETE", f"acl/{one}/{name}")
+                    self._managed("DELETE", f"acl/{kind}/{name}")
         self._managed("PUT", f"acl/token/{_BUILT_IN}000000000002", {"Description": "Anonymous Token"})
 
     def _managed(self, method: str, path: str, body: Any = None) -> Any:
-        """What the management token is answered; None where that is no JSON."""
+        """Send a request with the management token, and return the decoded response, or None if it is not JSON."""
         step = Step(method, path, body, headers=_ALL_PERMISSIONS)
         status, _, raw = self._send(step)
         answer = raw if status else self._send(step)[2]  # the connection may have been idle for too long
@@ -155,12 +156,12 @@ class Side:
             return filled | {"Rules": json.dumps(filled["Rules"])} if isinstance(filled.get("Rules"), dict) else filled
         return [self._filled(part) for part in value] if isinstance(value, list) else value
 
-    def _moved(self, step: Step, told: str | None, raw: bytes) -> str:
+    def _moved(self, step: Step, header: str | None, raw: bytes) -> str:
         if step.settles:
             return "not compared"
-        if told is None or not told.isdecimal():
-            return f"{told}"
-        now = int(told)
+        if header is None or not header.isdecimal():
+            return f"{header}"
+        now = int(header)
         before, answer = self._indexes.get(step.path, (None, b""))
         self._indexes[step.path] = now, raw
         if now == 0 or before is None:
@@ -170,7 +171,7 @@ class Side:
         return "higher" if now > before else "lower"
 
     def _masked(self, body: Any, settles: bool = False) -> Any:
-        """Ids by the order in which they came, indexes by their order within the answer. An agent writes in any order."""
+        """Replace ids by their order of appearance, and indexes by their rank in the response, unless it `settles`."""
         indexes = sorted(set(_indexes_in(body)) - {0})
         later = [] if settles else [index for index in indexes if index >= self._first_index]
         names = dict.fromkeys(indexes, "<index>") | {index: f"<index {at}>" for at, index in enumerate(later)}
@@ -182,21 +183,21 @@ class Side:
         if isinstance(value, list):
             parts = [self._mask(part, indexes) for part in value]
             ids = [_id_of(part) for part in parts]
-            by_chance = all(ids) and any(one.startswith("<") for one in ids)
+            has_random_ids = all(ids) and any(id_.startswith("<") for id_ in ids)
             if key == "Nodes":  # of a prepared query
                 return sorted(parts, key=str)
-            return sorted(parts, key=_id_of) if by_chance else parts
+            return sorted(parts, key=_id_of) if has_random_ids else parts
         if key in _UNLIKE and value not in ("", _HIDDEN):
             return f"<{key}>"
         if isinstance(value, str):
-            told = _TOLD_INDEX.sub("index <index>", value)
-            return _ID.sub(self._name_of, told) if value not in self._own else self._own[value]
+            text = _INDEX_IN_TEXT.sub("index <index>", value)
+            return _ID.sub(self._name_of, text) if value not in self._own else self._own[value]
         return indexes.get(value, value) if _is_index(key) and isinstance(value, int) else value
 
-    def _name_of(self, found: re.Match[str]) -> str:
-        if found[0] in self._given or found[0].startswith(_BUILT_IN):
-            return found[0]
-        return self._ids.setdefault(found[0], f"<id {len(self._ids):03}>")
+    def _name_of(self, match: re.Match[str]) -> str:
+        if match[0] in self._given or match[0].startswith(_BUILT_IN):
+            return match[0]
+        return self._ids.setdefault(match[0], f"<id {len(self._ids):03}>")
 
 
 def _is_index(name: str) -> bool:

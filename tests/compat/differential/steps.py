@@ -1,4 +1,4 @@
-"""A request that both are sent."""
+"""A request that is sent to both sides."""
 
 from typing import Any, NamedTuple
 
@@ -6,24 +6,27 @@ __all__ = ["Step"]
 
 
 class Step(NamedTuple):
-    """`{name}` in path and body stands for what the side itself answered before, see `keep`; `{index}` for the highest index in the
-    last answer that had one, and `{run}` for an id that no run had before: a lock delay outlives its run."""
+    """A request with placeholders in its path and body.
+
+    `{name}` is an id that the same side returned earlier (see `keep`), and `{index}` the highest index of its last
+    response. `{run}` is unique to the run, because a lock delay outlasts it.
+    """
 
     method: str
-    """Of HTTP; or DNS, see `questions.ask`."""
+    """An HTTP method, or DNS (see `questions.ask`)."""
     path: str
-    """Behind /v1/, with its parameters."""
+    """The path after /v1/, with its parameters."""
     body: Any = None
     """Sent as JSON; bytes as they are, None as no body."""
     keep: str = ""
     """Remember the answer's `ID`, or `AccessorID`, under this name."""
     headers: tuple[tuple[str, str], ...] = ()
     only_names: bool = False
-    """Compare the status and which things a good answer names, and nothing else."""
+    """Compare only the status, and the names of the objects in a successful response."""
     settles: bool = False
-    """It shows what an agent tells the servers in its own time: only a difference that stays is one."""
+    """The response depends on anti-entropy, so only a lasting difference counts."""
     unordered: bool = False
-    """Its lists come in any order."""
+    """The response's lists have no defined order."""
 
     def __str__(self) -> str:
         path = self.path if self.method == "DNS" else f"/v1/{self.path}"

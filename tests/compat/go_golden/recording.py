@@ -1,7 +1,7 @@
-"""Record what Go answers: `python -m tests.compat.go_golden.recording`.
+"""Records Go's results: `python -m tests.compat.go_golden.recording`
 
-Needs Go, and these packages of Debian or their like: golang-go, golang-github-masterminds-sprig-dev,
-golang-github-imdario-mergo-dev, golang-gopkg-yaml.v2-dev.
+It needs the Debian packages golang-go, golang-github-masterminds-sprig-dev, golang-github-imdario-mergo-dev and
+golang-gopkg-yaml.v2-dev, or their equivalents.
 """
 
 import json
@@ -38,7 +38,8 @@ def ask_go(questions: list[dict[str, str]]) -> list[dict[str, Any]]:
 def record(path: Path, questions: list[dict[str, str]]) -> None:
     answers = ask_go(questions)
     lines = (
-        json.dumps([*one.values(), found], ensure_ascii=False) for one, found in zip(questions, answers, strict=True)
+        json.dumps([*question.values(), answer], ensure_ascii=False)
+        for question, answer in zip(questions, answers, strict=True)
     )
     path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
@@ -89,25 +90,25 @@ _STRINGS = (
 _NEW = ("", "-", "$1", "${1}x", "$1x", "$n.", "$$", "\\", "\\1", "<$0>", "${", "$", "${n}", "$9", "\\g<0>")
 
 
-def _pattern(draw: random.Random, depth: int = 0) -> str:
+def _pattern(rng: random.Random, depth: int = 0) -> str:
     parts = []
-    for _ in range(draw.randint(1, 3)):
-        part = draw.choice(_WRONG if draw.random() < 0.02 else _ATOMS)
-        if depth < 3 and draw.random() < 0.25:
-            part = draw.choice(_GROUPS)
+    for _ in range(rng.randint(1, 3)):
+        part = rng.choice(_WRONG if rng.random() < 0.02 else _ATOMS)
+        if depth < 3 and rng.random() < 0.25:
+            part = rng.choice(_GROUPS)
             if part.endswith(")"):
                 parts.append(part)
                 continue
-            part += _pattern(draw, depth + 1) + ")"
-        parts.append(part + draw.choice(_REPETITIONS) if draw.random() < 0.3 else part)
-    if draw.random() < 0.15:
-        parts.insert(draw.randint(0, len(parts)), "|")
+            part += _pattern(rng, depth + 1) + ")"
+        parts.append(part + rng.choice(_REPETITIONS) if rng.random() < 0.3 else part)
+    if rng.random() < 0.15:
+        parts.insert(rng.randint(0, len(parts)), "|")
     return "".join(parts)
 
 
-def regexes(draw: random.Random) -> Iterator[dict[str, str]]:
+def regexes(rng: random.Random) -> Iterator[dict[str, str]]:
     for _ in range(_COUNT):
-        yield {"pattern": _pattern(draw), "text": draw.choice(_STRINGS), "new": draw.choice(_NEW)}
+        yield {"pattern": _pattern(rng), "text": rng.choice(_STRINGS), "new": rng.choice(_NEW)}
 
 
 # --- templates ------------------------------------------------------------------------------------------------------------
@@ -119,7 +120,7 @@ _STRINGS_IN_TEMPLATES = (
 )
 _NUMBERS = ("0", "1", "-7", "42", "3.5", "1234567.5", "1e21", "0.00001", "100000.0", "-0.5", "2500000.25", "99999999.5")
 _WHOLE = ("0", "1", "-7", "42", "1234567", "3", "5")
-_POINTS = tuple(one for one in _NUMBERS if "." in one)
+_POINTS = tuple(number for number in _NUMBERS if "." in number)
 _FORMS = (
     (_WHOLE, "%v %d %5d %-5d| %05d %+d %x %X %o %b %c %U %#x %.3d"),
     (_POINTS, "%v %f %.2f %8.3f %-8.1f| %08.3f %e %g %+.1f %.3g %6.2f%% %G"),
@@ -127,24 +128,14 @@ _FORMS = (
 )
 
 
-def _value_of_json(draw: random.Random, depth: int = 0) -> Any:
-    kind, size = draw.random(), draw.randint(0, 3)
+def _value_of_json(rng: random.Random, depth: int = 0) -> Any:
+    kind, size = rng.random(), rng.randint(0, 3)
     if depth < 3 and kind < 0.25:
         keys = ("a", "b", "c d", "n", "é", "x.y")
-        return {draw.choice(keys): _value_of_json(draw, depth + 1) for _ in range(size)}
+        return {rng.choice(keys): _value_of_json(rng, depth + 1) for _ in range(size)}
     if depth < 3 and kind < 0.45:
-        return [_value_of_json(draw, depth + 1) for _ in range(size)]
-    return draw.choice((*_STRINGS_IN_TEMPLATES, True, False, None, 1.5, 0.25, 1234567.5))
-
-
-def _text(draw: random.Random) -> str:
-    return json.dumps(draw.choice(_STRINGS_IN_TEMPLATES), ensure_ascii=False)
-
-
-def _json(draw: random.Random, kind: type) -> str:
-    while not isinstance(value := _value_of_json(draw), kind):
-        pass
-    return f"(parseJSON {json.dumps(json.dumps(value))})"
+        return [_value_of_json(rng, depth + 1) for _ in range(size)]
+    return rng.choice((*_STRINGS_IN_TEMPLATES, True, False, None, 1.5, 0.25, 1234567.5))
 
 
 _SHAPES = """
@@ -170,7 +161,7 @@ with $x := %text }}{{ . }}{{ $x | len }}{{ end }}{{ and %text %whole }}{{ or %te
 %sprig
 %sprig
 """.strip().splitlines()
-"""What stands between braces. A slash begins a new pair of them."""
+"""The text between template braces. A slash starts a new action."""
 
 _SPRIG = {
     "%text": "trim upper lower title nospace quote squote b64enc b32enc sha1sum sha256sum adler32sum regexQuoteMeta atoi "
@@ -198,39 +189,39 @@ _SPRIG = {
     "%map %text %text": "set",
     "%map %map": "merge mergeOverwrite",
 }
-"""What functions are given, and which."""
+"""The functions for each list of arguments."""
 _CASES = [f"sprig_{name} {given}" for given, names in _SPRIG.items() for name in names.split()]
 
 
-def _filled(draw: random.Random, name: str) -> str:
+def _filled(rng: random.Random, name: str) -> str:
     match name:
         case "text":
-            return json.dumps(draw.choice(_STRINGS_IN_TEMPLATES), ensure_ascii=False)
+            return json.dumps(rng.choice(_STRINGS_IN_TEMPLATES), ensure_ascii=False)
         case "number":
-            return draw.choice(_NUMBERS)
+            return rng.choice(_NUMBERS)
         case "whole":
-            return draw.choice(_WHOLE)
+            return rng.choice(_WHOLE)
         case "few":
-            return str(draw.randint(0, 5))
+            return str(rng.randint(0, 5))
         case "any":
-            return _filled(draw, draw.choice(("text", "whole", "map", "list")))
+            return _filled(rng, rng.choice(("text", "whole", "map", "list")))
         case "form":
-            fitting, forms = draw.choice(_FORMS)
-            return f'printf "{draw.choice(forms.split())}" {draw.choice(fitting) if fitting else _filled(draw, "text")}'
+            fitting, forms = rng.choice(_FORMS)
+            return f'printf "{rng.choice(forms.split())}" {rng.choice(fitting) if fitting else _filled(rng, "text")}'
         case "sprig":
-            return _template(draw, draw.choice(_CASES))
-    while not isinstance(value := _value_of_json(draw), {"map": dict, "list": list}[name]):
+            return _template(rng, rng.choice(_CASES))
+    while not isinstance(value := _value_of_json(rng), {"map": dict, "list": list}[name]):
         pass
     return f"(parseJSON {json.dumps(json.dumps(value))})"
 
 
-def _template(draw: random.Random, shape: str) -> str:
-    return re.sub("%([a-z]+)", lambda found: _filled(draw, found[1]), shape.replace(" / ", " }} {{ "))
+def _template(rng: random.Random, shape: str) -> str:
+    return re.sub("%([a-z]+)", lambda match: _filled(rng, match[1]), shape.replace(" / ", " }} {{ "))
 
 
-def templates(draw: random.Random) -> Iterator[dict[str, str]]:
+def templates(rng: random.Random) -> Iterator[dict[str, str]]:
     for _ in range(_COUNT):
-        yield {"template": f"{{{{ {_template(draw, draw.choice(_SHAPES))} }}}}"}
+        yield {"template": f"{{{{ {_template(rng, rng.choice(_SHAPES))} }}}}"}
 
 
 # --- times ----------------------------------------------------------------------------------------------------------------
@@ -262,9 +253,9 @@ _PARTS = (
 )
 
 
-def layouts(draw: random.Random) -> Iterator[dict[str, str]]:
+def layouts(rng: random.Random) -> Iterator[dict[str, str]]:
     for _ in range(_COUNT // 4):
-        yield {"layout": "".join(draw.choices(_PARTS, k=draw.randint(1, 6)))}
+        yield {"layout": "".join(rng.choices(_PARTS, k=rng.randint(1, 6)))}
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""Under CI a skip is a failure, unless allowed_skips.txt names the test and says why.
+"""In CI a skipped test fails the run, unless allowed_skips.txt lists it with a reason.
 
-A test that skips itself where a program or a right is missing is kind to a laptop, and dangerous in CI: the day the
-program goes missing there, the suite stays green and tests nothing.
+Otherwise the suite would stay green after a required program has gone missing.
 """
 
 import os
@@ -14,7 +13,7 @@ LIST = Path(__file__).with_name("allowed_skips.txt")
 
 
 def read_allowed(path: Path) -> list[tuple[re.Pattern[str], str]]:
-    """The list's lines as (pattern of node ids, reason); a line without a reason is an error."""
+    """Return the lines as (node id pattern, reason). A line without a reason is an error."""
     allowed = []
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):
         if not line.strip() or line.startswith("#"):
@@ -62,6 +61,6 @@ class SkipsFail:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Watch over skips under CI; with pytest-xdist in the controlling process alone, which hears of them all."""
+    """Register the check in CI. With pytest-xdist only the controller does so, since it receives all reports."""
     if os.environ.get("CI") == "true" and not hasattr(config, "workerinput"):
         config.pluginmanager.register(SkipsFail(LIST), "skips-fail")

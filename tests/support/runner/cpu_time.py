@@ -1,8 +1,7 @@
-"""A pytest plugin that renews slow.txt, as root.
+"""A pytest plugin that updates slow.txt. It needs root.
 
-`pytest -p tests.support.runner.cpu_time -n 2 tests/unit/cli` measures the tests of that folder.
-
-What counts is the processor's time, also of the programs that a test starts: a busy machine makes it no longer.
+`pytest -p tests.support.runner.cpu_time -n 2 tests/unit/cli` measures the tests of that directory. It counts CPU
+time, including child processes, so other load on the machine has no effect.
 """
 
 import os
@@ -18,8 +17,8 @@ from tests.support.runner.selection import LIST, name_of, read_seconds
 SLOW_S = 0.25
 
 
-class Measure:
-    """In each process that runs tests."""
+class CpuMeter:
+    """Adds the CPU time of each test to its report, in each process that runs tests."""
 
     def __init__(self) -> None:
         group = Path(control_groups()[0]) / f"coordd-tests-{os.getpid()}"
@@ -32,20 +31,20 @@ class Measure:
     def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         now = int(self._usage.read_text().split()[1])
-        report.processor_s = (now - self._before) / 1e6
+        report.cpu_s = (now - self._before) / 1e6
         self._before = now
         return report
 
 
-class Renewal:
-    """In the process that hears of all tests."""
+class SlowListWriter:
+    """Collects the reports of all processes, and writes slow.txt."""
 
     def __init__(self) -> None:
         self._seconds = Counter[str]()
         self._skipped = set[str]()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._seconds[name_of(report.nodeid)] += report.processor_s
+        self._seconds[name_of(report.nodeid)] += report.cpu_s
         if report.skipped:
             self._skipped.add(name_of(report.nodeid))
 
@@ -60,6 +59,6 @@ class Renewal:
 def pytest_configure(config: pytest.Config) -> None:
     in_worker = hasattr(config, "workerinput")
     if in_worker or not config.getoption("numprocesses"):
-        config.pluginmanager.register(Measure())
+        config.pluginmanager.register(CpuMeter())
     if not in_worker:
-        config.pluginmanager.register(Renewal())
+        config.pluginmanager.register(SlowListWriter())

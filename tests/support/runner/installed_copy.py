@@ -1,4 +1,4 @@
-"""Whether the tests meet the source that lies beside them: an installed copy of an earlier one would hide every change."""
+"""Detects an outdated installation, against which the tests would miss every change of the source."""
 
 import filecmp
 import functools
@@ -13,7 +13,7 @@ SOURCES = {"coordd": ROOT / "coordd", "coordd_agent": ROOT / "agent", "coordd_cl
 
 @functools.cache
 def find_difference() -> str | None:
-    """None, or what to do."""
+    """Return advice if an installed file differs from the source, or else None."""
     for package, directory in SOURCES.items():
         spec = find_spec(package)
         if spec is None or spec.origin is None or (installed := Path(spec.origin).parents[1]) == directory:
@@ -23,6 +23,6 @@ def find_difference() -> str | None:
             if not copy.exists() or not filecmp.cmp(source, copy, shallow=False):
                 return (
                     f"{source.relative_to(ROOT)} is not what is installed: `make dev` makes an installation that follows "
-                    "the source, `make test` installs it anew"
+                    "the source, `make test` reinstalls it"
                 )
     return None

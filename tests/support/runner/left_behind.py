@@ -1,6 +1,6 @@
-"""A pytest plugin that finds what tests leave behind: a busy thread or program takes the processor from all later tests.
+"""A pytest plugin that detects leaked busy threads and child processes, which would slow down all later tests.
 
-The last test of a process fails if something is still busy. The message names the test after which it was first there.
+The last test of a process fails if one is still busy. The message names the test after which it appeared.
 """
 
 import os
@@ -15,11 +15,11 @@ __all__ = ["LeftBehind"]
 
 
 class LeftBehind:
-    """Knows after which test each thread of this process was first there."""
+    """Records after which test each thread of this process appeared."""
 
-    def __init__(self, patience: float = 20.0) -> None:
-        """`patience`: seconds that something may take to end. A busy machine needs them."""
-        self._late_vote_timeout = patience
+    def __init__(self, timeout_s: float = 20.0) -> None:
+        """`timeout_s` is how long a thread or process may take to become idle."""
+        self._timeout_s = timeout_s
         self._before = _threads()
         self._since: dict[int, str] = {}
 
@@ -31,12 +31,12 @@ class LeftBehind:
             pytest.fail(f"left behind, and busy: {', '.join(busy)}", pytrace=False)
 
     def _busy(self) -> list[str]:
-        """Return the threads and programs that run whenever they are looked at, until the patience ends."""
+        """Return the threads and processes that are runnable at every poll until the timeout."""
         own = os.getpid()
         suspects = {(own, thread): f"a thread, since {test}" for thread, test in self._since.items()}
         for program in psutil.Process().children(recursive=True):
             suspects |= {(program.pid, thread): str(program) for thread in _threads(program.pid)}
-        until = time.monotonic() + self._late_vote_timeout
+        until = time.monotonic() + self._timeout_s
         while suspects and time.monotonic() < until:
             suspects = {place: text for place, text in suspects.items() if _stat(*place)[1] == "R"}
             time.sleep(0.02)
@@ -46,12 +46,12 @@ class LeftBehind:
 def _threads(process: int | str = "self") -> set[int]:
     try:
         return set(map(int, os.listdir(f"/proc/{process}/task")))
-    except FileNotFoundError:  # it has ended
+    except FileNotFoundError:  # the process has exited
         return set()
 
 
 def _stat(process: int, thread: int) -> tuple[str, str]:
-    """Return the thread's name and its state, which are empty once it has ended."""
+    """Return the thread's name and state, which are empty if it has exited."""
     try:
         text = Path(f"/proc/{process}/task/{thread}/stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):

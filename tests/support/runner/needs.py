@@ -1,6 +1,6 @@
-"""What tests need beside Python and its packages: `@pytest.mark.needs("root", "unbound")` skips one where something is missing.
+"""Test requirements: `@pytest.mark.needs("root", "unbound")` skips a test if one of them is missing.
 
-Each is the name of a program, or a key of `OTHERS`.
+A requirement is the name of a program, or a key of `OTHERS`.
 """
 
 import functools
@@ -14,22 +14,22 @@ import pytest
 __all__ = ["RESOLVED", "control_groups", "is_there", "skip_without"]
 
 RESOLVED = ("/usr/lib/systemd/systemd-resolved", "/opt/systemd-resolved/lib/systemd/systemd-resolved")
-"""`.ci/run` unpacks it to the second, where it does not become the host's own."""
-_ADMIN = 21
-"""The number of CAP_SYS_ADMIN. Root in a container may lack it."""
-_BEHIND = "/usr/sbin:/sbin"
-"""Where the PATH of an ordinary user does not lead."""
+"""`.ci/run` unpacks it to the second path, so that it does not become the host's resolver."""
+_CAP_SYS_ADMIN = 21
+"""Root in a container may lack this capability."""
+_SBIN = "/usr/sbin:/sbin"
+"""An ordinary user's PATH lacks these directories."""
 
 
 def control_groups() -> list[str]:
-    """Where the unified hierarchy is mounted."""
+    """Return the mount points of the unified cgroup hierarchy."""
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
     return [line.split()[4] for line in mounts if " - cgroup2 " in line]
 
 
 def _may_mount() -> bool:
     status = Path("/proc/self/status").read_text()
-    return bool(int(status.partition("CapEff:")[2].split()[0], 16) >> _ADMIN & 1)
+    return bool(int(status.partition("CapEff:")[2].split()[0], 16) >> _CAP_SYS_ADMIN & 1)
 
 
 OTHERS: dict[str, Callable[[], object]] = {
@@ -38,18 +38,18 @@ OTHERS: dict[str, Callable[[], object]] = {
     "control groups": control_groups,
     "systemd-resolved": lambda: any(map(os.path.exists, RESOLVED)),
 }
-"""What is no program on the PATH."""
+"""Requirements other than programs on the PATH."""
 
 
 @functools.cache
 def is_there(need: str) -> bool:
     if need in OTHERS:
         return bool(OTHERS[need]())
-    return shutil.which(need, path=f"{os.environ.get('PATH', os.defpath)}:{_BEHIND}") is not None
+    return shutil.which(need, path=f"{os.environ.get('PATH', os.defpath)}:{_SBIN}") is not None
 
 
 def skip_without(item: pytest.Item) -> None:
-    """Skip the test if something is missing that it needs."""
+    """Mark the test as skipped if one of its requirements is missing."""
     needs = dict.fromkeys(need for mark in item.iter_markers("needs") for need in mark.args)
     if missing := [need for need in needs if not is_there(need)]:
         item.add_marker(pytest.mark.skip(reason=f"needs {', '.join(missing)}"))

@@ -1,8 +1,8 @@
-"""Which tests run: by `pytest` alone the quick ones; what is named on its command line runs whole.
+"""Test selection: plain `pytest` runs the quick tests, and tests named on the command line always run.
 
-slow.txt has the slow ones, as measured (cpu_time.py). A new test counts as most tests of its file do, and in a new file
-as most of its folder below `tests`.
-`@pytest.mark.promised` has a slow one run among the quick: it shows what README.md promises.
+slow.txt lists the slow tests, as measured by cpu_time.py. An unmeasured test is classified like most tests of its
+file or, in a new file, of its directory. `@pytest.mark.promised` runs a slow test with the quick ones, because it
+shows a guarantee of the README.
 """
 
 from collections import Counter
@@ -17,13 +17,13 @@ __all__ = ["LIST", "find_slow", "leave_out", "name_of", "read_seconds"]
 
 LIST = Path(__file__).with_name("slow.txt")
 LONG_S = 4.0
-"""From here on `--slow` takes a test only with its part."""
+"""`--rest` runs a test of this length in only one of its parts."""
 SAMPLED = ("tests/e2e/neighbours/test_limits.py::test_quiet_client_loses_nothing",)
 """Tests of which each case is long. `--rest` divides their cases among its parts."""
 
 
 def name_of(nodeid: str) -> str:
-    """Without its parameters."""
+    """Return a test's node id without its parameters."""
     return nodeid.partition("[")[0]
 
 
@@ -31,8 +31,8 @@ def file_of(name: str) -> str:
     return name.partition("::")[0]
 
 
-def room_of(name: str) -> tuple[str, ...]:
-    """Return the folder below `tests` that has the test."""
+def area_of(name: str) -> tuple[str, ...]:
+    """Return the test's directory, at most two levels below `tests`."""
     return Path(file_of(name)).parent.parts[:3]
 
 
@@ -42,22 +42,22 @@ def read_seconds() -> dict[str, float]:
 
 
 def find_slow(listed: Iterable[str], names: Iterable[str]) -> set[str]:
-    """Return the slow ones of all these names: those listed, and those most of whose neighbours are."""
+    """Return the listed tests, and those in a file or area where most tests are listed."""
     every, slow = set(names), set(listed)
-    for place in (file_of, room_of):
+    for place in (file_of, area_of):
         count, slow_there = Counter(map(place, every)), Counter(map(place, slow & every))
         slow |= {name for name in every if 2 * slow_there[place(name)] > count[place(name)]}
     return slow & every
 
 
 def only_quick(config: pytest.Config) -> bool:
-    """Whether nothing was named."""
+    """Return whether the command line selects no tests."""
     named = config.option.keyword or config.option.markexpr or config.args_source != pytest.Config.ArgsSource.TESTPATHS
     return not named and config.option.rest is None
 
 
 def leave_out(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Take the tests from the list that this run is not for."""
+    """Deselect the tests that don't belong to this run."""
     if not (quick := only_quick(config)) and config.option.rest is None:
         return
     seconds = read_seconds()
@@ -82,7 +82,7 @@ def leave_out(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 
 def others_long(seconds: Mapping[str, float], part: tuple[int, int]) -> set[str]:
-    """Return the long ones of all parts but this. Those of a file stay together: they may share a cluster."""
+    """Return the long tests of all other parts. The tests of a file stay together, since they may share a cluster."""
     files = Counter[str]()
     for name, measured in seconds.items():
         if measured >= LONG_S and name not in SAMPLED:

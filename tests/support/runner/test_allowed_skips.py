@@ -1,4 +1,4 @@
-"""Under CI a skip outside the list fails the run; tried with a pytest of its own on a small project."""
+"""The check for skips in CI, tested by running pytest on a small project."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-FEW_PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # to load them all takes most of a run's time
+FEW_PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # loading all plugins takes most of a run's time
 XDIST = ("-p", "xdist.plugin", "-n", "2")
 
 CONFTEST = """
@@ -29,7 +29,7 @@ def test_marked(kind): pass
 
 
 def run(directory: Path, source: str, allowed: str, *options: str, ci: str = "true") -> tuple[int, str]:
-    """Run pytest on one module in `directory` under the policy; its exit code and what it printed."""
+    """Run pytest with the check on one module, and return its exit code and output."""
     (directory / "conftest.py").write_text(CONFTEST)
     (directory / "test_it.py").write_text(source)
     (directory / "allowed.txt").write_text(allowed)
@@ -45,7 +45,7 @@ def run(directory: Path, source: str, allowed: str, *options: str, ci: str = "tr
 
 
 @pytest.mark.parametrize("options", [(), XDIST], ids=["alone", "xdist"])
-def test_a_skip_outside_the_list_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_unlisted_skip_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
     code, output = run(tmp_path, SKIPS, "test_it.py::test_skips\tneeds a program\n", *options)
     assert code == pytest.ExitCode.TESTS_FAILED, output
     assert "test_it.py::test_marked[a]: Skipped: not here" in output
@@ -54,7 +54,7 @@ def test_a_skip_outside_the_list_fails_the_run(tmp_path: Path, options: tuple[st
 
 
 @pytest.mark.parametrize("options", [(), XDIST], ids=["alone", "xdist"])
-def test_a_module_that_skips_itself_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_module_level_skip_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
     source = 'import pytest\npytest.skip("not on this system", allow_module_level=True)\n'
     code, output = run(tmp_path, source, "", *options)
     assert code == pytest.ExitCode.TESTS_FAILED, output
@@ -79,7 +79,7 @@ def test_expected_failure_is_not_a_skip(tmp_path: Path) -> None:
     assert code == pytest.ExitCode.OK, output
 
 
-def test_a_line_without_a_reason_is_refused(tmp_path: Path) -> None:
+def test_line_without_a_reason_is_refused(tmp_path: Path) -> None:
     code, output = run(tmp_path, SKIPS, "test_it.py::test_skips\n")
     assert code == pytest.ExitCode.USAGE_ERROR, output
     assert "allowed.txt:1: expected a node id, a tab and a reason" in output

@@ -1,11 +1,11 @@
-"""What the tests start ends with them, also if they are killed."""
+"""Programs of the fork server don't outlive the tests."""
 
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.e2e.cluster import wait_for
 from tests.support.ended import has_ended
+from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]
 STARTS = """
@@ -15,7 +15,7 @@ input()
 """
 
 
-def test_a_program_ends_with_tests_that_were_killed() -> None:
+def test_program_exits_when_the_test_process_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", STARTS], cwd=ROOT, stdin=-1, stdout=-1) as tests:
         assert tests.stdout is not None
         program = int(tests.stdout.readline())

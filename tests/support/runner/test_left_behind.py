@@ -1,4 +1,4 @@
-"""What tests left behind is named if it is busy, and left alone if it waits."""
+"""Leaked threads and processes are reported if they are busy, and ignored if they are idle."""
 
 import subprocess
 import sys
@@ -17,8 +17,8 @@ def end(left: LeftBehind, test: str, *, last: bool = False) -> None:
         after.send(None)
 
 
-def test_a_busy_thread_is_named_with_its_test_until_it_ends() -> None:
-    left, ended = LeftBehind(patience=0.3), threading.Event()
+def test_busy_thread_is_reported_with_its_test() -> None:
+    left, ended = LeftBehind(timeout_s=0.3), threading.Event()
 
     def spin() -> None:
         while not ended.is_set():
@@ -35,8 +35,8 @@ def test_a_busy_thread_is_named_with_its_test_until_it_ends() -> None:
         ended.set()
 
 
-def test_a_busy_program_is_named() -> None:
-    left = LeftBehind(patience=0.3)
+def test_busy_child_process_is_reported() -> None:
+    left = LeftBehind(timeout_s=0.3)
     with subprocess.Popen([sys.executable, "-c", "print(flush=True)\nwhile True: pass"], stdout=-1) as program:
         assert program.stdout is not None
         program.stdout.readline()

@@ -1,4 +1,4 @@
-"""A test skips itself without what it needs, and says what is missing."""
+"""The `needs` marker."""
 
 from unittest import mock
 
@@ -13,7 +13,7 @@ def skipped(*needs: pytest.MarkDecorator) -> list[str]:
     return [call.args[0].kwargs["reason"] for call in item.add_marker.call_args_list]
 
 
-def test_what_is_missing_is_named() -> None:
+def test_skip_reason_names_the_missing_requirement() -> None:
     needs = pytest.mark.needs
     assert skipped(needs("sh"), needs("no-such-program", "sh")) == ["needs no-such-program"]
     assert skipped(needs("sh")) == skipped() == []

@@ -1,4 +1,4 @@
-"""The quick tests and the rest are all tests, and each long one is in one part of the rest."""
+"""Test selection: the quick tests and `--rest` cover all tests, and each long test is in one part."""
 
 from types import SimpleNamespace
 from unittest import mock
@@ -23,7 +23,7 @@ class Item:
         return name if name in self._marks else None
 
 
-def taken(items: list[Item], part: tuple[int, int] | None, named: bool = False) -> set[Item]:
+def selected(items: list[Item], part: tuple[int, int] | None, named: bool = False) -> set[Item]:
     source = pytest.Config.ArgsSource
     options = SimpleNamespace(keyword="", markexpr="", rest=part)
     config = mock.Mock(option=options, args_source=source.ARGS if named else source.TESTPATHS)
@@ -38,22 +38,22 @@ def test_every_test_is_quick_or_in_the_rest(monkeypatch: pytest.MonkeyPatch) -> 
     both = Item("u/d.py::test_3", "needs")
     rest = [Item(name + "[x]") for name in SECONDS if name != "t/c.py::test_1"]
     every = [*quick, both, *rest]
-    assert taken(every, None) == {*quick, both}
-    parts = [taken(every, (number, 2)) for number in (1, 2)]
+    assert selected(every, None) == {*quick, both}
+    parts = [selected(every, (number, 2)) for number in (1, 2)]
     assert parts[0] | parts[1] == {both, *rest}
     assert {item.nodeid for item in parts[0] & parts[1]} == {both.nodeid, "t/a.py::test_1[x]", "t/a.py::test_2[x]"}
-    assert taken(every, None, named=True) == set(every)
+    assert selected(every, None, named=True) == set(every)
 
 
 def test_cases_of_a_sampled_test_are_divided_among_the_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "read_seconds", lambda: SECONDS)
     monkeypatch.setattr(selection, "SAMPLED", ("t/b.py::test_1",))
     cases = [Item(f"t/b.py::test_1[{number}]") for number in range(4)]
-    assert [taken(cases, part) for part in (None, (1, 2), (2, 2))] == [set(), set(cases[::2]), set(cases[1::2])]
-    assert taken(cases, None, named=True) == set(cases)
+    assert [selected(cases, part) for part in (None, (1, 2), (2, 2))] == [set(), set(cases[::2]), set(cases[1::2])]
+    assert selected(cases, None, named=True) == set(cases)
 
 
-def test_a_new_test_counts_as_its_neighbours_do() -> None:
+def test_unmeasured_test_is_classified_like_its_neighbours() -> None:
     listed = ["slow/a.py::test_1", "slow/a.py::test_2", "quick/b.py::test_1"]
     new = ["slow/a.py::test_new", "slow/new.py::test_new", "quick/b.py::test_new", "quick/new.py::test_new"]
     quick = [f"quick/b.py::test_{number}" for number in range(2, 9)]

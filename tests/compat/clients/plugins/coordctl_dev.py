@@ -1,6 +1,7 @@
-"""`coordctl dev` for the suites of other people's clients, and a way to empty it between two tests.
+"""Runs `coordctl dev` for third-party test suites, and resets it between tests.
 
-The standard library alone: the interpreters of those suites have none of our packages. `COORDCTL` is the command, in JSON.
+This module uses only the standard library, since those suites run in their own environments. The variable `COORDCTL`
+holds the command, as JSON.
 """
 
 import contextlib
@@ -17,15 +18,15 @@ from typing import Any
 
 __all__ = ["Dev", "remove_all"]
 
-END_SECONDS = 60
+TIMEOUT_S = 60
 
 
 class Dev:
-    """A running server and agent. `token`: access control is on, and this may do everything."""
+    """A running server and agent. With `token`, access control is on and that is the management token."""
 
     def __init__(self, *options: str, token: str = "", environment: Mapping[str, str] = os.environ) -> None:
         self.token = token
-        # A short path: the agent's socket lies in it.
+        # The path is short, because the agent's socket is in it.
         self._directory = tempfile.TemporaryDirectory(prefix="cl")
         self.directory = self._directory.name
         access = ["--acl", "--initial-management", token] if token else []
@@ -43,12 +44,12 @@ class Dev:
             if not line:
                 raise RuntimeError("coordctl dev has ended")
             text += line
-        found = json.loads(text)
-        self.http_port = int(found["http"].rpartition(":")[2])
-        self.dns_port = int(found["dns"].rpartition(":")[2])
-        self.reach = ["--agent", found["agent"]]
+        addresses = json.loads(text)
+        self.http_port = int(addresses["http"].rpartition(":")[2])
+        self.dns_port = int(addresses["dns"].rpartition(":")[2])
+        self.reach = ["--agent", addresses["agent"]]
         """Options for coordctl."""
-        until = time.monotonic() + END_SECONDS
+        until = time.monotonic() + TIMEOUT_S
         while not self.ask("GET", "catalog/nodes"):
             assert time.monotonic() < until, "the agent's node does not come into the catalog"
             time.sleep(0.05)
@@ -66,14 +67,14 @@ class Dev:
     def close(self) -> None:
         self._process.terminate()
         try:
-            self._process.wait(END_SECONDS)
+            self._process.wait(TIMEOUT_S)
         finally:
             self._process.kill()
             self._process.communicate()
             self._directory.cleanup()
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
-        """None where there is nothing. Raises: HTTPError."""
+        """Send a request, and return the decoded response, or None for 404. Raises: HTTPError."""
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.http_port}/v1/{path}",
             method=method,
@@ -81,7 +82,7 @@ class Dev:
             headers={"X-Consul-Token": self.token} if self.token else {},
         )
         try:
-            with urllib.request.urlopen(request, timeout=END_SECONDS) as reply:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
                 return json.loads(reply.read() or b"null")
         except urllib.error.HTTPError as error:
             if error.code == 404:
@@ -90,25 +91,27 @@ class Dev:
 
     def put_key(self, key: str, value: str) -> None:
         url = f"http://127.0.0.1:{self.http_port}/v1/kv/{key}"
-        urllib.request.urlopen(urllib.request.Request(url, value.encode(), method="PUT"), timeout=END_SECONDS).close()
+        urllib.request.urlopen(urllib.request.Request(url, value.encode(), method="PUT"), timeout=TIMEOUT_S).close()
 
     def empty(self) -> None:
-        """Remove all that a test may have left, so that the next one finds a new agent's state."""
+        """Delete everything that a test may have created."""
         remove_all(self.ask, self.ask("GET", "agent/self")["Config"]["NodeName"])
         if self.token:
             self._empty_access_control()
 
     def _empty_access_control(self) -> None:
         for kind, key in (("token", "AccessorID"), ("role", "ID"), ("policy", "ID")):
-            for one in self.ask("GET", f"acl/{kind}s" if kind != "policy" else "acl/policies"):
-                # What is built in, and the token that is used here, can't be deleted.
+            for record in self.ask("GET", f"acl/{kind}s" if kind != "policy" else "acl/policies"):
+                # Built-in records can't be deleted.
                 with contextlib.suppress(urllib.error.HTTPError):
-                    if one.get("SecretID") != self.token:
-                        self.ask("DELETE", f"acl/{kind}/{one[key]}")
+                    if record.get("SecretID") != self.token:
+                        self.ask("DELETE", f"acl/{kind}/{record[key]}")
 
 
 def remove_all(ask: Callable[[str, str, object], Any], here: str) -> None:
-    """All but access control, at an agent of coordd or Consul. `ask`: as `Dev.ask`. `here`: the name of its own node."""
+    """Delete everything but ACL records at a coordd or Consul agent. `ask` is like `Dev.ask`, and `here` is the
+    agent's node.
+    """
     for kind in ("service", "check"):
         for name in ask("GET", f"agent/{kind}s", None):
             ask("PUT", f"agent/{kind}/deregister/{_quoted(name)}", None)

@@ -1,6 +1,6 @@
-"""Writes to one PostgreSQL server without pause: python postgres_writer.py PORT.
+"""Writes continuously to one PostgreSQL server: python postgres_writer.py PORT
 
-Prints the begin and end of each write that was acknowledged, by the clock that all processes of a host share.
+It prints the start and end of each acknowledged write, by the monotonic clock that all processes of a host share.
 """
 
 import contextlib

@@ -1,6 +1,6 @@
-"""A pytest plugin for py-consul's own suite: what its conftest.py starts in containers is `coordctl dev` here.
+"""A pytest plugin that runs py-consul's suite against `coordctl dev` instead of Consul containers.
 
-One agent serves many tests and is emptied between them. Where a test ends or changes its agent, the next one gets another.
+One agent serves many tests, and is reset between them. It is replaced after a test that stops or reconfigures it.
 """
 
 import asyncio
@@ -24,19 +24,19 @@ LEFT_OUT = {
     "test_agent_service_connect": "sidecars belong to the service mesh",
     "test_agent_service_register_kind_proxy_locality": "proxies belong to the service mesh",
 }
-"""Files and tests that ask for what coordd does not have."""
+"""Files and tests for features that coordd does not have."""
 
 USED_UP = ("test_agent_leave", "test_agent_token_set", "test_snapshot_save_and_restore")
-"""They end their agent, or take its token away."""
+"""These tests stop their agent, or remove its token."""
 
 SLOWER = 5
-"""The suite looks 40 ms after a change, and within a TTL of 100 ms. A busy machine needs longer for a request."""
+"""The suite checks 40 ms after a change, and uses TTLs of 100 ms. A busy machine needs longer for a request."""
 SLOWER_TASKS = 50
-"""Its tasks change 10 ms later what the test must have read before."""
+"""The suite's tasks overwrite a value after 10 ms, by when the test must have read it."""
 
 
 class Instance(NamedTuple):
-    """What the suite expects of its fixtures."""
+    """The value that the suite expects from its fixtures."""
 
     container: None
     port: int
@@ -44,7 +44,7 @@ class Instance(NamedTuple):
 
 
 class _Agents:
-    """With access control and without."""
+    """One agent with access control and one without, started on demand."""
 
     def __init__(self) -> None:
         self._running: dict[bool, Dev] = {}
@@ -69,7 +69,7 @@ class _Agents:
 
 @pytest.fixture(autouse=True)
 def slower(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All pauses of a test, and the TTLs in seconds that they are measured by."""
+    """Stretch all sleeps of a test, and the TTLs that they relate to."""
     pause, pause_task = time.sleep, asyncio.sleep
 
     def sleep(seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Request generators by API area. Each has `steps(chance, count)`, and must not depend on responses."""
+"""Request generators by API area. Each has `steps(rng, count)`, and must not depend on responses."""
 
 import random
 from collections.abc import Callable
@@ -17,9 +17,9 @@ AREAS: dict[str, Callable[[random.Random, int], list[Step]]] = {
     "ops": ops.steps,
     "proto": proto.steps,
     "query": query.steps,
-    "rights": permissions.steps,
+    "permissions": permissions.steps,
     "session": session.steps,
     "txn": txn.steps,
 }
-WITH_ACCESS_CONTROL: frozenset[str] = frozenset({"acl", "rights"})
-"""Areas whose requests carry tokens: both deny by default, and know the management token of `programs.MANAGEMENT`."""
+WITH_ACCESS_CONTROL: frozenset[str] = frozenset({"acl", "permissions"})
+"""In these areas both programs deny by default, and have the management token `programs.MANAGEMENT`."""

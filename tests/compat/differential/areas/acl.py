@@ -1,4 +1,4 @@
-"""Policies, roles and tokens, auth methods and binding rules: how they are made, shown, changed and removed."""
+"""Requests that create, read, update and delete policies, roles, tokens, auth methods and binding rules."""
 
 import random
 from typing import Any
@@ -11,12 +11,12 @@ __all__ = ["steps"]
 
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 MANAGEMENT_POLICY = "00000000-0000-0000-0000-000000000001"
-NOBODY = "11111111-2222-4333-8444-55555555555f"
+UNKNOWN_ID = "11111111-2222-4333-8444-55555555555f"
 TOKENS = tuple(f"aaaaaaaa-2222-4333-8444-55555555555{number}" for number in range(3))
-ANY_TOKEN = (*TOKENS, *TOKENS, "{clone}", ANONYMOUS, NOBODY, "self", "x", "")
-"""In lower case: coordd finds them in either case, so the two would hold other tokens from then on."""
-ANY_POLICY = ("{p1}", "{p1}", "{p2}", MANAGEMENT_POLICY, NOBODY, "x", "")
-ANY_ROLE = ("{r1}", "{r1}", "{r2}", NOBODY, "x", "")
+ANY_TOKEN = (*TOKENS, *TOKENS, "{clone}", ANONYMOUS, UNKNOWN_ID, "self", "x", "")
+"""All are lowercase: coordd ignores the case of ids and Consul does not, so their states would diverge."""
+ANY_POLICY = ("{p1}", "{p1}", "{p2}", MANAGEMENT_POLICY, UNKNOWN_ID, "x", "")
+ANY_ROLE = ("{r1}", "{r1}", "{r2}", UNKNOWN_ID, "x", "")
 POLICY_NAMES = ("p1", "p1", "p2", "P1", "p-3_x", "global-management", "Global-Management", "a b", "ü", "x" * 129, "")
 ROLE_NAMES = ("r1", "r1", "r2", "R1", "a b", "x" * 257, "")
 RULES = (
@@ -45,7 +45,7 @@ def steps(rng: random.Random, count: int) -> list[Step]:
         ("PUT", "acl/role", {"Name": "r2"}, "r2"),
         ("PUT", "acl/token", {"AccessorID": TOKENS[0], "Policies": [{"Name": "p1"}], "Roles": [{"Name": "r1"}]}),
     )
-    return [managed(*one) for one in first] + [managed(*_step(rng)) for _ in range(count)]
+    return [managed(*request) for request in first] + [managed(*_step(rng)) for _ in range(count)]
 
 
 def _step(rng: random.Random) -> tuple[Any, ...]:
@@ -57,16 +57,16 @@ def _step(rng: random.Random) -> tuple[Any, ...]:
             ("token", ANY_TOKEN, _token),
         )
     )
-    one = f"acl/{what}/{rng.choice(ids)}"
+    path = f"acl/{what}/{rng.choice(ids)}"
     match rng.randrange(8):
         case 0 | 1:
             return "PUT", f"acl/{what}", _sometimes_odd(rng, document(rng))
         case 2 | 3:
-            return "PUT", one, _sometimes_odd(rng, document(rng))
+            return "PUT", path, _sometimes_odd(rng, document(rng))
         case 4:
-            return "GET", rng.choice((one, one, f"{one}?expanded=false")) if what != "token" else one
+            return "GET", rng.choice((path, path, f"{path}?expanded=false")) if what != "token" else path
         case 5:
-            return "DELETE", one
+            return "DELETE", path
         case 6:
             return _other(rng)
         case _:
@@ -87,7 +87,7 @@ LISTS = (
     "acl/auth-methods",
     "acl/auth-method/m1",
     "acl/binding-rules",
-    f"acl/binding-rule/{NOBODY}",
+    f"acl/binding-rule/{UNKNOWN_ID}",
     "acl/replication",
 )
 
@@ -129,7 +129,7 @@ def _role(rng: random.Random) -> dict[str, Any]:
 def _token(rng: random.Random) -> dict[str, Any]:
     more = {
         "AccessorID": (*ANY_TOKEN, "", ""),
-        "SecretID": (*TOKENS, NOBODY, "x", ""),
+        "SecretID": (*TOKENS, UNKNOWN_ID, "x", ""),
         "Description": ("", "about it"),
         "Roles": ([{"Name": "r1"}], [{"ID": "{r1}"}], [{"Name": "R1"}, {"ID": "{r2}"}], [{"Name": "none"}], [{}], None),
         "Local": (True, False),
@@ -154,7 +154,7 @@ _GRANTS: dict[str, tuple[Any, ...]] = {
         [{"Name": "global-management"}],
         [{"ID": MANAGEMENT_POLICY}],
         [{"Name": "none"}],
-        [{"ID": NOBODY}],
+        [{"ID": UNKNOWN_ID}],
         [{}],
         [],
         None,

@@ -1,4 +1,4 @@
-"""Services and checks of the own agent, and what the catalog has of them."""
+"""Requests for the agent's local services and checks, and for their entries in the catalog."""
 
 import random
 from typing import Any
@@ -182,7 +182,7 @@ def _step(rng: random.Random) -> Step:
 
 
 def _document(rng: random.Random, given: dict[str, Any], good: dict[str, Any], wrong: dict[str, Any]) -> Any:
-    """With one fault at most: an answer tells of the first only."""
+    """Return a registration with at most one error, since a response reports only the first."""
     made = given | _maybe(rng, good)
     match rng.randrange(8):
         case 0 | 1:

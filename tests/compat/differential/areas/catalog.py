@@ -1,4 +1,4 @@
-"""Nodes, services and checks that the catalog is told of, and how it and /v1/health list them."""
+"""Catalog registrations, and the lists of /v1/catalog and /v1/health."""
 
 import random
 from collections.abc import Mapping
@@ -139,7 +139,7 @@ def _registration(rng: random.Random) -> Any:
     if rng.random() < 0.3:
         given["Checks"] = [_document(rng, CHECK) for _ in range(rng.randrange(3))]
     changed = odd(rng, given) if rng.random() < 0.15 else given
-    return changed if "'Definition': None" not in str(changed) else given  # Consul 1.8 breaks off there
+    return changed if "'Definition': None" not in str(changed) else given  # Consul 1.8 aborts the connection on that
 
 
 def _document(rng: random.Random, fields: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:

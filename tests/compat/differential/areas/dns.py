@@ -1,4 +1,4 @@
-"""Names of all forms, asked of a catalog that was drawn before and goes on changing."""
+"""DNS queries of all forms, against a random catalog that keeps changing."""
 
 import random
 from typing import Any
@@ -75,7 +75,7 @@ def steps(rng: random.Random, count: int) -> list[Step]:
 
 
 def _many(rng: random.Random) -> list[Step]:
-    """Instances of one service, as many as an answer can't always take."""
+    """Register so many instances of one service that a response may be truncated."""
     addresses = rng.choice(("10.3.0.{}", "2001:db8::3:{}"))
     own = rng.choice(({}, {"Address": "10.4.0.1"}, {"Address": "many.example.com"}))
     meta = rng.choice(META)
@@ -172,7 +172,7 @@ def _question(rng: random.Random) -> Step:
     name = _name(rng)
     if (
         rng.random() < 0.1 and "{" not in name
-    ):  # the domain's own case is also that of names in the answer, but not at Consul
+    ):  # coordd echoes the case of the domain in its answers, and Consul does not
         name = "".join(rng.choice((letter.upper(), letter)) for letter in name.removesuffix("consul")) + "consul"
     return Step("DNS", name, {"type": rng.choice(TYPES[: rng.choice((4, 11))]), **rng.choice(OPTIONS)})
 

@@ -1,4 +1,4 @@
-"""What tokens with rules by chance may do, and what they are shown."""
+"""Requests with tokens that have random rules."""
 
 import random
 from typing import Any
@@ -70,7 +70,7 @@ BARE = (
     "operator/keyring",
     "snapshot",
 )
-"""Who may read these is compared, but not what they show."""
+"""For these paths only the permission is compared, not the content."""
 
 
 def steps(rng: random.Random, count: int) -> list[Step]:
@@ -83,7 +83,7 @@ def steps(rng: random.Random, count: int) -> list[Step]:
 
 
 def managed(method: str, path: str, body: Any = None, keep: str = "") -> Step:
-    """Asked with the management token."""
+    """Return a step with the management token."""
     return Step(method, path, body, keep, (("X-Consul-Token", MANAGEMENT),))
 
 
@@ -99,7 +99,7 @@ def _policy(rng: random.Random, name: str, made: list[Step]) -> str:
         for part in (resource, f"{resource}_prefix"):
             if rng.random() < 0.5:
                 of_part = rng.sample(names, rng.choice((1, 2, 3)))
-                rules[part] = {one: {"policy": _level(rng, resource)} for one in of_part}
+                rules[part] = {name_in_rule: {"policy": _level(rng, resource)} for name_in_rule in of_part}
     made.append(managed("PUT", "acl/policy", {"Name": name, "Rules": rules})._replace(only_names=True))
     return name
 
@@ -158,8 +158,10 @@ def _change_of_catalog(rng: random.Random) -> Step:
         case 0:
             return Step("PUT", "catalog/register", registered)
         case 1 | 2:
-            one = {"ID": rng.choice(("web1", "db1", service)), "Service": service}
-            return Step("PUT", "catalog/register", registered | {"Service": one, "SkipNodeUpdate": rng.random() < 0.5})
+            instance = {"ID": rng.choice(("web1", "db1", service)), "Service": service}
+            return Step(
+                "PUT", "catalog/register", registered | {"Service": instance, "SkipNodeUpdate": rng.random() < 0.5}
+            )
         case 3:
             check = {"CheckID": rng.choice(("c1", "c2")), "Name": "c", "Status": "passing"}
             check |= rng.choice(({}, {"ServiceID": "web1"}, {"ServiceID": "db1"}))
@@ -230,7 +232,7 @@ def _operation(rng: random.Random) -> dict[str, Any]:
 
 
 def _removal(rng: random.Random) -> dict[str, Any]:
-    """Alone in its transaction."""
+    """Return a deletion, to be sent alone in its transaction."""
     (kind, operation), *_ = _operation(rng).items()
     return {kind: operation | {"Verb": "delete"}}
 

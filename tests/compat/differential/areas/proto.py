@@ -1,4 +1,4 @@
-"""What all endpoints share: paths, methods, parameters, headers and bodies, right and wrong."""
+"""Valid and invalid paths, methods, parameters, headers and bodies, for all endpoints."""
 
 import random
 
@@ -30,7 +30,7 @@ session/renew/x coordinate/update event/fire/x operator/raft/peer acl/bootstrap 
 acl/policy acl/role acl/auth-method acl/binding-rule acl/token/x/clone
 """)
 NOT_TO_BE_USED = _words("agent/leave agent/join/x agent/force-leave/x agent/reload snapshot")
-"""Asked only with methods that they do not have."""
+"""These paths get only methods that they don't support."""
 UNKNOWN = _words("""
 x kv KV/x Agent/self agent agent/ agent/x agent/self/ agent/self/x catalog catalog/service catalog/services/ catalog/nodes/x
 health health/service health/service/ session session/info session/info/ status status/leader/ query/ event/fire event/fire/
@@ -60,7 +60,7 @@ def steps(rng: random.Random, count: int) -> list[Step]:
 
 
 def _step(rng: random.Random) -> Step:
-    """With one oddity beside the method, since an answer tells of the first fault only."""
+    """Return a request with one oddity besides its method, since a response reports only the first error."""
     kind = rng.choice((READS, READS, READS, WRITES, WRITES, NOT_TO_BE_USED, UNKNOWN))
     path, method = rng.choice(kind), "PUT" if kind is WRITES else "GET"
     if kind is NOT_TO_BE_USED:

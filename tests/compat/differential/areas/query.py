@@ -1,4 +1,4 @@
-"""Prepared queries and templates, and which instances they find."""
+"""Prepared queries and templates, and their execution."""
 
 import random
 from typing import Any
@@ -10,7 +10,7 @@ __all__ = ["steps"]
 
 NAMES = ("q", "q", "Q", "q-web", "web", "", None)
 PREFIXES = ("q-", "q-w", "", None)
-"""Of templates: here one may have the name of a query, which then is found first."""
+"""Names of templates. coordd allows a template and a query of the same name, so these differ from `NAMES`."""
 TEMPLATES = (
     {"Type": "name_prefix_match"},
     {"Type": "name_prefix_match", "Regexp": "^q-(.*?)(?:-(v.))?$"},

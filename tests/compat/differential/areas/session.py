@@ -1,4 +1,4 @@
-"""Sessions in every shape, and how they and their keys fare when their checks, services and nodes fail or go."""
+"""Sessions of all kinds, and the effects of failed or deregistered checks, services and nodes on them and their keys."""
 
 import random
 from typing import Any
@@ -22,7 +22,7 @@ NODES = ("n1", "n1", "N1", "{node}", "nobody", "", None)
 SESSIONS = ("{s1}", "{s1}", "{s2}", "{s2}", "", "none", "00000000-0000-0000-0000-000000000000")
 STATUSES = ("passing", "passing", "warning", "critical")
 KEYS = ("{run}/a", "{run}/b", "{run}/c")
-"""Their lock delays do not reach the next run."""
+"""Each run has its own keys, because lock delays outlast a run."""
 
 
 def steps(rng: random.Random, count: int) -> list[Step]:
@@ -54,7 +54,7 @@ def _step(rng: random.Random) -> Step:
 
 
 def _session(rng: random.Random) -> Any:
-    """Mostly fit for a node without an agent, which has no `serfHealth`."""
+    """Return a session that is usually valid for an external node, which has no `serfHealth` check."""
     made = {"Node": rng.choice(NODES), "NodeChecks": rng.choice(([], ["c1"]))}
     made |= {name: rng.choice(values) for name, values in FIELDS.items() if rng.random() < 0.25}
     return odd(rng, made) if rng.random() < 0.1 else made

@@ -23,7 +23,7 @@ SERVICES = ("web", "Web", "db", "")
 CHECKS = ("c1", "c2", "")
 _NODE = {"Node": {"Verb": "set", "Node": {"Node": "n1", "Address": "10.0.0.1"}}}
 _CHECK = {"Node": "n1", "CheckID": "c1"}
-"""With `cas` Consul says that it has set a check whose node or service is missing, and sets nothing: here both are there."""
+"""With `cas`, Consul reports success for a check whose node is missing, but writes nothing. This check's node exists."""
 _MORE_OF_CHECK = {
     "Status": ("passing", "warning", "critical", ""),
     "Notes": ("n",),
