@@ -1,5 +1,5 @@
-# What a developer types. `demo` and `test` are in the README as one plain shell line each, for where there is no make.
-.PHONY: demo install test test-all dev check coverage clients format bench sim screenshots
+# Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
+.PHONY: demo install test test-all dev check coverage clients format generate bench sim screenshots
 
 demo:
 	python3 -m venv .venv && .venv/bin/pip install . && .venv/bin/coordctl demo
@@ -7,25 +7,25 @@ demo:
 test: install
 	.venv/bin/pytest -q -n 4 --dist loadgroup $(ARGS)
 
-# `pytest` alone takes the quick ones (tests/support/runner/selection.py).
+# Plain `pytest` runs only the quick tests (tests/support/runner/selection.py).
 test-all: install
 	.venv/bin/pytest -q -n 4 --dist loadgroup tests $(ARGS)
 
 install:
 	python3 -m venv .venv && .venv/bin/pip install '.[dev]'
 
-# An installation that follows the source while you edit it. `demo` and `test` put the built package in its place.
+# An editable installation. `demo` and `test` replace it with the built package.
 dev:
 	python3 -m venv .venv && .venv/bin/pip install -e '.[dev]'
 
-# These run in whatever .venv there is, and look at the source, not at what is installed.
+# The following targets use the existing .venv. `check` examines the source, not the installed copy.
 check: | .venv/bin/lint-imports
 	.venv/bin/ruff format --check
 	.venv/bin/ruff check
 	.venv/bin/mypy
 	PYTHONPATH=coordd:agent:cli .venv/bin/lint-imports --no-cache --no-logo
 
-# Every branch of raft/ and state/, by their own tests alone: what fails here needs a test that would notice its absence.
+# Requires full branch coverage of raft/ and state/ by their own tests.
 # Randomized cluster tests reach a branch without showing its purpose, so they do not count.
 coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage erase
@@ -41,6 +41,14 @@ clients: | .venv/bin/lint-imports
 format: | .venv/bin/lint-imports
 	.venv/bin/ruff check --select I --fix
 	.venv/bin/ruff format
+
+# Rewrites all generated files except the screenshots.
+generate: | .venv/bin/lint-imports
+	.venv/bin/python build_hook.py
+	.venv/bin/python -m tests.unit.settings.registration_settings
+	.venv/bin/python -m tests.unit.cli.consul.consul_settings
+	.venv/bin/python -m tests.reference
+	.venv/bin/python -m tests.unit.access.permission_matrix
 
 # Options go into ARGS: make sim ARGS=--help
 bench: | .venv/bin/lint-imports
