@@ -1,18 +1,18 @@
-"""What is left out of the coverage of raft/ and state/ is little, and each omission says why."""
+"""Coverage exclusions in raft/ and state/ are few, and each has a reason."""
 
 import io
 import re
 import tokenize
 from pathlib import Path
 
-ROOMS = [Path(__file__).parents[2] / "coordd" / "coordd" / room for room in ("raft", "state")]
-MOST = 10
+PACKAGES = [Path(__file__).parents[2] / "coordd" / "coordd" / package for package in ("raft", "state")]
+MAX_EXCLUSIONS = 10
 MARK = re.compile(r"pragma: no (?:cover|branch)(.*)")
 
 
 def marks(module: Path) -> list[tuple[int, str]]:
-    """Line and reason of each mark in a comment; the reason stands behind it, or in a comment on the line above."""
-    found = []
+    """Return the line and reason of each exclusion. The reason follows the pragma, or is on the line above."""
+    exclusions = []
     comments = {
         token.start[0]: token.string.lstrip("# ")
         for token in tokenize.generate_tokens(io.StringIO(module.read_text(encoding="utf-8")).readline)
@@ -20,14 +20,17 @@ def marks(module: Path) -> list[tuple[int, str]]:
     }
     for line, comment in comments.items():
         if mark := MARK.search(comment):
-            found.append((line, mark[1].strip(" -:") or comments.get(line - 1, "")))
-    return found
+            exclusions.append((line, mark[1].strip(" -:") or comments.get(line - 1, "")))
+    return exclusions
 
 
-def test_few_branches_are_left_out_and_each_says_why() -> None:
-    found = {
-        f"{module.name}:{line}": why for room in ROOMS for module in room.rglob("*.py") for line, why in marks(module)
+def test_coverage_exclusions_are_few_and_explained() -> None:
+    exclusions = {
+        f"{module.name}:{line}": why
+        for package in PACKAGES
+        for module in package.rglob("*.py")
+        for line, why in marks(module)
     }
-    assert len(found) <= MOST, found
-    bare = [place for place, why in found.items() if len(why.split()) < 3]
+    assert len(exclusions) <= MAX_EXCLUSIONS, exclusions
+    bare = [location for location, why in exclusions.items() if len(why.split()) < 3]
     assert not bare, "say why this can't be tested"

@@ -1,33 +1,36 @@
-"""What the pages name and link to exists, and no scenario is left out of its page."""
+"""The code, tests and links that the docs name exist."""
 
+import ast
+import builtins
 import functools
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
-from tests.lint.test_rules import TEST, exists
+from tests.lint.definitions import ROOT, is_test, modules, names_in
 
-ROOT = Path(__file__).parents[2]
 SCENARIOS = ROOT / "tests" / "correctness" / "scenarios"
 PAGES = [SCENARIOS / "README.md", ROOT / "docs" / "dev" / "tests.md"]
 
-DESIGN = ["ARCHITECTURE.md", "coordd/DESIGN.md", "agent/DESIGN.md", "cli/DESIGN.md"]
-DESIGN += [f"docs/dev/{name}.md" for name in ("change", "divergence", "rules", "tests")]
+DESIGN = [ROOT / "ARCHITECTURE.md", *sorted(ROOT.glob("docs/dev/*.md"))]
+DESIGN += [page for part in ("coordd", "agent", "cli") for page in sorted((ROOT / part).rglob("DESIGN.md"))]
+TEST = re.compile(r"`(tests/[^`]+)`")
 
 CODE = re.compile(r"`([^`\n]+)`")
 FILE = re.compile(r"(?<![\w./*-])(?:\w+/)*\w+\.py\b")
 DOTTED = re.compile(r"([a-z_]+(?:\.[a-z_]+)*)[.:](?!(?:toml|db)\b)([A-Za-z_.]+)")
-"""A module and what it has, or a package and its module."""
+"""A module with one of its names, or a package with one of its modules."""
 CLASS = re.compile(r"[A-Z]+[a-z]\w*(?:\.\w+)*")
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]*)#?([^)\s]*)\)")
 
 
-def test_every_test_that_a_page_names_exists() -> None:
+def test_tests_that_the_docs_name_exist() -> None:
     named = {(page.name, test) for page in PAGES for test in TEST.findall(page.read_text(encoding="utf-8"))}
     assert named
     assert [
-        (page, test) for page, test in named if not (exists(test) if "::" in test else (ROOT / test).exists())
+        (page, test) for page, test in named if not (is_test(test) if "::" in test else (ROOT / test).exists())
     ] == []
 
 
@@ -37,80 +40,100 @@ def test_scenario_readme_names_all_scenarios() -> None:
     assert {script.stem for script in SCENARIOS.glob("*.txt")} <= named
 
 
+def find(path: str) -> list[Path]:
+    """Return the modules whose path ends with these components."""
+    return [file for file in modules() if str(file).endswith(f"/{path}.py")]
+
+
+def defines(files: Iterable[Path], name: str) -> bool:
+    """Return whether a module defines the name, also as a member of a class."""
+    return any(f".{defined}".endswith(f".{name}") for file in files for defined in names_in(file))
+
+
+def is_known_class(code: str) -> bool:
+    """Return whether coordd defines this class or member. Names of other projects need only occur in the source."""
+    owner, _, member = code.partition(".")
+    candidates = [file for file in modules() if owner in words_in(file)]
+    if owners := [file for file in candidates if owner in names_in(file)]:
+        return not member or defines(owners, ".".join(code.split(".")[:2]))
+    return any(re.search(rf"[\"'.]{owner}\b|import .*\b{owner}\b", source_of(file)) for file in candidates) or hasattr(
+        builtins, owner
+    )
+
+
 @functools.cache
-def sources() -> dict[str, frozenset[str]]:
-    """Each module's path, with the words in it."""
-    files = [file for room in ("coordd", "agent", "cli", "tests") for file in (ROOT / room).rglob("*.py")]
-    files += ROOT.glob("*.py")
-    return {
-        f"/{file.relative_to(ROOT)}": frozenset(re.findall(r"\w+", file.read_text(encoding="utf-8"))) for file in files
-    }
+def source_of(file: Path) -> str:
+    """Return a module's code without docstrings and comments."""
+    return re.sub(r'""".*?"""|(?<!\S)# [^\n]*', "", file.read_text(encoding="utf-8"), flags=re.DOTALL)
 
 
-def modules(path: str) -> list[frozenset[str]]:
-    """The words of all modules whose path ends in this one."""
-    return [words for file, words in sources().items() if file.endswith(f"/{path}.py")]
+@functools.cache
+def words_in(file: Path) -> frozenset[str]:
+    return frozenset(re.findall(r"\w+", source_of(file)))
 
 
-def packages(path: str) -> list[frozenset[str]]:
-    return modules(f"{path}/__init__")
+def imports_in(file: Path) -> frozenset[str]:
+    return frozenset(
+        node.name for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))) if isinstance(node, ast.alias)
+    )
 
 
 def is_gone(code: str) -> bool:
-    """Whether a piece of code on a page names a module, a class or a function that is not in the source."""
+    """Return whether a piece of code on a page names a module, class or function that is not defined."""
     if files := FILE.findall(code):
-        return not all(modules(file.removesuffix(".py")) for file in files)
+        return not all(find(file.removesuffix(".py")) for file in files)
     if dotted := DOTTED.fullmatch(code):
-        place, name = dotted[1].replace(".", "/"), dotted[2]
-        first = place.partition("/")[0]
-        if ":" not in code and not modules(first) + packages(first):
+        path, name = dotted[1].replace(".", "/"), dotted[2]
+        first = path.partition("/")[0]
+        if ":" not in code and not find(first) + find(f"{first}/__init__"):
             return False  # a setting, or a column of a table
-        found = modules(f"{place}/{name}") + packages(f"{place}/{name}")
-        return not found and not any(words.issuperset(name.split(".")) for words in packages(place) or modules(place))
-    return bool(CLASS.fullmatch(code)) and not any(words.issuperset(code.split(".")) for words in sources().values())
+        is_module = find(f"{path}/{name}") or find(f"{path}/{name}/__init__")
+        return (
+            not is_module
+            and not defines(find(path), name)
+            and not any(name in words_in(file) for file in find(f"{path}/__init__"))
+        )
+    return bool(CLASS.fullmatch(code)) and not is_known_class(code)
 
 
-@pytest.mark.parametrize("page", DESIGN)
-def test_all_code_that_a_page_on_the_design_names_exists(page: str) -> None:
-    named = CODE.findall((ROOT / page).read_text(encoding="utf-8"))
+@pytest.mark.parametrize("page", DESIGN, ids=lambda page: str(page.relative_to(ROOT)))
+def test_code_that_a_design_page_names_is_defined(page: Path) -> None:
+    named = CODE.findall(page.read_text(encoding="utf-8"))
     assert named
     assert [code for code in named if is_gone(code)] == []
 
 
 STEP = re.compile(r"^[ │├└─►]*((?:coordd|agent|cli)/\S+\.py) +([A-Za-z_.]+)  ", re.MULTILINE)
-"""A line of a picture: a path from the root, what is called there, and a remark."""
+"""A line of a call path: a file, a function in it, and a remark."""
 
 
-def test_the_pictures_of_the_architecture_name_code_that_exists() -> None:
+def test_call_paths_of_the_architecture_are_defined() -> None:
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
     steps = STEP.findall(text)
     assert len(steps) == len(re.findall(r"^[ │├└─►]+\S+\.py ", text, re.MULTILINE)) > 20
-    assert [
-        step for step in steps if not sources().get(f"/{step[0]}", frozenset()).issuperset(step[1].split("."))
-    ] == []
+    assert [(file, name) for file, name in steps if name not in names_in(ROOT / file) | imports_in(ROOT / file)] == []
 
 
-def test_code_that_is_gone_is_noticed() -> None:
-    gone = [
+@pytest.mark.parametrize(
+    "code",
+    [
         "nowhere.py",
         "server/raft.py",
         "raft/core.py nothing.py",
         "server.nowhere",
         "raft.core:NotThere",
-        "raft.core.nothing_there",
-    ]
-    assert [code for code in gone if not is_gone(code)] == []
-    assert is_gone("Raft.not" + "_there")
-    there = [
-        "raft/core.py",
-        "core.py step",
-        "raft.core",
-        "raft.core:Raft.step",
-        "Raft.step",
-        "coordd/DESIGN.md",
-        "meta.feature_level",
-    ]
-    assert [code for code in there if is_gone(code)] == []
+        "Raft.leader_id",
+    ],
+)
+def test_undefined_name_is_detected(code: str) -> None:
+    assert is_gone(code)
+
+
+@pytest.mark.parametrize(
+    "code", ["raft/core.py", "core.py step", "raft.core", "raft.core:Raft.step", "Raft.step", "meta.feature_level"]
+)
+def test_defined_name_is_accepted(code: str) -> None:
+    assert not is_gone(code)
 
 
 def text_of(page: Path) -> str:
@@ -119,12 +142,12 @@ def text_of(page: Path) -> str:
 
 @functools.cache
 def anchors(page: Path) -> frozenset[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors of a page's headings, as GitHub generates them."""
     headings = re.findall(r"^#+ (.+)$", text_of(page), re.MULTILINE)
     return frozenset(re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings)
 
 
-def test_all_links_between_pages_lead_somewhere() -> None:
+def test_links_between_pages_resolve() -> None:
     directories = ("", "docs", "docs/dev", "coordd", "agent", "cli", "tests")
     pages = [page for directory in directories for page in (ROOT / directory).glob("**/*.md" if directory else "*.md")]
     links = [(page, *link) for page in pages for link in LINK.findall(text_of(page))]

@@ -1,4 +1,4 @@
-"""The reference pages match the code. `python -m tests.reference` updates them."""
+"""The reference pages match the code. `make generate` updates them."""
 
 import pytest
 

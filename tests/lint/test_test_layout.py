@@ -1,0 +1,28 @@
+"""Tests share code through support modules, and wait only with the shared helpers."""
+
+import re
+
+from tests.lint.definitions import ROOT, modules
+
+TEST_MODULE_IMPORT = re.compile(
+    r"^\s*(?:(?:from|import) tests[\w.]*\.(?:test_\w+|conftest)\b|from tests[\w.]* import .*\b(?:test_\w+|conftest)\b)",
+    re.MULTILINE,
+)
+POLLING_HELPER = re.compile(
+    r"^(?:async )?def _?(?:wait_for|wait_until|until|eventually|soon)\(|^_?PATIENCE\b", re.MULTILINE
+)
+
+
+def files_matching(pattern: re.Pattern[str]) -> list[str]:
+    files = (file for file in modules() if file.is_relative_to(ROOT / "tests"))
+    return [str(file.relative_to(ROOT)) for file in files if pattern.search(file.read_text(encoding="utf-8"))]
+
+
+def test_no_file_imports_from_a_test_file() -> None:
+    assert files_matching(TEST_MODULE_IMPORT) == []
+    assert TEST_MODULE_IMPORT.search("from tests.unit.test_a import b")
+    assert TEST_MODULE_IMPORT.search("from tests.unit import test_a")
+
+
+def test_only_one_module_has_polling_helpers() -> None:
+    assert files_matching(POLLING_HELPER) == ["tests/support/waiting.py"]
