@@ -404,9 +404,9 @@ def test_request_that_spans_clusters_is_refused(main: StateHarness) -> None:
     both = (c.Step(change=c.KvPut(f"{PREFIX}a", b"")), c.Step(change=c.KvPut("app/a", b"")))
     assert failure_code(main, c.Transaction(both)) == "conflict"
     assert failure_code(main, c.Transaction(both[:1])) == "moved"
-    with pytest.raises(ConflictError, match="apart"):
+    with pytest.raises(ConflictError, match="separate request"):
         main.ask(KvList(""))
-    with pytest.raises(ConflictError, match="apart"):
+    with pytest.raises(ConflictError, match="separate request"):
         main.ask(ReadTransaction(tuple(c.Step(look=c.Look("key", name)) for name in (f"{PREFIX}a", "app/a"))))
     assert isinstance(main.run(c.Transaction(both[1:])), Transacted)
 

@@ -62,7 +62,7 @@ def test_extension_field_comes_after_the_others() -> None:
         a: Annotated[int, since(2)] = 0
         b: int = 0
 
-    with pytest.raises(InvariantError, match="stands behind the others"):
+    with pytest.raises(InvariantError, match="must come last"):
         encode(Wrong())
 
 
