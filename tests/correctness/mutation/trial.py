@@ -35,7 +35,7 @@ def preload(tests: Iterable[str]) -> None:
     take_examples(300)  # a property test stops at its first failure
     find_difference()
     for plugin in importlib.metadata.entry_points(group="pytest11"):
-        plugin.preload()
+        plugin.load()
     for path in sorted({test.partition(".py::")[0] for test in tests}):
         importlib.import_module(f"tests.{path.replace('/', '.')}")
     gc.freeze()
