@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.correctness.sim.mutation import Edit, read_table
 
 PROGRESS = "progress"
-"""The rule of the bugs that only the simulation with real agents can find."""
+"""The `rule` of bugs that only the simulation with real agents can detect."""
 
 
 @dataclass(frozen=True)

@@ -65,7 +65,7 @@ def _hashed(secret: str) -> bytes:
 
 
 def _registration(rng: SeededRandom) -> c.Register:
-    """Return a node with some instances, each under a name and for a mesh that may be new."""
+    """Return the registration of a node with random instances, whose names and mesh details may change."""
     ids = rng.sample(["a", "b", "c", "d"], rng.choice([1, 1, 1, 4]))
     services = tuple(c.ServiceDefinition(each, rng.choice(["web", "web", "Web", "db"])) for each in ids)
     details = tuple(c.ServiceDetails(each, "connect-proxy", rng.choice(["web", "db"])) for each in ids[:1])

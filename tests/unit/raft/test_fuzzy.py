@@ -1,6 +1,6 @@
 """Ports of hashicorp/raft's fuzzy tests: writes continue during transfers, membership changes and partitions.
 
-Each test ends with equal logs that contain every acknowledged command. The docstrings give the original names.
+Each test ends with equal logs that contain every acknowledged command.
 """
 
 import pytest
@@ -70,7 +70,7 @@ def decommission(lab: LabCluster, *names: str) -> None:
 
 @seeds
 def test_leadership_transfers(seed: int) -> None:
-    """FuzzyLeadershipTransfer."""
+    """Ported from FuzzyLeadershipTransfer."""
     lab = LabCluster(5, seed)
     writer = Writer(lab)
     for _ in range(15):
@@ -86,7 +86,7 @@ def test_leadership_transfers(seed: int) -> None:
 
 @seeds
 def test_members_are_added(seed: int) -> None:
-    """AddMembership."""
+    """Ported from AddMembership."""
     lab = LabCluster(3, seed, UNRELIABLE, compact_every=10)
     writer = Writer(lab)
     for name in "def":
@@ -100,7 +100,7 @@ def test_members_are_added(seed: int) -> None:
 
 @seeds
 def test_followers_are_removed_and_added_again(seed: int) -> None:
-    """AddRemoveNodesNotLeader. Each server returns with a new ID and an empty disk."""
+    """Ported from AddRemoveNodesNotLeader. Each server returns with a new ID and an empty disk."""
     lab = LabCluster(5, seed, compact_every=10)
     writer = Writer(lab)
     for fresh in "fgh":
@@ -120,7 +120,7 @@ def test_followers_are_removed_and_added_again(seed: int) -> None:
 
 @seeds
 def test_successive_leaders_are_removed(seed: int) -> None:
-    """RemoveLeader."""
+    """Ported from RemoveLeader."""
     lab = LabCluster(7, seed)
     writer = Writer(lab)
     for _ in range(4):
@@ -136,7 +136,7 @@ def test_successive_leaders_are_removed(seed: int) -> None:
 
 @seeds
 def test_partitioned_server_is_removed(seed: int) -> None:
-    """RemovePartitionedNode. The server never learns of its removal, and must not disrupt the cluster."""
+    """Ported from RemovePartitionedNode. The server never learns of its removal, and must not disrupt the cluster."""
     lab = LabCluster(5, seed)
     writer = Writer(lab)
     away = next(name for name in lab.names if name != lab.leader())
@@ -157,7 +157,7 @@ def test_partitioned_server_is_removed(seed: int) -> None:
 
 @seeds
 def test_leader_is_partitioned_with_a_minority(seed: int) -> None:
-    """LeaderPartitions."""
+    """Ported from LeaderPartitions."""
     lab = LabCluster(5, seed)
     writer = Writer(lab)
     for _ in range(10):
@@ -175,7 +175,7 @@ def test_leader_is_partitioned_with_a_minority(seed: int) -> None:
 @seeds
 @pytest.mark.parametrize("slow", ["abcde", "ab"])
 def test_slow_votes(slow: str, seed: int) -> None:
-    """SlowSendVote and SlowRecvVote."""
+    """Ported from SlowSendVote and SlowRecvVote."""
     lab = LabCluster(5, seed)
     writer = Writer(lab)
     lab.slow_voters = dict.fromkeys(slow, lab.settings.election_timeout * 0.4)
@@ -191,7 +191,7 @@ def test_slow_votes(slow: str, seed: int) -> None:
 
 @seeds
 def test_run_without_faults_has_no_violation(seed: int) -> None:
-    """NoIssueSanity."""
+    """Ported from NoIssueSanity."""
     lab = LabCluster(5, seed)
     writer = Writer(lab)
     leader, term = lab.leader(), lab[lab.leader()].replica.term

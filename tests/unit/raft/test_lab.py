@@ -373,7 +373,7 @@ def test_figure_8_unreliable(seed: int) -> None:
 @seeds
 @pytest.mark.parametrize("link", [RELIABLE, UNRELIABLE], ids=["reliable", "unreliable"])
 def test_churn(link: LinkQuality, seed: int) -> None:
-    """TestReliableChurn and TestUnreliableChurn: acknowledged commands stay in the log, in order."""
+    """Ported from TestReliableChurn and TestUnreliableChurn. Acknowledged commands stay in the log, in order."""
     lab = LabCluster(5, seed, link)
     acknowledged: list[str] = []
     for number in range(60):
@@ -464,7 +464,7 @@ def test_snapshot_basic() -> None:
 @pytest.mark.parametrize("link", [RELIABLE, UNRELIABLE], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize(("cut", "crash"), [(True, False), (False, True)], ids=["cut", "crashed"])
 def test_snapshot_install(cut: bool, crash: bool, link: LinkQuality, seed: int) -> None:
-    """TestSnapshotInstall and its Unreliable, Crash and UnCrash variants."""
+    """Ported from TestSnapshotInstall and its Unreliable, Crash and UnCrash variants."""
     lab = LabCluster(3, seed, link, compact_every=10)
     run_snapshot_rounds(lab, cut=cut, crash=crash)
     assert lab.sent_by_kind["InstallSnapshot"] > 0

@@ -40,7 +40,7 @@ def as_role(cluster: RaftCluster, name: str, role: Role) -> None:
 )
 @pytest.mark.parametrize("role", Role)
 def test_newer_term_is_adopted_from_any_message(role: Role, message: RaftMessage, leader: str | None) -> None:
-    """3.3: "if one server's current term is smaller than the other's, then it updates its current term to the larger
+    """Section 3.3: "if one server's current term is smaller than the other's, then it updates its current term to the larger
     value"; "If a candidate or leader discovers that its term is out of date, it immediately reverts to follower state"."""
     cluster = RaftCluster()
     as_role(cluster, "a", role)
@@ -50,7 +50,7 @@ def test_newer_term_is_adopted_from_any_message(role: Role, message: RaftMessage
 
 
 def test_leader_sends_periodic_heartbeats() -> None:
-    """3.4: "Leaders send periodic heartbeats (AppendEntries RPCs that carry no log entries) to all followers"."""
+    """Section 3.4: "Leaders send periodic heartbeats (AppendEntries RPCs that carry no log entries) to all followers"."""
     cluster = RaftCluster()
     leader = cluster.elect("a")
     cluster.tick("a")
@@ -67,7 +67,7 @@ def test_leader_sends_periodic_heartbeats() -> None:
     [(None, "b", True), (None, "c", True), ("b", "b", True), ("c", "c", True), ("b", "c", False), ("c", "b", False)],
 )
 def test_server_votes_for_at_most_one_candidate_per_term(voted: str | None, asks: str, granted: bool) -> None:
-    """3.4: "Each server will vote for at most one candidate in a given term, on a first-come-first-served basis"."""
+    """Section 3.4: "Each server will vote for at most one candidate in a given term, on a first-come-first-served basis"."""
     cluster = RaftCluster()
     cluster.advance(1)
     if voted is not None:
@@ -79,7 +79,7 @@ def test_server_votes_for_at_most_one_candidate_per_term(voted: str | None, asks
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_candidate_yields_to_a_leader(term: Term) -> None:
-    """3.4: "If the leader's term is at least as large as the candidate's current term, then the candidate recognizes the
+    """Section 3.4: "If the leader's term is at least as large as the candidate's current term, then the candidate recognizes the
     leader as legitimate and returns to follower state"."""
     cluster = RaftCluster()
     server = cluster.make_candidate("a")
@@ -90,7 +90,7 @@ def test_candidate_yields_to_a_leader(term: Term) -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE])
 def test_election_timeouts_are_randomized(role: Role) -> None:
-    """3.4: "election timeouts are chosen randomly from a fixed interval". Here [T, 2T)."""
+    """Section 3.4: "election timeouts are chosen randomly from a fixed interval". Here [T, 2T)."""
     base = RaftSettings().election_timeout
     seen = Counter[int]()
     for seed in range(200):
@@ -103,7 +103,7 @@ def test_election_timeouts_are_randomized(role: Role) -> None:
 
 
 def test_figure_8_entry_of_an_old_term_is_not_committed_by_counting() -> None:
-    """3.6.2, figure 3.7: an entry of term 2 on a majority is not yet committed when a leader of term 4 replicates it."""
+    """Section 3.6.2, figure 3.7: an entry of term 2 on a majority is not yet committed when a leader of term 4 replicates it."""
     cluster = RaftCluster(
         FIVE, logs={"a": [1, 2], "b": [1, 2], "c": [1], "d": [1], "e": [1, 3]}, terms=dict.fromkeys(FIVE, 3)
     )

@@ -29,11 +29,11 @@ class Event(NamedTuple):
 
 
 class Side(NamedTuple):
-    """One cluster."""
+    """The state of one cluster."""
 
     index: int = 0
     keys: tuple[tuple[str, int, int], ...] = ()
-    """Name, value, and the index of the last change."""
+    """Each key's name, value and modify index."""
     deleted: tuple[tuple[str, int], ...] = ()
     events: tuple[Event, ...] = ()
     revision: int = 0
@@ -67,7 +67,7 @@ class State(NamedTuple):
     pasts: tuple[tuple[Side, ...], tuple[Side, ...]]
     """All states of each side so far, in order."""
     marks: tuple[tuple[Mark, ...], tuple[Mark, ...]]
-    """One for each state in `pasts`."""
+    """The mark of each state in `pasts`."""
     heard: tuple[tuple[int, str], tuple[int, str]]
     """The highest epoch that each side has learned of."""
     lost: tuple[frozenset[tuple[str, int]], frozenset[tuple[str, int]]]

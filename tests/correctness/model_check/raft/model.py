@@ -38,12 +38,12 @@ from tests.unit.raft.checks import Checks
 from tests.unit.raft.cluster import RaftCluster, RaftServer
 
 State = tuple[int, ...]
-"""The numbers of: each server, the messages for each server, the history, the budgets."""
+"""The interned numbers of each server, each server's inbox, the history and the budgets."""
 InboxFilter = tuple[Term, Term, Role, Index, tuple[int, ...]]
 """The values that decide which messages can still change a server: the lowest term that it may fall back to,
 its term, its role, its commit index, and the reads that it has forwarded."""
 ALL = -1
-"""All servers, as bits."""
+"""The bit mask of all servers."""
 Sent = tuple[tuple[int, tuple[int, ...]], ...]
 """Numbers of messages, by the receiver's position."""
 
@@ -60,7 +60,7 @@ class _ScratchCluster(RaftCluster):
         return _ShortestTimers()
 
     def restore_state(self, name: str, index: Index) -> None:
-        """Give a server without a state one that has applied everything up to `index`."""
+        """If the server has no state, restore one that is applied up to `index`."""
         if self[name].replica.stateless:
             self.step(name, events.StateRestored(index))
 

@@ -58,7 +58,7 @@ class Reference(Model):
         super().__init__()
         self.term: Term = 0
         self.nodes: dict[str, dict[str, tuple[str, int]]] = {}
-        """Node, service id: (service, port)."""
+        """The service name and port of each instance, by node and service ID."""
         self._created_at: dict[str, Index] = {}
         self._on_expiry = on_expiry
 

@@ -42,7 +42,6 @@ class Facts:
     disks: dict[ServerId, list[OnDisk]] = field(default_factory=lambda: defaultdict(list))
     """The state of each disk after each write and at each start."""
     claims: dict[ServerId, list[Claim]] = field(default_factory=lambda: defaultdict(list))
-    """By sender."""
     campaigns: dict[tuple[ServerId, Term, ServerId], list[LogEnd]] = field(default_factory=lambda: defaultdict(list))
     """(candidate, term, voter): the end of the candidate's log in each of its requests."""
     incarnations: dict[ServerId, list[list[tuple[Term, Index]]]] = field(default_factory=lambda: defaultdict(list))

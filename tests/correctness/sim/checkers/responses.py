@@ -139,8 +139,8 @@ def _check_write(sent: SentResponse, body: Written, replay: Replay) -> None:
     request_body, result = sent.origin.request.body, body.result
     assert isinstance(request_body, Write)
     applied = replay.applied[result.index]
-    expected = (applied.client, applied.number, applied.result) == (request_body.client, request_body.number, result)
-    check(expected, 13, "a client received a wrong result", client=sent.client, actual=result, expected=applied)
+    matches = (applied.client, applied.number, applied.result) == (request_body.client, request_body.number, result)
+    check(matches, 13, "a client received a wrong result", client=sent.client, actual=result, expected=applied)
     own = command_decoder.decode(request_body.command) == replay.command(result.index)
     check(own, 13, "a client received the result of another write", client=sent.client, actual=result)
 

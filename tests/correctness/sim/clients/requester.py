@@ -33,7 +33,7 @@ class Answer(NamedTuple):
     floor: Index
     """The commit index when the request was sent."""
     by: str
-    """The server that answered, and when."""
+    """The server that responded, at the time `at`."""
     at: float
 
 

@@ -33,7 +33,7 @@ class SharedLockWork:
         self._rng = client.rng
         self._session = session
         self._tokens: dict[tuple[str, str], int] = {}
-        """By session and lock."""
+        """The fencing token of each held lock, by session and lock."""
         self._requested: dict[str, tuple[WantedLock, ...]] = {}
         """The locks that each session has requested and not released."""
         self._released_at: dict[tuple[str, str], float] = {}

@@ -68,7 +68,7 @@ class Tuning:
     receivers: int
     idle_seconds: float
     keep_seconds: float
-    """The last five fields configure snapshot transfers."""
+    """The fields from `chunk_bytes` to here configure snapshot transfers."""
     wal_limit: int
     tail_bytes: int
 

@@ -8,7 +8,7 @@ from coordd.types import Index, Term
 from tests.correctness.sim.virtual.disk_health import DiskHealth
 
 OnApply = Callable[[Index, Sequence[tuple[Term, bytes]], Sequence[Applied], int], None]
-"""(first index, entries, their results, digest afterwards)."""
+"""Receives a batch's first index, entries and results, and the state's digest after it."""
 
 
 class WatchedMachine(Machine):
