@@ -153,7 +153,5 @@ def _size_of_first(data: bytes) -> int:
         return _HEADER_BYTES
     length = int.from_bytes(data[:3])
     if length > _MAX_BYTES:
-        raise ConnectionError(
-            f"the server sent a frame of {length} bytes: it does not speak HTTP/2, or ignores the frame size limit"
-        )
+        raise ConnectionError(f"the server sent a frame of {length} bytes: not HTTP/2, or above the size limit")
     return _HEADER_BYTES + length

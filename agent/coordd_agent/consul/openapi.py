@@ -77,10 +77,7 @@ def document(endpoints: Iterable[Endpoint], version: str) -> Json:
 def _operation(endpoint: Endpoint, answer: Json) -> Json:
     reading = endpoint.method == "GET" and endpoint.reads
     cached = (_CACHED,) if reading and endpoint.cache != "none" else ()
-    by_name = {
-        parameter.name: parameter
-        for parameter in (*(_READING if reading else ()), *cached, *_ALL, *endpoint.parameters)
-    }
+    by_name = {param.name: param for param in (*(_READING if reading else ()), *cached, *_ALL, *endpoint.parameters)}
     path_parameters = [
         {"name": name, "in": "path", "required": True, "schema": _SCHEMAS["string"]}
         for name in _PLACE.findall(endpoint.path)

@@ -83,5 +83,5 @@ def of_one_cluster(backups: list[Path], named: str, link: Callable[[], Link]) ->
         if not chosen:
             raise UsageError(f"{listed}, and none belongs to {own}; name one with --cluster")
     if clusters and not chosen:
-        raise NotFoundError(f"no backup belongs to cluster {named}; they belong to {', '.join(map(str, clusters))}")
+        raise NotFoundError(f"there is no backup of cluster {named}, only of {', '.join(map(str, clusters))}")
     return [backup for backup, owner in owners.items() if owner is None or owner in chosen]

@@ -144,9 +144,7 @@ def _restore_keys(call: Call, backup: "Backup", prefix: str, *, dry_run: bool) -
     count = put_back(call.link, changes)
     then = f"{_utc(meta.time)}, index {meta.index}"
     message = (
-        f"keys restored as they were at {then}: {count}"
-        if count
-        else f"nothing to restore: no key has changed since {then}"
+        f"keys restored as they were at {then}: {count}" if count else f"nothing to restore: unchanged since {then}"
     )
     call.render.done(message, keys=count, index=meta.index, new=new)
     if new:

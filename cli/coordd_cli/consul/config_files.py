@@ -134,13 +134,9 @@ def _files(place: Path) -> tuple[list[Path], list[Path]]:
     try:
         inside = sorted(place.iterdir())
         inner = [
-            entry
-            for entry in inside
-            if is_directory(entry) and any(file.suffix in _ENDINGS for file in entry.iterdir())
+            item for item in inside if is_directory(item) and any(file.suffix in _ENDINGS for file in item.iterdir())
         ]
-        return [
-            entry for entry in inside if entry.suffix in _ENDINGS and is_file(entry) and entry.stat().st_size
-        ], inner
+        return [item for item in inside if item.suffix in _ENDINGS and is_file(item) and item.stat().st_size], inner
     except OSError as error:
         raise ConfigError(f"{place} can't be read: {(error.strerror or str(error)).lower()}") from error
 

@@ -160,9 +160,7 @@ def _watch(watch: Any) -> str:
         "checks": ("check", "service", ""),
     }
     if (kind := str(watch.get("type"))) not in kinds:
-        return (
-            f"watches of type {kind} are not supported; use blocking queries of the HTTP API, with `index` and `wait`"
-        )
+        return f"watches of type {kind} are not supported; use blocking queries (`index` and `wait`)"
     here, name, ending = kinds[kind]
     named = [str(watch[name]) + ending] if watch.get(name) else []
     line = str(watch.get("handler") or "COMMAND")

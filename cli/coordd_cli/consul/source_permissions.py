@@ -25,16 +25,12 @@ class OldPermissions:
         return Grants(
             tuple(self._names(owner.get("Policies"))),
             tuple(
-                ServiceIdentity(
-                    identity["ServiceName"], tuple(identity.get("Datacenters") or ()), self.is_here(identity)
-                )
-                for identity in owner.get("ServiceIdentities") or ()
+                ServiceIdentity(entry["ServiceName"], tuple(entry.get("Datacenters") or ()), self.is_here(entry))
+                for entry in owner.get("ServiceIdentities") or ()
             ),
             tuple(
-                NodeIdentity(
-                    identity["NodeName"], identity["Datacenter"], identity["Datacenter"] == self._state.datacenter
-                )
-                for identity in owner.get("NodeIdentities") or ()
+                NodeIdentity(entry["NodeName"], entry["Datacenter"], entry["Datacenter"] == self._state.datacenter)
+                for entry in owner.get("NodeIdentities") or ()
             ),
             tuple(
                 TemplatedPolicy(

@@ -240,7 +240,7 @@ def _describes(known: CatalogEntry, command: Register) -> bool:
         command.meta,
         command.tagged_addresses,
     )
-    services, checks = [service.service for service in known.services], [check.check for check in known.checks]
+    services, checks = [info.service for info in known.services], [info.check for info in known.checks]
     return (
         about
         and all(service in services for service in command.services)

@@ -148,12 +148,8 @@ def _write(link: Link, planned: Iterable[Change]) -> Iterator[Change]:
     """Write the changes, and yield each with its outcome, refused or not. Raises: DeniedError."""
     changes = list(planned)
     outcomes = link.outcomes(change.command for change in changes if change.command is not None)
-    for planned_change in changes:
-        outcome = next(outcomes) if planned_change.command is not None else None
+    for step in changes:
+        outcome = next(outcomes) if step.command is not None else None
         if isinstance(outcome, DeniedError):
             raise outcome
-        yield (
-            planned_change._replace(state="refused", reason=outcome.text)
-            if isinstance(outcome, RequestError)
-            else planned_change
-        )
+        yield step._replace(state="refused", reason=outcome.text) if isinstance(outcome, RequestError) else step

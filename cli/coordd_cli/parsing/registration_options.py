@@ -26,9 +26,7 @@ def flag(field: Field) -> str:
 def with_registration_options(function: Callable[..., None]) -> Callable[..., None]:
     """Replace the parameter `**given` of a command by options for a service and its check."""
     signature = inspect.signature(function)
-    own = [
-        parameter for parameter in signature.parameters.values() if parameter.kind is not inspect.Parameter.VAR_KEYWORD
-    ]
+    own = [param for param in signature.parameters.values() if param.kind is not inspect.Parameter.VAR_KEYWORD]
     of_service = [_option("service_", field) for field in _OF_SERVICE]
     of_check = [
         _option("check_", field, _BY_FIELD[field.name].metavar if field.name in _BY_FIELD else "") for field in _OFFERED

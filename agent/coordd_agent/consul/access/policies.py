@@ -74,11 +74,9 @@ def _policy_by_name(request: Request) -> Read[AclPolicy]:
 
 
 def _one_policy(policy: PolicyInfo | None) -> Json:
-    return (
-        policy_document(policy)
-        if policy is not None
-        else unknown("Requested policy does not exist: ACL not found", 404)
-    )
+    if policy is None:
+        return unknown("Requested policy does not exist: ACL not found", 404)
+    return policy_document(policy)
 
 
 def _id(request: Request, what: str) -> str:

@@ -222,10 +222,8 @@ async def _one_node(
     def show(catalog: Catalog) -> Json:
         if (entry := next(iter(unless_peer(request, catalog.entries)), None)) is None:
             return absent
-        known = sorted(
-            [*entry.services, *_own(request, entry, authorizer)], key=lambda instance: instance.service.id.lower()
-        )
-        services = [documents.service(instance) for instance in known]
+        known = sorted([*entry.services, *_own(request, entry, authorizer)], key=lambda info: info.service.id.lower())
+        services = [documents.service(info) for info in known]
         return {"Node": documents.node(entry.node, request.agent.datacenter), "Services": shape(services)}
 
     return Read(NodeCatalog(name), show, filter="service of a node")

@@ -91,13 +91,11 @@ class Side:
         return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
 
     def read(self, query: Query, kind: type[T]) -> T:
-        return request_types.expect(
-            self._retry_transient(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind
-        )
+        return request_types.expect(self._retrying(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind)
 
     def write(self, command: Command) -> Done:
         ask = request_types.write(command, numbered=False, timeout=_ANSWER_SECONDS)
-        return request_types.expect(self._retry_transient(ask), Done)
+        return request_types.expect(self._retrying(ask), Done)
 
     def servers(self, timeout: float = _ANSWER_SECONDS) -> Servers:
         """Return the servers. The request is not retried, so this may raise NoPathError."""
@@ -116,7 +114,7 @@ class Side:
         """Return the progress of this cluster's mirror of the prefix, or None if it has none."""
         return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
-    def _retry_transient(self, ask: ClientRequest[T]) -> T:
+    def _retrying(self, ask: ClientRequest[T]) -> T:
         deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
         retry = RetryPolicy(NoPathError, MovedError)  # a write that meets an intent gets `moved`
         while True:
@@ -223,11 +221,9 @@ def _groups(call: "Call", own: Servers) -> Groups:
     try:
         return request_types.expect(call.link.client.ask(ask).value, Groups)
     except TimedOutError as error:
+        answers = call.link.ask_servers(own.servers)
         levels = {
-            server_name(server.id): answers[server.public_key].figures.get(
-                "feature_level_supported", AddGroup.introduced
-            )
-            for answers in [call.link.ask_servers(own.servers)]
+            server_name(server.id): answers[server.public_key].figures.get("feature_level_supported")
             for server in own.servers
             if server.public_key in answers
         }

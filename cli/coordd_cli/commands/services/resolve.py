@@ -135,7 +135,7 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
         + (
             f"the catalog does not take it: {registered.refused}"
             if registered.refused
-            else "it has not reached the catalog yet"
+            else "it is not in the catalog yet"
         ),
     }
 
