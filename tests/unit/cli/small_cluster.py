@@ -43,7 +43,7 @@ completion.SECONDS = connect.SERVER_TIMEOUT_SECONDS = request_types._LEAVE_SECON
 class SmallCluster(Listening):
     """`seen`: bodies of all requests in order, but those for the list of servers."""
 
-    PAUSE_SECONDS = 0.02
+    POLL_TIMEOUT_S = 0.02
 
     def __init__(self, path: Path | None = None) -> None:
         self.seen: list[Body | LocalBody] = []
@@ -79,7 +79,7 @@ class SmallCluster(Listening):
         super()._run()
         self.state.world.close()
 
-    def take(self, connection: bytes, frame: bytes) -> None:
+    def receive(self, connection: bytes, frame: bytes) -> None:
         request = decode_local_request(frame)
         if not isinstance(request.body, ServersRequest):
             self.seen.append(request.body)
@@ -87,7 +87,7 @@ class SmallCluster(Listening):
         wait_ms = request.body.wait_ms if isinstance(request.body, Read) and request.body.index else 0
         self._waiting.append((connection, request, time.monotonic() + wait_ms / 1000))
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         while self._seeds:
             self.state.run(self._seeds[0])
             self._seeds.pop(0)

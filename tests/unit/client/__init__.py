@@ -1,1 +1,1 @@
-"""Tests of the client library: the core without sockets, the shells against a scripted server."""
+"""Tests of the client library: its core without sockets, and both clients against a scripted server."""

@@ -1,14 +1,14 @@
-"""What holds for all clients of these tests."""
+"""Gives every client in these tests the shared timeout, since ten seconds may be too short on a busy machine."""
 
 import pytest
 
 from coordd.client import Client
 from coordd.client.aio import AsyncClient
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine may take longer than the ten seconds that a client waits if nothing is said."""
+def _long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     for kind in (Client, AsyncClient):
-        for made in (kind.__init__, kind.from_environment):
-            monkeypatch.setitem(made.__kwdefaults__, "timeout", 60.0)
+        for constructor in (kind.__init__, kind.from_environment):
+            monkeypatch.setitem(constructor.__kwdefaults__, "timeout", TIMEOUT_S)

@@ -7,6 +7,7 @@ import msgspec
 
 from coordd.client.calls import Call
 from coordd.client.core import ClientCore
+from coordd.client.exchange import Send
 from coordd.errors import RequestError
 from coordd.messages.client import (
     Body,
@@ -29,20 +30,20 @@ PROBE = Keepalive(progress=True)
 
 
 class CoreHarness:
-    """A core with its clock. `now` moves only by `wait`; what it sends lies in `sent` until it is answered or not."""
+    """A `ClientCore` whose clock moves only in `advance`. Its requests are recorded in `sent`."""
 
     def __init__(
         self, *servers: str, seed: int = 1, connect: bool = True, agent: bool = False, datacenter: str = ""
     ) -> None:
         self.now = 1000.0
-        keys = {each: "" if agent else "key-" + each for each in servers}
+        keys = {server: "" if agent else "key-" + server for server in servers}
         self.core = ClientCore(keys, self.now, rng=random.Random(seed), datacenter=datacenter)
         self.sent: list[tuple[str, Request]] = []
         self.probes: list[tuple[str, Request]] = []
         self.done: dict[Call, ReplyBody | RequestError] = {}
         if connect:
-            for each in servers:
-                self.core.connected(each, self.now)
+            for server in servers:
+                self.core.connected(server, self.now)
         self.fetch()
 
     def fetch(self) -> list[tuple[str, Request]]:
@@ -71,8 +72,8 @@ class CoreHarness:
         self.core.received(server, encode_reply(Reply(request.id, body)), self.now)
         self.done.update(self.core.take_completed())
 
-    def wait(self, seconds: float) -> None:
-        """Let time pass, with every tick that the core asks for."""
+    def advance(self, seconds: float) -> None:
+        """Advance the clock, with a tick at each of the core's deadlines."""
         end = self.now + seconds
         while (due := self.core.next_deadline) is not None and due <= end:
             self.now = max(self.now, due)
@@ -83,14 +84,26 @@ class CoreHarness:
         self.fetch()
 
     def registered(self, client: int = 77) -> None:
-        """The registration that the last numbered write asked for."""
+        """Complete the client registration that the last deduplicated write has started."""
         server, request = self.fetch_one()
         assert isinstance(request.body, Write)
         command = command_decoder.decode(request.body.command)
         assert isinstance(command, RegisterClient)
-        assert command.id > 0, "an identity that nobody can guess"
+        assert command.id > 0, "the client chooses a random id"
         assert request.body.client == 0
         self.reply(server, request, Written(Done(client)))
+
+    def list_requests(self) -> list[Send]:
+        """Take everything that the core sends now, and return the requests for the server list."""
+        return [send for send in self.core.take_sends(self.now) if decode_request(send.frame).body == ServersRequest()]
+
+    def reply_to(self, send: Send, body: ReplyBody) -> None:
+        self.core.received(send.server, encode_reply(Reply(send.request, body)), self.now)
+
+    def tick(self, seconds: float = 0.0) -> None:
+        """Advance the clock and tick once, without taking the requests that the core sends."""
+        self.now += seconds
+        self.core.tick(self.now)
 
     def error(self, call: Call) -> RequestError:
         result = self.done[call]
@@ -111,8 +124,8 @@ def view(request: Request, index: int, previous: int) -> View:
 
 
 def indexes(harness: CoreHarness) -> list[int]:
-    """Of the views that are shown now."""
-    return [each.index for _, each in harness.core.take_views() if isinstance(each, View)]
+    """Take the delivered views, and return their indexes."""
+    return [delivered.index for _, delivered in harness.core.take_views() if isinstance(delivered, View)]
 
 
 EMPTY_RESULT = ReadResult(5, KvPairs(()))

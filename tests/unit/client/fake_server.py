@@ -1,4 +1,4 @@
-"""A server that a test scripts: real sockets and frames, answers from a function of the test."""
+"""A scripted server on real sockets, whose replies come from a function of the test."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -14,14 +14,14 @@ from coordd.types import ServerId
 from tests.unit.transport.support import own_address
 
 Answer = Callable[[Request], list[ReplyBody] | ReplyBody | None]
-"""None: silence."""
+"""Returns the replies to a request, or None for no reply."""
 
 
 class Listening:
-    """A socket for clients, and a thread that calls `take` for each frame, and `turn` after that."""
+    """A client socket with a thread that calls `receive` for each frame, and then `run_once`."""
 
-    PAUSE_SECONDS: float | None = None
-    """Longest time between two calls of `turn`."""
+    POLL_TIMEOUT_S: float | None = None
+    """The maximum time between two calls of `run_once`."""
 
     def __init__(self, address: str = "127.0.0.1:0", path: Path | None = None, pair: KeyPair | None = None) -> None:
         self.pair = pair or generate()
@@ -37,10 +37,10 @@ class Listening:
         self._thread = threading.Thread(target=self._run, name="fake-server", daemon=True)
         self._thread.start()
 
-    def take(self, connection: bytes, frame: bytes) -> None:
+    def receive(self, connection: bytes, frame: bytes) -> None:
         raise NotImplementedError
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         pass
 
     def send(self, connection: bytes, request: int, body: ReplyBody) -> None:
@@ -61,15 +61,15 @@ class Listening:
         poller.register(self._socket)
         poller.register(self.wakeup)
         while not self._stopped:
-            poller.poll(self.PAUSE_SECONDS)
+            poller.poll(self.POLL_TIMEOUT_S)
             self.wakeup.clear()
             for connection, frame in self._socket.receive(1000, 10_000_000):
-                self.take(connection, frame)
-            self.turn()
+                self.receive(connection, frame)
+            self.run_once()
 
 
 class FakeServer(Listening):
-    """Answers requests as the test says. `seen` holds all requests but those for the list of servers."""
+    """Replies through `answer`, and records in `seen` every request except those for the server list."""
 
     def __init__(self, answer: Answer, address: str = "", pair: KeyPair | None = None) -> None:
         self.answer = answer
@@ -85,36 +85,36 @@ class FakeServer(Listening):
         return self.address, self.pair.public
 
     def push(self, request: int, body: ReplyBody) -> None:
-        """Send something unasked to every connection."""
+        """Send an unsolicited reply on every connection."""
         self.pushes.append((request, body))
         self.wakeup.wake()
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         while self.pushes:
             request, body = self.pushes.pop(0)
             for connection in self.connections:
                 self.send(connection, request, body)
 
-    def take(self, connection: bytes, frame: bytes) -> None:
+    def receive(self, connection: bytes, frame: bytes) -> None:
         self.connections.add(connection)
         request = decode_request(frame)
         if isinstance(request.body, ServersRequest):
             self.list_requests += 1
-            answers: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", ())
+            replies: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", ())
         else:
             self.seen.append(request)
-            answers = self.answer(request)
-        for body in [] if answers is None else answers if isinstance(answers, list) else [answers]:
+            replies = self.answer(request)
+        for body in [] if replies is None else replies if isinstance(replies, list) else [replies]:
             self.send(connection, request.id, body)
 
 
 def command_of(request: Request) -> object:
-    """The command of a write, else the body."""
+    """Return the command of a write, or the body of any other request."""
     return command_decoder.decode(request.body.command) if isinstance(request.body, Write) else request.body
 
 
-class Machine:
-    """Exactly-once writes as the servers do them, without a log: enough to see what a client makes of it."""
+class FakeWrites:
+    """Applies and deduplicates writes as a server does, but without a log or keys."""
 
     def __init__(self) -> None:
         self.index = 100

@@ -1,4 +1,4 @@
-"""The asyncio client against scripted servers over real sockets, on asyncio's loop and on uvloop."""
+"""Tests the asyncio client against scripted servers, on asyncio's loop and on uvloop."""
 
 import asyncio
 import contextlib
@@ -38,32 +38,29 @@ from coordd.messages.client import (
 from coordd.messages.command import Done, KvPut, encode
 from coordd.messages.query import KvGet, KvPairs
 from tests.support.garbage import no_collector
-from tests.support.waiting import eventually
-from tests.unit.client.fake_server import Machine, fake_server, listing
+from tests.support.waiting import TIMEOUT_S, eventually
+from tests.unit.client.fake_server import FakeWrites, fake_server, listing
 
-DEADLINE_SECONDS = 240.0
-"""On a busy machine a second of work may take more than one minute."""
+DEADLINE_SECONDS = 4 * TIMEOUT_S
+"""The limit for a whole test, which may wait several times."""
 
 
 def run(work: Callable[[], Awaitable[None]], uv: bool) -> None:
-    async def main() -> None:
-        await work()
-
     with asyncio.Runner(loop_factory=uvloop.new_event_loop if uv else None) as runner:
-        runner.run(asyncio.wait_for(main(), DEADLINE_SECONDS))
+        runner.run(asyncio.wait_for(work(), DEADLINE_SECONDS))
 
 
 both_loops = pytest.mark.parametrize("uv", [False, True])
 
 
 @both_loops
-def test_many_writes_at_a_time(uv: bool) -> None:
-    machine = Machine()
+def test_concurrent_writes_are_each_applied_once(uv: bool) -> None:
+    machine = FakeWrites()
 
     async def work() -> None:
         async with AsyncClient([server.target]) as client:
             results = await asyncio.gather(*(client.kv_put(str(n), b"v") for n in range(2000)))
-            assert len({each.index for each in results}) == 2000
+            assert len({result.index for result in results}) == 2000
             assert client.connected == {server.address}
 
     with fake_server(machine.write) as server:
@@ -72,8 +69,8 @@ def test_many_writes_at_a_time(uv: bool) -> None:
 
 
 @both_loops
-def test_one_client_serves_one_loop_after_the_other(uv: bool) -> None:
-    machine = Machine()
+def test_client_works_on_successive_event_loops(uv: bool) -> None:
+    machine = FakeWrites()
 
     def answer(request: Request) -> ReplyBody | None:
         if isinstance(request.body, Subscribe):
@@ -85,7 +82,7 @@ def test_one_client_serves_one_loop_after_the_other(uv: bool) -> None:
 
         async def work() -> None:
             assert (await client.kv_put("a", b"v")).ok
-            assert (await anext(client.subscribe(KvGet("a")))).index == 1  # neither is ended
+            assert (await anext(client.subscribe(KvGet("a")))).index == 1  # both are left open
             client.send(Read(KvGet("a")), token="", timeout=60)
             await asyncio.sleep(0)
 
@@ -97,8 +94,8 @@ def test_one_client_serves_one_loop_after_the_other(uv: bool) -> None:
     assert len(machine.applied) == 3
 
 
-def test_two_loops_at_a_time_need_two_clients() -> None:
-    with fake_server(Machine().write) as server, asyncio.Runner() as other:
+def test_client_refuses_a_second_live_event_loop() -> None:
+    with fake_server(FakeWrites().write) as server, asyncio.Runner() as other:
         client = AsyncClient([server.target])
         other.run(client.kv_put("a", b"v"))
         with pytest.raises(TransportError, match="another event loop"):
@@ -109,7 +106,7 @@ def test_two_loops_at_a_time_need_two_clients() -> None:
 
 @both_loops
 def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An edge swallowed by a send would leave an answer unread, until the request is made again: here it never is."""
+    """A send may swallow the socket's edge trigger, leaving a reply unread until a retry. Retries are disabled here."""
     monkeypatch.setattr(aio, "PATIENCE_SECONDS", 2 * DEADLINE_SECONDS)
     sizes = [1, 2, 1, 50, 1, 300] * 10
 
@@ -125,12 +122,12 @@ def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.Mo
 
 
 @both_loops
-def test_views_as_an_iterator(uv: bool) -> None:
+def test_subscription_is_an_async_iterator(uv: bool) -> None:
     async def work() -> None:
         async with AsyncClient([server.target]) as client:
             async with contextlib.aclosing(client.subscribe(KvGet("k"))) as views:
-                got = [(await anext(views)).index for _ in range(3)]
-            assert got == [1, 2, 3]
+                indexes = [(await anext(views)).index for _ in range(3)]
+            assert indexes == [1, 2, 3]
             server.answer = lambda request: Error("denied", "no")
             with pytest.raises(DeniedError):
                 async for _ in client.subscribe(KvGet("k")):
@@ -146,7 +143,7 @@ def test_views_as_an_iterator(uv: bool) -> None:
         run(work, uv)
 
 
-def test_deadlines_cancellation_and_closing() -> None:
+def test_calls_fail_on_timeout_cancellation_and_close() -> None:
     async def work() -> None:
         client = AsyncClient([server.target], timeout=0.3)
         with pytest.raises(TimedOutError):
@@ -167,7 +164,7 @@ def test_deadlines_cancellation_and_closing() -> None:
         run(work, False)
 
 
-def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
+def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
     def fail(reply: ReplyBody) -> None:
         raise ValueError("planted")
 
@@ -181,7 +178,7 @@ def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
         run(work, False)
 
 
-def test_a_request_without_a_task() -> None:
+def test_send_returns_a_future_without_a_task() -> None:
     async def work() -> None:
         client = AsyncClient([server.target], token="own")
         body = Write(msgspec.Raw(encode(KvPut("k", b""))))
@@ -195,7 +192,7 @@ def test_a_request_without_a_task() -> None:
         run(work, False)
 
 
-def test_a_function_that_fails_keeps_no_other_from_its_reply() -> None:
+def test_failing_callback_does_not_affect_other_replies() -> None:
     async def work() -> None:
         failed: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: failed.append(context["exception"]))
@@ -205,14 +202,14 @@ def test_a_function_that_fails_keeps_no_other_from_its_reply() -> None:
                 client.post(Read(KvGet("k")), then, token="", timeout=60)
             await client.send(Read(KvGet("k")), token="", timeout=60)
             client.post(Read(KvGet("k")), replies.append, token="", timeout=60)
-        assert [type(one) for one in failed] == [ZeroDivisionError]
-        assert [type(one) for one in replies] == [ReadResult, TransportError]
+        assert [type(item) for item in failed] == [ZeroDivisionError]
+        assert [type(item) for item in replies] == [ReadResult, TransportError]
 
     with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
         run(work, uv=False)
 
 
-def test_closing_ends_subscriptions() -> None:
+def test_close_fails_open_subscriptions() -> None:
     async def work() -> None:
         client = AsyncClient([server.target])
         waiting = asyncio.ensure_future(anext(client.subscribe(KvGet("k"))))
@@ -226,7 +223,7 @@ def test_closing_ends_subscriptions() -> None:
 
 
 def test_relay_can_check_whether_its_views_are_current() -> None:
-    answers: list[ReplyBody] = [Ok(), Error("not-found", "none lives here")]
+    replies: list[ReplyBody] = [Ok(), Error("not-found", "no subscriptions")]
 
     async def work() -> None:
         async with AsyncClient([server.target]) as client:
@@ -237,13 +234,12 @@ def test_relay_can_check_whether_its_views_are_current() -> None:
             with pytest.raises(NotFoundError):
                 await client.keepalive(60)
 
-    with fake_server(lambda request: answers.pop(0)) as server:
+    with fake_server(lambda request: replies.pop(0)) as server:
         run(work, False)
         assert {request.body for request in server.seen} == {Keepalive()}
 
 
-def test_a_blocking_read_may_take_its_time() -> None:
-    """It is not asked again while it rightly waits."""
+def test_blocking_read_is_not_retried_during_its_wait() -> None:
 
     async def work() -> None:
         async with AsyncClient([server.target], timeout=60) as client:
@@ -260,7 +256,7 @@ def test_a_blocking_read_may_take_its_time() -> None:
         run(work, False)
 
 
-def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
+def test_failed_call_leaves_no_reference_cycle() -> None:
     async def work() -> None:
         async with AsyncClient([server.target]) as client:
             with no_collector(DeniedError) as left:
@@ -273,39 +269,37 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
 
 
 def test_known_servers_are_reported() -> None:
-    told: list[Mapping[str, str]] = []
+    reports: list[Mapping[str, str]] = []
 
     async def work() -> None:
-        async with AsyncClient([server.target], on_servers=told.append) as client:
+        async with AsyncClient([server.target], on_servers=reports.append) as client:
             await client.kv_get("k")
-            await eventually(lambda: bool(told) and len(told[-1]) == 2)
+            await eventually(lambda: bool(reports) and len(reports[-1]) == 2)
 
     with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server, fake_server(lambda request: None) as other:
         server.list = listing(server, other)
         run(work, False)
-    assert told[-1] == {server.address: server.pair.public, other.address: other.pair.public}
+    assert reports[-1] == {server.address: server.pair.public, other.address: other.pair.public}
 
 
-def test_passing_on_uses_the_callers_token_and_what_is_left_of_its_time() -> None:
-    import msgspec
-
+def test_relayed_request_keeps_its_token_deadline_and_sequence_number() -> None:
     async def work() -> None:
         async with AsyncClient([server.target], token="own") as client:
             body = Write(msgspec.Raw(encode(KvPut("k", b"v"))), 5, 6, 4)
             await client.ask(relay(body, "theirs", 40.0))
             await client.ask(read(KvGet("k")))
 
-    machine = Machine()
+    machine = FakeWrites()
     with fake_server(lambda r: ReadResult(1, KvPairs(())) if isinstance(r.body, Read) else machine.write(r)) as server:
         run(work, False)
-        passed, *_, own = server.seen  # either is asked for again if the answer takes a second
-        assert (passed.token, own.token) == ("theirs", "own")
-        assert 0 < passed.budget_ms <= 40_000
-        assert isinstance(passed.body, Write)
-        assert (passed.body.client, passed.body.number, passed.body.lowest) == (5, 6, 4)
+        relayed, *_, own = server.seen  # either is retried if its reply takes a second
+        assert (relayed.token, own.token) == ("theirs", "own")
+        assert 0 < relayed.budget_ms <= 40_000
+        assert isinstance(relayed.body, Write)
+        assert (relayed.body.client, relayed.body.number, relayed.body.lowest) == (5, 6, 4)
 
 
-def test_what_no_server_can_read_is_not_followed() -> None:
+def test_subscription_to_an_invalid_query_is_refused() -> None:
     async def work() -> None:
         with fake_server(lambda request: Ok()) as server:
             async with AsyncClient([server.target]) as client:
@@ -323,7 +317,7 @@ from coordd.errors import CoorddError
 
 async def ask():
     with suppress(CoorddError):
-        await AsyncClient(agent="/nobody", timeout=0.1).kv_get("k")
+        await AsyncClient(agent="/missing", timeout=0.1).kv_get("k")
 
 for _ in range(3):
     asyncio.run(ask())
@@ -331,6 +325,6 @@ for _ in range(3):
 """
 
 
-def test_the_garbage_collector_does_not_wait_for_a_client_that_was_never_closed() -> None:
-    """A process of its own: that wait would hold up every thread."""
+def test_garbage_collection_of_an_unclosed_client_does_not_hang() -> None:
+    """The test uses its own process, since a hang would block every thread."""
     subprocess.run([sys.executable, "-c", FORGETFUL], check=True, timeout=60)

@@ -1,4 +1,4 @@
-"""The position of somebody who follows changes names the cluster that it counts in."""
+"""Tests that a position in the change stream is bound to its cluster's id."""
 
 import pytest
 
@@ -17,16 +17,16 @@ def test_rebootstrapped_cluster_stops_the_follower_even_with_a_higher_index() ->
     following = Following("a", 92, previous=False)
     (seen,) = following.take(page(93, "old"))
     for position in (following, Following("a", seen, previous=False)):
-        with pytest.raises(CompactedError, match=r"bootstrapped again.* from index 127") as ended:
+        with pytest.raises(CompactedError, match=r"bootstrapped again.* from index 127") as raised:
             list(position.take(page(110, "new", applied=127)))
-        assert ended.value.hint == "127"
+        assert raised.value.hint == "127"
 
 
 def test_older_servers_do_not_report_their_cluster_id() -> None:
     following = Following("a", Changes(3, ()), previous=False)
-    told = [
-        one.index
+    indexes = [
+        changes.index
         for revision, cluster in ((4, ""), (5, "c"), (6, ""))
-        for one in following.take(page(revision, cluster))
+        for changes in following.take(page(revision, cluster))
     ]
-    assert told == [4, 5, 6]
+    assert indexes == [4, 5, 6]

@@ -1,4 +1,4 @@
-"""The blocking client against scripted servers over real sockets."""
+"""Tests the blocking client against scripted servers."""
 
 import _thread
 import concurrent.futures
@@ -52,14 +52,14 @@ from coordd.transport.security import generate
 from coordd.types import ServerId
 from tests.support.garbage import no_collector
 from tests.support.waiting import wait_for
-from tests.unit.client.fake_server import FakeServer, Machine, command_of, fake_server, listing
+from tests.unit.client.fake_server import FakeServer, FakeWrites, command_of, fake_server, listing
 
 PAIR = KvPair("k", b"v", 0, 5, 7, 0, 1)
 
 
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
-def test_without_threads_there_is_an_error_that_says_so(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if its `monkey.patch_all()` had been called: a client would wait for ever for its own thread."""
+def test_monkey_patched_threads_are_refused(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After `monkey.patch_all()`, a client would wait forever for its own thread."""
 
     def start_new_thread() -> None: ...
 
@@ -74,7 +74,7 @@ def silent(request: Request) -> None:
 
 
 def connected(server: FakeServer) -> None:
-    """Wait until the client has reached the server: a short deadline then tells of the answer alone."""
+    """Wait until the client has connected, so that a short deadline covers only the reply."""
     wait_for(lambda: server.list_requests > 0)
 
 
@@ -82,8 +82,8 @@ def pair_reader(request: Request) -> ReplyBody:
     return ReadResult(7, KvPairs((PAIR,)))
 
 
-def test_a_read_and_a_write() -> None:
-    machine = Machine()
+def test_read_and_write_carry_the_token() -> None:
+    machine = FakeWrites()
 
     def answer(request: Request) -> ReplyBody:
         return pair_reader(request) if isinstance(request.body, Read) else machine.write(request)
@@ -96,7 +96,7 @@ def test_a_read_and_a_write() -> None:
 
 
 def test_text_is_stored_as_utf_8() -> None:
-    machine = Machine()
+    machine = FakeWrites()
     with fake_server(machine.write) as server, Client([server.target]) as client:
         client.kv_put("k", "größer")
         assert machine.applied == [KvPut("k", "größer".encode())]
@@ -109,18 +109,18 @@ def instance(id_: str, *statuses: CheckStatus, address: str = "") -> HealthEntry
     return HealthEntry(node, service, tuple(checks))
 
 
-def test_instances_that_can_be_used_come_with_their_address() -> None:
-    found = Health((instance("a", address="10.0.0.9"), instance("b", "passing", "warning"), instance("c", "critical")))
-    with fake_server(lambda request: ReadResult(7, found)) as server, Client([server.target]) as client:
+def test_instances_are_the_usable_ones_with_their_addresses() -> None:
+    health = Health((instance("a", address="10.0.0.9"), instance("b", "passing", "warning"), instance("c", "critical")))
+    with fake_server(lambda request: ReadResult(7, health)) as server, Client([server.target]) as client:
         instances = client.instances("web")
-    assert [(one.address, one.port, one.status) for one in instances] == [
+    assert [(entry.address, entry.port, entry.status) for entry in instances] == [
         ("10.0.0.9", 80, "passing"),
         ("10.0.0.1", 80, "warning"),
     ]
 
 
 def test_many_threads_share_one_client_and_one_registration() -> None:
-    machine = Machine()
+    machine = FakeWrites()
     with fake_server(machine.write) as server, Client([server.target]) as client:
         threads = [
             threading.Thread(target=lambda n=n: [client.kv_put(f"{n}/{i}", b"") for i in range(20)]) for n in range(16)
@@ -133,8 +133,8 @@ def test_many_threads_share_one_client_and_one_registration() -> None:
         assert len({request.body.client for request in server.seen if isinstance(command_of(request), KvPut)}) == 1
 
 
-def test_a_write_is_sent_again_under_its_number_when_the_server_dies() -> None:
-    machine = Machine()
+def test_write_is_retried_with_its_sequence_number_when_the_server_dies() -> None:
+    machine = FakeWrites()
     servers: list[FakeServer] = []
 
     def takes_and_dies(request: Request) -> ReplyBody | None:
@@ -160,7 +160,7 @@ def test_a_write_is_sent_again_under_its_number_when_the_server_dies() -> None:
         assert len(results) == 1
 
 
-def test_a_one_shot_is_not_sent_again() -> None:
+def test_write_without_deduplication_is_not_retried() -> None:
     with fake_server(silent) as server, Client([server.target], timeout=1.5) as client:
         connected(server)
         with pytest.raises(OutcomeUnknownError):
@@ -171,25 +171,25 @@ def test_a_one_shot_is_not_sent_again() -> None:
         assert [type(request.body) for request in server.seen] == [Write, TransferRequest]
 
 
-def test_deadlines_without_a_server_and_without_a_leader() -> None:
+def test_deadline_reports_an_unreachable_server_or_a_missing_leader() -> None:
     with Client([("127.0.0.1:1", generate().public)], timeout=0.3) as client:
-        with pytest.raises(TimedOutError, match=r"127\.0\.0\.1:1$"):  # and no word of keys
+        with pytest.raises(TimedOutError, match=r"127\.0\.0\.1:1$"):  # without advice about keys
             client.kv_get("k")
         with pytest.raises(TimedOutError):
             client.kv_put("k", b"")
     with fake_server(lambda request: Error("no-leader", "")) as server, Client([server.target], timeout=1) as client:
 
-        def told(ask: Callable[[], object]) -> bool:
-            """Not before the server has answered in time."""
+        def reports_no_leader(call: Callable[[], object]) -> bool:
+            """Return False if the call timed out before the server's first reply."""
             with pytest.raises((NoLeaderError, TimedOutError)) as error:
-                ask()
+                call()
             return error.type is NoLeaderError
 
-        wait_for(lambda: told(lambda: client.kv_get("k")))
-        wait_for(lambda: told(lambda: client.kv_put("k", b"")))
+        wait_for(lambda: reports_no_leader(lambda: client.kv_get("k")))
+        wait_for(lambda: reports_no_leader(lambda: client.kv_put("k", b"")))
 
 
-def test_an_error_comes_through_as_its_class() -> None:
+def test_error_reply_raises_its_exception_class() -> None:
     with fake_server(lambda request: Error("denied", "no")) as server, Client([server.target]) as client:
         with pytest.raises(DeniedError, match="no"):
             client.kv_get("k")
@@ -199,7 +199,7 @@ def test_an_error_comes_through_as_its_class() -> None:
             client.kv_put("k", b"x" * (MAX_COMMAND_BYTES + 1))
 
 
-def test_a_new_server_on_the_list_is_trusted_and_used() -> None:
+def test_server_from_the_list_is_trusted_and_used() -> None:
     with fake_server(pair_reader) as later, fake_server(pair_reader) as first:
         first.list = listing(first, later)
         first.answer = lambda request: Error("not-leader", "", later.address)
@@ -208,7 +208,7 @@ def test_a_new_server_on_the_list_is_trusted_and_used() -> None:
             assert later.seen
 
 
-def test_an_unusable_server_on_the_list_does_not_keep_us_from_the_others() -> None:
+def test_invalid_server_in_the_list_is_skipped() -> None:
     with fake_server(pair_reader) as server:
         rows = (
             ServerInfo(ServerId("bad#1"), "", "a-name:8311", server.pair.public, True, False),
@@ -222,21 +222,21 @@ def test_an_unusable_server_on_the_list_does_not_keep_us_from_the_others() -> No
                 assert client.kv_get("k") == PAIR
 
 
-def test_a_server_with_another_key_than_the_pinned_one_is_not_used() -> None:
+def test_server_with_another_key_is_not_used() -> None:
     with fake_server(pair_reader) as server, Client([(server.address, generate().public)], timeout=1) as client:
 
-        def told(ask: Callable[[], object]) -> bool:
-            """Not before the server has refused the handshake."""
+        def reports_wrong_key(ask: Callable[[], object]) -> bool:
+            """Return False if the call timed out before the handshake was refused."""
             with pytest.raises(TimedOutError) as error:
                 ask()
             return "failed: check the configured public key" in str(error.value)
 
-        wait_for(lambda: told(lambda: client.kv_get("k")))
-        assert told(lambda: client.request(InfoRequest(), server=server.address))
+        wait_for(lambda: reports_wrong_key(lambda: client.kv_get("k")))
+        assert reports_wrong_key(lambda: client.request(InfoRequest(), server=server.address))
         assert not server.connections
 
 
-def test_a_client_finds_a_server_that_comes_back() -> None:
+def test_client_reconnects_to_a_restarted_server() -> None:
     with fake_server(pair_reader) as server:
         address, pair = server.address, server.pair
         with Client([server.target]) as client:
@@ -249,7 +249,7 @@ def test_a_client_finds_a_server_that_comes_back() -> None:
 
 
 def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 3600.0)  # a server that answers too late would be left
+    monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 3600.0)  # or a late keepalive reply would cause a resubscription
     indexes = iter((7, 21, 22))
 
     def answer(request: Request) -> ReplyBody | None:
@@ -259,30 +259,30 @@ def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.
             case _:
                 return None
 
-    got: list[View | CoorddError] = []
+    views: list[View | CoorddError] = []
     with fake_server(answer) as server:
         address, pair = server.address, server.pair
         with Client([server.target]) as client:
-            subscribed = client.subscribe(KvGet("k"), got.append)
-            wait_for(lambda: len(got) == 1)
+            subscribed = client.subscribe(KvGet("k"), views.append)
+            wait_for(lambda: len(views) == 1)
             request = server.seen[0].id
             for index in range(8, 20):
                 server.push(request, View(1, index, index - 1, KvPairs(())))
-            wait_for(lambda: len(got) == 13)
+            wait_for(lambda: len(views) == 13)
             wait_for(lambda: sum(r.body.credit for r in server.seen if isinstance(r.body, Credit)) >= 8)
-            # One is missing between 19 and 21.
+            # The view at index 20 is missing.
             server.push(request, View(1, 21, 20, KvPairs(())))
-            wait_for(lambda: len(got) == 14)
-            assert isinstance(got[-1], View)
-            assert got[-1].previous == 0
+            wait_for(lambda: len(views) == 14)
+            assert isinstance(views[-1], View)
+            assert views[-1].previous == 0
             server.stop()
             with fake_server(answer, address, pair) as again:
-                wait_for(lambda: len(got) == 15)
+                wait_for(lambda: len(views) == 15)
                 subscribed.close()
                 wait_for(lambda: any(isinstance(request.body, Unsubscribe) for request in again.seen))
 
 
-def test_a_callback_that_fails_does_not_end_the_views(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_callback_does_not_end_the_subscription(caplog: pytest.LogCaptureFixture) -> None:
     calls: list[object] = []
 
     def fail(view: object) -> None:
@@ -298,7 +298,7 @@ def test_a_callback_that_fails_does_not_end_the_views(caplog: pytest.LogCaptureF
     assert "planted" in caplog.text
 
 
-def test_closing_ends_what_is_under_way() -> None:
+def test_close_fails_pending_calls() -> None:
     with fake_server(silent) as server:
         client = Client([server.target], timeout=60)
         future = client.start(request_types.read(KvGet("k")))
@@ -312,19 +312,19 @@ def test_closing_ends_what_is_under_way() -> None:
 
 
 def test_closing_notifies_subscribers() -> None:
-    got: list[View | CoorddError] = []
+    views: list[View | CoorddError] = []
     with fake_server(silent) as server, Client([server.target]) as client:
-        subscribed = client.subscribe(KvGet("k"), got.append)
-        client.subscribe(KvGet("k"), got.append).close()
+        subscribed = client.subscribe(KvGet("k"), views.append)
+        client.subscribe(KvGet("k"), views.append).close()
         wait_for(lambda: bool(server.seen))
         client.close()
-        assert [str(each) for each in got] == ["this client was closed"]
+        assert [str(error) for error in views] == ["this client was closed"]
         subscribed.close()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> None:
-    got: list[View | CoorddError] = []
+    views: list[View | CoorddError] = []
     with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
         turn = client._links.turn
 
@@ -334,17 +334,17 @@ def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> 
                 raise ValueError("planted")
             return more
 
-        client.subscribe(KvGet("k"), got.append)
+        client.subscribe(KvGet("k"), views.append)
         monkeypatch.setattr(client._links, "turn", fail)
         answered = client.start(request_types.kv_get("k", "default"))
-        wait_for(lambda: bool(got))
-        assert "planted" in str(got)
-        assert answered.result(60) == PAIR, "its answer was here"
-        client._thread.join()  # or the next test hears of its end
+        wait_for(lambda: bool(views))
+        assert "planted" in str(views)
+        assert answered.result(60) == PAIR, "its reply had already arrived"
+        client._thread.join()  # or its exception is reported in the next test
 
 
-def hold_up(client: Client) -> threading.Event:
-    """Nothing that is asked from now on begins before the event is set."""
+def pause_thread(client: Client) -> threading.Event:
+    """Block the client's thread until the returned event is set."""
     event = threading.Event()
 
     def wait(now: float) -> None:
@@ -356,37 +356,37 @@ def hold_up(client: Client) -> threading.Event:
 
 def test_abandoning_a_refused_call_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     with fake_server(pair_reader) as server, Client([server.target]) as client:
-        go_on = hold_up(client)
+        resume = pause_thread(client)
         monkeypatch.setattr(core, "MAX_CALLS", 0)
-        given_up, refused = client.start(request_types.read(KvGet("k"))), client.start(request_types.read(KvGet("k")))
-        assert given_up.cancel()
-        go_on.set()
+        cancelled, refused = client.start(request_types.read(KvGet("k"))), client.start(request_types.read(KvGet("k")))
+        assert cancelled.cancel()
+        resume.set()
         with pytest.raises(BusyError):
             refused.result(60)
         monkeypatch.undo()
         assert client.kv_get("k") == PAIR
 
 
-def ends(future: "concurrent.futures.Future[Any]") -> bool:
-    """For those who wait for several: they need not only its end, but to be told of it."""
+def completes(future: "concurrent.futures.Future[Any]") -> bool:
+    """Return whether `concurrent.futures.wait` sees the future as done, which needs a notification."""
     return future in concurrent.futures.wait([future], timeout=60).done
 
 
 @pytest.mark.parametrize("begun", [True, False])
 def test_abandoned_call_completes_for_its_waiters(begun: bool) -> None:
     with fake_server(silent) as server, Client([server.target], timeout=60) as client:
-        go_on = hold_up(client)
+        resume = pause_thread(client)
         if begun:
-            go_on.set()
+            resume.set()
         future = client.start(request_types.read(KvGet("k")))
         if begun:
             wait_for(lambda: bool(server.seen))
         assert future.cancel()
-        go_on.set()
-        assert ends(future)
+        resume.set()
+        assert completes(future)
 
 
-def test_a_call_may_be_given_up_while_its_answer_is_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_may_be_cancelled_after_its_reply_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
     with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
         deliver = client._deliver
         started: list[concurrent.futures.Future[Any]] = []
@@ -398,16 +398,16 @@ def test_a_call_may_be_given_up_while_its_answer_is_here(monkeypatch: pytest.Mon
             deliver()
 
         monkeypatch.setattr(client, "_deliver", late)
-        go_on = hold_up(client)
+        resume = pause_thread(client)
         future = client.start(request_types.read(KvGet("k")))
         started.append(future)
-        go_on.set()
-        assert ends(future)
+        resume.set()
+        assert completes(future)
         assert future.cancelled()
         assert client.kv_get("k") == PAIR
 
 
-def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
+def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
     def fail(reply: ReplyBody) -> None:
         raise ValueError("planted")
 
@@ -418,12 +418,12 @@ def test_an_ask_that_fails_over_its_reply_ends_alone() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_client_from_before_a_fork_says_so() -> None:
-    """Its thread is not in the new process: nobody there would look at the deadline either."""
+def test_client_used_after_a_fork_raises() -> None:
+    """The child has no client thread, so no deadline would fire either."""
     with fake_server(pair_reader) as server, Client([server.target], timeout=30) as client:
         child = os.fork()
         if not child:
-            signal.alarm(60)  # ends the child, should it wait for ever
+            signal.alarm(60)  # kills the child if it hangs
             try:
                 client.kv_get("k")
             except TransportError as error:
@@ -434,7 +434,7 @@ def test_a_client_from_before_a_fork_says_so() -> None:
         assert client.kv_get("k") == PAIR
 
 
-def test_an_agents_path(tmp_path: Path) -> None:
+def test_client_connects_to_an_agents_socket(tmp_path: Path) -> None:
     context = open_context()
     socket = ClientSocket.on_path(context, tmp_path / "agent.sock")
     environ = {"COORD_AGENT": socket.address, "COORD_TOKEN": "t"}
@@ -466,7 +466,7 @@ def test_wrong_servers_are_named(servers: Any) -> None:
         Client(servers)
 
 
-def test_what_no_server_can_read_is_refused_at_once() -> None:
+def test_invalid_arguments_are_refused_at_once() -> None:
     with fake_server(pair_reader) as server, Client(f"{server.address}@{server.pair.public}") as client:
         wrong: list[Callable[[], object]] = [
             lambda: client.kv_get(5),  # type: ignore[arg-type]
@@ -477,15 +477,15 @@ def test_what_no_server_can_read_is_refused_at_once() -> None:
             lambda: client.read("k"),  # type: ignore[arg-type]
             lambda: client.subscribe("k", print),  # type: ignore[arg-type]
         ]
-        for ask in wrong:
+        for call in wrong:
             with pytest.raises(InvalidError):
-                ask()
+                call()
         assert client.kv_get("k") == PAIR
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_token_from_a_file(tmp_path: Path, encoding: str) -> None:
-    """As editors save it."""
+def test_token_is_read_from_a_file(tmp_path: Path, encoding: str) -> None:
+    """Editors save it in any of these encodings."""
     (tmp_path / "token").write_text("secret\n", encoding=encoding)
     environ = {"COORD_AGENT": "/agent.sock", "COORD_TOKEN_FILE": f"{tmp_path}/token"}
     assert settings.from_environment(environ) == ([], "/agent.sock", "secret")
@@ -500,12 +500,12 @@ def test_a_token_from_a_file(tmp_path: Path, encoding: str) -> None:
 def test_servers_from_the_environment() -> None:
     with fake_server(pair_reader) as server:
         environ = {"COORD_SERVERS": f"{server.address}@{server.pair.public}, 127.0.0.1:1@{generate().public}"}
-        environ["COORD_AGENT"] = "/not/asked"  # as in coordctl, servers count first
+        environ["COORD_AGENT"] = "/not/asked"  # servers take precedence, as in coordctl
         with Client.from_environment(environ) as client:
             assert client.kv_get("k") == PAIR
 
 
-def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
+def test_failed_call_leaves_no_reference_cycle() -> None:
     with (
         fake_server(lambda request: Error("denied", "no")) as server,
         Client([server.target]) as client,
@@ -513,11 +513,11 @@ def test_a_call_that_failed_leaves_nothing_to_the_garbage_collector() -> None:
     ):
         with contextlib.suppress(DeniedError):
             client.kv_get("k")
-        wait_for(lambda: not left())  # the client's thread had it too
+        wait_for(lambda: not left())  # the client's thread held a reference too
 
 
 def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread closes what it is woken by, under the lock; a write to it afterwards would fail, or meet another file."""
+    """The thread closes the wakeup descriptor under the lock. A later write would fail, or hit another file."""
     with fake_server(silent) as server:
         client = Client([server.target])
         genuine, held = client._wakeup.wake, list[bool]()
@@ -531,15 +531,15 @@ def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.Mo
     assert held == [True]
 
 
-def test_closing_between_two_turns_of_the_thread_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread has looked whether it must end, and then clears the wake-up of `close`: another sleep might have no end."""
-    looked, closing, slept = threading.Event(), threading.Event(), list[float | None]()
+def test_close_between_two_iterations_stops_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread has checked the closing flag, and then clears the wakeup of `close`. Another sleep might never end."""
+    checked, closing, slept = threading.Event(), threading.Event(), list[float | None]()
     with fake_server(silent) as server:
         client = Client([server.target])
         clear = client._wakeup.clear
 
         def clear_late() -> None:
-            looked.set()
+            checked.set()
             closing.wait(60)
             clear()
 
@@ -549,7 +549,7 @@ def test_closing_between_two_turns_of_the_thread_ends_it(monkeypatch: pytest.Mon
 
         monkeypatch.setattr(client._wakeup, "clear", clear_late)
         client._wakeup.wake()
-        assert looked.wait(60)
+        assert checked.wait(60)
         monkeypatch.setattr(client._poller, "poll", sleep)
         closer = threading.Thread(target=client.close)
         closer.start()
@@ -559,8 +559,8 @@ def test_closing_between_two_turns_of_the_thread_ends_it(monkeypatch: pytest.Mon
     assert slept == []
 
 
-def test_a_signal_at_any_moment_leaves_the_client_working() -> None:
-    """Its handler may raise an exception between any two steps of Python's own locks, which then stay locked."""
+def test_exception_from_a_signal_handler_leaves_the_client_working() -> None:
+    """It may be raised inside Python's own lock code, which then leaves the lock held."""
 
     class SignalError(Exception): ...
 
@@ -585,10 +585,10 @@ def test_a_signal_at_any_moment_leaves_the_client_working() -> None:
 
 @pytest.mark.parametrize("wrong", [math.inf, math.nan, "5", None])
 def test_invalid_duration_is_refused_at_once(wrong: Any) -> None:
-    """On the client's thread it would end that, and all calls would wait for ever."""
+    """On the client's thread the error would kill the thread, and all calls would hang."""
     for kind in (Client, AsyncClient):
         with pytest.raises(InvalidError, match="seconds"):
-            kind(agent="/nobody", timeout=wrong)
+            kind(agent="/missing", timeout=wrong)
     with pytest.raises(InvalidError, match="seconds"):
         HttpClient("http://127.0.0.1:1", timeout=wrong)
     with pytest.raises(InvalidError, match="seconds"):

@@ -1,4 +1,4 @@
-"""The core alone: a clock that the test turns, servers that are names, frames that the test answers."""
+"""Tests the client core with a manual clock and scripted replies: retries, deduplication, server lists and subscriptions."""
 
 import random
 import sys
@@ -8,7 +8,6 @@ import pytest
 
 from coordd.client.calls import Call, Policy, policy_of
 from coordd.client.core import MAX_CALLS, OWN_CALLS, ClientCore
-from coordd.client.exchange import Send
 from coordd.client.sequencing import MAX_WINDOW
 from coordd.client.servers import ServerList
 from coordd.client.subscriptions import CREDIT, Subscription
@@ -32,7 +31,6 @@ from coordd.messages.client import (
     Subscribe,
     TransferRequest,
     Unsubscribe,
-    View,
     Write,
     Written,
 )
@@ -55,14 +53,14 @@ def written(request: Request) -> Write:
 # --- reads and deadlines ------------------------------------------------------------------------------------------------
 
 
-def test_a_read_is_answered() -> None:
+def test_read_is_answered() -> None:
     harness = CoreHarness("a")
     call = harness.submit(READ)
     harness.reply(*harness.fetch_one(), EMPTY_RESULT)
     assert harness.done == {call: EMPTY_RESULT}
 
 
-def test_a_request_waits_for_the_first_connection() -> None:
+def test_request_waits_for_the_first_connection() -> None:
     harness = CoreHarness("a", connect=False)
     harness.submit(READ)
     assert not harness.fetch()
@@ -70,34 +68,34 @@ def test_a_request_waits_for_the_first_connection() -> None:
     assert harness.fetch_one()[1].body == READ
 
 
-@pytest.mark.parametrize("given_up", [True, False])
-def test_call_that_ends_without_a_reachable_server_leaves_no_state(given_up: bool) -> None:
+@pytest.mark.parametrize("cancelled", [True, False])
+def test_call_that_ends_without_a_reachable_server_leaves_no_state(cancelled: bool) -> None:
     harness = CoreHarness("a", connect=False)
     call = harness.submit(READ, timeout=3)
-    if given_up:
+    if cancelled:
         harness.core.cancel(call)
-    harness.wait(3)
+    harness.advance(3)
     harness.done.clear()
     alone = object()
-    assert sys.getrefcount(call) == sys.getrefcount(alone), "only this function knows it"
+    assert sys.getrefcount(call) == sys.getrefcount(alone), "the core still refers to the call"
 
 
 def test_finished_deduplicated_write_is_not_kept_behind_one_with_a_later_deadline() -> None:
     harness = CoreHarness("a", connect=False)
     harness.submit(put(), timeout=3600, numbered=True)
     call = harness.submit(put(), timeout=3, numbered=True)
-    harness.wait(3)
+    harness.advance(3)
     harness.done.clear()
     alone = object()
-    assert sys.getrefcount(call) == sys.getrefcount(alone), "only this function knows it"
+    assert sys.getrefcount(call) == sys.getrefcount(alone), "the core still refers to the call"
 
 
-def test_each_attempt_carries_less_time() -> None:
+def test_each_attempt_carries_the_remaining_time() -> None:
     harness = CoreHarness("a", "b", "c")
     harness.submit(READ, timeout=10)
     _, first = harness.fetch_one()
     assert first.budget_ms == 10_000
-    harness.wait(6.0)
+    harness.advance(6.0)
     budgets = [request.budget_ms for _, request in harness.sent]
     assert len(budgets) >= 3
     assert budgets == sorted(budgets, reverse=True)
@@ -105,21 +103,21 @@ def test_each_attempt_carries_less_time() -> None:
     assert budgets[2] == 7_000
 
 
-def test_an_unanswered_read_goes_to_another_server_and_any_answer_counts() -> None:
+def test_unanswered_read_is_hedged_and_any_reply_counts() -> None:
     harness = CoreHarness("a", "b", "c")
     call = harness.submit(READ)
     first, request = harness.fetch_one()
-    harness.wait(1.0)
+    harness.advance(1.0)
     second, _ = harness.sent[-1]
     assert second != first
     harness.reply(first, request, EMPTY_RESULT)
     assert harness.done == {call: EMPTY_RESULT}
-    harness.wait(20)
+    harness.advance(20)
     assert len(harness.sent) == 2
 
 
-def test_waiter_at_a_stalled_leader_moves_to_the_next_one_as_soon_as_it_answers() -> None:
-    """Who waits for a lock would else hear of its grant when the wait is over, and have kept it from everybody until then."""
+def test_blocking_read_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
+    """A lock waiter would otherwise learn of its grant only after its wait, and block the lock until then."""
     harness = CoreHarness("a", "b")
     harness.submit(READ)
     old, request = harness.fetch_one()
@@ -128,7 +126,7 @@ def test_waiter_at_a_stalled_leader_moves_to_the_next_one_as_soon_as_it_answers(
     waiting = harness.submit(body, timeout=40, patience=31)
     assert harness.fetch_one()[0] == old
     harness.submit(READ)
-    harness.wait(1.1)
+    harness.advance(1.1)
     new, request = harness.sent[-1]
     assert new != old
     harness.reply(new, request, EMPTY_RESULT)
@@ -140,15 +138,15 @@ def test_waiter_at_a_stalled_leader_moves_to_the_next_one_as_soon_as_it_answers(
     assert harness.done[waiting] == EMPTY_RESULT
 
 
-def test_a_write_that_waits_for_a_lost_leader_goes_to_the_next_one_as_soon_as_it_answers() -> None:
+def test_pending_write_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put(), timeout=60, numbered=True)
     harness.registered()
     old, _ = harness.fetch_one()
-    harness.wait(1.1)
+    harness.advance(1.1)
     new, request = harness.sent[-1]
     harness.reply(new, request, Error("not-leader", ""))
-    harness.wait(0.3)
+    harness.advance(0.3)
     assert (new, harness.sent[-1][0]) == ("b" if old == "a" else "a", old)
     harness.submit(READ)
     server, request = harness.fetch_one()
@@ -162,24 +160,24 @@ def test_a_write_that_waits_for_a_lost_leader_goes_to_the_next_one_as_soon_as_it
 
 @pytest.mark.parametrize("body", [READ, put()])
 def test_redirect_to_a_stalled_leader_tries_other_servers(body: Body) -> None:
-    """The others do not know yet that it is gone."""
+    """The followers don't know yet that their leader is gone."""
     harness = CoreHarness("a", "b")
     call = harness.submit(body, timeout=60, numbered=body is not READ)
     if body is not READ:
         harness.registered()
     old, _ = harness.fetch_one()
-    harness.wait(1.1)
+    harness.advance(1.1)
     new, request = harness.sent[-1]
     assert new != old
     harness.reply(new, request, Error("not-leader", "", old))
-    harness.wait(5)
+    harness.advance(5)
     server, request = harness.sent[-1]
     assert server == new
     harness.reply(server, request, EMPTY_RESULT if body is READ else Written(Done(9)))
     assert call in harness.done
 
 
-def test_an_answer_counts_only_from_the_server_that_was_asked() -> None:
+def test_reply_counts_only_from_the_server_that_was_asked() -> None:
     harness = CoreHarness("a", "b")
     harness.submit(READ)
     server, request = harness.fetch_one()
@@ -191,31 +189,31 @@ def test_an_answer_counts_only_from_the_server_that_was_asked() -> None:
 
 
 @pytest.mark.parametrize("body", [READ, put(), TransferRequest()])
-def test_nothing_was_sent_so_it_timed_out(body: Body) -> None:
+def test_unsent_call_times_out(body: Body) -> None:
     harness = CoreHarness("a", connect=False)
     call = harness.submit(body, timeout=3)
-    harness.wait(3)
+    harness.advance(3)
     assert isinstance(harness.error(call), TimedOutError)
     assert "a" in harness.error(call).text
 
 
-def test_an_unanswered_read_times_out_and_an_unanswered_write_is_unknown() -> None:
+def test_unanswered_read_times_out_and_an_unanswered_write_is_unknown() -> None:
     harness = CoreHarness("a")
     read, write, operator = harness.submit(READ, 3), harness.submit(put(), 3), harness.submit(TransferRequest(), 3)
-    harness.wait(3)
+    harness.advance(3)
     assert isinstance(harness.error(read), TimedOutError)
     assert isinstance(harness.error(write), OutcomeUnknownError)
     assert isinstance(harness.error(operator), OutcomeUnknownError)
 
 
-# --- whom to ask ----------------------------------------------------------------------------------------------------------
+# --- choice of the server ---
 
 
-def test_the_named_leader_is_asked_at_once_and_remembered() -> None:
+def test_leader_hint_is_followed_at_once_and_remembered() -> None:
     harness = CoreHarness("a", "b", "c")
     harness.submit(READ)
     first, request = harness.fetch_one()
-    leader = next(each for each in "abc" if each != first)
+    leader = next(name for name in "abc" if name != first)
     harness.reply(first, request, Error("not-leader", "", leader))
     server, request = harness.fetch_one()
     assert server == leader
@@ -227,22 +225,21 @@ def test_the_named_leader_is_asked_at_once_and_remembered() -> None:
         harness.reply(server, request, EMPTY_RESULT)
 
 
-def test_a_leader_that_was_waited_for_is_asked_at_once() -> None:
-    """However long the pauses have become meanwhile; and if it is not ready yet, it is asked again soon."""
+def test_leader_hint_resets_the_backoff() -> None:
     harness = CoreHarness("a", "b", "c")
     harness.submit(put(), timeout=10)
     server, request = harness.fetch_one()
     for _ in range(8):
         harness.reply(server, request, Error("no-leader", ""))
-        harness.wait(0.26)
+        harness.advance(0.26)
         server, request = harness.sent[-1]
-    leader = next(each for each in "abc" if each != server)
+    leader = next(name for name in "abc" if name != server)
     harness.reply(server, request, Error("not-leader", "", leader))
     server, request = harness.fetch_one()
     assert server == leader
     harness.reply(server, request, Error("busy", "catching up"))
     before = len(harness.sent)
-    harness.wait(0.09)
+    harness.advance(0.09)
     assert len(harness.sent) == before + 1
 
 
@@ -257,7 +254,7 @@ def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
             answered += 1
             harness.reply(server, request, Error("not-leader", "", "b" if server == "a" else "a"))
         harness.fetch()
-        harness.wait(0.01)
+        harness.advance(0.01)
     assert 15 <= len(harness.sent) <= 80, len(harness.sent)
     assert isinstance(harness.error(call), NoLeaderError)
 
@@ -266,9 +263,7 @@ def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
     ("code", "kind"), [("no-leader", NoLeaderError), ("busy", BusyError), ("timed-out", TimedOutError)]
 )
 @pytest.mark.parametrize("body", [READ, put(), TransferRequest()])
-def test_a_refusal_without_effect_is_tried_on_until_the_deadline(
-    code: str, kind: type[RequestError], body: Body
-) -> None:
+def test_refusal_without_effect_is_retried_until_the_deadline(code: str, kind: type[RequestError], body: Body) -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(body, timeout=4)
     harness.fetch()
@@ -277,28 +272,28 @@ def test_a_refusal_without_effect_is_tried_on_until_the_deadline(
         for server, request in harness.sent[answered:]:
             answered += 1
             harness.reply(server, request, Error(code, "no"))
-        harness.wait(0.01)
+        harness.advance(0.01)
     assert answered >= 10
     error = harness.error(call)
     assert isinstance(error, kind)
-    assert error.text == "no"  # an agent tells here why it can't reach the servers
+    assert error.text == "no"  # an agent's reason for not reaching the servers is kept
 
 
 def test_write_whose_registration_times_out_reports_no_leader() -> None:
-    """An agent answers at the end of the time that it was given, which must not be after the write's own."""
+    """An agent replies at the end of its time budget, which therefore must not exceed the write's."""
     harness = CoreHarness("agent")
     call = harness.submit(put(), timeout=1.5, numbered=True)
     server, request = harness.fetch_one()
     assert 1000 < request.budget_ms <= 1500
-    harness.wait(1.2)
-    harness.reply(server, request, Error("no-leader", "no cluster has been founded"))
-    harness.wait(0.3)
+    harness.advance(1.2)
+    harness.reply(server, request, Error("no-leader", "no cluster yet"))
+    harness.advance(0.3)
     error = harness.error(call)
     assert isinstance(error, NoLeaderError)
-    assert error.text == "no cluster has been founded"
+    assert error.text == "no cluster yet"
 
 
-def test_why_the_leader_refuses_is_not_forgotten_over_a_redirection() -> None:
+def test_leaders_refusal_is_reported_despite_later_redirects() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put(), timeout=4)
     harness.fetch()
@@ -310,22 +305,22 @@ def test_why_the_leader_refuses_is_not_forgotten_over_a_redirection() -> None:
             harness.reply(
                 server, request, Error("not-leader", "", other) if answered > 1 else Error("busy", "no space")
             )
-        harness.wait(0.01)
+        harness.advance(0.01)
     assert "no space" in str(harness.error(call))
 
 
-def test_a_registration_is_not_waited_for_as_long_as_a_patient_write() -> None:
+def test_registration_has_a_shorter_timeout_than_its_write() -> None:
     harness = CoreHarness("a")
     harness.submit(put(), timeout=60, numbered=True)
     assert harness.fetch_one()[1].budget_ms == 5_000
 
 
-def test_a_leader_that_we_do_not_know_makes_us_ask_for_the_list() -> None:
+def test_unknown_leader_hint_refreshes_the_server_list() -> None:
     harness = CoreHarness("a")
-    harness.wait(5)
+    harness.advance(5)
     harness.submit(READ)
     harness.reply(*harness.fetch_one(), Error("not-leader", "", "z"))
-    harness.core.tick(harness.now)
+    harness.tick()
     bodies = [decode_request(send.frame).body for send in harness.core.take_sends(harness.now)]
     assert ServersRequest() in bodies
 
@@ -341,15 +336,15 @@ def test_lost_connection_moves_reads_to_another_server_at_once() -> None:
     assert harness.done == {call: EMPTY_RESULT}
 
 
-def test_requests_that_any_server_answers_stay_at_one() -> None:
+def test_requests_for_any_server_stick_to_one() -> None:
     harness = CoreHarness("a", "b", "c")
-    asked = set()
+    servers = set()
     for _ in range(20):
         harness.submit(InfoRequest())
         server, request = harness.fetch_one()
-        asked.add(server)
+        servers.add(server)
         harness.reply(server, request, Ok())
-    assert len(asked) == 1
+    assert len(servers) == 1
 
 
 @pytest.mark.parametrize("body", [AgentBeat("n1"), Read(KvGet("k"), "stale")], ids=["beat", "stale read"])
@@ -359,7 +354,7 @@ def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: st
     harness.submit(body)
     first, request = harness.fetch_one()
     harness.reply(first, request, Error(code, "ask another"))
-    harness.wait(0.1)
+    harness.advance(0.1)
     second, request = harness.sent[-1]
     assert second != first
     harness.reply(second, request, Ok())
@@ -370,13 +365,13 @@ def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: st
 # --- writes -----------------------------------------------------------------------------------------------------------------
 
 
-def test_a_one_shot_is_not_repeated_when_it_may_have_been_taken() -> None:
+def test_write_without_deduplication_is_not_retried_after_it_was_sent() -> None:
     harness = CoreHarness("a", "b")
     lost, silent = harness.submit(put("lost")), harness.submit(put("silent"), timeout=30)
     for server in {server for server, _ in harness.fetch()}:
         if server != harness.sent[1][0]:
             harness.core.lost(server, harness.now)
-    harness.wait(29)
+    harness.advance(29)
     assert len(harness.sent) == 2, "sent twice"
     harness.core.lost(harness.sent[1][0], harness.now)
     harness.core.lost(harness.sent[0][0], harness.now)
@@ -385,12 +380,12 @@ def test_a_one_shot_is_not_repeated_when_it_may_have_been_taken() -> None:
     assert isinstance(harness.error(silent), OutcomeUnknownError)
 
 
-def test_a_one_shot_that_was_never_sent_is_tried_on() -> None:
+def test_unsent_write_without_deduplication_is_retried() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put())
     sends = [send for send in harness.core.take_sends(harness.now) if decode_request(send.frame).body == put()]
     harness.core.not_sent(sends[0].request, harness.now)
-    harness.wait(0.5)
+    harness.advance(0.5)
     server, request = harness.sent[-1]
     harness.reply(server, request, Written(Done(9)))
     assert harness.done == {call: Written(Done(9))}
@@ -427,7 +422,7 @@ def test_lowest_outstanding_sequence_number_is_sent() -> None:
 
 
 @pytest.mark.parametrize(
-    "body", [Read(KvGet("a"), index=7, wait_ms=9_000), wrap_for_forwarding("dc2", READ)], ids=["wait", "elsewhere"]
+    "body", [Read(KvGet("a"), index=7, wait_ms=9_000), wrap_for_forwarding("dc2", READ)], ids=["wait", "remote"]
 )
 def test_servers_are_notified_of_an_abandoned_wait(body: Body) -> None:
     harness = CoreHarness("a")
@@ -436,23 +431,23 @@ def test_servers_are_notified_of_an_abandoned_wait(body: Body) -> None:
     harness.core.cancel(quick)
     assert not harness.fetch()
     harness.core.cancel(call)
-    assert [(to, one.body) for to, one in harness.fetch()] == [(server, Unsubscribe(0, waiting.id))]
+    assert [(to, request.body) for to, request in harness.fetch()] == [(server, Unsubscribe(0, waiting.id))]
 
 
 def test_abandoned_write_is_not_outstanding() -> None:
     harness = CoreHarness("a")
-    given_up, timed_out = harness.submit(put("1"), numbered=True), harness.submit(put("2"), 2.0, numbered=True)
+    cancelled, timed_out = harness.submit(put("1"), numbered=True), harness.submit(put("2"), 2.0, numbered=True)
     harness.registered()
     harness.fetch()
-    harness.core.cancel(given_up)
-    harness.wait(2.0)
+    harness.core.cancel(cancelled)
+    harness.advance(2.0)
     assert isinstance(harness.error(timed_out), OutcomeUnknownError)
     harness.submit(put("3"), numbered=True)
     assert written(harness.fetch()[0][1]).lowest == 3
 
 
 @pytest.mark.parametrize("how", ["silence", "lost", "unknown"])
-def test_a_write_without_an_answer_is_sent_again_under_its_number(how: str) -> None:
+def test_unanswered_write_is_retried_with_its_sequence_number(how: str) -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put(), numbered=True)
     harness.registered()
@@ -462,9 +457,9 @@ def test_a_write_without_an_answer_is_sent_again_under_its_number(how: str) -> N
         harness.fetch()
     elif how == "unknown":
         harness.reply(first, request, Error("outcome-unknown", ""))
-        harness.wait(0.5)
+        harness.advance(0.5)
     else:
-        harness.wait(1.0)
+        harness.advance(1.0)
     second, again = harness.sent[-1]
     assert again.id != request.id
     assert (written(again).client, written(again).number) == (written(request).client, written(request).number)
@@ -475,17 +470,17 @@ def test_a_write_without_an_answer_is_sent_again_under_its_number(how: str) -> N
 
 
 @pytest.mark.parametrize("where", ["result", "error"])
-def test_rule_92_an_expired_registration_leaves_what_was_sent_twice_unknown(where: str) -> None:
+def test_rule_92_expired_registration_leaves_retried_writes_unknown(where: str) -> None:
     harness = CoreHarness("a")
     calls = [harness.submit(put(str(n)), numbered=True) for n in range(2)]
     harness.registered(77)
     sent = harness.fetch()
-    harness.wait(1.0)
+    harness.advance(1.0)
     unknown = Written(Failure(9, "unknown-client")) if where == "result" else Error("unknown-client", "")
     harness.reply(*sent[0], unknown)
     harness.reply(*sent[1], unknown)
     assert all(isinstance(harness.error(call), OutcomeUnknownError) for call in calls)
-    assert not harness.fetch(), "sent again by itself"
+    assert not harness.fetch(), "retried automatically"
     new = harness.submit(put("new"), numbered=True)
     harness.registered(88)
     server, request = harness.fetch_one()
@@ -494,8 +489,8 @@ def test_rule_92_an_expired_registration_leaves_what_was_sent_twice_unknown(wher
     assert harness.done[new] == Written(Done(9))
 
 
-def test_a_write_that_was_sent_once_under_an_expired_registration_goes_out_under_the_next() -> None:
-    """That attempt had no effect."""
+def test_write_sent_once_is_retried_under_a_new_registration() -> None:
+    """Its only attempt had no effect."""
     harness = CoreHarness("a")
     calls = [harness.submit(put(str(n)), numbered=True) for n in range(2)]
     harness.registered(77)
@@ -510,7 +505,7 @@ def test_a_write_that_was_sent_once_under_an_expired_registration_goes_out_under
     assert set(harness.done) == set(calls)
 
 
-def test_a_write_that_is_refused_for_long_holds_up_no_others() -> None:
+def test_repeatedly_refused_write_blocks_no_others() -> None:
     harness = CoreHarness("a")
     refused = harness.submit(put("refused"), timeout=30, numbered=True)
     harness.registered()
@@ -519,36 +514,36 @@ def test_a_write_that_is_refused_for_long_holds_up_no_others() -> None:
     for _ in range(3):
         server, request = harness.sent[-1]
         assert command_decoder.decode(written(request).command) == KvPut("refused", b"v")
-        harness.reply(server, request, Error("busy", "you have your share"))
+        harness.reply(server, request, Error("busy", "quota exceeded"))
         harness.submit(put("other"), numbered=True)
         server, request = harness.fetch_one()
-        assert written(request).lowest == written(request).number > number, "the one that was refused is outstanding"
+        assert written(request).lowest == written(request).number > number, "the refused write is still outstanding"
         number = written(request).number
         harness.reply(server, request, Written(Done(9)))
-        harness.wait(0.5)
+        harness.advance(0.5)
     harness.reply(*harness.sent[-1], Written(Done(9)))
     assert refused in harness.done
 
 
-def test_rule_92_a_refusal_of_a_repeated_write_leaves_it_its_number() -> None:
+def test_rule_92_refused_retry_keeps_its_sequence_number() -> None:
     """The first attempt may still take effect."""
     harness = CoreHarness("a", "b")
     harness.submit(put(), timeout=30, numbered=True)
     harness.registered()
     _, first = harness.fetch_one()
-    harness.wait(1.0)
+    harness.advance(1.0)
     server, second = harness.sent[-1]
     assert second.id != first.id
     harness.reply(server, second, Error("busy", "it is under way"))
     harness.submit(put("other"), numbered=True)
-    harness.wait(0.5)
+    harness.advance(0.5)
     again = [request for _, request in harness.sent if written(request).command == put().command]
     assert len(again) == 3
     assert {written(request).number for request in again} == {1}
 
 
 @pytest.mark.parametrize("code", ["denied", "busy"])
-def test_without_a_registration_a_write_is_sent_once_if_that_will_do(code: str) -> None:
+def test_write_falls_back_to_one_attempt_without_a_registration(code: str) -> None:
     harness = CoreHarness("a", "b")
 
     def submit(key: str) -> Call:
@@ -557,25 +552,24 @@ def test_without_a_registration_a_write_is_sent_once_if_that_will_do(code: str) 
     first = submit("first")
     harness.fetch()
     while not any(request.body == put("first") for _, request in harness.sent):
-        asked, harness.sent = harness.sent, []
-        for server, request in asked:
+        requests, harness.sent = harness.sent, []
+        for server, request in requests:
             harness.reply(server, request, Error(code, "no registration for you"))
-        harness.wait(0.1)
+        harness.advance(0.1)
     second = submit("second")
     assert harness.fetch()[-1][1].body == put("second"), "another registration was asked for"
     assert not {first, second} & harness.done.keys()
-    harness.wait(5)
+    harness.advance(5)
     assert [request.body for _, request in harness.sent].count(put("second")) == 1, "sent twice"
 
 
 def with_an_unsent_write_of_an_expired_client() -> CoreHarness:
-    """One numbered write was sent twice and the next found no room; then the answer to the first is that nobody knows the
-    client."""
+    """Return a core whose registration has expired, with one write that was retried and one that could not be sent."""
     harness = CoreHarness("a", "b")
     harness.submit(put("sent"), numbered=True)
     harness.registered(77)
     sent = harness.fetch_one()
-    harness.wait(1.0)
+    harness.advance(1.0)
     harness.submit(put("not sent"), numbered=True)
     [send] = harness.core.take_sends(harness.now)
     harness.core.not_sent(send.request, harness.now)
@@ -583,38 +577,38 @@ def with_an_unsent_write_of_an_expired_client() -> CoreHarness:
     return harness
 
 
-def test_what_was_never_sent_gets_a_number_of_the_new_registration() -> None:
+def test_unsent_write_gets_a_sequence_number_of_the_new_registration() -> None:
     harness = with_an_unsent_write_of_an_expired_client()
     harness.registered(88)
-    harness.wait(0.5)
+    harness.advance(0.5)
     assert [(written(r).client, written(r).number) for _, r in harness.sent[-1:]] == [(88, 1)]
     assert command_decoder.decode(written(harness.sent[-1][1]).command) == KvPut("not sent", b"v")
 
 
-def test_rule_92_a_write_that_waits_for_its_next_number_is_not_sent_without_one() -> None:
+def test_rule_92_write_is_not_sent_while_it_waits_for_a_sequence_number() -> None:
     harness = with_an_unsent_write_of_an_expired_client()
     server, registration = harness.fetch_one()
     harness.sent.clear()
-    harness.wait(0.5)  # its next attempt is due long before the registration is answered
+    harness.advance(0.5)  # its next attempt is due long before the registration is answered
     assert not harness.sent
     harness.reply(server, registration, Written(Done(88)))
     _, request = harness.fetch_one()
     assert (written(request).client, written(request).number) == (88, 1)
 
 
-def test_a_refusal_of_a_repeated_write_does_not_say_that_the_first_had_no_effect() -> None:
+def test_refused_retry_leaves_the_outcome_unknown() -> None:
     harness = CoreHarness("a", "b")
     doubtful, certain = harness.submit(put("1"), numbered=True), harness.submit(put("2"), numbered=True)
     harness.registered()
     sent = harness.fetch()
     harness.reply(*sent[1], Error("denied", ""))
     assert harness.error(certain).code == "denied"
-    harness.wait(1.0)
+    harness.advance(1.0)
     harness.reply(*harness.sent[-1], Error("denied", ""))
     assert isinstance(harness.error(doubtful), OutcomeUnknownError)
 
 
-def test_a_lost_attempt_leaves_a_doubt_whatever_comes_after() -> None:
+def test_lost_attempt_leaves_the_outcome_unknown() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put(), timeout=3, numbered=True)
     harness.registered()
@@ -626,11 +620,11 @@ def test_a_lost_attempt_leaves_a_doubt_whatever_comes_after() -> None:
         for server, request in harness.sent[answered:]:
             answered += 1
             harness.reply(server, request, Error("no-leader", ""))
-        harness.wait(0.01)
+        harness.advance(0.01)
     assert isinstance(harness.error(call), OutcomeUnknownError)
 
 
-def test_an_unknown_outcome_says_where_the_doubt_comes_from_and_why_another_attempt_was_refused() -> None:
+def test_unknown_outcome_names_its_cause_and_the_last_refusal() -> None:
     harness = CoreHarness("a")
     call, silent = (
         harness.submit(put("1"), timeout=3, numbered=True),
@@ -639,15 +633,15 @@ def test_an_unknown_outcome_says_where_the_doubt_comes_from_and_why_another_atte
     harness.registered()
     first, _ = harness.fetch()
     harness.reply(*first, Error("outcome-unknown", "leadership was lost"))
-    harness.wait(0.5)
+    harness.advance(0.5)
     harness.reply(*harness.sent[-1], Error("busy", "no space left"))
-    harness.wait(3)
+    harness.advance(3)
     doubt = "the write may or may not have taken effect"
     assert harness.error(call).text == f"leadership was lost; {doubt}; another attempt was refused: no space left"
     assert harness.error(silent).text == f"no response before the deadline; {doubt}"
 
 
-def test_a_result_is_believed_whatever_was_in_doubt_before() -> None:
+def test_result_of_a_retry_settles_the_outcome() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(put(), numbered=True)
     harness.registered()
@@ -657,7 +651,7 @@ def test_a_result_is_believed_whatever_was_in_doubt_before() -> None:
     assert harness.done[call] == Written(Failure(9, "conflict", "fence"))
 
 
-def test_a_denied_registration_fails_those_that_wait_for_it() -> None:
+def test_denied_registration_fails_its_writes() -> None:
     harness = CoreHarness("a")
     call = harness.submit(put(), numbered=True)
     harness.reply(*harness.fetch_one(), Error("denied", "no"))
@@ -665,13 +659,13 @@ def test_a_denied_registration_fails_those_that_wait_for_it() -> None:
 
 
 def test_client_id_in_use_is_generated_again() -> None:
-    """An earlier attempt to register got through and its answer was lost; nobody need see it."""
+    """An earlier attempt to register may have succeeded without its reply arriving."""
     harness = CoreHarness("a")
     call = harness.submit(put(), numbered=True)
     server, request = harness.fetch_one()
     harness.reply(server, request, Written(Failure(9, "conflict", "in use")))
     server, again = harness.fetch_one()
-    first, second = (command_decoder.decode(written(each).command) for each in (request, again))
+    first, second = (command_decoder.decode(written(attempt).command) for attempt in (request, again))
     assert isinstance(first, RegisterClient)
     assert isinstance(second, RegisterClient)
     assert first.id != second.id
@@ -682,7 +676,7 @@ def test_client_id_in_use_is_generated_again() -> None:
     assert harness.done == {call: Written(Done(10))}
 
 
-def test_the_window_of_numbers_is_bounded_and_moves_on() -> None:
+def test_window_of_sequence_numbers_is_bounded_and_slides() -> None:
     harness = CoreHarness("a")
     for n in range(MAX_WINDOW + 10):
         harness.submit(put(str(n)), numbered=True, timeout=30)
@@ -695,7 +689,7 @@ def test_the_window_of_numbers_is_bounded_and_moves_on() -> None:
     assert written(harness.fetch_one()[1]).number == MAX_WINDOW + 1
 
 
-def test_a_passed_on_write_keeps_its_number_and_its_token() -> None:
+def test_relayed_write_keeps_its_sequence_number_and_token() -> None:
     harness = CoreHarness("a", "b")
     body = Write(put().command, 5, 6, 4)
     call = harness.submit(body, timeout=5, token="theirs")
@@ -705,16 +699,16 @@ def test_a_passed_on_write_keeps_its_number_and_its_token() -> None:
     server, request = harness.fetch_one()
     assert (request.body, request.token) == (body, "theirs")
     harness.reply(server, request, Written(Failure(9, "unknown-client")))
-    assert harness.done[call] == Written(Failure(9, "unknown-client")), "it is for its own client to deal with"
+    assert harness.done[call] == Written(Failure(9, "unknown-client")), "the original client handles it"
 
 
-def test_the_number_of_calls_is_bounded() -> None:
+def test_number_of_calls_is_bounded() -> None:
     harness = CoreHarness("a", connect=False)
     for _ in range(MAX_CALLS):
         harness.submit(READ)
     with pytest.raises(BusyError):
         harness.submit(READ)
-    harness.wait(10)
+    harness.advance(10)
     harness.submit(READ)
 
 
@@ -727,58 +721,48 @@ def test_forwarded_calls_leave_quota_for_the_clients_own() -> None:
     harness.submit(AgentBeat("n1", "", "run"), timeout=2)
 
 
-# --- upkeep -----------------------------------------------------------------------------------------------------------------
-
-
-def asked_for_list(harness: CoreHarness) -> list[Send]:
-    return [
-        send for send in harness.core.take_sends(harness.now) if decode_request(send.frame).body == ServersRequest()
-    ]
+# --- server lists and keepalives ---
 
 
 def row(address: str, key: str, *, leader: bool = False) -> ServerInfo:
     return ServerInfo(ServerId("n#1"), "", address, key, True, leader)
 
 
-def test_the_list_of_servers_is_followed() -> None:
+def test_server_list_is_adopted_and_refreshed() -> None:
     harness = CoreHarness("a", connect=False)
     harness.core.connected("a", harness.now)
-    [send] = asked_for_list(harness)
+    [send] = harness.list_requests()
     reply = Servers("c1", "test", (row("a", "key-a"), row("b", "key-b")), 5)
-    harness.core.received(send.server, encode_reply(Reply(send.request, reply)), harness.now)
+    harness.reply_to(send, reply)
     assert harness.core.targets == {"a": "key-a", "b": "key-b"}
-    harness.now += 29
-    harness.core.tick(harness.now)
-    assert not asked_for_list(harness)
-    harness.now += 1
-    harness.core.tick(harness.now)
-    assert asked_for_list(harness)
+    harness.tick(29)
+    assert not harness.list_requests()
+    harness.tick(1)
+    assert harness.list_requests()
 
 
 def test_server_list_without_reachable_servers_is_refreshed_soon() -> None:
-    """All servers have moved. They are found by their names, and need a while to agree on where they are."""
+    """All servers have moved. They are reached by their names, and need time to agree on their addresses."""
     harness = CoreHarness("seed", connect=False)
     harness.core.connected("seed", harness.now)
 
     def lists_in(seconds: int, address: str, *, leader: bool) -> int:
         count = 0
         for _ in range(10 * seconds):
-            for send in asked_for_list(harness):
-                reply = Reply(send.request, Servers("c1", "test", (row(address, "key-b", leader=leader),), 5))
-                harness.core.received(send.server, encode_reply(reply), harness.now)
+            for send in harness.list_requests():
+                harness.reply_to(send, Servers("c1", "test", (row(address, "key-b", leader=leader),), 5))
                 count += 1
-            harness.now += 0.1
-            harness.core.tick(harness.now)
+            harness.tick(0.1)
         return count
 
     assert 10 <= lists_in(20, "old", leader=False) <= 15
-    assert lists_in(120, "old", leader=True) < 12, "perhaps this client reaches no other one"
+    assert lists_in(120, "old", leader=True) < 12, "the leader may be unreachable only for this client"
     lists_in(30, "new", leader=True)
     harness.core.connected("new", harness.now)
     assert lists_in(25, "new", leader=True) <= 1
 
 
-def test_a_list_that_is_old_empty_or_foreign_is_not_followed() -> None:
+def test_old_empty_or_foreign_server_list_is_ignored() -> None:
     servers = ServerList({"a": "key-a"}, random.Random(1))
     servers.connected("a")
     servers.follow(Servers("c1", "", (row("a", "key-a"), row("b", "key-b")), 5))
@@ -791,89 +775,86 @@ def test_a_list_that_is_old_empty_or_foreign_is_not_followed() -> None:
         assert servers.targets == {"a": "key-a", "b": "key-b"}
 
 
-def test_a_leader_that_removes_itself_is_listened_to_until_it_has_answered() -> None:
+def test_connection_to_a_leader_that_removes_itself_stays_until_its_reply() -> None:
     harness = CoreHarness("a", "b", connect=False)
     for address in ("a", "b"):
         harness.core.connected(address, harness.now)
-    (first,) = asked_for_list(harness)
+    (first,) = harness.list_requests()
     call = harness.submit(RemoveServersRequest(("its name",)))
     leader, request = harness.fetch_one()
     other = "b" if leader == "a" else "a"
     without_leader = Servers("c1", "", (row(other, f"key-{other}"),), 5)
-    harness.core.received(first.server, encode_reply(Reply(first.request, without_leader)), harness.now)
+    harness.reply_to(first, without_leader)
     assert leader in harness.core.targets
     harness.reply(leader, request, Ok())
     assert harness.done[call] == Ok()
-    harness.now += 1
-    harness.core.tick(harness.now)
-    (second,) = asked_for_list(harness)
-    harness.core.received(second.server, encode_reply(Reply(second.request, without_leader)), harness.now)
+    harness.tick(1)
+    (second,) = harness.list_requests()
+    harness.reply_to(second, without_leader)
     assert set(harness.core.targets) == {other}
 
 
-def test_a_first_address_is_kept_until_it_has_answered_what_must_not_be_repeated() -> None:
-    """The port where servers meet refuses such a request, and it goes on at a client port."""
-    harness = CoreHarness("meeting", connect=False)
-    harness.core.connected("meeting", harness.now)
-    (listing,) = asked_for_list(harness)
+def test_seed_is_kept_until_it_has_answered_a_non_idempotent_request() -> None:
+    """A join port refuses such a request, which is then retried at a client port."""
+    harness = CoreHarness("join", connect=False)
+    harness.core.connected("join", harness.now)
+    (listing,) = harness.list_requests()
     known = Servers("c1", "", (row("a", "key-a", leader=True),), 5)
-    harness.core.received(listing.server, encode_reply(Reply(listing.request, known)), harness.now)
+    harness.reply_to(listing, known)
     call = harness.submit(TransferRequest())
     _, request = harness.fetch_one()
     harness.core.connected("a", harness.now)
-    assert set(harness.core.targets) == {"meeting", "a"}
-    harness.reply("meeting", request, Error("no-leader", "they answer at their client ports"))
+    assert set(harness.core.targets) == {"join", "a"}
+    harness.reply("join", request, Error("no-leader", "they answer at their client ports"))
     assert set(harness.core.targets) == {"a"}
-    harness.wait(1)
+    harness.advance(1)
     server, request = harness.sent[-1]
     harness.reply(server, request, Ok())
     assert (server, harness.done[call]) == ("a", Ok())
 
 
-class Sites(CoreHarness):
-    """Three addresses where servers meet. Each says to which cluster it belongs, or nothing."""
+class JoinPorts(CoreHarness):
+    """A core with three join ports as seeds. `reported` has each port's cluster id, or "" if it is silent."""
 
     def __init__(self) -> None:
         super().__init__("m1", "m2", "m3", connect=False)
-        self.says = dict.fromkeys(("m1", "m2", "m3"), "old")
+        self.reported = dict.fromkeys(("m1", "m2", "m3"), "old")
         self.members = {"old": 3, "new": 3, "odd": 1}
-        for address in self.says:
+        for address in self.reported:
             self.core.connected(address, self.now)
         self.run(1)
 
     def run(self, seconds: int) -> str:
         """Return the cluster that the client follows."""
         for _ in range(10 * seconds):
-            for send in asked_for_list(self):
-                if name := self.says.get(send.server, ""):
+            for send in self.list_requests():
+                if name := self.reported.get(send.server, ""):
                     rows = tuple(row(f"{name}{n}", "key", leader=n == 0) for n in range(self.members[name]))
-                    reply = Reply(send.request, Servers(name, "test", rows, 5))
-                    self.core.received(send.server, encode_reply(reply), self.now)
-            self.now += 0.1
-            self.core.tick(self.now)
+                    self.reply_to(send, Servers(name, "test", rows, 5))
+            self.tick(0.1)
         return self.core.servers.cluster_id
 
 
-def test_a_client_that_remembers_its_cluster_is_not_led_away_at_its_start() -> None:
-    harness = Sites()
+def test_remembered_cluster_is_not_left_for_a_single_foreign_server() -> None:
+    harness = JoinPorts()
     harness.core.servers.cluster_id, harness.core.servers.members = "before", ()
-    harness.says = {"m1": "odd", "m2": "", "m3": ""}
+    harness.reported = {"m1": "odd", "m2": "", "m3": ""}
     assert harness.run(60) == "before"
-    harness.says = dict.fromkeys(harness.says, "new")
+    harness.reported = dict.fromkeys(harness.reported, "new")
     assert harness.run(60) == "new"
 
 
 def test_client_follows_a_rebootstrapped_cluster() -> None:
-    harness = Sites()
-    harness.says |= dict.fromkeys(("m1", "m2"), "new")
-    harness.says["m3"] = ""
+    harness = JoinPorts()
+    harness.reported |= dict.fromkeys(("m1", "m2"), "new")
+    harness.reported["m3"] = ""
     assert harness.run(60) == "new"
     assert {"new0", "new1", "new2"} <= harness.core.targets.keys()
     assert [text.startswith("the cluster was bootstrapped again") for text in harness.core.complaints] == [True]
 
 
 @pytest.mark.parametrize(
-    "says",
+    "reported",
     [
         {"m1": "odd"},
         {"m1": "odd", "m2": "", "m3": ""},
@@ -882,17 +863,17 @@ def test_client_follows_a_rebootstrapped_cluster() -> None:
         {"m1": "new", "m2": "new"},
     ],
 )
-def test_servers_of_another_cluster_do_not_lead_away_from_ones_own(says: dict[str, str]) -> None:
-    """One that was founded alone, one that speaks for a whole cluster, and several while the own one still answers."""
-    harness = Sites()
-    harness.says |= says
+def test_foreign_servers_do_not_take_over_the_client(reported: dict[str, str]) -> None:
+    """The cases are a cluster of one, a single port for a whole cluster, and a majority while the old cluster responds."""
+    harness = JoinPorts()
+    harness.reported |= reported
     assert harness.run(60) == "old"
-    harness.says = dict.fromkeys(harness.says, "old")
+    harness.reported = dict.fromkeys(harness.reported, "old")
     assert harness.run(60) == "old"
     assert not any("bootstrapped again" in text for text in harness.core.complaints)
 
 
-def test_a_key_is_doubted_until_its_server_is_up() -> None:
+def test_rejected_key_is_reported_until_its_server_connects() -> None:
     servers = ServerList({"a": "key-a", "b": "key-b"}, random.Random(1))
     for address in ("b", "gone"):
         servers.rejected(address)
@@ -904,7 +885,7 @@ def test_a_key_is_doubted_until_its_server_is_up() -> None:
     assert agent.rejecting == []
 
 
-def test_where_one_of_two_keys_is_rejected_the_other_is_tried() -> None:
+def test_second_key_is_tried_after_a_rejection() -> None:
     servers = ServerList({"a": "file"}, random.Random(1), {"a": "remembered"})
     servers.rejected("a")
     assert servers.targets == {"a": "remembered"}
@@ -927,14 +908,12 @@ def test_rejected_client_fetches_new_keys_from_the_others_once() -> None:
     harness = CoreHarness("a", "b", connect=False)
     harness.core.connected("a", harness.now)
     for expected in (1, 1, 0):
-        asked = asked_for_list(harness)
-        assert len(asked) == expected
-        for send in asked:
-            reply = Reply(send.request, Servers("c1", "", (row("a", "key-a"), row("b", "key-b")), 5))
-            harness.core.received(send.server, encode_reply(reply), harness.now)
+        sends = harness.list_requests()
+        assert len(sends) == expected
+        for send in sends:
+            harness.reply_to(send, Servers("c1", "", (row("a", "key-a"), row("b", "key-b")), 5))
         harness.core.rejected("b")
-        harness.now += 1
-        harness.core.tick(harness.now)
+        harness.tick(1)
 
 
 def test_list_is_fetched_again_while_the_leader_rejects_the_listed_key() -> None:
@@ -942,20 +921,19 @@ def test_list_is_fetched_again_while_the_leader_rejects_the_listed_key() -> None
     harness = CoreHarness("a", "b", connect=False)
     harness.core.connected("a", harness.now)
     harness.core.rejected("b")
-    harness.core.tick(harness.now)
+    harness.tick()
     for _ in range(2):
-        (send,) = asked_for_list(harness)
+        (send,) = harness.list_requests()
         stale = Servers("c1", "", (row("a", "key-a"), row("b", "key-b", leader=True)), 5)
         harness.core.received("a", encode_reply(Reply(send.request, stale)), harness.now)
-        harness.now += 1
-        harness.core.tick(harness.now)
+        harness.tick(1)
     harness.submit(READ)
     harness.reply(*harness.fetch_one(), Error("not-leader", "", "b"))
-    harness.core.tick(harness.now)
-    assert len(asked_for_list(harness)) == 1
+    harness.tick()
+    assert len(harness.list_requests()) == 1
 
 
-def test_first_addresses_stay_in_reserve() -> None:
+def test_seeds_are_used_while_no_listed_server_is_connected() -> None:
     servers = ServerList({"seed": "key"}, random.Random(1))
     servers.connected("seed")
     servers.follow(Servers("c1", "", (row("b", "key-b"),), 5))
@@ -966,27 +944,26 @@ def test_first_addresses_stay_in_reserve() -> None:
     assert set(servers.targets) == {"seed", "b"}
 
 
-def test_first_addresses_are_used_again_when_the_listed_ones_are_connected_and_silent() -> None:
-    """As behind a forwarder that has lost the servers."""
+def test_seeds_are_used_again_if_connected_servers_are_silent() -> None:
+    """That happens behind a proxy that has lost the servers."""
     harness = CoreHarness("seed", connect=False)
     harness.core.connected("seed", harness.now)
     listing = Servers("c1", "", (row("b", "key-b"),), 5)
-    [first] = asked_for_list(harness)
-    harness.core.received(first.server, encode_reply(Reply(first.request, listing)), harness.now)
+    [first] = harness.list_requests()
+    harness.reply_to(first, listing)
     harness.core.connected("b", harness.now)
     assert set(harness.core.targets) == {"b"}
     call = harness.submit(READ)
     _, request = harness.fetch_one()
-    harness.now += 5
-    harness.core.tick(harness.now)
+    harness.tick(5)
     assert set(harness.core.targets) == {"seed", "b"}
     harness.reply("b", request, EMPTY_RESULT)
     assert harness.done[call] == EMPTY_RESULT
     assert set(harness.core.targets) == {"b"}
 
 
-def test_a_leader_that_has_moved_is_sought_where_it_was_first() -> None:
-    """The servers learn of a move from a client, who must reach it for that."""
+def test_moved_leader_is_tried_at_its_seed_address() -> None:
+    """The servers learn of the move from a client, which must reach the leader for that."""
     servers = ServerList({"a-new": "key-a", "b": "key-b"}, random.Random(1))
     for address in ("a-new", "b"):
         servers.connected(address)
@@ -1006,32 +983,32 @@ def test_client_never_bypasses_its_agent_for_the_servers() -> None:
     core.received(send.server, encode_reply(Reply(send.request, Error("not-leader", "", "10.0.0.1:8311"))), 0.0)
     for now in range(100):
         core.tick(float(now))
-        assert all(decode_request(each.frame).body == READ for each in core.take_sends(float(now)))
+        assert all(decode_request(later.frame).body == READ for later in core.take_sends(float(now)))
     assert set(core.targets) == {"ipc:///agent"}
     assert not call.finished
 
 
-def test_a_server_that_is_asked_alone_gets_all_the_time() -> None:
+def test_request_for_one_server_is_not_hedged() -> None:
     harness = CoreHarness("a", "b")
     call = harness.submit(InfoRequest(), timeout=10, server="b")
     server, request = harness.fetch_one()
     assert server == "b"
-    harness.wait(9.5)
+    harness.advance(9.5)
     assert len(harness.sent) == 1
     harness.reply(server, request, Ok())
     assert harness.done == {call: Ok()}
-    stranger = harness.submit(InfoRequest(), timeout=1, server="z")
-    harness.wait(1)
-    assert "z could not be reached" in harness.error(stranger).text
+    unknown = harness.submit(InfoRequest(), timeout=1, server="z")
+    harness.advance(1)
+    assert "z could not be reached" in harness.error(unknown).text
 
 
-def test_a_registration_is_kept_alive_at_the_leader() -> None:
+def test_registration_is_kept_alive_at_the_leader() -> None:
     harness = CoreHarness("a")
-    harness.wait(30)
+    harness.advance(30)
     assert not [r for _, r in harness.sent if isinstance(r.body, Keepalive)]
     harness.submit(put(), numbered=True)
     harness.registered(77)
-    harness.wait(10)
+    harness.advance(10)
     assert Keepalive(77) in [r.body for _, r in harness.sent]
 
 
@@ -1043,19 +1020,19 @@ def test_views_arrive_in_order_and_a_gap_resubscribes() -> None:
     server, request = subscribe(harness)
     harness.reply(server, request, view(request, 5, 0))
     harness.reply(server, request, view(request, 9, 5))
-    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [5, 9]
+    assert indexes(harness) == [5, 9]
     harness.reply(server, request, view(request, 20, 15))
-    assert not harness.core.take_views(), "a view with a gap was given on"
+    assert not harness.core.take_views(), "a view after a gap was delivered"
     _, again = harness.fetch_one()
     assert again.body == Subscribe(1, KvGet("k"), CREDIT - 2), "two are unread"
     harness.reply(server, request, view(request, 21, 20))
     harness.reply(server, request, view(request, 21, 0))
-    assert not harness.core.take_views(), "a view of the stretch with the gap was given on"
+    assert not harness.core.take_views(), "a view of the old subscription was delivered"
     harness.reply(server, again, view(again, 21, 0))
-    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [21]
+    assert indexes(harness) == [21]
 
 
-def test_a_subscription_moves_when_its_connection_is_lost() -> None:
+def test_subscription_moves_when_its_connection_is_lost() -> None:
     harness = CoreHarness("a", "b")
     first, request = subscribe(harness)
     harness.core.lost(first, harness.now)
@@ -1064,8 +1041,8 @@ def test_a_subscription_moves_when_its_connection_is_lost() -> None:
     assert again.body == request.body
 
 
-def moved_to_one_that_lags() -> tuple[CoreHarness, str, Request]:
-    """A view of index 100 was shown; the next server has only 50."""
+def moved_to_lagging_server() -> tuple[CoreHarness, str, Request]:
+    """Deliver a view at index 100, and then move the subscription to a server at index 50."""
     harness = CoreHarness("a", "b")
     first, request = subscribe(harness)
     harness.reply(first, request, view(request, 100, 0))
@@ -1082,69 +1059,69 @@ def prove_current(harness: CoreHarness) -> tuple[str, Request]:
     for _ in range(3):
         harness.reply(*harness.probes[-1], Ok())
         assert not harness.fetch(), "its state may be 5 s old"
-        harness.wait(2)
+        harness.advance(2)
     harness.reply(*harness.probes[-1], Ok())
     return harness.fetch_one()
 
 
-def test_a_subscriber_that_moves_is_not_shown_an_older_state() -> None:
-    harness, server, request = moved_to_one_that_lags()
+def test_moved_subscription_delivers_no_older_view() -> None:
+    harness, server, request = moved_to_lagging_server()
     for index, previous in ((70, 50), (90, 70), (99, 90)):
         harness.reply(server, request, view(request, index, previous))
     assert indexes(harness) == []
-    assert [r.body for _, r in harness.fetch()] == [Credit(1, 4)], "what is not shown uses up no credit"
+    assert [r.body for _, r in harness.fetch()] == [Credit(1, 4)], "skipped views return their credit"
     harness.reply(server, request, view(request, 101, 99))
     assert indexes(harness) == [101]
 
 
-def test_a_subscriber_hears_when_the_server_has_caught_up_though_nothing_changes() -> None:
-    harness, server, _ = moved_to_one_that_lags()
-    asked, again = prove_current(harness)
-    assert (asked, again.body) == (server, Subscribe(1, KvGet("k"), CREDIT - 1))
+def test_moved_subscription_restarts_once_its_server_is_current() -> None:
+    harness, server, _ = moved_to_lagging_server()
+    target, again = prove_current(harness)
+    assert (target, again.body) == (server, Subscribe(1, KvGet("k"), CREDIT - 1))
     harness.reply(server, again, view(again, 120, 0))
     assert indexes(harness) == [120]
 
 
 def test_rebootstrapped_cluster_is_trusted_once_proved_current() -> None:
-    harness, server, _ = moved_to_one_that_lags()
+    harness, server, _ = moved_to_lagging_server()
     _, again = prove_current(harness)
     harness.reply(server, again, view(again, 50, 0))
     harness.reply(server, again, view(again, 51, 50))
     assert indexes(harness) == [50, 51]
 
 
-def test_a_subscription_moves_when_its_server_does_not_answer() -> None:
+def test_subscription_moves_when_its_server_does_not_answer() -> None:
     harness = CoreHarness("a", "b")
     first, _ = subscribe(harness)
-    harness.wait(5)
+    harness.advance(5)
     moved = [server for server, request in harness.sent if isinstance(request.body, Subscribe)]
     assert moved[0] == first
     assert moved[-1] != first
 
 
-def test_an_agent_that_can_not_vouch_for_its_state_keeps_the_subscriptions_until_it_has_lost_them() -> None:
+def test_subscription_stays_at_a_stale_agent_until_the_agent_loses_it() -> None:
     harness = CoreHarness("agent", agent=True)
     server, request = subscribe(harness)
     harness.reply(server, request, view(request, 5, 0))
     for _ in range(15):
-        harness.wait(2)
+        harness.advance(2)
         harness.reply(*harness.probes[-1], Error("no-leader", "no server can be reached"))
-    harness.wait(0.5)
+    harness.advance(0.5)
     assert len(harness.sent) == 1
     harness.reply(*harness.probes[-1], Error("not-found", "subscribe again"))
     assert isinstance(harness.fetch_one()[1].body, Subscribe)
 
 
-def test_a_server_has_three_seconds_to_say_that_it_is_there() -> None:
+def test_probe_timeout_is_three_seconds() -> None:
     harness = CoreHarness("a", "b")
     subscribe(harness)
-    harness.wait(2.9)
+    harness.advance(2.9)
     harness.reply(*harness.probes[-1], Ok())
-    harness.wait(2)
+    harness.advance(2)
     assert len([r for _, r in harness.sent if isinstance(r.body, Subscribe)]) == 1
 
 
-def test_a_subscription_waits_without_servers_and_after_a_refusal() -> None:
+def test_subscription_waits_without_servers_and_after_a_refusal() -> None:
     harness = CoreHarness("a")
     server, request = subscribe(harness)
     harness.core.lost(server, harness.now)
@@ -1153,17 +1130,17 @@ def test_a_subscription_waits_without_servers_and_after_a_refusal() -> None:
     _, request = harness.fetch_one()
     harness.reply(server, request, Error("no-leader", ""))
     assert not harness.fetch()
-    harness.wait(0.5)
+    harness.advance(0.5)
     assert isinstance(harness.sent[-1][1].body, Subscribe)
 
 
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
-def test_a_refused_subscription_goes_to_another_server(code: str) -> None:
+def test_refused_subscription_goes_to_another_server(code: str) -> None:
     harness = CoreHarness("a", "b")
     first, request = subscribe(harness)
     harness.reply(first, request, Error(code, ""))
-    harness.wait(0.5)
-    [(second, again)] = [each for each in harness.sent[1:] if isinstance(each[1].body, Subscribe)]
+    harness.advance(0.5)
+    [(second, again)] = [sent for sent in harness.sent[1:] if isinstance(sent[1].body, Subscribe)]
     assert second != first
     assert again.body == request.body
 
@@ -1173,16 +1150,16 @@ def test_refused_subscription_backs_off_and_is_logged_once() -> None:
     subscribe(harness)
     answered = 0
     for _ in range(300):
-        asked = [(server, r) for server, r in harness.sent if isinstance(r.body, Subscribe)]
-        for server, request in asked[answered:]:
+        subscribes = [(server, r) for server, r in harness.sent if isinstance(r.body, Subscribe)]
+        for server, request in subscribes[answered:]:
             harness.reply(server, request, Error("busy", "no more of them"))
-        answered = len(asked)
-        harness.wait(0.2)
+        answered = len(subscribes)
+        harness.advance(0.2)
     assert 15 <= answered <= 40
     assert [text.endswith("keeps being rejected: no more of them") for text in harness.core.complaints] == [True]
 
 
-def test_a_denied_subscription_ends() -> None:
+def test_denied_subscription_ends() -> None:
     harness = CoreHarness("a")
     server, request = subscribe(harness)
     harness.reply(server, request, Error("denied", "no"))
@@ -1190,11 +1167,11 @@ def test_a_denied_subscription_ends() -> None:
     assert isinstance(error, RequestError)
     assert error.code == "denied"
     assert subscription.ended
-    harness.wait(60)
+    harness.advance(60)
     assert not [r for _, r in harness.sent[1:] if isinstance(r.body, Subscribe)]
 
 
-def test_credit_is_given_back_only_for_what_was_taken() -> None:
+def test_credit_is_returned_only_for_consumed_views() -> None:
     harness = CoreHarness("a")
     server, request = subscribe(harness)
     for index in range(1, 9):
@@ -1218,7 +1195,7 @@ def test_slow_subscriber_gets_no_more_from_other_servers_and_resumes_when_it_rea
         unread += [subscription for subscription, _ in harness.core.take_views()]
         harness.core.lost(server, harness.now)
         harness.core.connected(server, harness.now)
-        [(server, request)] = [each for each in harness.fetch() if isinstance(each[1].body, Subscribe)]
+        [(server, request)] = [sent for sent in harness.fetch() if isinstance(sent[1].body, Subscribe)]
     assert len(unread) == CREDIT
     for subscription in unread:
         harness.core.taken(subscription, harness.now)
@@ -1234,10 +1211,10 @@ def test_subscription_whose_credit_could_not_be_sent_is_recreated() -> None:
         harness.core.taken(subscription, harness.now)
     for send in harness.core.take_sends(harness.now):
         harness.core.not_sent(send.request, harness.now)
-    harness.wait(0.5)
+    harness.advance(0.5)
     [again] = [r for _, r in harness.sent[1:] if isinstance(r.body, Subscribe)]
     harness.reply(server, again, view(again, 9, 0))
-    assert [each.index for _, each in harness.core.take_views() if isinstance(each, View)] == [9]
+    assert indexes(harness) == [9]
 
 
 def test_unsubscribe_is_retried_until_it_is_sent() -> None:
@@ -1249,20 +1226,18 @@ def test_unsubscribe_is_retried_until_it_is_sent() -> None:
     for _ in range(2):
         [send] = harness.core.take_sends(harness.now)
         harness.core.not_sent(send.request, harness.now)
-        harness.now += 0.5
-        harness.core.tick(harness.now)
+        harness.tick(0.5)
     assert [(to, r.body) for to, r in harness.fetch()] == [(server, Unsubscribe(subscription.number))]
-    harness.wait(5)
+    harness.advance(5)
     assert not any(isinstance(r.body, Unsubscribe) for _, r in harness.fetch())
 
 
-def test_lists_of_the_agent_change_nothing() -> None:
-    """One whose answer is lost is no write that may have taken effect."""
-    assert {policy_of(one) for one in (ListLocalServices(), ListLocalChecks(), TraceQuestion(b""))} == {Policy.REPEAT}
+def test_agent_listings_are_idempotent() -> None:
+    assert {policy_of(body) for body in (ListLocalServices(), ListLocalChecks(), TraceQuestion(b""))} == {Policy.REPEAT}
     assert policy_of(DeregisterService("web")) is Policy.ONCE
 
 
-def test_a_request_to_another_datacenter_is_repeated_only_if_the_one_in_it_may_be() -> None:
+def test_forwarded_request_inherits_the_retry_policy_of_its_body() -> None:
     assert policy_of(wrap_for_forwarding("dc2", READ)) is Policy.REPEAT
     assert policy_of(wrap_for_forwarding("dc2", put())) is Policy.ONCE
     assert policy_of(wrap_for_forwarding("dc2", Write(put().command, 7, 1))) is Policy.NUMBERED
@@ -1270,8 +1245,7 @@ def test_a_request_to_another_datacenter_is_repeated_only_if_the_one_in_it_may_b
     assert policy_of(Elsewhere("dc2", msgspec.Raw(b"\xc0"))) is Policy.ONCE
 
 
-def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> None:
-    """Reads, the registration and numbered writes cross. The list of servers is that of here, since these are asked."""
+def test_client_of_a_remote_datacenter_forwards_through_local_servers() -> None:
     harness = CoreHarness("a", "b", datacenter="dc2")
     call = harness.submit(READ, timeout=10)
     server, request = harness.fetch_one()
@@ -1288,7 +1262,7 @@ def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> No
     server, request = harness.fetch_one()
     assert isinstance(request.body, Elsewhere)
     assert unwrap_forwarded(request.body) == Write(put().command, 7, 1, 1)
-    harness.core.lost(server, harness.now)  # the other server has a way there, too, and the number makes it safe
+    harness.core.lost(server, harness.now)  # the other server can forward too, and deduplication makes that safe
     other, again = harness.fetch_one()
     assert other != server
     assert again.body == request.body
@@ -1297,7 +1271,7 @@ def test_a_client_of_another_datacenter_asks_it_through_the_servers_here() -> No
 @pytest.mark.parametrize(
     ("body", "server"), [(InfoRequest(), "a"), (AgentBeat("n1"), ""), (SaveRequest(), ""), (ListLocalServices(), "")]
 )
-def test_what_belongs_to_one_server_or_host_does_not_cross(body: Body, server: str) -> None:
+def test_requests_for_one_server_or_host_are_not_forwarded(body: Body, server: str) -> None:
     harness = CoreHarness("a", datacenter="dc2")
     with pytest.raises(InvalidError, match="dc2"):
         harness.submit(body, timeout=1, server=server)

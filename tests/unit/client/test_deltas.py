@@ -68,7 +68,7 @@ def test_repeated_filtered_snapshot_yields_no_view() -> None:
 def test_view_of_a_server_that_has_lost_its_state_does_not_resume() -> None:
     harness, server, request = subscribed()
     harness.reply(server, request, Error("no-leader", "this server's state is damaged"))
-    harness.wait(0.5)
+    harness.advance(0.5)
     _, again = harness.sent[-1]
     assert again.id != request.id
     assert expect(Subscribe, again.body).resume is None

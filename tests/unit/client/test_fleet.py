@@ -30,19 +30,19 @@ def count_sent(harness: CoreHarness, kind: type) -> int:
 
 
 def test_agents_on_one_server_spread_over_all_and_then_stay() -> None:
-    worlds = [CoreHarness("a", "b", "c", seed=seed, connect=False) for seed in range(300)]
-    for harness in worlds:
+    agents = [CoreHarness("a", "b", "c", seed=seed, connect=False) for seed in range(300)]
+    for harness in agents:
         harness.core.connected("a", harness.now)
-        heartbeat(harness, len(worlds))
+        heartbeat(harness, len(agents))
         harness.core.connected("b", harness.now)
         harness.core.connected("c", harness.now)
     history = []
     for _ in range(30):
-        load = Counter(harness.core.servers.preferred for harness in worlds)
+        load = Counter(harness.core.servers.preferred for harness in agents)
         history.append(load)
-        for harness in worlds:
+        for harness in agents:
             harness.now += 5.0
-            heartbeat(harness, len(worlds), load[harness.core.servers.preferred])
+            heartbeat(harness, len(agents), load[harness.core.servers.preferred])
     assert history[0] == {"a": 300}
     assert max(history[-1].values()) <= 140
     assert history[-1] == history[-10]
@@ -67,7 +67,7 @@ def test_large_fleet_sends_fewer_keepalives() -> None:
         harness.registered()
         harness.reply(*harness.fetch_one(), Written(Done(2)))
         heartbeat(harness, agents)
-        harness.wait(95.0)
+        harness.advance(95.0)
         counts.append(
             len({sent.id for _, sent in harness.sent if sent.body == Keepalive(77) and sent.budget_ms >= 9_999})
         )
@@ -77,7 +77,7 @@ def test_large_fleet_sends_fewer_keepalives() -> None:
 def test_late_keepalive_of_the_only_server_causes_no_resubscription() -> None:
     harness = CoreHarness("a")
     subscribe(harness)
-    harness.wait(14.0)
+    harness.advance(14.0)
     assert harness.probes
     assert count_sent(harness, Subscribe) == 1
 
@@ -88,7 +88,7 @@ def test_late_keepalive_of_a_responding_server_causes_no_resubscription() -> Non
     request = harness.sent[0][1]
     for _ in range(14):
         harness.reply(server, request, Ok())
-        harness.wait(1.0)
+        harness.advance(1.0)
     assert harness.probes
     assert count_sent(harness, Subscribe) == 1
 

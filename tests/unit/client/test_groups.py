@@ -1,4 +1,4 @@
-"""A client whose keys move between clusters: the core alone, with clusters that are small models."""
+"""Tests how a client routes keys that move between Raft groups, against small models of the clusters."""
 
 import asyncio
 import contextlib
@@ -70,7 +70,7 @@ from coordd.messages.shard_map import ShardMap
 from coordd.state.views import folded_keys
 from tests.unit.client.fake_server import fake_server, listing
 
-MOVED = "these keys live elsewhere"
+MOVED = "these keys have moved"
 A, B = "metrics/a", "app/b"
 
 
@@ -78,13 +78,13 @@ def put(key: str, value: bytes = b"v") -> Write:
     return Write(msgspec.Raw(encode(KvPut(key, value))))
 
 
-class Cluster:
-    """What a cluster does with keys, writes that come twice, and keys that live elsewhere."""
+class ModelCluster:
+    """A cluster's keys, write deduplication and shard map."""
 
     def __init__(self, name: str, index: int) -> None:
         self.name = name
         self.index = index
-        self.homes: list[tuple[str, str]] = []
+        self.owners: list[tuple[str, str]] = []
         self.groups: tuple[GroupInfo, ...] = ()
         self.keys: dict[str, KvPair] = {}
         self.applied: list[KvPut] = []
@@ -105,33 +105,33 @@ class Cluster:
         self.seen.append(request)
         match body:
             case Read(query=ListGroups()):
-                return ReadResult(self.index, Groups(self.groups, tuple(PrefixOwner(*one) for one in self.homes)))
+                return ReadResult(self.index, Groups(self.groups, tuple(PrefixOwner(*owner) for owner in self.owners)))
             case Write():
                 return Written(self._write(body))
             case Read(query=query) | Subscribe(query=query):
                 try:
-                    if ShardMap(self.homes).of(query):
+                    if ShardMap(self.owners).of(query):
                         return Error("moved", MOVED)
                 except ConflictError as error:
                     paged = isinstance(query, KvList) and query.after is not None
                     return Error("moved" if paged else "conflict", error.text)
                 if isinstance(query, KvList):
                     return ReadResult(self.index, self._list(query))
-                found = KvPairs((self.keys[query.key],) if isinstance(query, KvGet) and query.key in self.keys else ())
+                pairs = KvPairs((self.keys[query.key],) if isinstance(query, KvGet) and query.key in self.keys else ())
                 if isinstance(body, Subscribe):
-                    return View(body.subscription, self.index, 0, found, changed=self.index)
-                return ReadResult(self.index, found)
+                    return View(body.subscription, self.index, 0, pairs, changed=self.index)
+                return ReadResult(self.index, pairs)
         raise AssertionError(body)
 
     def _list(self, query: KvList) -> Keys | KvPairs:
-        """Two keys at a time."""
+        """Return a page of at most two keys."""
         first, end = query.part or ("", "")
         keys = sorted(key for key in self.keys if key.startswith(query.prefix) and key >= first)
         keys = [key for key in keys if key > (query.after or "") and (not end or key < end)]
-        shown, following = keys[:2], keys[1] if len(keys) > 2 else ""
+        page, following = keys[:2], keys[1] if len(keys) > 2 else ""
         if query.keys_only:
-            return folded_keys(shown, query, following)
-        return KvPairs(tuple(self.keys[key] for key in shown), following)
+            return folded_keys(page, query, following)
+        return KvPairs(tuple(self.keys[key] for key in page), following)
 
     def _write(self, body: Write) -> Done | Failure:
         command = command_decoder.decode(body.command)
@@ -150,7 +150,7 @@ class Cluster:
         if isinstance(command, Transaction):  # it spans clusters, and this one coordinates it
             self.applied.append(command)
             return Done(self.index)
-        if ShardMap(self.homes).of(command):  # type: ignore[arg-type]
+        if ShardMap(self.owners).of(command):  # type: ignore[arg-type]
             return Failure(self.index, "moved", MOVED)
         assert isinstance(command, KvPut)
         self.applied.append(command)
@@ -158,32 +158,32 @@ class Cluster:
         return Done(self.index)
 
 
-class World:
-    """One client, the cluster main with one server, and the group metrics. Time passes by `wait` alone."""
+class RoutingFixture:
+    """A client core, the root cluster `main` and the group `metrics`. The clock moves only in `advance`."""
 
     def __init__(self, seed: int = 1, *, agent: bool = False) -> None:
         self.now = 1000.0
-        self.main, self.group = Cluster("main", 500), Cluster("metrics", 100)
-        self.group.homes = [("", "main")]
+        self.main, self.group = ModelCluster("main", 500), ModelCluster("metrics", 100)
+        self.group.owners = [("", "main")]
         self.clusters = {"main:1": self.main, "group:1": self.group}
         first = ClientCore({"main:1": "" if agent else "K"}, self.now, rng=random.Random(seed))
         self.core = CoreWithGroups(first)
         self.done: dict[Call, ReplyBody | RequestError] = {}
         self.views: list[tuple[Subscription, View | RequestError]] = []
         self.fault: Callable[[], str] = lambda: ""
-        """What goes wrong with the next request: `request` or `reply` is lost with the connection, or there is `silence`."""
+        """Returns the next request's fault: "request" or "reply" is lost with the connection, or there is "silence"."""
 
-    def begin(self) -> None:
+    def add_group(self) -> None:
         """main has a group, of which this client knows nothing yet."""
         self.main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere("group:1", "K"),), "", 7),)
 
     def leave(self) -> None:
-        self.begin()
-        self.main.homes = [("metrics/", "metrics")]
+        self.add_group()
+        self.main.owners = [("metrics/", "metrics")]
 
     def arrive(self) -> None:
         self.group.keys |= self.main.keys
-        self.group.homes = [("", "main"), ("metrics/", "")]
+        self.group.owners = [("", "main"), ("metrics/", "")]
 
     def move(self) -> None:
         self.leave()
@@ -196,16 +196,16 @@ class World:
     def submit(self, body: Body, timeout: float = 10.0, numbered: bool = True) -> Call:
         call = self.core.first.new_call(body, self.now, timeout=timeout, numbered=numbered and isinstance(body, Write))
         self.core.start(call, self.now)
-        self.turn()
+        self.run()
         return call
 
-    def ask(self, body: Body, numbered: bool = True) -> ReplyBody | RequestError:
+    def request(self, body: Body, numbered: bool = True) -> ReplyBody | RequestError:
         call = self.submit(body, numbered=numbered)
-        self.wait(0.3)
+        self.advance(0.3)
         return self.done[call]
 
-    def turn(self) -> None:
-        """Exchange frames until nobody has anything to say."""
+    def run(self) -> None:
+        """Exchange frames until the cores have nothing more to send."""
         busy = True
         while busy:
             busy = False
@@ -235,17 +235,17 @@ class World:
                 return
         core.lost(server, self.now)
 
-    def wait(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         end = self.now + seconds
         while (due := self._deadline()) is not None and due <= end:
             self.now = max(self.now, due)
-            self.turn()
+            self.run()
         self.now = end
-        self.turn()
+        self.run()
 
     def _deadline(self) -> float | None:
-        found = [one.next_deadline for one in (self.core, *self.cores)]
-        return min((one for one in found if one is not None), default=None)
+        deadlines = [item.next_deadline for item in (self.core, *self.cores)]
+        return min((item for item in deadlines if item is not None), default=None)
 
 
 def value(result: ReplyBody | RequestError) -> bytes:
@@ -255,164 +255,166 @@ def value(result: ReplyBody | RequestError) -> bytes:
 
 
 def test_client_without_groups_does_not_request_the_shard_map() -> None:
-    world = World()
-    assert world.ask(put(A)) == Written(Done(502))
-    world.wait(100)
-    assert not [one for one in world.main.seen if isinstance(one.body, Read)]
-    assert not world.core.group_cores
+    fixture = RoutingFixture()
+    assert fixture.request(put(A)) == Written(Done(502))
+    fixture.advance(100)
+    assert not [request for request in fixture.main.seen if isinstance(request.body, Read)]
+    assert not fixture.core.group_cores
 
 
-def test_keys_are_followed_and_then_asked_for_where_they_live() -> None:
-    world = World()
-    assert world.ask(put(A, b"1")) == Written(Done(502))
-    world.move()
-    assert value(world.ask(Read(KvGet(A)))) == b"1"
-    assert isinstance(world.ask(put(A, b"2")), Written)
-    assert isinstance(world.ask(put(B, b"3")), Written)
-    assert value(world.ask(Read(KvGet(A)))) == b"2"
-    assert value(world.ask(Read(KvGet(B)))) == b"3"
-    assert [one.key for one in world.main.applied] == [A, B]
-    assert [one.value for one in world.group.applied] == [b"2"]
-    refused = [one for one in world.main.seen if isinstance(one.body, Read) and one.body.query == KvGet(A)]
+def test_moved_keys_are_routed_to_their_group() -> None:
+    fixture = RoutingFixture()
+    assert fixture.request(put(A, b"1")) == Written(Done(502))
+    fixture.move()
+    assert value(fixture.request(Read(KvGet(A)))) == b"1"
+    assert isinstance(fixture.request(put(A, b"2")), Written)
+    assert isinstance(fixture.request(put(B, b"3")), Written)
+    assert value(fixture.request(Read(KvGet(A)))) == b"2"
+    assert value(fixture.request(Read(KvGet(B)))) == b"3"
+    assert [item.key for item in fixture.main.applied] == [A, B]
+    assert [item.value for item in fixture.group.applied] == [b"2"]
+    refused = [item for item in fixture.main.seen if isinstance(item.body, Read) and item.body.query == KvGet(A)]
     assert len(refused) == 1, "later requests go there at once"
 
 
-def test_while_keys_are_on_their_way_a_write_waits() -> None:
-    world = World()
-    world.leave()
-    call = world.submit(put(A))
-    world.wait(5)
-    assert call not in world.done
-    asked = len(world.group.seen)
-    assert 10 < asked < 100, "with the pauses of a refused request"
-    world.arrive()
-    world.wait(0.3)
-    assert isinstance(world.done[call], Written)
-    assert len(world.group.applied) == 1
+def test_write_waits_while_its_key_is_moving() -> None:
+    fixture = RoutingFixture()
+    fixture.leave()
+    call = fixture.submit(put(A))
+    fixture.advance(5)
+    assert call not in fixture.done
+    attempts = len(fixture.group.seen)
+    assert 10 < attempts < 100, "retries back off"
+    fixture.arrive()
+    fixture.advance(0.3)
+    assert isinstance(fixture.done[call], Written)
+    assert len(fixture.group.applied) == 1
 
 
-def test_keys_that_do_not_arrive_in_time_give_a_no_leader_error() -> None:
-    world = World()
-    world.leave()
-    call = world.submit(put(A), timeout=3)
-    world.wait(3)
-    assert isinstance(world.done[call], NoLeaderError)
-    world.arrive()
-    world.wait(10)
-    assert not world.group.applied, "no effect after the end"
+def test_write_fails_with_no_leader_if_the_move_outlasts_its_deadline() -> None:
+    fixture = RoutingFixture()
+    fixture.leave()
+    call = fixture.submit(put(A), timeout=3)
+    fixture.advance(3)
+    assert isinstance(fixture.done[call], NoLeaderError)
+    fixture.arrive()
+    fixture.advance(10)
+    assert not fixture.group.applied, "the write has no effect after its deadline"
 
 
-def test_a_call_that_was_cancelled_on_its_way_ends() -> None:
-    world = World()
-    world.leave()
-    call = world.submit(put(A))
-    assert world.core.cancel(call)
-    assert not world.core.cancel(call)
-    world.arrive()
-    world.wait(1)
-    assert not world.group.applied
-    assert call not in world.done
+def test_call_cancelled_during_a_move_is_not_retried() -> None:
+    fixture = RoutingFixture()
+    fixture.leave()
+    call = fixture.submit(put(A))
+    assert fixture.core.cancel(call)
+    assert not fixture.core.cancel(call)
+    fixture.arrive()
+    fixture.advance(1)
+    assert not fixture.group.applied
+    assert call not in fixture.done
 
 
-def test_a_call_that_was_cancelled_in_a_group_ends_once() -> None:
-    world = World()
-    world.move()
-    world.ask(put(A))
-    world.fault = lambda: "silence"
-    call = world.submit(Read(KvGet(A)))
-    assert [world.core.cancel(call), world.core.cancel(call)] == [True, False]
-    assert not world.core.abandon()
+def test_call_in_a_group_is_cancelled_once() -> None:
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(put(A))
+    fixture.fault = lambda: "silence"
+    call = fixture.submit(Read(KvGet(A)))
+    assert [fixture.core.cancel(call), fixture.core.cancel(call)] == [True, False]
+    assert not fixture.core.abandon()
 
 
-def test_a_new_token_counts_in_groups_too() -> None:
-    world = World()
-    world.move()
-    world.ask(Read(KvGet(A)))
-    world.core.first.token = "new"
-    world.ask(put(A))
-    assert [one.token for one in world.group.seen if isinstance(one.body, Write)] == ["new", "new"], (
+def test_new_token_applies_in_groups_too() -> None:
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    fixture.core.first.token = "new"
+    fixture.request(put(A))
+    assert [request.token for request in fixture.group.seen if isinstance(request.body, Write)] == ["new", "new"], (
         "registration and write"
     )
 
 
-def test_an_older_list_of_groups_changes_nothing() -> None:
-    """An operator, or a program of this agent, may have asked a server that lags."""
-    world = World()
-    world.move()
-    world.ask(Read(KvGet(A)))
-    known, world.main.groups, world.main.index = world.main.groups, (), 400
-    world.ask(Read(ListGroups(), "stale"))
-    world.main.groups = known
-    asked = len(world.main.seen)
-    world.ask(Read(KvGet(A)))
-    assert len(world.main.seen) == asked
+def test_older_shard_map_is_ignored() -> None:
+    """An operator, or a program behind this agent, may have read it from a lagging server."""
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    known, fixture.main.groups, fixture.main.index = fixture.main.groups, (), 400
+    fixture.request(Read(ListGroups(), "stale"))
+    fixture.main.groups = known
+    before = len(fixture.main.seen)
+    fixture.request(Read(KvGet(A)))
+    assert len(fixture.main.seen) == before
 
 
 def test_only_transactions_may_span_clusters() -> None:
-    world = World()
-    world.move()
+    fixture = RoutingFixture()
+    fixture.move()
     steps = tuple(Step(Expect("key", key), change=KvPut(key, b"")) for key in (A, B))
     both = Write(msgspec.Raw(encode(Transaction(steps))))
-    world.ask(Read(KvGet(A)))
-    assert isinstance(world.ask(both), Written)
-    assert world.main.applied == [Transaction(steps)]
-    assert isinstance(world.ask(Read(KvList(""))), ConflictError)
+    fixture.request(Read(KvGet(A)))
+    assert isinstance(fixture.request(both), Written)
+    assert fixture.main.applied == [Transaction(steps)]
+    assert isinstance(fixture.request(Read(KvList(""))), ConflictError)
 
 
 def test_root_cluster_index_is_not_used_in_a_group() -> None:
     """The group may have reached that index before, with a change that the caller has not seen."""
-    world = World()
-    world.move()
-    world.group.index = 9_000
-    found = world.ask(Read(KvGet(A)))
-    assert isinstance(found, ReadResult)
-    assert found.index == INDEXES + 9_000
-    for index, understood in ((500, 0), (found.index, 9_000)):
-        world.ask(Read(KvGet(A), index=index, wait_ms=5))
-        asked = world.group.seen[-1].body
-        assert isinstance(asked, Read)
-        assert (asked.index, asked.wait_ms) == (understood, 5 if understood else 0)
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.group.index = 9_000
+    result = fixture.request(Read(KvGet(A)))
+    assert isinstance(result, ReadResult)
+    assert result.index == INDEXES + 9_000
+    for index, understood in ((500, 0), (result.index, 9_000)):
+        fixture.request(Read(KvGet(A), index=index, wait_ms=5))
+        read = fixture.group.seen[-1].body
+        assert isinstance(read, Read)
+        assert (read.index, read.wait_ms) == (understood, 5 if understood else 0)
 
 
 def test_write_sequenced_by_another_client_is_left_to_that_client() -> None:
-    world = World()
-    world.main.results[7] = {}
-    world.move()
+    fixture = RoutingFixture()
+    fixture.main.results[7] = {}
+    fixture.move()
     body = put(A)
-    call = world.submit(Write(body.command, 7, 1, 1), numbered=False)
-    assert world.done[call] == Written(Failure(501, "moved", MOVED))
-    assert not world.group.applied
-    world.wait(1)
-    world.group.results[8] = {}
-    assert isinstance(world.ask(wrap_for_forwarding("metrics", Write(body.command, 8, 1, 1)), numbered=False), Written)
-    assert len(world.group.applied) == 1, "which then asks for the group by name"
-    assert isinstance(world.group.seen[-1].body, Write), "it is asked directly"
+    call = fixture.submit(Write(body.command, 7, 1, 1), numbered=False)
+    assert fixture.done[call] == Written(Failure(501, "moved", MOVED))
+    assert not fixture.group.applied
+    fixture.advance(1)
+    fixture.group.results[8] = {}
+    assert isinstance(
+        fixture.request(wrap_for_forwarding("metrics", Write(body.command, 8, 1, 1)), numbered=False), Written
+    )
+    assert len(fixture.group.applied) == 1, "that client then names the group"
+    assert isinstance(fixture.group.seen[-1].body, Write), "it is asked directly"
 
 
 def test_program_behind_an_agent_reroutes_only_writes() -> None:
-    world = World(agent=True)
-    world.move()
+    fixture = RoutingFixture(agent=True)
+    fixture.move()
 
-    class Agent(Cluster):
+    class ModelAgent(ModelCluster):
         def answer(self, request: Request) -> ReplyBody:
             body = request.body
             if isinstance(body, Elsewhere):
                 self.seen.append(request)
                 inner = Request(request.version, request.id, request.token, request.budget_ms, _inner(body))
-                return world.group.answer(inner)
+                return fixture.group.answer(inner)
             if isinstance(body, Read) and body.query == KvGet(A):
-                return world.group.answer(request)
+                return fixture.group.answer(request)
             return super().answer(request)
 
-    agent = Agent("main", 500)
-    agent.groups, agent.homes = world.main.groups, world.main.homes
-    world.clusters = {"main:1": agent}
+    agent = ModelAgent("main", 500)
+    agent.groups, agent.owners = fixture.main.groups, fixture.main.owners
+    fixture.clusters = {"main:1": agent}
     for number in b"1", b"2":
-        assert isinstance(world.ask(put(A, number)), Written)
-        assert value(world.ask(Read(KvGet(A)))) == number
-    assert [one.value for one in world.group.applied] == [b"1", b"2"]
-    assert {one.body.datacenter for one in agent.seen if isinstance(one.body, Elsewhere)} == {"metrics"}
-    assert not any(isinstance(_inner(one.body), Read) for one in agent.seen if isinstance(one.body, Elsewhere))
+        assert isinstance(fixture.request(put(A, number)), Written)
+        assert value(fixture.request(Read(KvGet(A)))) == number
+    assert [item.value for item in fixture.group.applied] == [b"1", b"2"]
+    assert {item.body.datacenter for item in agent.seen if isinstance(item.body, Elsewhere)} == {"metrics"}
+    assert not any(isinstance(_inner(item.body), Read) for item in agent.seen if isinstance(item.body, Elsewhere))
 
 
 def _inner(body: Elsewhere) -> Body:
@@ -422,39 +424,39 @@ def _inner(body: Elsewhere) -> Body:
 # --- lists --------------------------------------------------------------------------------------------------------------
 
 
-def listed(world: World, query: KvList) -> ReadResult:
+def listed(fixture: RoutingFixture, query: KvList) -> ReadResult:
     pages = Pages(query)
     while not pages.complete:
-        found = world.ask(Read(pages.query))
-        if isinstance(found, RequestError):
-            pages.refused(found)
+        result = fixture.request(Read(pages.query))
+        if isinstance(result, RequestError):
+            pages.refused(result)
         else:
-            assert isinstance(found, ReadResult)
-            pages.add(found)
+            assert isinstance(result, ReadResult)
+            pages.add(result)
     return pages.result
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_list_of_keys_in_several_clusters_is_put_together(seed: int) -> None:
-    chance = random.Random(seed)
-    world = World(seed)
-    world.begin()
-    moved = chance.choice([["b/"], ["b/", "d/"], ["a/b/"], ["b/a", "b/b"], ["b/", "b0"], ["a", "b", "d"]])
-    world.main.homes = [(prefix, "metrics") for prefix in moved]
-    world.group.homes = [("", "main"), *((prefix, "") for prefix in moved)]
-    names = {"".join(chance.choices("abd/0é", k=chance.randint(1, 4))) for _ in range(40)}
+def test_list_across_clusters_is_merged(seed: int) -> None:
+    rng = random.Random(seed)
+    fixture = RoutingFixture(seed)
+    fixture.add_group()
+    moved = rng.choice([["b/"], ["b/", "d/"], ["a/b/"], ["b/a", "b/b"], ["b/", "b0"], ["a", "b", "d"]])
+    fixture.main.owners = [(prefix, "metrics") for prefix in moved]
+    fixture.group.owners = [("", "main"), *((prefix, "") for prefix in moved)]
+    names = {"".join(rng.choices("abd/0é", k=rng.randint(1, 4))) for _ in range(40)}
     for name in sorted(names):
-        home = world.group if name.startswith(tuple(moved)) else world.main
-        home.keys[name] = KvPair(name, b"", 0, 1, 1, 0, 1)
-        world.main.keys.setdefault(name, KvPair(name, b"being deleted", 0, 1, 1, 0, 1))
+        owner = fixture.group if name.startswith(tuple(moved)) else fixture.main
+        owner.keys[name] = KvPair(name, b"", 0, 1, 1, 0, 1)
+        fixture.main.keys.setdefault(name, KvPair(name, b"being deleted", 0, 1, 1, 0, 1))
     for prefix in ("", "a", "b", "b/", "a/", "c"):
-        there = [name for name in sorted(names) if name.startswith(prefix)]
-        pairs = listed(world, KvList(prefix)).value
+        expected = [name for name in sorted(names) if name.startswith(prefix)]
+        pairs = listed(fixture, KvList(prefix)).value
         assert isinstance(pairs, KvPairs)
-        assert [(one.key, one.value) for one in pairs.pairs] == [(name, b"") for name in there]
+        assert [(pair.key, pair.value) for pair in pairs.pairs] == [(name, b"") for name in expected]
         for separator in ("", "/"):
             query = KvList(prefix, keys_only=True, separator=separator)
-            assert listed(world, query).value == folded_keys(there, query)
+            assert listed(fixture, query).value == folded_keys(expected, query)
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
@@ -468,186 +470,188 @@ def test_list_across_clusters_is_one_request_unless_stale(consistency: Consisten
 
 
 def test_browsing_across_clusters_takes_no_snapshot() -> None:
-    world = World()
-    world.move()
-    world.ask(put(A))
-    page = world.ask(Read(KvList("", keys_only=True, after=NO_SNAPSHOT)))
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(put(A))
+    page = fixture.request(Read(KvList("", keys_only=True, after=NO_SNAPSHOT)))
     assert isinstance(page, ReadResult)
     assert isinstance(page.value, Keys)
     assert page.value.keys == (A,)
-    assert not [request for request in world.main.seen if request.body == Read(KvList("", keys_only=True))]
+    assert not [request for request in fixture.main.seen if request.body == Read(KvList("", keys_only=True))]
 
 
 def test_blocking_read_across_several_clusters_is_refused() -> None:
-    world = World()
-    world.move()
+    fixture = RoutingFixture()
+    fixture.move()
     for index in 0, 5:
-        found = world.ask(Read(KvList("", after=""), index=index, wait_ms=5000))
-        assert isinstance(found, ConflictError) == bool(index)
-    subscription = world.core.subscribe(KvList(""), world.now)
-    world.turn()
-    assert isinstance(dict(world.views)[subscription], ConflictError)
+        result = fixture.request(Read(KvList("", after=""), index=index, wait_ms=5000))
+        assert isinstance(result, ConflictError) == bool(index)
+    subscription = fixture.core.subscribe(KvList(""), fixture.now)
+    fixture.run()
+    assert isinstance(dict(fixture.views)[subscription], ConflictError)
 
 
 # --- subscriptions ------------------------------------------------------------------------------------------------------
 
 
 def test_subscription_follows_its_keys_to_a_group_and_back() -> None:
-    world = World()
-    subscription = world.core.subscribe(KvGet(A), world.now)
-    world.turn()
-    assert [view.index for _, view in world.views if isinstance(view, View)] == [500]
-    world.move()
-    world.core.first.received("main:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), world.now)
-    world.wait(1)
-    assert [view.index for _, view in world.views if isinstance(view, View)] == [500, INDEXES + 100]
-    (group,) = world.core.group_cores
-    other = world.core.subscribe(KvGet(B), world.now)
+    fixture = RoutingFixture()
+    subscription = fixture.core.subscribe(KvGet(A), fixture.now)
+    fixture.run()
+    assert [view.index for _, view in fixture.views if isinstance(view, View)] == [500]
+    fixture.move()
+    fixture.core.first.received("main:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), fixture.now)
+    fixture.advance(1)
+    assert [view.index for _, view in fixture.views if isinstance(view, View)] == [500, INDEXES + 100]
+    (group,) = fixture.core.group_cores
+    other = fixture.core.subscribe(KvGet(B), fixture.now)
     for _ in range(4):
-        world.core.taken(subscription, world.now)
-    world.turn()
+        fixture.core.taken(subscription, fixture.now)
+    fixture.run()
     assert other.number != subscription.number or other.server != subscription.server
 
-    world.main.index, world.main.homes, world.group.homes = 600, [], [("", "main")]
-    group.received("group:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), world.now)
-    world.wait(1)
-    assert [view.index for one, view in world.views if one is subscription and isinstance(view, View)][-1] == 600
-    world.core.unsubscribe(subscription, world.now)
+    fixture.main.index, fixture.main.owners, fixture.group.owners = 600, [], [("", "main")]
+    group.received("group:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), fixture.now)
+    fixture.advance(1)
+    assert [view.index for source, view in fixture.views if source is subscription and isinstance(view, View)][
+        -1
+    ] == 600
+    fixture.core.unsubscribe(subscription, fixture.now)
     assert not group.abandon_subscriptions()
-    assert world.core.abandon_subscriptions() == [other]
+    assert fixture.core.abandon_subscriptions() == [other]
 
 
-def test_a_server_that_lags_does_not_show_keys_that_have_moved() -> None:
-    """It still has what was there before they moved to the group, from which they have come back."""
-    world = World()
-    world.move()
-    world.ask(Read(KvGet(A)))
-    subscription = world.core.subscribe(KvGet(A), world.now)
-    world.turn()
-    world.main.index, world.main.homes, world.group.homes = 900, [], [("", "main")]
-    (group,) = world.core.group_cores
-    group.received("group:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), world.now)
-    seen = len(world.views)
-    answer = world.main.answer
+def test_lagging_server_does_not_show_keys_from_before_their_moves() -> None:
+    """The keys have moved to the group and back, and that server still has their original values."""
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    subscription = fixture.core.subscribe(KvGet(A), fixture.now)
+    fixture.run()
+    fixture.main.index, fixture.main.owners, fixture.group.owners = 900, [], [("", "main")]
+    (group,) = fixture.core.group_cores
+    group.received("group:1", encode_reply(Reply(subscription.request, Error("moved", MOVED))), fixture.now)
+    seen = len(fixture.views)
+    answer = fixture.main.answer
 
     def lagging(request: Request) -> ReplyBody:
         if isinstance(request.body, Subscribe):
             return View(request.body.subscription, 450, 0, KvPairs(()))
         return answer(request)
 
-    world.main.answer = lagging  # type: ignore[method-assign]
-    world.wait(1)
+    fixture.main.answer = lagging  # type: ignore[method-assign]
+    fixture.advance(1)
     assert subscription.server == "main:1"
-    assert len(world.views) == seen
+    assert len(fixture.views) == seen
 
 
-def test_the_end_of_a_subscription_in_a_group_ends_no_other() -> None:
-    """Each cluster counts its subscriptions by itself."""
-    world = World()
-    world.move()
-    world.ask(Read(KvGet(A)))
-    there, here = (world.core.subscribe(KvGet(key), world.now) for key in (A, B))
-    world.turn()
-    assert there.number == here.number
-    (group,) = world.core.group_cores
-    group.received("group:1", encode_reply(Reply(there.request, Error("denied", "no"))), world.now)
-    world.turn()
-    assert isinstance(world.views[-1][1], DeniedError)
-    world.core.unsubscribe(there, world.now)
-    assert world.core.abandon_subscriptions() == [here]
+def test_failed_subscription_in_a_group_ends_no_other() -> None:
+    """Each cluster numbers its subscriptions independently."""
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    in_group, in_root = (fixture.core.subscribe(KvGet(key), fixture.now) for key in (A, B))
+    fixture.run()
+    assert in_group.number == in_root.number
+    (group,) = fixture.core.group_cores
+    group.received("group:1", encode_reply(Reply(in_group.request, Error("denied", "no"))), fixture.now)
+    fixture.run()
+    assert isinstance(fixture.views[-1][1], DeniedError)
+    fixture.core.unsubscribe(in_group, fixture.now)
+    assert fixture.core.abandon_subscriptions() == [in_root]
 
 
 def test_non_key_subscription_goes_to_the_root_cluster() -> None:
-    world = World()
-    world.move()
-    world.ask(Read(KvGet(A)))
-    subscription = world.core.subscribe(ListNodes(), world.now)
-    world.turn()
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(KvGet(A)))
+    subscription = fixture.core.subscribe(ListNodes(), fixture.now)
+    fixture.run()
     assert subscription.server == "main:1"
 
 
-# --- groups that end ----------------------------------------------------------------------------------------------------
+# --- removed groups ---
 
 
-def test_keys_of_a_group_that_has_ended_are_found_again() -> None:
-    world = World()
-    world.move()
-    world.ask(put(A))
-    subscription = world.core.subscribe(KvGet(A), world.now)
-    world.turn()
-    (group,) = world.core.group_cores
-    world.main.homes, world.main.groups = [], ()
-    world.main.keys |= world.group.keys
-    del world.clusters["group:1"]
-    group.lost("group:1", world.now)
-    world.wait(5)
-    assert value(world.ask(Read(KvGet(A)))) == b"v"
+def test_keys_of_a_removed_group_are_found_in_the_root_cluster() -> None:
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(put(A))
+    subscription = fixture.core.subscribe(KvGet(A), fixture.now)
+    fixture.run()
+    (group,) = fixture.core.group_cores
+    fixture.main.owners, fixture.main.groups = [], ()
+    fixture.main.keys |= fixture.group.keys
+    del fixture.clusters["group:1"]
+    group.lost("group:1", fixture.now)
+    fixture.advance(5)
+    assert value(fixture.request(Read(KvGet(A)))) == b"v"
     assert subscription.server == "main:1"
-    assert not world.core.group_cores
+    assert not fixture.core.group_cores
 
 
 @pytest.mark.parametrize("asked_before", [True, False])
 def test_group_removed_soon_after_an_operator_request_blocks_no_call(asked_before: bool) -> None:
-    world = World()
-    world.move()
-    world.ask(Read(ListGroups()))
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(Read(ListGroups()))
     if asked_before:
-        world.ask(put(A))
-    world.wait(5)
-    world.main.homes, world.main.groups = [], ()
-    world.main.keys |= {A: KvPair(A, b"v", 0, 1, 1, 0, 1)}
-    del world.clusters["group:1"]
-    for group in world.core.group_cores:
-        group.lost("group:1", world.now)
-    assert value(world.ask(Read(KvGet(A)))) == b"v"
+        fixture.request(put(A))
+    fixture.advance(5)
+    fixture.main.owners, fixture.main.groups = [], ()
+    fixture.main.keys |= {A: KvPair(A, b"v", 0, 1, 1, 0, 1)}
+    del fixture.clusters["group:1"]
+    for group in fixture.core.group_cores:
+        group.lost("group:1", fixture.now)
+    assert value(fixture.request(Read(KvGet(A)))) == b"v"
 
 
 def test_write_that_may_have_reached_a_removed_group_is_not_rerouted() -> None:
-    world = World()
-    world.move()
-    world.ask(put(A, b"1"))
-    (group,) = world.core.group_cores
-    world.fault = lambda: "silence"
-    call = world.submit(put(A, b"2"), timeout=5)
-    world.fault = lambda: ""
-    world.main.homes, world.main.groups = [], ()
-    del world.clusters["group:1"]
-    group.lost("group:1", world.now)
-    world.wait(2)
-    world.ask(Read(KvGet(A)))
-    world.wait(5)
-    assert isinstance(world.done[call], OutcomeUnknownError)
-    assert not world.main.applied
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.request(put(A, b"1"))
+    (group,) = fixture.core.group_cores
+    fixture.fault = lambda: "silence"
+    call = fixture.submit(put(A, b"2"), timeout=5)
+    fixture.fault = lambda: ""
+    fixture.main.owners, fixture.main.groups = [], ()
+    del fixture.clusters["group:1"]
+    group.lost("group:1", fixture.now)
+    fixture.advance(2)
+    fixture.request(Read(KvGet(A)))
+    fixture.advance(5)
+    assert isinstance(fixture.done[call], OutcomeUnknownError)
+    assert not fixture.main.applied
 
 
-# --- by chance ----------------------------------------------------------------------------------------------------------
+# --- randomized ---
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_no_write_is_lost_or_done_twice(seed: int) -> None:
-    """Keys move to and fro while connections are lost."""
-    chance = random.Random(seed)
-    world = World(seed)
-    world.begin()
-    world.fault = lambda: chance.choice(["request", "reply"]) if chance.random() < 0.1 else ""
+def test_no_write_is_lost_or_applied_twice(seed: int) -> None:
+    """Keys move back and forth while connections are lost."""
+    rng = random.Random(seed)
+    fixture = RoutingFixture(seed)
+    fixture.add_group()
+    fixture.fault = lambda: rng.choice(["request", "reply"]) if rng.random() < 0.1 else ""
     calls: dict[bytes, Call] = {}
-    places: list[Callable[[], None]] = [
-        world.leave,
-        world.arrive,
-        lambda: setattr(world.group, "homes", [("", "main")]),
-        lambda: setattr(world.main, "homes", []),
+    phases: list[Callable[[], None]] = [
+        fixture.leave,
+        fixture.arrive,
+        lambda: setattr(fixture.group, "owners", [("", "main")]),
+        lambda: setattr(fixture.main, "owners", []),
     ]
     for number in range(150):
-        if chance.random() < 0.1:
-            places[0]()
-            places.append(places.pop(0))
+        if rng.random() < 0.1:
+            phases[0]()
+            phases.append(phases.pop(0))
         name = b"%d" % number
-        calls[name] = world.submit(put(A, name), timeout=chance.choice([0.5, 5.0]), numbered=chance.random() < 0.8)
-        world.wait(chance.choice([0, 0.01, 0.3]))
-    world.wait(10)
-    applied = Counter(one.value for one in world.main.applied + world.group.applied)
+        calls[name] = fixture.submit(put(A, name), timeout=rng.choice([0.5, 5.0]), numbered=rng.random() < 0.8)
+        fixture.advance(rng.choice([0, 0.01, 0.3]))
+    fixture.advance(10)
+    applied = Counter(command.value for command in fixture.main.applied + fixture.group.applied)
     for name, call in calls.items():
-        result = world.done[call]
+        result = fixture.done[call]
         if isinstance(result, Written):
             assert applied[name] == 1
         elif isinstance(result, OutcomeUnknownError):
@@ -655,29 +659,29 @@ def test_no_write_is_lost_or_done_twice(seed: int) -> None:
         else:
             assert not isinstance(result, MovedError)
             assert not applied[name], result
-    assert sum(isinstance(world.done[call], Written) for call in calls.values()) > 40
+    assert sum(isinstance(fixture.done[call], Written) for call in calls.values()) > 40
 
 
 # --- over sockets -------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def servers() -> Iterator[tuple[Cluster, Cluster]]:
-    """The clusters main and metrics, each with a server that listens."""
-    main, group = Cluster("main", 500), Cluster("metrics", 100)
-    group.homes = [("", "main"), ("metrics/", "")]
+def servers() -> Iterator[tuple[ModelCluster, ModelCluster]]:
+    """Yield the clusters `main` and `metrics`, each behind a fake server."""
+    main, group = ModelCluster("main", 500), ModelCluster("metrics", 100)
+    group.owners = [("", "main"), ("metrics/", "")]
     with fake_server(main.answer) as first, fake_server(group.answer) as second:
         main.target, group.target = first.target, second.target
         first.list, second.list = listing(first), listing(second, cluster="c2")
         yield main, group
 
 
-def move(main: Cluster, group: Cluster) -> None:
+def move(main: ModelCluster, group: ModelCluster) -> None:
     main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere(*group.target),), "", 7),)
-    main.homes = [("metrics/", "metrics")]
+    main.owners = [("metrics/", "metrics")]
 
 
-def test_a_client_for_threads_follows_keys(servers: tuple[Cluster, Cluster]) -> None:
+def test_blocking_client_follows_moved_keys(servers: tuple[ModelCluster, ModelCluster]) -> None:
     main, group = servers
     with Client([main.target]) as client:
         client.kv_put(A, b"1")
@@ -696,11 +700,11 @@ def test_a_client_for_threads_follows_keys(servers: tuple[Cluster, Cluster]) -> 
     assert not group.results
     assert not main.results
     assert len(group.applied) == 50
-    assert [one.key for one in main.applied] == [A, B]
+    assert [command.key for command in main.applied] == [A, B]
 
 
 @pytest.mark.parametrize("uv", [False, True])
-def test_a_client_for_asyncio_follows_keys(servers: tuple[Cluster, Cluster], uv: bool) -> None:
+def test_async_client_follows_moved_keys(servers: tuple[ModelCluster, ModelCluster], uv: bool) -> None:
     main, group = servers
 
     async def work() -> None:
@@ -723,14 +727,16 @@ def test_a_client_for_asyncio_follows_keys(servers: tuple[Cluster, Cluster], uv:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop if uv else None) as runner:
         runner.run(asyncio.wait_for(work(), 240))
-    assert not any(one.token for one in main.seen if isinstance(one.body, Read) and one.body.query == ListGroups())
+    assert not any(
+        request.token for request in main.seen if isinstance(request.body, Read) and request.body.query == ListGroups()
+    )
     assert len(group.applied) == 51
-    assert not group.results, "the registrations were given back"
+    assert not group.results, "the client has unregistered"
     assert not main.results
-    assert {one.token for one in group.seen if isinstance(one.body, Read)} == {"theirs", "own"}
+    assert {request.token for request in group.seen if isinstance(request.body, Read)} == {"theirs", "own"}
 
 
-def test_a_client_follows_keys_on_one_loop_after_the_other(servers: tuple[Cluster, Cluster]) -> None:
+def test_async_client_follows_moved_keys_on_successive_loops(servers: tuple[ModelCluster, ModelCluster]) -> None:
     main, group = servers
     move(main, group)
     client = AsyncClient([main.target])
@@ -743,13 +749,13 @@ def test_a_client_follows_keys_on_one_loop_after_the_other(servers: tuple[Cluste
     for number in b"1", b"2":
         asyncio.run(work(number))
     client.close()
-    assert [one.value for one in group.applied] == [b"1", b"2"]
+    assert [command.value for command in group.applied] == [b"1", b"2"]
 
 
-def test_the_next_part_of_a_list_is_asked_for_at_once(
-    servers: tuple[Cluster, Cluster], monkeypatch: pytest.MonkeyPatch
+def test_next_page_of_a_list_is_requested_at_once(
+    servers: tuple[ModelCluster, ModelCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After an empty one from the group. Nothing else would wake the client in time."""
+    """The group's page is empty, and no timer would wake the client in time."""
     monkeypatch.setattr(groups, "PATIENCE_SECONDS", 1000.0)
     monkeypatch.setattr("coordd.client.core._KEEPALIVE_SECONDS", 1000.0)
     main, group = servers
@@ -760,11 +766,11 @@ def test_the_next_part_of_a_list_is_asked_for_at_once(
 
 
 def test_client_finds_a_group_whose_servers_were_all_replaced() -> None:
-    world = World()
-    world.move()
-    world.clusters["group:2"] = world.clusters.pop("group:1")
-    call = world.submit(put(A))
-    world.wait(2)
-    world.main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere("group:2", "K"),), "", 7),)
-    world.wait(3)
-    assert isinstance(world.done.get(call), Written)
+    fixture = RoutingFixture()
+    fixture.move()
+    fixture.clusters["group:2"] = fixture.clusters.pop("group:1")
+    call = fixture.submit(put(A))
+    fixture.advance(2)
+    fixture.main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere("group:2", "K"),), "", 7),)
+    fixture.advance(3)
+    assert isinstance(fixture.done.get(call), Written)

@@ -1,4 +1,4 @@
-"""Subscriptions that belong at the leader."""
+"""Tests subscriptions that must stay at the leader."""
 
 from coordd.messages.client import Subscribe, Unsubscribe
 from coordd.messages.query import KvGet

@@ -1,8 +1,7 @@
-"""The connections of a client: what one tells between two turns is not lost."""
+"""Tests that a client's connections lose no event between two loop iterations."""
 
 import random
 import select
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -24,7 +23,7 @@ from tests.support.waiting import wait_for
 from tests.unit.transport.support import collect
 
 NOW = 1000.0
-"""It stands still: no look is due by the time that has passed."""
+"""A frozen clock, so that no periodic check of the connections is due."""
 
 
 @pytest.fixture
@@ -43,14 +42,17 @@ def core(server: ClientSocket) -> ClientCore:
 
 @pytest.fixture
 def links(core: ClientCore) -> Iterator[Links]:
-    """Connected, which its descriptor tells only once: it has not ended the sleep of a turn that comes later."""
+    """Yield links that have connected, driven only by the one edge that their descriptor signals."""
     context, poll = open_context(), select.poll()
-    links = Links(core, context, generate(), lambda one: poll.register(one.poll_target), lambda _: None)
+    links = Links(core, context, generate(), lambda connection: poll.register(connection.poll_target), lambda _: None)
     links.turn(NOW)
-    deadline = time.monotonic() + 60
-    while not core.servers.up and time.monotonic() < deadline:
+
+    def is_connected() -> bool:
         if poll.poll(100):
             links.turn(NOW, woken=())
+        return bool(core.servers.up)
+
+    wait_for(is_connected)
     yield links
     links.close()
     close_context(context)
@@ -62,12 +64,12 @@ def begin_heartbeat(core: ClientCore) -> Call:
     return call
 
 
-def test_a_connection_that_comes_up_between_sleep_and_turn_is_used(core: ClientCore, links: Links) -> None:
+def test_connection_that_comes_up_between_poll_and_iteration_is_used(core: ClientCore, links: Links) -> None:
     assert core.servers.up
 
 
-class Named:
-    """Links to a server that was given by name, over no network."""
+class ResolvingLinks:
+    """`Links` to a server that is given by its host name, with fake DNS and no network."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str = "s1:8311") -> None:
         self.known: dict[str, tuple[str, ...]] = {}
@@ -90,14 +92,14 @@ class Named:
 
 
 def test_name_resolves_to_all_its_addresses_until_a_server_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    named = Named(monkeypatch)
+    named = ResolvingLinks(monkeypatch)
     call = begin_heartbeat(named.core)
     assert named.targets() == {}
     assert named.links.next_deadline is not None
     assert named.links.next_deadline < NOW + 0.1
     named.targets(5)
-    ((ended, error),) = named.core.take_completed()
-    assert ended is call
+    ((completed, error),) = named.core.take_completed()
+    assert completed is call
     assert str(error).endswith("before the deadline: the name in s1:8311 can't be resolved")
 
     named.known["s1:8311"] = ("10.0.0.1:8311", "10.0.0.2:8311")
@@ -109,10 +111,8 @@ def test_name_resolves_to_all_its_addresses_until_a_server_is_up(monkeypatch: py
     assert named.targets(1) == {"10.0.0.9:8311": "KEY"}
 
 
-def test_an_answer_that_is_here_counts_however_late_it_is_looked_for(
-    server: ClientSocket, core: ClientCore, links: Links
-) -> None:
-    """The process, or its host, may have stood still."""
+def test_received_reply_counts_even_after_the_deadline(server: ClientSocket, core: ClientCore, links: Links) -> None:
+    """The process or its host may have been paused."""
     call = begin_heartbeat(core)
     links.turn(NOW)
     ((client, frame),) = collect(lambda: server.receive(10, 1000))

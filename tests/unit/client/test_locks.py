@@ -1,4 +1,4 @@
-"""Locks: the guard's arithmetic with a clock that the test turns, the steps, and both Lock classes on a scripted server."""
+"""Tests client locks: the guard's timing, the acquisition steps, and both `Lock` classes against a scripted server."""
 
 import asyncio
 import signal
@@ -82,10 +82,11 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
-    """By which clients made from now on renew and lose their locks: no busy machine makes them lose one.
+    """Make new clients time their locks by a manual clock, so that a busy machine can't expire them.
 
-    After the test it runs on until all locks are lost. A thread that renewed one by this clock would otherwise compare
-    it with the real one for ever, and take the processor from all later tests."""
+    After the test the clock jumps until all locks are lost. Otherwise a renewal thread would spin forever, comparing
+    this clock with the real one.
+    """
     clock = Clock()
     for shell in ("_async", "_sync"):
         for module in ("lock", "renewer"):
@@ -99,11 +100,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
 # --- the guard ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_lock_counts_as_lost_before_the_ttl_of_the_last_renewal_sent() -> None:
+def test_lock_is_lost_before_the_ttl_of_the_last_renewal_sent() -> None:
     clock = Clock()
     guard = Guard(TTL, clock)
     sent_at = clock.now + 3
-    clock.now += 7  # the answer took four seconds: they are not ours
+    clock.now += 7  # the reply took four seconds, which count against the TTL
     guard.renewed(sent_at)
     clock.now = sent_at + TTL - guard.margin - 0.01
     before = guard.lost
@@ -113,7 +114,7 @@ def test_the_lock_counts_as_lost_before_the_ttl_of_the_last_renewal_sent() -> No
 
 
 @pytest.mark.parametrize("ttl", [1.0, 2.0, 15.0, 60.0, 86400.0])
-def test_there_is_a_margin_for_every_ttl(ttl: float) -> None:
+def test_every_ttl_has_a_safety_margin(ttl: float) -> None:
     clock = Clock()
     guard = Guard(ttl, clock)
     assert 0.1 <= guard.margin <= 2.0
@@ -121,7 +122,7 @@ def test_there_is_a_margin_for_every_ttl(ttl: float) -> None:
     assert guard.until_renewal == pytest.approx(ttl / 3)
 
 
-def test_once_lost_is_lost() -> None:
+def test_loss_is_permanent() -> None:
     clock = Clock()
     guard = Guard(TTL, clock)
     clock.now += TTL
@@ -135,22 +136,22 @@ def test_once_lost_is_lost() -> None:
 
 
 def test_loss_reported_during_a_clock_check_is_kept() -> None:
-    """The thread that renews hears of it while the one that works asks whether the lock is lost."""
-    told: list[Guard] = []
+    """The renewal thread reports the loss while the application's thread is checking the guard."""
+    pending: list[Guard] = []
 
     def clock() -> float:
-        if told:
-            told.pop().lose("ended")
+        if pending:
+            pending.pop().lose("ended")
         return 500.0
 
     guard = Guard(TTL, clock)
-    told.append(guard)
-    looks = [guard.lost for _ in range(2)]
-    assert not told
-    assert looks[1]
+    pending.append(guard)
+    checks = [guard.lost for _ in range(2)]
+    assert not pending
+    assert checks[1]
 
 
-def test_an_older_renewal_does_not_shorten_the_time() -> None:
+def test_older_renewal_does_not_shorten_the_lease() -> None:
     clock = Clock()
     guard = Guard(TTL, clock)
     clock.now += 5
@@ -164,7 +165,7 @@ def test_check_reads_the_clock() -> None:
     clock = Clock()
     hold = Hold(LockSettings("job", ttl=TTL), Guard(TTL, clock), "s1", tokens=(9,))
     hold.check()
-    clock.now += TTL  # the process was stopped: no thread has noticed anything
+    clock.now += TTL  # the process was paused, so no thread has noticed
     with pytest.raises(LockLostError, match="job"):
         hold.check()
     with pytest.raises(LockLostError):
@@ -179,8 +180,8 @@ def test_check_reads_the_clock() -> None:
         (NotFoundError("gone"), [False] * 6),
     ],
 )
-def test_a_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundError, renewed: list[bool]) -> None:
-    """A server of an earlier version looks at the first session alone, and says nothing of the others."""
+def test_session_is_renewed_once_for_all_its_locks(answer: Renewed | NotFoundError, renewed: list[bool]) -> None:
+    """An older server renews only the first session, and reports nothing about the others."""
     clock = Clock()
     held = renewals.Renewals(clock)
     holds = []
@@ -208,7 +209,7 @@ def test_holder_is_notified_when_renewals_are_refused() -> None:
         hold.check()
 
 
-def test_a_lock_that_was_lost_keeps_its_reason_though_a_renewal_is_refused_later() -> None:
+def test_lost_lock_keeps_its_first_reason() -> None:
     clock = Clock()
     held, hold = renewals.Renewals(clock), Hold(LockSettings("l", ttl=TTL), Guard(TTL, clock), "s", tokens=(9,))
     held.add(hold, list)
@@ -228,7 +229,7 @@ def test_loss_between_grant_and_first_check_is_reported_at_once() -> None:
     assert held.take_lost() == [dict]
 
 
-def test_a_session_is_renewed_while_the_answer_for_another_one_takes_long() -> None:
+def test_slow_renewal_does_not_delay_another_session() -> None:
     clock = Clock()
     held = renewals.Renewals(clock)
     slow, other = (Hold(LockSettings(f"l{n}", ttl=TTL), Guard(TTL, clock), f"s{n}", tokens=(9,)) for n in range(2))
@@ -247,19 +248,19 @@ def test_a_session_is_renewed_while_the_answer_for_another_one_takes_long() -> N
     assert held.due() == [slow]
 
 
-def test_a_session_ends_with_the_last_of_its_locks() -> None:
-    """Whichever is given back first: else another could have the lock of one who surely holds it."""
+def test_session_is_destroyed_with_its_last_lock() -> None:
+    """Destroying it earlier would give away a lock whose holder still relies on it."""
     held = renewals.Renewals(Clock())
     first = new_hold(LockSettings("first"), Clock())
     others = [new_hold(LockSettings(name, session=first.session), Clock()) for name in ("second", "third")]
     alone = new_hold(LockSettings("alone"), Clock())
     for hold in (first, *others, alone):
         held.add(hold, list)
-    ended = []
+    commands = []
     for hold in (others[0], first, others[1], alone):
         held.remove(hold)
-        ended.append([command_decoder.decode(ask.body.command) for ask in lock_steps.release(hold)])
-    assert ended == [[], [], [DestroySession(first.session)], [DestroySession(alone.session)]]
+        commands.append([command_decoder.decode(ask.body.command) for ask in lock_steps.release(hold)])
+    assert commands == [[], [], [DestroySession(first.session)], [DestroySession(alone.session)]]
 
 
 def test_partly_refused_set_of_locks_leaves_nothing_held() -> None:
@@ -290,7 +291,7 @@ def test_loss_is_reported_while_a_renewal_is_in_flight() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"ttl": 0.9}, {"ttl": nan}, {"ttl": inf}, {"wait": -1.0}, {"wait": nan}])
-def test_settings_that_can_not_work_are_refused(settings: dict[str, float]) -> None:
+def test_invalid_ttl_or_wait_is_refused(settings: dict[str, float]) -> None:
     with pytest.raises(InvalidError, match="job"):
         LockSettings("job", **settings)  # type: ignore[arg-type]
 
@@ -298,8 +299,8 @@ def test_settings_that_can_not_work_are_refused(settings: dict[str, float]) -> N
 # --- the steps --------------------------------------------------------------------------------------------------------------
 
 
-def asked(steps: Steps[None], answer: object = None) -> object:
-    """The next request of the procedure: a command, or the body of a read."""
+def has_renewed(steps: Steps[None], answer: object = None) -> object:
+    """Resume the steps, and return their next command or the body of their next read."""
     ask = next(steps) if answer is None else steps.send(answer)
     return command_decoder.decode(ask.body.command) if isinstance(ask.body, Write) else ask.body
 
@@ -316,7 +317,7 @@ def waiting(wait: float | None) -> tuple[Clock, Hold, Steps[None]]:
 
 
 def before_level_5(steps: Steps[None]) -> Steps[None]:
-    """As it goes on where the servers don't know the first command."""
+    """Run the steps against servers that refuse `AcquireLocks`."""
     next(steps)
     ask = steps.throw(ConflictError("AcquireLocks needs feature level 5, the cluster is at 4"))
     while True:
@@ -331,54 +332,54 @@ def before_level_5(steps: Steps[None]) -> Steps[None]:
             return
 
 
-def test_a_free_lock_is_granted_at_once() -> None:
+def test_free_lock_is_granted_at_once() -> None:
     _, hold, steps = waiting(wait=0)
-    assert asked(steps) == LockAcquire("job", "mine", 0)
+    assert has_renewed(steps) == LockAcquire("job", "mine", 0)
     with pytest.raises(StopIteration):
         steps.send(LockGrant(5, token=5, holder="mine"))
     assert hold.token == 5
 
 
-def test_without_waiting_a_held_lock_is_a_conflict() -> None:
+def test_held_lock_without_a_wait_is_a_conflict() -> None:
     _, hold, steps = waiting(wait=0)
-    asked(steps)
+    has_renewed(steps)
     with pytest.raises(ConflictError, match="other"):
         steps.send(LockGrant(5, holder="other"))
     assert not hold.token
 
 
-def test_a_waiter_sees_its_grant_in_the_list() -> None:
+def test_waiter_sees_its_grant_in_the_lock_list() -> None:
     _, hold, steps = waiting(wait=60)
-    assert asked(steps) == LockAcquire("job", "mine", 60_000)
-    assert asked(steps, LockGrant(5, position=1, holder="other")) == Read(ListLocks("job"), index=0, wait_ms=0)
-    assert asked(steps, locked(5, "other", 3, ("mine",))) == Read(ListLocks("job"), index=5, wait_ms=30_000)
+    assert has_renewed(steps) == LockAcquire("job", "mine", 60_000)
+    assert has_renewed(steps, LockGrant(5, position=1, holder="other")) == Read(ListLocks("job"), index=0, wait_ms=0)
+    assert has_renewed(steps, locked(5, "other", 3, ("mine",))) == Read(ListLocks("job"), index=5, wait_ms=30_000)
     with pytest.raises(StopIteration):
         steps.send(locked(8, "mine", 8))
     assert hold.token == 8
 
 
-def test_a_waiter_stops_at_its_time() -> None:
+def test_waiter_times_out_and_cancels() -> None:
     clock, hold, steps = waiting(wait=5)
-    asked(steps)
-    asked(steps, LockGrant(5, position=1, holder="other"))
+    has_renewed(steps)
+    has_renewed(steps, LockGrant(5, position=1, holder="other"))
     clock.now += 5
     with pytest.raises(TimedOutError, match="job"):
         steps.send(locked(5, "other", 3, ("mine",)))
     give_up = lock_steps.give_up(hold)
-    assert asked(give_up) == LockCancel("job", "mine")
-    assert asked(give_up, Done(9)) == DestroySession("mine")
+    assert has_renewed(give_up) == LockCancel("job", "mine")
+    assert has_renewed(give_up, Done(9)) == DestroySession("mine")
 
 
-def test_a_waiter_notices_that_its_place_or_its_session_is_gone() -> None:
+def test_waiter_detects_the_loss_of_its_queue_entry_or_session() -> None:
     _, _, steps = waiting(wait=None)
-    asked(steps)
-    asked(steps, LockGrant(5, position=1, holder="other"))
+    has_renewed(steps)
+    has_renewed(steps, LockGrant(5, position=1, holder="other"))
     with pytest.raises(TimedOutError, match="removed from the queue"):
         steps.send(locked(6, "other", 3, ()))
     _, hold, steps = waiting(wait=None)
-    asked(steps)
-    asked(steps, LockGrant(5, position=1, holder="other"))
-    hold.guard.lose("ended")  # as the servers have answered a renewal
+    has_renewed(steps)
+    has_renewed(steps, LockGrant(5, position=1, holder="other"))
+    hold.guard.lose("ended")  # as after a refused renewal
     with pytest.raises(LockLostError):
         steps.send(locked(6, "other", 3, ("mine",)))
 
@@ -387,11 +388,11 @@ def test_a_waiter_notices_that_its_place_or_its_session_is_gone() -> None:
 @pytest.mark.parametrize("lives", [False, True])
 def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(queued: bool, lives: bool) -> None:
     clock, hold, steps = waiting(wait=None)
-    asked(steps)
+    has_renewed(steps)
     if queued:
-        asked(steps, LockGrant(5, position=1, holder="other"))
+        has_renewed(steps, LockGrant(5, position=1, holder="other"))
     clock.now += TTL
-    assert asked(steps, locked(8, "mine", 8) if queued else LockGrant(5, token=5, holder="mine")) == RenewSession(
+    assert has_renewed(steps, locked(8, "mine", 8) if queued else LockGrant(5, token=5, holder="mine")) == RenewSession(
         "mine"
     )
     assert not hold.tokens
@@ -401,7 +402,7 @@ def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(q
         return
     renewed_at = clock.now
     clock.now += 1
-    assert isinstance(asked(steps, TTL), AcquireLocks)  # an operator may have taken it away since the first answer
+    assert isinstance(has_renewed(steps, TTL), AcquireLocks)  # an operator may have released it since the first reply
     with pytest.raises(StopIteration):
         steps.send(AcquiredLocks(9, tokens=(8,)))
     assert hold.token == 8
@@ -413,14 +414,16 @@ def test_grant_received_after_the_ttl_is_not_held_until_the_session_is_renewed(q
 
 
 @pytest.mark.parametrize("wait", [None, 5])
-def test_a_lock_whose_every_answer_comes_after_the_ttl_is_left_to_others(wait: float | None) -> None:
+def test_lock_is_lost_if_every_reply_arrives_after_the_ttl(wait: float | None) -> None:
     clock = Clock()
     hold = Hold(LockSettings("job", ttl=TTL, wait=wait), Guard(TTL, clock, waits=True), "mine")
     steps = lock_steps.acquire(hold, clock)
-    asked(steps)
+    has_renewed(steps)
     for request in (RenewSession, AcquireLocks):
         clock.now += TTL
-        assert isinstance(asked(steps, TTL if request is AcquireLocks else AcquiredLocks(9, tokens=(8,))), request)
+        assert isinstance(
+            has_renewed(steps, TTL if request is AcquireLocks else AcquiredLocks(9, tokens=(8,))), request
+        )
     clock.now += TTL
     with pytest.raises(LockLostError):
         steps.send(AcquiredLocks(9, tokens=(8,)))
@@ -428,7 +431,7 @@ def test_a_lock_whose_every_answer_comes_after_the_ttl_is_left_to_others(wait: f
 
 def test_session_that_expired_during_an_outage_is_not_an_invalid_request() -> None:
     clock, _, steps = waiting(wait=None)
-    asked(steps)
+    has_renewed(steps)
     clock.now += TTL
     with pytest.raises(LockLostError):
         steps.throw(InvalidError("invalid session 'mine'"))
@@ -436,7 +439,7 @@ def test_session_that_expired_during_an_outage_is_not_an_invalid_request() -> No
 
 def test_other_refusals_do_not_fall_back_to_the_old_request() -> None:
     for settings, error in (
-        (LockSettings("job"), ConflictError("it has 3 places for others")),
+        (LockSettings("job"), ConflictError("it is in use with limit 3")),
         (LockSettings("job", shared=True), ConflictError("AcquireLocks needs feature level 5, the cluster is at 4")),
     ):
         steps = lock_steps.acquire(Hold(settings, Guard(TTL, Clock()), "mine"), Clock())
@@ -452,17 +455,17 @@ def of_session(
 
 
 def waiting_for_two() -> tuple[Hold, Steps[None]]:
-    """Queued for a, and for b to be shared."""
+    """Return a waiter that is queued for lock a, and for lock b as shared."""
     clock = Clock()
     wanted = (WantedLock("a"), WantedLock("b", shared=True))
     hold = Hold(LockSettings("a, b", ttl=TTL, wait=60, several=wanted), Guard(TTL, clock), "mine")
     steps = lock_steps.acquire(hold, clock)
-    command = asked(steps)
+    command = has_renewed(steps)
     assert isinstance(command, AcquireLocks)
     assert (command.session, command.locks, command.wait_ms) == ("mine", wanted, 60_000)
     queued = AcquiredLocks(5, position=1, lock="a", holder="other")
-    assert asked(steps, queued) == Read(ListSessionLocks("mine"), index=4, wait_ms=30_000)
-    assert asked(steps, of_session(5, waiting=True)) == Read(ListSessionLocks("mine"), index=5, wait_ms=30_000)
+    assert has_renewed(steps, queued) == Read(ListSessionLocks("mine"), index=4, wait_ms=30_000)
+    assert has_renewed(steps, of_session(5, waiting=True)) == Read(ListSessionLocks("mine"), index=5, wait_ms=30_000)
     return hold, steps
 
 
@@ -471,30 +474,32 @@ def test_several_locks_are_held_when_all_are_granted() -> None:
     with pytest.raises(StopIteration):
         steps.send(of_session(9, (SessionLock("a", 9), SessionLock("b", 8, shared=True))))
     assert hold.fences == (Fence("a", 9), Fence("b", 8))
-    assert asked(lock_steps.release(hold)) == ReleaseLocks("mine", ("a", "b"))
+    assert has_renewed(lock_steps.release(hold)) == ReleaseLocks("mine", ("a", "b"))
 
 
-def test_a_lock_that_became_free_with_the_request_for_it_is_not_waited_for() -> None:
-    """Of many sessions that end together some end with the next command."""
-    world, clock = StateHarness(limits=Limits(portion=1)), Clock()
-    world.done(RaiseFeatureLevel(world.term, 5))
+def test_lock_freed_by_the_acquire_command_itself_is_not_waited_for() -> None:
+    """If many sessions expire together, some are destroyed only by the next command."""
+    state, clock = StateHarness(limits=Limits(portion=1)), Clock()
+    state.done(RaiseFeatureLevel(state.term, 5))
     for name in ("a", "b", "mine"):
-        world.session(name, lock_delay_ms=0)
-    assert world.grant(AcquireLocks("b", (WantedLock("job"),))).token
-    ending = tuple((one.id, one.create_index) for one in world.machine.sessions_alive() if one.id != "mine")
-    world.done(ExpireSessions(world.term, ending))
+        state.session(name, lock_delay_ms=0)
+    assert state.grant(AcquireLocks("b", (WantedLock("job"),))).token
+    ending = tuple(
+        (session.id, session.create_index) for session in state.machine.sessions_alive() if session.id != "mine"
+    )
+    state.done(ExpireSessions(state.term, ending))
     hold = Hold(LockSettings("job", ttl=TTL, wait=60), Guard(TTL, clock), "mine")
     steps = lock_steps.acquire(hold, clock)
-    command = asked(steps)
+    command = has_renewed(steps)
     assert isinstance(command, AcquireLocks)
-    queued = world.grant(command)
+    queued = state.grant(command)
     assert not queued.token
-    read = asked(steps, queued)
+    read = has_renewed(steps, queued)
     assert isinstance(read, Read)
-    found = world.ask(read.query)
-    assert found.index > read.index  # else the read would wait for the next change
+    result = state.ask(read.query)
+    assert result.index > read.index  # else the read would wait for the next change
     with pytest.raises(StopIteration):
-        steps.send(ReadResult(found.index, found.value))
+        steps.send(ReadResult(result.index, result.value))
     assert hold.token == queued.index
 
 
@@ -508,7 +513,7 @@ def test_waiter_gets_the_reason_why_its_wait_ended() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"shared": True, "places": 2}, {"places": 0}])
-def test_ways_of_holding_that_exclude_each_other_are_refused(settings: dict[str, int]) -> None:
+def test_contradictory_lock_modes_are_refused(settings: dict[str, int]) -> None:
     with pytest.raises(InvalidError, match="job"):
         LockSettings("job", **settings)  # type: ignore[arg-type]
 
@@ -517,7 +522,7 @@ def test_ways_of_holding_that_exclude_each_other_are_refused(settings: dict[str,
 
 
 class LockServer:
-    """One lock, granted to everybody with the index of the request, and sessions whose renewals the test can refuse."""
+    """Grants every lock with the command's index as its token, and renews sessions unless the test disables that."""
 
     def __init__(self) -> None:
         self.renew = True
@@ -527,9 +532,9 @@ class LockServer:
         self.gone: set[str] = set()
         self.lost: tuple[LostLock, ...] = ()
         self.together = True
-        """Renews all sessions of a request, as servers do since feature level 2."""
+        """Whether all sessions of a request are renewed, as since feature level 2."""
         self._results: dict[tuple[int, int, bytes], Written] = {}
-        """Of each write: one whose answer takes a second comes again, and must not take effect twice."""
+        """The result of each write, since a write is retried if its reply takes a second."""
 
     def __call__(self, request: Request) -> ReplyBody | None:
         match request.body:
@@ -541,7 +546,7 @@ class LockServer:
                 return Ok()
             case Read(index=0):
                 return of_session(5, waiting=True)
-            case Read() | Unsubscribe():  # the second ends a read whose caller was cancelled
+            case Read() | Unsubscribe():  # `Unsubscribe` cancels a read
                 return None
         assert isinstance(request.body, Write)
         write = request.body.client, request.body.number, bytes(request.body.command)
@@ -558,11 +563,11 @@ class LockServer:
 
 
 def kinds(server: LockServer) -> list[type]:
-    """Of the commands, but for the client's registration."""
+    """Return the types of the commands, except for the client's registration."""
     return [type(command) for command in server.commands if not isinstance(command, RegisterClient)]
 
 
-def test_a_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
+def test_lock_is_acquired_renewed_and_released(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server, Client([server.target]) as client:
         with client.lock("job", ttl=60.0, node="h1") as lock:
@@ -578,33 +583,33 @@ def test_a_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
         assert not lock.token
 
 
-def test_the_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
+def test_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
     script = LockServer()
-    told = threading.Event()
+    notified = threading.Event()
     with fake_server(script) as server, Client([server.target]) as client:
         script.renew = False
-        lock = client.lock("job", ttl=10.0, on_lost=told.set)
+        lock = client.lock("job", ttl=10.0, on_lost=notified.set)
         lock.acquire()
         lock.check()
-        clock.now += 9.9  # nothing was renewed, so the servers' TTL runs out ten seconds after the request or later
+        clock.now += 9.9  # without a renewal, the server's TTL lasts at least 10 s from the request
         assert lock.lost.wait(60)
         with pytest.raises(LockLostError):
             lock.check()
         with pytest.raises(LockLostError, match="before the work was done"):
             lock.__exit__(None, None, None)
-        assert told.wait(60)
+        assert notified.wait(60)
 
 
-def test_the_time_that_an_answer_takes_is_not_ours(clock: Clock) -> None:
+def test_lease_counts_from_the_renewal_request_and_not_its_reply(clock: Clock) -> None:
     script = LockServer()
-    heard: list[float] = []
+    received_at: list[float] = []
 
     def slow_renewal(request: Request) -> ReplyBody | None:
         if not isinstance(request.body, RenewSession):
             return script(request)
-        if heard:
+        if received_at:
             return None
-        heard.append(clock.now)
+        received_at.append(clock.now)
         clock.now += 10
         return Renewed(60_000)
 
@@ -612,13 +617,13 @@ def test_the_time_that_an_answer_takes_is_not_ours(clock: Clock) -> None:
         lock = client.lock("job", ttl=60.0)
         lock.acquire()
         clock.now += 21
-        wait_for(lambda: lock.left > 40)  # the answer is here
-        clock.now = heard[0] + 59.9
+        wait_for(lambda: lock.left > 40)  # the reply has arrived
+        clock.now = received_at[0] + 59.9
         assert lock.lost.wait(60)
         lock.release()
 
 
-def test_a_session_that_is_gone_is_a_loss_at_once(clock: Clock) -> None:
+def test_missing_session_loses_the_lock_at_once(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server, Client([server.target]) as client:
         server.answer = lambda request: (
@@ -626,7 +631,7 @@ def test_a_session_that_is_gone_is_a_loss_at_once(clock: Clock) -> None:
         )
         lock = client.lock("job", ttl=60.0)
         lock.acquire()
-        clock.now += 21  # it is to be renewed, and has more than half of its time left
+        clock.now += 21  # a renewal is due, with more than half of the TTL left
         assert lock.lost.wait(60)
         lock.release()
 
@@ -642,8 +647,7 @@ def refusing_fences(script: LockServer, request: Request) -> ReplyBody | None:
 
 
 @pytest.mark.parametrize("other", [Fence("job", 1), Fence("another", 3)])
-def test_a_fenced_write_that_is_refused_is_a_loss_at_once(other: Fence) -> None:
-    """`check` must not say for another moment that the lock is held."""
+def test_refused_fenced_write_loses_the_lock_at_once(other: Fence) -> None:
     script = LockServer()
     with fake_server(partial(refusing_fences, script)) as server, Client([server.target]) as client:
         lock = client.lock("job", ttl=60.0)
@@ -660,7 +664,7 @@ def test_a_fenced_write_that_is_refused_is_a_loss_at_once(other: Fence) -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_async_fenced_write_that_is_refused_is_a_loss_at_once() -> None:
+async def test_refused_async_fenced_write_loses_the_lock_at_once() -> None:
     script = LockServer()
     with fake_server(partial(refusing_fences, script)) as server:
         async with AsyncClient([server.target]) as client:
@@ -692,16 +696,16 @@ def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.Mo
     script = LockServer()
     script.renew = False
 
-    def asked(times: int) -> bool:
+    def has_renewed(times: int) -> bool:
         clock.now += 0.1
         return script.renewals >= times
 
     with fake_server(script) as server, Client([server.target]) as client, client.lock("job", ttl=86_400.0):
         clock.now += 30_000
         monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 0.2)
-        wait_for(lambda: asked(2))  # each is asked for anew, long before the lock is lost
+        wait_for(lambda: has_renewed(2))  # each renewal is retried long before the lock is lost
         monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 3600.0)
-        wait_for(lambda: asked(4))  # whoever waited for the last one would wait for an hour
+        wait_for(lambda: has_renewed(4))  # waiting for the last one would take an hour
     assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
 
@@ -714,8 +718,8 @@ def test_failed_acquire_leaves_no_state() -> None:
         assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
-class Away(LockServer):
-    """Its first waiter loses the place in the queue, as one does whose session ends while no server can be reached."""
+class DropsFirstWaiter(LockServer):
+    """Drops the first waiter from the queue, as if its session had expired during an outage."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -733,26 +737,26 @@ AGAIN = [CreateSession, AcquireLocks, ReleaseLocks, DestroySession, CreateSessio
 
 @pytest.mark.usefixtures("clock")
 def test_waiter_whose_session_expired_queues_again() -> None:
-    script = Away()
-    told: list[int] = []
+    script = DropsFirstWaiter()
+    losses: list[int] = []
     with fake_server(script) as server, Client([server.target]) as client:
-        with client.lock("job", wait=60, on_lost=lambda: told.append(1)) as lock:
+        with client.lock("job", wait=60, on_lost=lambda: losses.append(1)) as lock:
             assert kinds(script) == AGAIN
             assert not lock.lost.is_set()
-        assert not told
+        assert not losses
 
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.asyncio
 async def test_async_waiter_whose_session_expired_queues_again() -> None:
-    script = Away()
+    script = DropsFirstWaiter()
     with fake_server(script) as server:
         async with AsyncClient([server.target]) as client, client.lock("job") as lock:
             assert kinds(script) == AGAIN
             assert not lock.lost.is_set()
 
 
-def test_a_waiter_keeps_its_place_while_no_server_answers_for_longer_than_its_ttl(
+def test_waiter_stays_queued_during_an_outage_longer_than_its_ttl(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lock_steps, "_MAX_WAIT_SECONDS", 0.1)
@@ -767,11 +771,11 @@ def test_a_waiter_keeps_its_place_while_no_server_answers_for_longer_than_its_tt
             script.granted = script.renew = True
         return None if waits else script(request)
 
-    away: list[CoorddError] = [NoAnswerError("the agent restarts, too")]
+    errors: list[CoorddError] = [NoAnswerError("the agent restarts, too")]
 
     def obstacle() -> None:
-        if back.is_set() and away:
-            raise away.pop()
+        if back.is_set() and errors:
+            raise errors.pop()
 
     with fake_server(silent) as server, Client([server.target], timeout=0.5) as client:
         monkeypatch.setattr(client, "agent_obstacle", obstacle)
@@ -792,7 +796,9 @@ def test_a_waiter_keeps_its_place_while_no_server_answers_for_longer_than_its_tt
         (5, True, NoLeaderError("x"), NoLeaderError),
     ],
 )
-def test_a_wait_ends(wait: float | None, created: bool, error: CoorddError, end: type[CoorddError]) -> None:
+def test_acquire_gives_up_on_permanent_errors_or_at_its_deadline(
+    wait: float | None, created: bool, error: CoorddError, end: type[CoorddError]
+) -> None:
     clock = Clock()
     attempts = locks.Attempts(LockSettings("job", wait=wait), clock)
     attempts.begin().created = created
@@ -805,7 +811,7 @@ def test_a_wait_ends(wait: float | None, created: bool, error: CoorddError, end:
         attempts.pause_after(error)
 
 
-def test_the_error_of_the_work_is_not_hidden() -> None:
+def test_exception_in_the_with_block_is_not_hidden() -> None:
     with fake_server(LockServer()) as server, Client([server.target]) as client:
         with pytest.raises(ZeroDivisionError), client.lock("job"):
             raise ZeroDivisionError
@@ -815,7 +821,7 @@ def test_the_error_of_the_work_is_not_hidden() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_async_lock_is_taken_renewed_and_given_back(clock: Clock) -> None:
+async def test_async_lock_is_acquired_renewed_and_released(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server:
         async with AsyncClient([server.target]) as client:
@@ -829,7 +835,7 @@ async def test_an_async_lock_is_taken_renewed_and_given_back(clock: Clock) -> No
 
 
 @pytest.mark.asyncio
-async def test_an_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
+async def test_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server:
         async with AsyncClient([server.target]) as client:
@@ -846,14 +852,14 @@ async def test_an_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -
 
 
 @pytest.mark.asyncio
-async def test_an_error_of_one_holder_costs_no_other_its_lock(clock: Clock) -> None:
+async def test_failing_loss_callback_does_not_affect_other_locks(clock: Clock) -> None:
     script = LockServer()
 
     def fail() -> None:
         raise ZeroDivisionError
 
-    complaints: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context["exception"]))
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
     with fake_server(script) as server:
         async with AsyncClient([server.target]) as client:
             kept, lost = client.lock("kept", ttl=60.0), client.lock("lost", ttl=60.0, on_lost=fail)
@@ -866,7 +872,7 @@ async def test_an_error_of_one_holder_costs_no_other_its_lock(clock: Clock) -> N
             await eventually(lambda: kept.left > 50)
             kept.check()
             await kept.release()
-    assert [type(each) for each in complaints] == [ZeroDivisionError]
+    assert [type(error) for error in errors] == [ZeroDivisionError]
 
 
 @pytest.mark.asyncio
@@ -884,7 +890,7 @@ async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
                 await asyncio.sleep(0)  # it begins to leave the queue
             with pytest.raises(asyncio.CancelledError):
                 await task
-            if times == 2:  # then it goes on in the background
+            if times == 2:  # the cleanup continues in the background
                 await eventually(lambda: DestroySession in kinds(script))
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
@@ -908,13 +914,13 @@ async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
             assert kinds(script) == [CreateSession, DestroySession]
 
 
-@pytest.mark.parametrize(("together", "least", "most"), [(True, 1, 12), (False, 40, 1000)])
-def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool, least: int, most: int) -> None:
-    """But not by servers of feature level 1, which answer for the first session alone."""
+@pytest.mark.parametrize(("together", "minimum", "maximum"), [(True, 1, 12), (False, 40, 1000)])
+def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool, minimum: int, maximum: int) -> None:
+    """Servers of feature level 1 reply only for the first session, so they get one request for each."""
     script = LockServer()
     script.together = together
     with fake_server(script) as server, Client([server.target]) as client:
-        with client.lock("alone", ttl=60.0) as alone:  # of the answer for a single one they must not conclude that
+        with client.lock("alone", ttl=60.0) as alone:  # the reply for one session must not suggest an older server
             clock.now += 25
             wait_for(lambda: alone.left > 50)
         held = [client.lock(f"job{n}", ttl=60.0) for n in range(40)]
@@ -923,7 +929,7 @@ def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool
         for _ in range(2):
             clock.now += 25
             wait_for(lambda: all(lock.left > 50 for lock in held))
-        assert least <= script.renewals <= most
+        assert minimum <= script.renewals <= maximum
         if together:
             script.gone = {held[7].session}
             clock.now += 25

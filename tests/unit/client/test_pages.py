@@ -1,4 +1,4 @@
-"""Long lists put together from their pages."""
+"""Tests how long lists are assembled from pages."""
 
 import pytest
 from msgspec.structs import replace
@@ -29,8 +29,8 @@ def test_pages_are_joined() -> None:
 
 
 @pytest.mark.parametrize("value", [Nodes(()), Keys(("all",))])
-def test_one_answer_is_enough(value: QueryResult) -> None:
-    """Of a short list, and of a server that does not know pages."""
+def test_single_reply_completes_the_list(value: QueryResult) -> None:
+    """That is the case for a short list, and for a server without pagination."""
     pages = Pages(ListNodes() if isinstance(value, Nodes) else KvList("", keys_only=True))
     pages.add(ReadResult(3, value))
     assert pages.complete

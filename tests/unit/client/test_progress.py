@@ -16,8 +16,8 @@ class Subscriber(CoreHarness):
     def __init__(self, *servers: str) -> None:
         super().__init__(*servers)
         self.core.servers.cluster_id = "id"
-        self.home, request = subscribe(self)
-        self.reply(self.home, request, view(request, 100, 0))
+        self.first_server, request = subscribe(self)
+        self.reply(self.first_server, request, view(request, 100, 0))
         self.subscription: Subscription = self.core.take_views()[0][0]
         self.core.taken(self.subscription, self.now)
 
@@ -50,7 +50,7 @@ def test_freshness_is_zero_until_a_confirmation_is_overdue() -> None:
 
 def test_age_counts_from_the_probe_and_includes_the_age_of_the_state() -> None:
     harness = Subscriber("a")
-    harness.wait(1.5)
+    harness.advance(1.5)
     harness.report("a", 20_000)
     assert harness.age == pytest.approx(21.5)
 
@@ -60,7 +60,7 @@ def test_report_without_evidence_confirms_nothing(fields: dict[str, object]) -> 
     harness = Subscriber("a")
     harness.report("a")
     for _ in range(3):
-        harness.wait(2)
+        harness.advance(2)
         harness.report("a", **fields)  # type: ignore[arg-type]
     assert harness.age == pytest.approx(6)
 
@@ -70,7 +70,7 @@ def test_busy_subscription_is_as_current_as_its_last_complete_view() -> None:
     for _ in range(20):
         harness.report("a", behind=((1, 300),))
         assert harness.age == 0
-        harness.wait(2)
+        harness.advance(2)
     assert len(harness.subscribes) == 1
 
 
@@ -83,21 +83,21 @@ def test_subscription_that_the_server_has_dropped_is_made_again() -> None:
 @pytest.mark.parametrize(("age_of_other_ms", "moves"), [(0, True), (4_000, False), (-1, False)])
 def test_subscription_leaves_a_stale_server_only_for_a_newer_one(age_of_other_ms: int, moves: bool) -> None:
     harness = Subscriber("a", "b")
-    other = "b" if harness.home == "a" else "a"
-    harness.report(harness.home, 4_000)
+    other = "b" if harness.first_server == "a" else "a"
+    harness.report(harness.first_server, 4_000)
     harness.report(other, age_of_other_ms, first_request=0)
-    assert [server for server, _ in harness.subscribes] == [harness.home, *[other] * moves]
+    assert [server for server, _ in harness.subscribes] == [harness.first_server, *[other] * moves]
 
 
 def test_older_view_is_accepted_only_from_a_server_that_has_caught_up() -> None:
     harness = Subscriber("a", "b")
-    harness.wait(1)
-    harness.core.lost(harness.home, harness.now)
+    harness.advance(1)
+    harness.core.lost(harness.first_server, harness.now)
     server, request = harness.fetch_one()
     harness.reply(server, request, view(request, 50, 0))
     harness.report(server, 1_500)
     assert (indexes(harness), len(harness.subscribes)) == ([], 2)
-    harness.wait(2)
+    harness.advance(2)
     harness.report(server, 1_500)
     _, again = harness.subscribes[2]
     harness.reply(server, again, view(again, 50, 0))
@@ -110,7 +110,7 @@ def test_watchdog_waits_twice_as_long_after_each_restart() -> None:
     harness.report("a")
     began = harness.now
     for _ in range(45):
-        harness.wait(2)
+        harness.advance(2)
         before = harness.core.watchdog.restarts
         harness.report("a", behind=((1, -1),))
         restarted_at += [harness.now - began] * (harness.core.watchdog.restarts - before)
@@ -122,12 +122,12 @@ def test_watchdog_ignores_outages_and_slow_applications() -> None:
     harness = Subscriber("a")
     for age_s in range(0, 60, 2):
         harness.report("a", age_s * 1000)
-        harness.wait(2)
+        harness.advance(2)
     _, request = harness.subscribes[0]
     harness.reply("a", request, view(request, 101, 100))
     for _ in range(30):
         harness.report("a", behind=((1, -1),))
-        harness.wait(2)
+        harness.advance(2)
     assert harness.core.watchdog.restarts == 0
 
 
@@ -139,7 +139,7 @@ def answer_probes(harness: Subscriber, seconds: int, reply_of: Callable[[str], R
             answered += 1
             harness.reply(server, request, reply_of(server))
             harness.fetch()
-        harness.wait(1)
+        harness.advance(1)
 
 
 def test_subscription_seldom_moves_between_older_servers_without_a_quorum() -> None:
@@ -153,9 +153,9 @@ def test_subscription_leaves_a_stale_server_for_an_older_one() -> None:
     harness = Subscriber("a", "b", "c")
 
     def reply_of(server: str) -> ReplyBody:
-        if server == harness.home:
+        if server == harness.first_server:
             return Ok(progress=Progress("id", 4_000, 1))
         return Ok() if server == harness.subscription.server else Error("not-found", "no subscriptions")
 
     answer_probes(harness, 10, reply_of)
-    assert [server == harness.home for server, _ in harness.subscribes] == [True, False]
+    assert [server == harness.first_server for server, _ in harness.subscribes] == [True, False]

@@ -61,13 +61,13 @@ def test_denial_of_the_previous_token_does_not_disable_deduplication() -> None:
 
 def test_denied_registration_is_retried_in_case_the_token_was_created_since() -> None:
     harness = with_denied_registration()
-    harness.wait(31)
+    harness.advance(31)
     assert forward_write(harness).policy is Policy.NUMBER
 
 
 def test_start_and_end_of_writes_without_deduplication_are_logged_once() -> None:
     harness = with_denied_registration()
-    harness.wait(31)
+    harness.advance(31)
     forward_write(harness)
     harness.reply(*harness.fetch_one(), DENIED)
     harness.fetch()
@@ -81,7 +81,7 @@ def test_start_and_end_of_writes_without_deduplication_are_logged_once() -> None
 
 
 class Probed(CoreHarness):
-    """A harness in which all servers but `silent` answer probes."""
+    """A harness in which all servers except `silent` respond to probes."""
 
     silent = ""
 
@@ -106,13 +106,13 @@ def test_blocking_read_moves_when_its_server_goes_silent(body: Body) -> None:
     harness = Probed("a", "b")
     call = harness.submit(body, timeout=70, patience=31)
     first, _ = harness.fetch_one()
-    harness.wait(10)
+    harness.advance(10)
     assert len(harness.sent) == 1, "the server answers its probes"
     harness.silent = first
-    harness.wait(5)
+    harness.advance(5)
     (second, request), *others = harness.sent[1:]
     assert (second != first, request.body, others) == (True, body, [])
-    harness.wait(17)
+    harness.advance(17)
     assert len(harness.sent) == 2, "the first attempt was replaced already"
     harness.reply(second, request, EMPTY_RESULT)
     assert harness.done[call] == EMPTY_RESULT
@@ -122,14 +122,14 @@ def test_blocking_read_is_not_duplicated_at_the_only_server() -> None:
     harness = Probed("a")
     harness.submit(BLOCKING_READ, timeout=40, patience=31)
     harness.silent = "a"
-    harness.wait(30)
+    harness.advance(30)
     assert len(harness.sent) == 1
 
 
 def test_subscription_moves_when_its_server_goes_silent() -> None:
     harness = Probed("a", "b")
     harness.silent, _ = subscribe(harness)
-    harness.wait(5)
+    harness.advance(5)
     assert {server for server, request in harness.sent if isinstance(request.body, Subscribe)} == {"a", "b"}
 
 
@@ -138,7 +138,7 @@ def test_client_that_waits_for_nothing_sends_no_probes() -> None:
     harness.submit(BLOCKING_READ, timeout=40, patience=31)
     harness.reply(*harness.fetch_one(), EMPTY_RESULT)
     before = list(harness.probes)
-    harness.wait(20)
+    harness.advance(20)
     assert harness.probes == before
 
 
@@ -150,5 +150,5 @@ def test_agent_heartbeats_replace_probes(interval: int) -> None:
     for _ in range(2):
         harness.submit(AgentBeat("node"))
         harness.reply(*harness.fetch_one(), HeartbeatAck(interval * 1000, progress=Progress("id", 0, 1)))
-        harness.wait(interval / 2 + 0.5)
+        harness.advance(interval / 2 + 0.5)
     assert harness.probes == before

@@ -17,11 +17,11 @@ def view(index: int, value: bytes = b"1") -> View:
     return View(1, index, 0, KvPairs((KvPair("a", value, 0, 1, index, 0, 1),)))
 
 
-class There:
-    """A line whose other end the test plays."""
+class FakeLink:
+    """A `WanLink` whose remote end the test controls."""
 
-    instances: ClassVar[list["There"]] = []
-    """Keeps the tasks of a replaced cache from the garbage collector until their event loop cancels them."""
+    instances: ClassVar[list["FakeLink"]] = []
+    """Keeps a replaced cache's tasks alive until their event loop cancels them."""
 
     def __init__(self) -> None:
         self.instances.append(self)
@@ -29,18 +29,18 @@ class There:
         self.up = True
         self.silence = 0.0
         self.client = self
-        self.asked: list[tuple[Query, str]] = []
+        self.requests: list[tuple[Query, str]] = []
         self.views: list[asyncio.Queue[View | CoorddError]] = []
 
     async def subscribe(self, query: Query, *, token: str) -> AsyncGenerator[View]:
-        self.asked.append((query, token))
+        self.requests.append((query, token))
         queue: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         self.views.append(queue)
         while True:
-            one = await queue.get()
-            if isinstance(one, CoorddError):
-                raise one
-            yield one
+            item = await queue.get()
+            if isinstance(item, CoorddError):
+                raise item
+            yield item
 
     async def settled(self, budget: float) -> None:
         pass
@@ -48,20 +48,20 @@ class There:
     async def unless_down(self, reply: "asyncio.Future[Any]", *, has_effect: bool) -> Any:
         return await reply
 
-    async def say(self, one: View | CoorddError, number: int = -1) -> None:
-        await rounds()
-        self.views[number].put_nowait(one)
-        await rounds()
+    async def send(self, item: View | CoorddError, number: int = -1) -> None:
+        await settle()
+        self.views[number].put_nowait(item)
+        await settle()
 
-    def cut(self, silence: float) -> None:
+    def partition(self, silence: float) -> None:
         self.up, self.silence = False, silence
 
 
-async def rounds() -> None:
-    """Let everything run that does not wait."""
+async def settle() -> None:
+    """Run every task that is ready."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
-async def read(answers: StaleCache, there: There, body: Read = READ, token: str = "t") -> ReadResult:
-    return await answers.read(there, body, token, 10)
+async def read(cache: StaleCache, link: FakeLink, body: Read = READ, token: str = "t") -> ReadResult:
+    return await cache.read(link, body, token, 10)

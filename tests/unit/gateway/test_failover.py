@@ -20,10 +20,10 @@ from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
-from tests.unit.gateway.fake_link import There, read, view
+from tests.unit.gateway.fake_link import FakeLink, read, view
 from tests.unit.server.acl_setup import ROOT, hashed, secured
 from tests.unit.server.builders import expect, write
-from tests.unit.server.gateway_harness import Stage, staged
+from tests.unit.server.gateway_harness import GatewayFixture, gateway_fixture
 from tests.unit.server.support import RequestHarness
 from tests.unit.state.harness import StateHarness
 
@@ -31,7 +31,7 @@ RULES = '{"service": {"db": "read", "db-proxy": "read"}, "node_prefix": {"": "re
 EVERYTHING = [("public", "db"), ("secret", "db")]
 
 
-class Remote(There):
+class Remote(FakeLink):
     """Another datacenter that shows everything to this cluster's token."""
 
     def __init__(self, harness: StateHarness) -> None:
@@ -40,7 +40,7 @@ class Remote(There):
 
     async def forward(self, body: Body, token: str, budget: float) -> ReadResult:
         query = expect(Read, body).query
-        self.asked.append((query, token))
+        self.requests.append((query, token))
         return ReadResult(1, self.harness.value(query))
 
     async def subscribe(self, query: Query, *, token: str) -> AsyncIterator[View]:  # type: ignore[override]
@@ -52,7 +52,7 @@ class Remote(There):
 def remote() -> Iterator[Remote]:
     harness = StateHarness()
     services = tuple(c.ServiceDefinition(name, name) for name in ("db", "db-proxy", "payroll-proxy"))
-    details = tuple(c.ServiceDetails(one.id, "connect-proxy", "db", "{}") for one in services[1:])
+    details = tuple(c.ServiceDetails(service.id, "connect-proxy", "db", "{}") for service in services[1:])
     for node in ("public", "secret"):
         harness.done(c.Register(node, "10.0.0.1", services=services, service_details=details))
     yield Remote(harness)
@@ -60,7 +60,7 @@ def remote() -> Iterator[Remote]:
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
+def fixture(tmp_path: Path) -> Iterator[GatewayFixture]:
     with closing(RequestHarness(tmp_path / "server", 3)) as server:
         server.become_leader()
         secured(lambda: server)
@@ -69,51 +69,53 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
         )
         for command in (c.AclPutPolicy("db", RULES), c.AclPutToken("db", hashed("db"), ("db",)), lending):
             server.request(write(command), token=ROOT)
-        for one in staged(server):
-            one.joined(token=ROOT).heard()
-            yield one
+        for fixture in gateway_fixture(server):
+            fixture.join_dc2(token=ROOT).receive()
+            yield fixture
 
 
-async def instances(stage: Stage, remote: Remote, body: Read, token: str, prepared: str = "") -> list[tuple[str, str]]:
+async def instances(
+    fixture: GatewayFixture, remote: Remote, body: Read, token: str, prepared: str = ""
+) -> list[tuple[str, str]]:
     """Pass a request through the server and the gateway, and return the nodes and services."""
-    stage.server.send(wrap_for_forwarding("dc2", body, "db", prepared), token=token)
+    fixture.server.send(wrap_for_forwarding("dc2", body, "db", prepared), token=token)
     ours, theirs = map(Pipe, socket.socketpair())
-    answers = StaleCache(None)
-    gateway = Gateway(theirs, answers)
+    cache = StaleCache(None)
+    gateway = Gateway(theirs, cache)
     gateway._links["dc2"] = remote  # type: ignore[assignment]
     try:
-        reply = expect(ReadResult, await gateway._reply(expect(g.Forward, *stage.children[-1].heard())))
+        reply = expect(ReadResult, await gateway._reply(expect(g.Forward, *fixture.children[-1].receive())))
     finally:
-        answers.detach(remote)  # type: ignore[arg-type]
+        cache.detach(remote)  # type: ignore[arg-type]
         asyncio.get_running_loop().remove_reader(theirs.poll_target)
         ours.close()
         theirs.close()
     health = msgspec.msgpack.decode(msgspec.msgpack.encode(reply.value), type=Health)
-    return [(one.node.node, one.service.service.name) for one in health.entries]
+    return [(entry.node.node, entry.service.service.name) for entry in health.entries]
 
 
 @pytest.mark.parametrize("consistency", ["default", "stale"])
 async def test_failover_applies_the_rules_of_the_caller_or_the_lent_token(
-    stage: Stage, remote: Remote, consistency: Consistency
+    fixture: GatewayFixture, remote: Remote, consistency: Consistency
 ) -> None:
     plain, proxies = Read(ServiceHealth("db"), consistency), Read(ServiceHealth("db", mesh=True), consistency)
-    assert await instances(stage, remote, plain, "db") == [("public", "db")]
-    assert await instances(stage, remote, plain, "", prepared="q") == [("public", "db")]
-    assert await instances(stage, remote, proxies, "db") == [("public", "db-proxy")]
-    assert await instances(stage, remote, plain, ROOT) == EVERYTHING
+    assert await instances(fixture, remote, plain, "db") == [("public", "db")]
+    assert await instances(fixture, remote, plain, "", prepared="q") == [("public", "db")]
+    assert await instances(fixture, remote, proxies, "db") == [("public", "db-proxy")]
+    assert await instances(fixture, remote, plain, ROOT) == EVERYTHING
 
 
-async def test_filtered_failover_has_no_pages(stage: Stage, remote: Remote) -> None:
-    await instances(stage, remote, Read(ServiceHealth("db", after="secret")), "db")
-    assert [query for query, _ in remote.asked] == [ServiceHealth("db")]
+async def test_filtered_failover_has_no_pages(fixture: GatewayFixture, remote: Remote) -> None:
+    await instances(fixture, remote, Read(ServiceHealth("db", after="secret")), "db")
+    assert [query for query, _ in remote.requests] == [ServiceHealth("db")]
 
 
 async def test_cache_counts_the_bytes_of_queries() -> None:
-    answers, there = StaleCache(None), There()
+    cache, link = StaleCache(None), FakeLink()
     for number in range(12):
         body = Read(ListChecks(ids=(f"{number}" + "x" * 1_000_000,)), "stale")
-        reading = asyncio.ensure_future(read(answers, there, body))
-        await there.say(view(1))
+        reading = asyncio.ensure_future(read(cache, link, body))
+        await link.send(view(1))
         await reading
-    assert len(answers._entries) * 1_000_000 <= stale_cache.MAX_BYTES / 4
-    answers.detach(there)  # type: ignore[arg-type]
+    assert len(cache._entries) * 1_000_000 <= stale_cache.MAX_BYTES / 4
+    cache.detach(link)  # type: ignore[arg-type]

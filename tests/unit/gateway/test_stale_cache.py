@@ -1,4 +1,4 @@
-"""What the gateway keeps of the answers of other datacenters: shared, with an age, bounded, and over a restart."""
+"""Tests the gateway's cache of remote results: sharing, age, bounds and persistence."""
 
 import asyncio
 import gc
@@ -14,154 +14,154 @@ from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvGet, KvPairs, ServiceHealth
-from tests.unit.gateway.fake_link import READ, There, read, view
+from tests.unit.gateway.fake_link import READ, FakeLink, read, view
 from tests.unit.state.harness import StateHarness
 
 
-def value(found: ReadResult) -> bytes:
-    return msgspec.msgpack.decode(found.value, type=KvPairs).pairs[0].value
+def value(result: ReadResult) -> bytes:
+    return msgspec.msgpack.decode(result.value, type=KvPairs).pairs[0].value
 
 
-async def test_many_callers_share_one_subscription_and_none_sees_that_of_another_token() -> None:
-    answers, there = StaleCache(None), There()
-    first = asyncio.gather(*(read(answers, there) for _ in range(10)))
-    await there.say(view(5))
-    assert {(found.index, found.age_ms, value(found)) for found in await first} == {(5, 0, b"1")}
-    assert there.asked == [(READ.query, "t")]
-    other = asyncio.ensure_future(read(answers, there, token="other"))
+async def test_callers_with_one_token_share_a_subscription() -> None:
+    cache, link = StaleCache(None), FakeLink()
+    first = asyncio.gather(*(read(cache, link) for _ in range(10)))
+    await link.send(view(5))
+    assert {(result.index, result.age_ms, value(result)) for result in await first} == {(5, 0, b"1")}
+    assert link.requests == [(READ.query, "t")]
+    other = asyncio.ensure_future(read(cache, link, token="other"))
     await asyncio.sleep(0)
-    await there.say(DeniedError("no"), 1)
+    await link.send(DeniedError("no"), 1)
     with pytest.raises(DeniedError):
         await other
-    assert value(await read(answers, there)) == b"1"
+    assert value(await read(cache, link)) == b"1"
 
 
-async def test_only_what_a_prepared_query_chooses_is_passed_on() -> None:
-    harness, answers, there = StateHarness(), StaleCache(None), There()
+async def test_prepared_query_filters_the_cached_result() -> None:
+    harness, cache, link = StateHarness(), StaleCache(None), FakeLink()
     services = tuple(ServiceDefinition(tag, "web", (tag,)) for tag in ("blue", "green"))
     harness.done(Register("n1", "10.2.0.1", services=services))
     query = ServiceHealth("web")
-    asked = asyncio.ensure_future(answers.read(there, Read(query), "t", 10, PreparedQuery("web", tags=("blue",))))
-    await there.say(View(1, 5, 0, harness.value(query)))
-    found = (await asked).value
-    assert [entry.service.service.id for entry in found.entries] == ["blue"]
+    reading = asyncio.ensure_future(cache.read(link, Read(query), "t", 10, PreparedQuery("web", tags=("blue",))))
+    await link.send(View(1, 5, 0, harness.value(query)))
+    result = (await reading).value
+    assert [entry.service.service.id for entry in result.entries] == ["blue"]
     harness.close()
 
 
 async def test_answer_reports_its_age_during_a_partition() -> None:
-    answers, there = StaleCache(None), There()
-    asked = asyncio.ensure_future(read(answers, there))
-    await there.say(view(5))
-    await asked
-    there.cut(42)
-    found = await read(answers, there)
-    assert (found.age_ms, found.known_leader) == (42_000, False)
+    cache, link = StaleCache(None), FakeLink()
+    reading = asyncio.ensure_future(read(cache, link))
+    await link.send(view(5))
+    await reading
+    link.partition(42)
+    result = await read(cache, link)
+    assert (result.age_ms, result.known_leader) == (42_000, False)
     with pytest.raises(NoPathError):
-        await read(answers, there, Read(KvGet("other"), "stale"))
+        await read(cache, link, Read(KvGet("other"), "stale"))
 
 
 async def test_blocking_read_reports_a_change_or_none() -> None:
-    answers, there = StaleCache(None), There()
-    waiting = asyncio.ensure_future(read(answers, there, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
-    await there.say(view(5))
+    cache, link = StaleCache(None), FakeLink()
+    waiting = asyncio.ensure_future(read(cache, link, Read(KvGet("a"), "stale", index=5, wait_ms=9_000)))
+    await link.send(view(5))
     assert not waiting.done()
-    await there.say(view(6, b"2"))
+    await link.send(view(6, b"2"))
     assert value(await waiting) == b"2"
-    assert (await read(answers, there, Read(KvGet("a"), "stale", index=6, wait_ms=10))).index == 6
+    assert (await read(cache, link, Read(KvGet("a"), "stale", index=6, wait_ms=10))).index == 6
 
 
-async def test_answers_serve_after_a_restart_until_there_is_news(tmp_path: Path) -> None:
-    path, there = tmp_path / "answers", There()
-    answers = StaleCache(path)
-    asked = asyncio.ensure_future(read(answers, there))
-    await there.say(view(5))
-    await asked
-    there.cut(100)
-    answers.save()
+async def test_saved_results_are_served_after_a_restart_until_refreshed(tmp_path: Path) -> None:
+    path, link = tmp_path / "answers", FakeLink()
+    cache = StaleCache(path)
+    reading = asyncio.ensure_future(read(cache, link))
+    await link.send(view(5))
+    await reading
+    link.partition(100)
+    cache.save()
     assert path.stat().st_mode & 0o777 == 0o600
-    for _ in range(2):  # also after a second one in which nobody has asked
-        answers, there = StaleCache(path), There()
-        answers._is_dirty = True
-        answers.save()
+    for _ in range(2):  # they survive a second restart without a read
+        cache, link = StaleCache(path), FakeLink()
+        cache._is_dirty = True
+        cache.save()
     gc.collect()
-    there.cut(1)
-    found = await read(answers, there)
-    assert value(found) == b"1"
-    assert 100_000 <= found.age_ms < 200_000
+    link.partition(1)
+    result = await read(cache, link)
+    assert value(result) == b"1"
+    assert 100_000 <= result.age_ms < 200_000
     with pytest.raises(NoPathError):
-        await read(answers, there, token="another")
-    there.up = True
-    await there.say(view(7, b"new"), 0)
-    found = await read(answers, there)
-    assert (value(found), found.age_ms // 1000) == (b"new", 1)  # as the line of the test says
+        await read(cache, link, token="another")
+    link.up = True
+    await link.send(view(7, b"new"), 0)
+    result = await read(cache, link)
+    assert (value(result), result.age_ms // 1000) == (b"new", 1)  # the fake link's silence
     path.write_bytes(b"\xc1 damaged")
     assert StaleCache(path)._loaded == {}
 
 
-async def test_a_token_that_was_deleted_sees_nothing_from_before_a_restart(tmp_path: Path) -> None:
-    answers, there = StaleCache(tmp_path / "answers"), There()
-    await told(answers, there, "a", "t")
-    answers.save()
-    answers = StaleCache(tmp_path / "answers")
-    asked = asyncio.ensure_future(read(answers, there))
-    await there.say(DeniedError("no such token"))
+async def test_deleted_token_gets_no_saved_result(tmp_path: Path) -> None:
+    cache, link = StaleCache(tmp_path / "answers"), FakeLink()
+    await fill(cache, link, "a", "t")
+    cache.save()
+    cache = StaleCache(tmp_path / "answers")
+    reading = asyncio.ensure_future(read(cache, link))
+    await link.send(DeniedError("no such token"))
     with pytest.raises(DeniedError):
-        await asked
-    there.cut(1)
-    with pytest.raises(NoPathError):  # nor later
-        await read(answers, there)
+        await reading
+    link.partition(1)
+    with pytest.raises(NoPathError):  # not even during a partition
+        await read(cache, link)
 
 
-async def told(answers: StaleCache, there: There, key: str, token: str, size: int = 1) -> None:
-    """Ask for a key. Size 0: there is none."""
-    asked = asyncio.ensure_future(read(answers, there, Read(KvGet(key), "stale"), token))
-    await there.say(view(5, bytes(size)) if size else View(1, 5, 0, KvPairs(())))
-    await asked
+async def fill(cache: StaleCache, link: FakeLink, key: str, token: str, size: int = 1) -> None:
+    """Cache a key with a value of this size, or a missing key if the size is 0."""
+    reading = asyncio.ensure_future(read(cache, link, Read(KvGet(key), "stale"), token))
+    await link.send(view(5, bytes(size)) if size else View(1, 5, 0, KvPairs(())))
+    await reading
 
 
 @pytest.mark.parametrize(("token", "size"), [("", 0), ("", 100), ("t", 0)], ids=str)
-async def test_made_up_names_push_out_no_answer_of_others(
+async def test_invented_names_do_not_evict_other_callers_results(
     monkeypatch: pytest.MonkeyPatch, token: str, size: int
 ) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
-    answers, there = StaleCache(None), There()
-    await told(answers, there, "known", "t")
+    cache, link = StaleCache(None), FakeLink()
+    await fill(cache, link, "known", "t")
     for number in range(100):
-        await told(answers, there, f"made up {number}", token, size)
-    assert len(answers._entries) < 25
-    there.cut(7)
-    assert (await read(answers, there, Read(KvGet("known"), "stale"))).age_ms == 7_000
-    for number in range(100):  # what was never answered leaves nothing behind
+        await fill(cache, link, f"made up {number}", token, size)
+    assert len(cache._entries) < 25
+    link.partition(7)
+    assert (await read(cache, link, Read(KvGet("known"), "stale"))).age_ms == 7_000
+    for number in range(100):  # failed reads leave no entry
         with pytest.raises(NoPathError):
-            await read(answers, there, Read(KvGet(f"other {number}"), "stale"), token)
-    assert value(await read(answers, there, Read(KvGet("known"), "stale"))) == bytes(1)
+            await read(cache, link, Read(KvGet(f"other {number}"), "stale"), token)
+    assert value(await read(cache, link, Read(KvGet("known"), "stale"))) == bytes(1)
 
 
 async def test_waiters_for_many_missing_services_are_each_woken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
-    answers, there = StaleCache(None), There()
+    cache, link = StaleCache(None), FakeLink()
     waits = [Read(KvGet(str(number)), "stale", index=5, wait_ms=60_000) for number in range(100)]
-    asked = [asyncio.ensure_future(read(answers, there, one)) for one in waits]
+    reading = [asyncio.ensure_future(read(cache, link, item)) for item in waits]
     for number in range(100):
-        await there.say(View(1, 5, 0, KvPairs(())), number)
+        await link.send(View(1, 5, 0, KvPairs(())), number)
     for number in range(100):
-        await there.say(view(6), number)
-    assert {one.index for one in await asyncio.gather(*asked)} == {6}
-    assert len(answers._entries) < 25
+        await link.send(view(6), number)
+    assert {item.index for item in await asyncio.gather(*reading)} == {6}
+    assert len(cache._entries) < 25
 
 
 async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_BYTES", 64 * 10_000)
-    answers, there = StaleCache(None), There()
+    cache, link = StaleCache(None), FakeLink()
     for number in range(200):
-        await told(answers, there, f"key {number}", f"token {number % 9}")
-    assert 70 < len(answers._entries) < 80
-    await there.say(view(6, bytes(10**6)))  # the last one grows
-    assert answers._quota.taken <= module.MAX_BYTES
+        await fill(cache, link, f"key {number}", f"token {number % 9}")
+    assert 70 < len(cache._entries) < 80
+    await link.send(view(6, bytes(10**6)))  # the last one grows
+    assert cache._quota.taken <= module.MAX_BYTES
     monkeypatch.setattr(module, "_UNUSED_SECONDS", -1.0)
-    there.up = False
-    answers.tick()
-    assert answers._entries  # they could not be fetched again
-    there.up = True
-    answers.tick()
-    assert (len(answers._entries), answers._quota.taken) == (0, 0)
+    link.up = False
+    cache.tick()
+    assert cache._entries  # they could not be fetched again
+    link.up = True
+    cache.tick()
+    assert (len(cache._entries), cache._quota.taken) == (0, 0)

@@ -1,8 +1,8 @@
-"""The line to one datacenter: when it is up, how requests end when it is cut, and what does not cross."""
+"""Tests the WAN link to one datacenter: its health, requests during a partition, and which requests it forwards."""
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -37,38 +37,39 @@ from coordd.messages.datacenter import ServerElsewhere
 from coordd.messages.query import KvGet
 from coordd.transport.pipe import Pipe
 from coordd.types import ServerId
+from tests.support.waiting import eventually
 
 JOINED = g.Joined("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "t")
 READ, WRITE = Read(KvGet("a")), Write(msgspec.Raw(encode(KvPut("a", b""))))
 
 
-class There:
-    """In place of `AsyncClient`: the test says who is connected and what comes back."""
+class FakeRemote:
+    """An `AsyncClient` whose connections and replies the test controls."""
 
     def __init__(self) -> None:
         self.connected = frozenset({"10.2.0.1:8311"})
         self.cluster = "c2"
         self.silent = False
-        self.numbered: list[Body] = []
+        self.deduplicated: list[Body] = []
         self.relayed: list[Body] = []
         self.open: list[asyncio.Future[ReplyBody]] = []
 
-    def __call__(self, servers: Any, **options: Any) -> "There":
+    def __call__(self, servers: Any, **options: Any) -> "FakeRemote":
         return self
 
-    async def ask(self, asked: ClientRequest[Any]) -> ReplyBody:
-        assert isinstance(asked.body, ServersRequest)
+    async def ask(self, request: ClientRequest[Any]) -> ReplyBody:
+        assert isinstance(request.body, ServersRequest)
         if self.silent or not self.connected:
             raise NoAnswerError("silence")
         server = ServerInfo(ServerId("n1"), "", "10.2.0.9:8311", "n" * 40, True, True, client_name="s1.lan:8311")
         return Servers(self.cluster, "dc2", (server,))
 
     def send(self, body: Body, **options: Any) -> "asyncio.Future[ReplyBody]":
-        self.numbered.append(body)
+        self.deduplicated.append(body)
         return self._begin()
 
-    def start(self, asked: ClientRequest[Any]) -> "asyncio.Future[ReplyBody]":
-        self.relayed.append(asked.body)
+    def start(self, request: ClientRequest[Any]) -> "asyncio.Future[ReplyBody]":
+        self.relayed.append(request.body)
         return self._begin()
 
     def _begin(self) -> "asyncio.Future[ReplyBody]":
@@ -79,26 +80,20 @@ class There:
         pass
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        for _ in iter(lambda: bool(condition()), True):
-            await asyncio.sleep(0.01)
-
-
 @pytest_asyncio.fixture
-async def there(monkeypatch: pytest.MonkeyPatch) -> There:
-    there = There()
-    monkeypatch.setattr(module, "AsyncClient", there)
+async def remote(monkeypatch: pytest.MonkeyPatch) -> FakeRemote:
+    remote = FakeRemote()
+    monkeypatch.setattr(module, "AsyncClient", remote)
     monkeypatch.setattr(module, "_PROBE_SECONDS", 0.05)
-    return there
+    return remote
 
 
 @pytest_asyncio.fixture
-async def line(there: There) -> AsyncIterator[WanLink]:
-    line = WanLink(JOINED)
-    await until(lambda: line.up)
-    yield line
-    line.close()
+async def link(remote: FakeRemote) -> AsyncIterator[WanLink]:
+    link = WanLink(JOINED)
+    await eventually(lambda: link.up)
+    yield link
+    link.close()
 
 
 async def failure(work: "asyncio.Future[Any]") -> type[CoorddError]:
@@ -107,64 +102,64 @@ async def failure(work: "asyncio.Future[Any]") -> type[CoorddError]:
     return type(raised.value)
 
 
-async def test_link_reports_its_round_trip_and_current_servers(line: WanLink) -> None:
-    await until(lambda: line.state.round_trip_us)
+async def test_link_reports_its_round_trip_and_current_servers(link: WanLink) -> None:
+    await eventually(lambda: link.state.round_trip_us)
     expected = tuple(ServerElsewhere(address, "n" * 40) for address in ("10.2.0.9:8311", "s1.lan:8311"))
-    assert line.state.servers == expected  # a name outlives its address
-    assert line.state.contact_ms >= 0
+    assert link.state.servers == expected  # a name outlives its address
+    assert link.state.contact_ms >= 0
 
 
-async def test_partition_fails_pending_requests_and_refuses_new_ones(line: WanLink, there: There) -> None:
-    asked = [asyncio.ensure_future(line.forward(body, "", 50)) for body in (READ, WRITE)]
-    await until(lambda: len(there.open) == 2)
-    there.connected = frozenset()
-    assert [await failure(one) for one in asked] == [NoPathError, OutcomeUnknownError]
-    assert await failure(asyncio.ensure_future(line.forward(READ, "", 50))) is NoPathError
-    assert len(there.open) == 2
-    there.connected = frozenset({"another"})
-    await until(lambda: line.up)
+async def test_partition_fails_pending_requests_and_refuses_new_ones(link: WanLink, remote: FakeRemote) -> None:
+    requests = [asyncio.ensure_future(link.forward(body, "", 50)) for body in (READ, WRITE)]
+    await eventually(lambda: len(remote.open) == 2)
+    remote.connected = frozenset()
+    assert [await failure(request) for request in requests] == [NoPathError, OutcomeUnknownError]
+    assert await failure(asyncio.ensure_future(link.forward(READ, "", 50))) is NoPathError
+    assert len(remote.open) == 2
+    remote.connected = frozenset({"another"})
+    await eventually(lambda: link.up)
 
 
-async def test_hanging_or_foreign_servers_are_not_a_path(line: WanLink, there: There) -> None:
-    there.silent = True
-    await until(lambda: not line.up)
-    assert line.state.fault == "silence"
-    there.silent = False
-    await until(lambda: line.up)
-    there.cluster = "founded anew"
-    await until(lambda: not line.up)
-    assert "another cluster" in line.state.fault
+async def test_hanging_or_foreign_servers_are_not_a_path(link: WanLink, remote: FakeRemote) -> None:
+    remote.silent = True
+    await eventually(lambda: not link.up)
+    assert link.state.fault == "silence"
+    remote.silent = False
+    await eventually(lambda: link.up)
+    remote.cluster = "bootstrapped again"
+    await eventually(lambda: not link.up)
+    assert "another cluster" in link.state.fault
 
 
-async def test_writes_get_a_number_but_a_registration_does_not(line: WanLink, there: There) -> None:
+async def test_writes_are_deduplicated_except_registrations(link: WanLink, remote: FakeRemote) -> None:
     register = Write(msgspec.Raw(encode(RegisterClient("x", 7))))
     for body in (WRITE, register):
-        asked = asyncio.ensure_future(line.forward(body, "", 50))
-        await until(lambda: there.open)
-        there.open.pop().set_result(Ok())
-        assert await asked == Ok()
-    assert (there.numbered, there.relayed) == ([WRITE], [register])
+        request = asyncio.ensure_future(link.forward(body, "", 50))
+        await eventually(lambda: len(remote.open))
+        remote.open.pop().set_result(Ok())
+        assert await request == Ok()
+    assert (remote.deduplicated, remote.relayed) == ([WRITE], [register])
 
 
-async def test_what_belongs_to_one_connection_does_not_cross(line: WanLink) -> None:
+async def test_connection_bound_requests_are_not_forwarded(link: WanLink) -> None:
     for body in (Subscribe(1, KvGet("a")), Keepalive(), AgentBeat("n1"), SaveRequest()):
-        assert await failure(asyncio.ensure_future(line.forward(body, "", 50))) is InvalidError
+        assert await failure(asyncio.ensure_future(link.forward(body, "", 50))) is InvalidError
 
 
-async def test_a_new_groups_id_is_learned_from_its_first_answer(there: There) -> None:
-    there.cluster = ""
-    line = WanLink(msgspec.structs.replace(JOINED, cluster_id=""))
-    await until(lambda: "no cluster yet" in line.state.fault)
-    there.cluster = "c9"
-    await until(lambda: line.up)
-    assert line.state.cluster_id == "c9"
-    there.cluster = "c10"
-    await until(lambda: not line.up)
-    assert (line.cluster_id, line.state.cluster_id) == ("c9", "c10")
-    line.close()
+async def test_new_groups_id_is_learned_from_its_first_response(remote: FakeRemote) -> None:
+    remote.cluster = ""
+    link = WanLink(msgspec.structs.replace(JOINED, cluster_id=""))
+    await eventually(lambda: "no cluster yet" in link.state.fault)
+    remote.cluster = "c9"
+    await eventually(lambda: link.up)
+    assert link.state.cluster_id == "c9"
+    remote.cluster = "c10"
+    await eventually(lambda: not link.up)
+    assert (link.cluster_id, link.state.cluster_id) == ("c9", "c10")
+    link.close()
 
 
-# --- the gateway's process: one line for each datacenter, whatever the others are like ---
+# --- the gateway process ---
 
 
 async def test_invalid_datacenter_entry_stops_no_other_link(tmp_path: Path) -> None:
@@ -174,32 +169,32 @@ async def test_invalid_datacenter_entry_stops_no_other_link(tmp_path: Path) -> N
     server.send(g.encode_gateway(g.Configure(tuple(joined), leads=False)))
     running = asyncio.create_task(Gateway(end, StaleCache(tmp_path / "copies")).run())
 
-    async def told(expected: set[str]) -> dict[str, str]:
-        """What is wrong with each datacenter, once these are known."""
+    async def link_errors(expected: set[str]) -> dict[str, str]:
+        """Return each link's error, from the first report with exactly these datacenters."""
         while True:
             await asyncio.sleep(0.01)
-            for one in map(g.from_gateway.decode, server.receive()):
-                if isinstance(one, g.StatusReport) and {line.name for line in one.lines} == expected:
-                    return {line.name: line.fault for line in one.lines}
+            for message in map(g.from_gateway.decode, server.receive()):
+                if isinstance(message, g.StatusReport) and {link.name for link in message.lines} == expected:
+                    return {link.name: link.fault for link in message.lines}
 
     async with asyncio.timeout(60):
-        assert "'no address' has no host" in (await told({*names}))["aaa"]
+        assert "'no address' has no host" in (await link_errors({*names}))["aaa"]
         server.send(g.encode_gateway(g.Configure((), leads=False)))
-        await told(set())
+        await link_errors(set())
         server.close()
         await running
     end.close()
 
 
-# --- how much of the other side's line and time the copying takes ---
+# --- mirror throttling ---
 
 
 @pytest.mark.parametrize(
     ("size", "worked", "rest"),
     [
-        (BYTES_PER_SECOND, 0.0, 1.0),  # the line is the limit
-        (1_000, 0.08, 0.08),  # the other side is: it has as long for others
-        (0, -0.01, 0.0),  # it has answered faster than ever before
+        (BYTES_PER_SECOND, 0.0, 1.0),  # bandwidth is the limit
+        (1_000, 0.08, 0.08),  # the remote gets as much idle time as it has worked
+        (0, -0.01, 0.0),  # a response faster than the known round trip
         (0, 600.0, 8.0),
     ],
 )

@@ -1,4 +1,4 @@
-"""Limits of a container, from files as both versions of control groups have them."""
+"""Tests how container limits are read from cgroup v1 and v2 files."""
 
 from pathlib import Path
 
@@ -8,13 +8,13 @@ import pytest
 from coordd.processes.cgroup import Memory, cpus, memory, own_limit
 
 MIB = 1 << 20
-SECOND = {
+V2 = {
     "memory.max": "268435456\n",
     "memory.current": f"{200 * MIB}\n",
     "memory.stat": f"anon 1\ninactive_file {72 * MIB}\n",
     "cpu.max": "50000 100000\n",
 }
-FIRST = {
+V1 = {
     "memory/memory.limit_in_bytes": "268435456\n",
     "memory/memory.usage_in_bytes": f"{200 * MIB}\n",
     "memory/memory.stat": f"cache 1\ninactive_file {72 * MIB}\ntotal_inactive_file {72 * MIB}\n",
@@ -30,8 +30,8 @@ def write(directory: Path, files: dict[str, str]) -> Path:
     return directory
 
 
-def test_the_limit_of_a_unit_or_of_its_slice_counts(tmp_path: Path) -> None:
-    """`MemoryMax=` stands in the unit's own group."""
+def test_lowest_limit_of_a_unit_and_its_slice_applies(tmp_path: Path) -> None:
+    """systemd writes `MemoryMax=` into the unit's own cgroup."""
     groups, unit = tmp_path / "groups", tmp_path / "system.slice" / "coordd.service"
     old = tmp_path / "memory" / "system.slice"
     unit.mkdir(parents=True)
@@ -48,8 +48,8 @@ def test_the_limit_of_a_unit_or_of_its_slice_counts(tmp_path: Path) -> None:
     assert own_limit(tmp_path, groups) == 32 * MIB
 
 
-@pytest.mark.parametrize("files", [FIRST, SECOND])
-def test_a_containers_limits_count(tmp_path: Path, files: dict[str, str]) -> None:
+@pytest.mark.parametrize("files", [V1, V2])
+def test_container_limits_apply(tmp_path: Path, files: dict[str, str]) -> None:
     write(tmp_path, files)
     assert memory(tmp_path) == Memory(256 * MIB, 128 * MIB)
     assert memory(tmp_path).percent == 50.0
@@ -64,7 +64,7 @@ def test_a_containers_limits_count(tmp_path: Path, files: dict[str, str]) -> Non
         {"memory/memory.limit_in_bytes": "9223372036854771712\n", "cpu/cpu.cfs_quota_us": "-1\n"},
     ],
 )
-def test_without_limits_the_machines_count(tmp_path: Path, files: dict[str, str]) -> None:
+def test_machine_totals_apply_without_limits(tmp_path: Path, files: dict[str, str]) -> None:
     write(tmp_path, files)
     assert memory(tmp_path).total == psutil.virtual_memory().total
     assert cpus(tmp_path) == psutil.cpu_count()

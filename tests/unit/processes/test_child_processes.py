@@ -1,4 +1,4 @@
-"""Child processes of dev and demo: their settings, their ports, and that they end."""
+"""Tests the settings, ports and termination of the child processes that `dev` and `demo` start."""
 
 import os
 import signal
@@ -21,12 +21,12 @@ def python(script: str) -> list[str]:
     return [sys.executable, "-c", script]
 
 
-def test_settings_survive_the_way_through_toml() -> None:
+def test_settings_round_trip_through_toml() -> None:
     values = {
         "text": 'quote " backslash \\ newline \n ü \x7f',
         "number": 3,
         "yes": True,
-        "texts": ["a", "b"],
+        "strings": ["a", "b"],
         "none": [],
         "a key": 1,
         "list": [{"a": 1, "b": "x"}, {"a": 2, "b": "y"}],
@@ -35,7 +35,7 @@ def test_settings_survive_the_way_through_toml() -> None:
     assert tomllib.loads("\n".join(toml_lines({**values, "path": Path("/x y")}))) == {**values, "path": "/x y"}
 
 
-def test_preferred_ports_are_taken_where_they_are_free() -> None:
+def test_preferred_ports_are_used_if_free() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         busy = taken.getsockname()[1]
         free = free_ports(20)  # others may take some of them meanwhile
@@ -44,13 +44,13 @@ def test_preferred_ports_are_taken_where_they_are_free() -> None:
     assert len(set(free_ports(20))) == 20
 
 
-def test_the_users_settings_do_not_reach_children(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_users_settings_do_not_reach_children(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("COORD_AGENT", "/somewhere")
     monkeypatch.setenv("COORDD_NAME", "s1")
     assert {"COORD_AGENT", "COORDD_NAME"}.isdisjoint(clean_environment(tmp_path))
 
 
-def test_waiting_for_readiness_and_ending(tmp_path: Path) -> None:
+def test_daemon_becomes_ready_and_stops(tmp_path: Path) -> None:
     daemon = Daemon.start("d", python(READY), tmp_path / "d.log", os.environ)
     daemon.wait_ready(60)
     assert daemon.alive
@@ -72,7 +72,7 @@ def test_waiting_for_readiness_and_ending(tmp_path: Path) -> None:
         ("import os; os.kill(os.getpid(), 9)", "d ended with signal 9"),
     ],
 )
-def test_one_that_ends_early_is_reported_in_one_sentence(tmp_path: Path, script: str, error: str) -> None:
+def test_early_exit_is_reported_in_one_line(tmp_path: Path, script: str, error: str) -> None:
     daemon = Daemon.start("d", python(script), tmp_path / "d.log", os.environ)
     with pytest.raises(ProcessError) as raised:
         daemon.wait_ready(60)
@@ -90,15 +90,15 @@ def test_lines_logged_before_start_returns_are_kept(tmp_path: Path, monkeypatch:
         assert Daemon.start("d", python(f"print({line!r})"), tmp_path / "d.log", os.environ).lines() == [line]
 
 
-def test_one_that_will_not_end_is_killed(tmp_path: Path) -> None:
-    deaf = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {READY}"
-    daemon = Daemon.start("d", python(deaf), tmp_path / "d.log", os.environ)
+def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+    ignoring = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {READY}"
+    daemon = Daemon.start("d", python(ignoring), tmp_path / "d.log", os.environ)
     daemon.wait_ready(60)
     assert daemon.stop(0.1) == -signal.SIGKILL
 
 
 def test_children_die_with_their_parent(tmp_path: Path) -> None:
-    """Only the guarded one: of the other the demo's --keep lives."""
+    """An unguarded child survives, which the demo's --keep relies on."""
     script = (
         "import os, sys, time\n"
         "from pathlib import Path\n"
@@ -106,7 +106,7 @@ def test_children_die_with_their_parent(tmp_path: Path) -> None:
         "command = [sys.executable, '-c', 'import time; time.sleep(600)']\n"
         "log = Path(sys.argv[1])\n"
         "both = [Daemon.start('d', command, log, os.environ, guarded=guarded) for guarded in (True, False)]\n"
-        "print(*(one.process.pid for one in both), flush=True)\n"
+        "print(*(daemon.process.pid for daemon in both), flush=True)\n"
         "time.sleep(60)\n"
     )
     parent = subprocess.Popen([*python(script), str(tmp_path / "log")], stdout=subprocess.PIPE, text=True)
@@ -125,13 +125,13 @@ def test_children_die_with_their_parent(tmp_path: Path) -> None:
     os.kill(kept, signal.SIGKILL)
 
 
-def test_waiting_has_an_end() -> None:
+def test_wait_for_times_out() -> None:
     with pytest.raises(ProcessError, match=r"the moon did not happen within 0\.05 s"):
         wait_for("the moon", lambda: None, 0.05)
 
 
-def test_a_command_is_killed_before_what_it_has_started_is_looked_for() -> None:
-    """On a busy host the look may take longer than the lock is held."""
+def test_command_is_killed_before_its_descendants_are_searched() -> None:
+    """On a busy host the search may outlast the lock."""
     command = subprocess.Popen(["sleep", "60"])
     guarded.Watch(command.pid, guarded.ControlGroup(os.getpid()))._kill()
     assert command.wait(60) == -signal.SIGKILL

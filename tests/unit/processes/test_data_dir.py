@@ -1,4 +1,4 @@
-"""Where a program keeps its data, and that others are kept out: on a volume as Kubernetes makes it, too."""
+"""Tests where a program keeps its data and how it makes them private, including on a Kubernetes volume."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ SERVICE = 8310
 
 @pytest.fixture
 def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A new one, ext4, which belongs to another user than that of the service."""
+    """Return a new ext4 volume that the service's user does not own."""
     monkeypatch.setattr(os, "geteuid", lambda: SERVICE)
     (tmp_path / "data" / "lost+found").mkdir(parents=True)
     return tmp_path / "data"
@@ -24,7 +24,7 @@ def test_data_gets_its_own_directory_in_a_volume_of_another_user(volume: Path, m
     assert find_data(volume, SERVER) == volume / "server"
     assert find_data(volume / "server", SERVER) == volume / "server"
     assert find_data(volume, AGENT) == volume / "agent"
-    assert make_private(volume, SERVER) == "all users", "it can't be closed, so nothing secret is kept in it"
+    assert make_private(volume, SERVER) == "all users", "it can't be made private, so it holds no secrets"
 
 
 def test_directory_of_another_user_is_used_if_only_the_service_can_read_it(
@@ -36,30 +36,30 @@ def test_directory_of_another_user_is_used_if_only_the_service_can_read_it(
     assert volume.stat().st_mode & 0o7777 == 0o2770
 
 
-def test_data_that_are_there_stay_where_they_are(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_data_keep_their_location(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (volume / "server").mkdir()
     (volume / "server" / "raft.db").touch()
     with monkeypatch.context() as as_owner:
         as_owner.undo()
-        assert find_data(volume, SERVER) == volume / "server", "for whoever repairs it as root"
+        assert find_data(volume, SERVER) == volume / "server", "root finds them too"
     (volume / "identity.json").touch()
     assert find_data(volume, SERVER) == volume
 
 
 def test_no_new_data_is_created_next_to_unreadable_data(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after a change of the service's user."""
+    """That happens after a change of the service's user."""
 
-    def look(path: Path) -> bool:
+    def exists(path: Path) -> bool:
         if path.parent.name == "server":
             raise PermissionError
         return path.exists()
 
-    monkeypatch.setattr("coordd.processes.data_dir.exists", look)
+    monkeypatch.setattr("coordd.processes.data_dir.exists", exists)
     assert find_data(volume, SERVER) == volume / "server"
 
 
 def test_root_uses_the_named_directory(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The user of the service would not find what root has put into a folder of its own."""
+    """The service's user could not read a subdirectory that root has created."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert find_data(volume, SERVER) == volume
 
@@ -69,7 +69,7 @@ def test_own_directory_is_used_directly(tmp_path: Path) -> None:
     assert find_data(tmp_path / "missing", SERVER) == tmp_path / "missing"
 
 
-def test_what_was_opened_to_a_group_is_closed_again(tmp_path: Path) -> None:
+def test_group_access_is_removed(tmp_path: Path) -> None:
     directory = tmp_path / "server"
     (directory / "lost+found").mkdir(parents=True)
     files = [directory / name for name in SERVER.files]

@@ -1,4 +1,4 @@
-"""What is at a path, and who may get at it."""
+"""Tests the checks of a path's type and permissions."""
 
 import os
 from collections.abc import Callable
@@ -17,25 +17,25 @@ def test_each_kind_of_path_is_detected(tmp_path: Path) -> None:
     assert kinds == [(True, False, True), (True, True, False), (False, False, False), (False, False, False)]
 
 
-@pytest.mark.parametrize("look", [exists, is_file, is_directory])
-def test_what_cannot_be_looked_at_is_an_error(tmp_path: Path, look: Callable[[Path], bool]) -> None:
-    """Here the name is too long, which root meets too. A folder that may not be searched is the same for others."""
+@pytest.mark.parametrize("check", [exists, is_file, is_directory])
+def test_inaccessible_path_is_an_error(tmp_path: Path, check: Callable[[Path], bool]) -> None:
+    """An overlong name fails like a directory without search permission, but for root too."""
     with pytest.raises(OSError, match="too long"):
-        look(tmp_path / ("n" * 300))
+        check(tmp_path / ("n" * 300))
 
 
 @pytest.mark.parametrize(
-    ("mode", "group", "who"),
+    ("mode", "group", "expected"),
     [(0o400, 4711, ""), (0o440, 0, ""), (0o440, 8310, ""), (0o440, 4711, "group 4711"), (0o444, 8310, "all users")],
 )
-def test_group_of_the_service_is_trusted(monkeypatch: pytest.MonkeyPatch, mode: int, group: int, who: str) -> None:
-    """Kubernetes gives secrets to it with mode 0440; systemd does so to root's, and names the user in a list beside that."""
+def test_group_of_the_service_is_trusted(monkeypatch: pytest.MonkeyPatch, mode: int, group: int, expected: str) -> None:
+    """Kubernetes mounts secrets with that group and mode 0440. systemd uses root's group and an ACL entry."""
     monkeypatch.setattr(os, "getgroups", lambda: [8310])
     monkeypatch.setattr(os, "getegid", lambda: 8311)
-    assert others_with_access(os.stat_result((mode, 0, 0, 1, 0, group, 0, 0, 0, 0))) == who
+    assert others_with_access(os.stat_result((mode, 0, 0, 1, 0, group, 0, 0, 0, 0))) == expected
 
 
-def test_a_secret_that_others_may_read_is_named_with_the_cure(tmp_path: Path) -> None:
+def test_readable_secret_is_reported_with_the_fix(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     assert exposure(secret) == ""
     secret.touch(0o600)

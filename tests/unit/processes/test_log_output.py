@@ -1,4 +1,4 @@
-"""Lines of the log, whatever stands in them."""
+"""Tests that log lines are safe whatever their values contain."""
 
 from coordd.processes.log_output import MAX_VALUE, _renderer, _shorten
 

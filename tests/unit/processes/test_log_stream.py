@@ -1,10 +1,8 @@
-"""Standard error of daemons: what can't be written is counted, and nobody waits for it."""
+"""Tests a daemon's standard error: writes never block, and lost lines are counted."""
 
 import contextlib
 import os
 import re
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -12,13 +10,7 @@ import pytest
 from coordd.processes import log_stream
 from coordd.processes.log_stream import LogStream
 from tests.support.unread import full_pipe
-
-
-def wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.01)
+from tests.support.waiting import wait_for
 
 
 def test_lines_come_in_order_and_whole(tmp_path: Path) -> None:
@@ -56,14 +48,14 @@ def test_unread_pipe_never_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
         os.set_blocking(reading, False)
         text = b""
 
-        def told() -> int:
-            """Lines that are there, or counted; some may be counted before others are lost."""
+        def lines_accounted_for() -> int:
+            """Return the number of lines that were written or reported as lost."""
             nonlocal text
             with contextlib.suppress(BlockingIOError):
                 text += os.read(reading, 1 << 20)
             return text.count(b"a line\n") + sum(map(int, re.findall(rb"(\d+) log lines lost\n", text)))
 
-        wait_for(lambda: told() >= 100)
+        wait_for(lambda: lines_accounted_for() >= 100)
         stream.drain(60)
-        assert told() == 100
+        assert lines_accounted_for() == 100
         assert b"lost\n" in text

@@ -1,1 +1,1 @@
-"""Tests of the server: its parts alone, and together over a real log and state with scripted peers."""
+"""Tests of the server's components, alone and together on a real log and state with scripted peers."""

@@ -23,11 +23,14 @@ def hashed(secret: str) -> bytes:
 
 
 def secured(make_server: MakeServer) -> RequestHarness:
-    """ACLs are on. ROOT may do everything, NOBODY nothing, USER a little. There are a node, a service, a session, a key."""
-    server: RequestHarness = make_server()
+    """Return a leader with ACLs, a node, a service, a session and keys.
+
+    ROOT is a management token, USER has `RULES`, and NOBODY has no permissions.
+    """
+    server = make_server()
     for number, peer in enumerate(server.peers, start=2):
-        said = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
-        server.levels.heard(key(f"s{number}"), said)
+        greeting = msgspec.structs.replace(hello(peer), level=levels.SUPPORTED, boot=1)
+        server.levels.heard(key(f"s{number}"), greeting)
     server.clients.tick(server.now)
     server.run()
     assert server.node.machine.feature_level == levels.SUPPORTED

@@ -1,4 +1,4 @@
-"""Short ways to say what the tests of the server room say often."""
+"""Builders for the identities, settings and messages that the server's tests use."""
 
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,41 +17,41 @@ from coordd.types import ServerId, make_server_id, server_name
 T = TypeVar("T")
 
 
-def expect(kind: type[T], thing: object) -> T:
-    """Return this, which must be of that kind."""
-    assert isinstance(thing, kind), thing
-    return thing
+def expect(kind: type[T], value: object) -> T:
+    """Assert that a value has this type, and return it."""
+    assert isinstance(value, kind), value
+    return value
 
 
 def key(name: str) -> str:
-    """A public key for a name: 40 characters of Z85, different for each of s1 to s9."""
+    """Return a public key of 40 Z85 characters that is derived from a name."""
     return (name + "0" * 40)[:40]
 
 
-def sid(name: str, life: int = 1) -> ServerId:
-    return make_server_id(name, f"{life:032x}")
+def sid(name: str, incarnation: int = 1) -> ServerId:
+    return make_server_id(name, f"{incarnation:032x}")
 
 
 def hello(server: ServerId, *, cluster: str = "", cluster_name: str = "test", last: int = 0, name: str = "") -> Hello:
     return Hello(name or server_name(server), server, 1, cluster_name, cluster, last, level=levels.SUPPORTED)
 
 
-def settings(directory: Path, **given: Any) -> ServerSettings:
-    """Those of s1, with the defaults of all that is not given."""
-    usual = {"raft_address": "10.0.0.1:8310", "client_address": "10.0.0.1:8311", "key_file": directory / "key"}
-    return ServerSettings(name="s1", cluster_name="test", data_dir=directory, **{**usual, **given})
+def settings(directory: Path, **overrides: Any) -> ServerSettings:
+    """Return the settings of server s1."""
+    defaults = {"raft_address": "10.0.0.1:8310", "client_address": "10.0.0.1:8311", "key_file": directory / "key"}
+    return ServerSettings(name="s1", cluster_name="test", data_dir=directory, **{**defaults, **overrides})
 
 
 def literal() -> Resolver:
-    """A resolver that takes each name for the address itself."""
+    """Return a resolver that resolves every address to itself."""
     return Resolver(look_up=lambda address: (address,), start=lambda work: work())
 
 
 def write(command: Command, **numbers: Any) -> Write:
-    """`client`, `number` and `lowest` as in the message."""
+    """Wrap a command in a request. `numbers` are the deduplication fields `client`, `number` and `lowest`."""
     return Write(msgspec.Raw(encode(command)), **numbers)
 
 
 def put(key: str, value: bytes = b"v") -> bytes:
-    """The entry of an unnumbered put."""
+    """Return the log entry of a put without deduplication."""
     return encode_command(CommandHeader(1, 0, 0, 0), encode(KvPut(key, value)))

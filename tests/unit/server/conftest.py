@@ -1,4 +1,4 @@
-"""Servers for tests, closed at the end."""
+"""Fixtures that create servers and close them after the test."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +11,6 @@ from tests.unit.server.support import MakeNode, MakeServer, NodeHarness, Request
 
 @pytest.fixture
 def make_server(tmp_path: Path) -> Iterator[MakeServer]:
-    """`make_server(servers=3, lead=True, bootstrapped=True, **limits)`."""
     harnesses: list[RequestHarness] = []
 
     def make(servers: int = 3, *, lead: bool = True, bootstrapped: bool = True, **limits: int) -> RequestHarness:
@@ -28,21 +27,20 @@ def make_server(tmp_path: Path) -> Iterator[MakeServer]:
 
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
-    """The leader of three servers."""
+    """Return the leader of three servers."""
     return make_server()
 
 
 @pytest.fixture
 def upgraded(make_server: MakeServer) -> RequestHarness:
-    """A single server, which has raised the feature level."""
-    server: RequestHarness = make_server(1)
+    """Return a single server at the highest feature level."""
+    server = make_server(1)
     upgrade(server)
     return server
 
 
 @pytest.fixture
 def make_node(tmp_path: Path) -> Iterator[MakeNode]:
-    """`make_node(servers=1, lead=False, bootstrapped=True)`."""
     harnesses: list[NodeHarness] = []
 
     def make(servers: int = 1, *, lead: bool = False, bootstrapped: bool = True) -> NodeHarness:
@@ -58,5 +56,5 @@ def make_node(tmp_path: Path) -> Iterator[MakeNode]:
 
 @pytest.fixture
 def harness(make_node: MakeNode) -> NodeHarness:
-    """A leader that is alone."""
+    """Return the node of a single server, as the leader."""
     return make_node(lead=True)

@@ -12,8 +12,8 @@ from tests.unit.server.support import NodeHarness
 
 
 def value_of(machine: Machine, key: str) -> bytes | None:
-    found = expect(KvPairs, machine.query(KvGet(key), ALLOW_ALL).value)
-    return found.pairs[0].value if found.pairs else None
+    result = expect(KvPairs, machine.query(KvGet(key), ALLOW_ALL).value)
+    return result.pairs[0].value if result.pairs else None
 
 
 def append(
@@ -21,28 +21,21 @@ def append(
 ) -> AppendEntries:
     runs = ((previous[0] + 1, term),) if entries else ()
     return AppendEntries(
-        term,
-        harness.peers[0],
-        harness.me,
-        1,
-        previous[0],
-        previous[1],
-        commit,
-        LogSlice(previous[0] + 1, entries, runs),
+        term, harness.peers[0], harness.me, 1, *previous, commit, LogSlice(previous[0] + 1, entries, runs)
     )
 
 
 def snapshot_of(harness: NodeHarness) -> tuple[SnapshotMeta, bytes]:
-    """A leader's snapshot as a follower gets it."""
+    """Return the metadata and the file content of a snapshot of this server."""
     file = harness.files.build(harness.node.state_file)
     position = read_position(harness.files.path(file.name))
     harness.disk.submit(FindChain(position.applied))
-    found = expect(ChainFound, *harness.disk.perform())
-    assert found.chain is not None
+    completion = expect(ChainFound, *harness.disk.perform())
+    assert completion.chain is not None
     meta = SnapshotMeta(
         position.applied,
         position.term,
-        found.chain,
+        completion.chain,
         position.configuration,
         position.configuration_index,
         file.size,
@@ -55,8 +48,8 @@ TERM = 5
 
 
 def following(harness: NodeHarness, count: int = 20) -> NodeHarness:
-    """It follows s2 and has applied some entries of it."""
-    last = harness.node.raft.replica.log.last
+    """Make the node follow s2 and apply this many of its entries."""
+    last = harness.last_index
     entries = [put(f"k{n}") for n in range(count)]
     harness.node.receive(
         append(harness, TERM, (last, harness.node.raft.replica.log.last_term), entries, last + count), harness.now

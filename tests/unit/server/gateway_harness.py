@@ -4,7 +4,7 @@ import socket
 from collections.abc import Iterator
 
 from coordd.messages import gateway as g
-from coordd.messages.client import Error, Written
+from coordd.messages.client import Written
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.transport.pipe import Pipe
 from tests.unit.server.builders import write
@@ -13,8 +13,8 @@ from tests.unit.server.support import RequestHarness, raise_level
 DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
 
 
-class Child:
-    """The process, as the test plays it."""
+class FakeGateway:
+    """A fake gateway process, whose end of the pipe the test uses."""
 
     def __init__(self) -> None:
         ours, theirs = map(Pipe, socket.socketpair())
@@ -28,26 +28,26 @@ class Child:
     def kill(self) -> None:
         self.killed = True
 
-    def heard(self) -> list[g.ToGateway]:
+    def receive(self) -> list[g.ToGateway]:
         return [g.to_gateway.decode(frame) for frame in self.pipe.receive()]
 
-    def say(self, message: g.FromGateway) -> None:
+    def send(self, message: g.FromGateway) -> None:
         assert self.pipe.send(g.encode_gateway(message))
 
 
-class Stage:
-    """A server that leads, and its children."""
+class GatewayFixture:
+    """A leader and the gateway processes that it has started."""
 
     def __init__(self, server: RequestHarness) -> None:
         self.server = server
-        self.children: list[Child] = []
+        self.children: list[FakeGateway] = []
         self.watched, self.logged = server.watched, server.log.events
         server.start_gateway = self._start
         self.gateway = server.clients.gateway
         raise_level(server)
 
-    def _start(self) -> tuple[Pipe, Child]:
-        self.children.append(Child())
+    def _start(self) -> tuple[Pipe, FakeGateway]:
+        self.children.append(FakeGateway())
         return self.children[-1].server_end, self.children[-1]
 
     def tick(self, seconds: float = 0.0) -> None:
@@ -56,25 +56,23 @@ class Stage:
         self.gateway.tick(self.server.now)
         self.server.run()
 
-    def joined(self, *, up: bool = True, token: str = "") -> Child:
+    def join_dc2(self, *, up: bool = True, token: str = "") -> FakeGateway:
+        """Join dc2, and return the gateway process after it has reported the link."""
         assert isinstance(self.server.request(write(DC2), token=token), Written)
         self.tick()
         child = self.children[-1]
-        child.say(g.StatusReport((line(up=up),)))
+        child.send(g.StatusReport((link_status(up=up),)))
         self.tick()
         return child
 
-    def code(self, request: int) -> list[str]:
-        return [one.code if isinstance(one, Error) else type(one).__name__ for one in self.server.replies.to(request)]
 
-
-def line(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
+def link_status(*, up: bool = True, key: str = "k" * 40) -> g.LinkStatus:
     return g.LinkStatus("dc2", up, 80_000, 10, "" if up else "cut", (ServerElsewhere("10.2.0.1:8311", key),))
 
 
-def staged(server: RequestHarness) -> Iterator[Stage]:
-    stage = Stage(server)
-    yield stage
-    stage.gateway.close()
-    for child in stage.children:
+def gateway_fixture(server: RequestHarness) -> Iterator[GatewayFixture]:
+    fixture = GatewayFixture(server)
+    yield fixture
+    fixture.gateway.close()
+    for child in fixture.children:
         child.pipe.close()

@@ -1,7 +1,8 @@
-"""One server without sockets and threads: real core, log store and state; time, disk and peers move when a test says so.
+"""One server without sockets or threads, with the real Raft core, log store and state machine.
 
-`NodeHarness` runs the node; `RequestHarness` adds the client API.
-The other servers are a script: they grant every vote and acknowledge everything, while `answering` is true.
+The clock, the disk and the peers make progress only when a test calls for it. The peers are scripted: they grant
+every vote and acknowledge every entry while `peers_respond` is true. `NodeHarness` runs the node, and
+`RequestHarness` adds the client API.
 """
 
 import random
@@ -96,7 +97,7 @@ KEY = builders.key
 
 
 class RecordedReplies:
-    """`server.waiting.Answers`: what was answered, in order. Connections in `deaf` take nothing."""
+    """Records the server's replies in order. Sending to a connection in `blocked` fails."""
 
     def __init__(self) -> None:
         self.bodies: list[tuple[Waiter, ReplyBody]] = []
@@ -114,16 +115,16 @@ class RecordedReplies:
         return True
 
     def to(self, request: int) -> list[ReplyBody]:
-        """All that was answered to this request."""
+        """Return all replies to a request."""
         return [body for waiter, body in self.bodies if waiter.request == request]
 
     def codes(self) -> list[tuple[int, str]]:
-        """(request, code or name of the body) of everything, in order."""
+        """Return the request id and the error code or type name of every reply."""
         return [(w.request, b.code if isinstance(b, Error) else type(b).__name__) for w, b in self.bodies]
 
 
 class ManualWriter:
-    """`server.node.Writer` on a real store: a job is done when the test performs it."""
+    """A log writer on a real store, whose jobs run when the test calls `perform`."""
 
     def __init__(self, store: LogStore) -> None:
         self.store = store
@@ -159,12 +160,12 @@ class ManualWriter:
 
 
 class FakeLinks:
-    """`PeerLinks`: what was sent. Nothing reaches those in `cut`."""
+    """A `PeerLinks` that records messages. Sending to a server in `unreachable` fails."""
 
     def __init__(self) -> None:
         self.cluster_id = ""
         self.followed = 0
-        """How often the roster has changed."""
+        """The number of roster changes."""
         self.sent: list[RaftMessage] = []
         self.wanted: list[StateWanted] = []
         self.heartbeats: list[AgentHeartbeats] = []
@@ -219,22 +220,22 @@ class RecordedLog:
 
 
 def partial_deps(**given: Any) -> Deps:
-    """Those of a part that needs no others."""
+    """Return only the given dependencies, for a component that needs no others."""
     return cast(Deps, SimpleNamespace(**given))
 
 
 class FakeSnapshots:
-    """`Snapshots`: what was ordered; the file that was "received" is put there by the test."""
+    """A `Snapshots` that records its calls. The test supplies the received file and names it in `arrived`."""
 
     def __init__(self, files: SnapshotStore) -> None:
         self.files = files
         self.orders: list[object] = []
         self.arrived = ""
         self.slow = False
-        """A state takes its time to be opened: until the test calls what is in `opening`."""
+        """If true, a state opens only when the test calls the function in `opening`."""
         self.opening: list[Callable[[], None]] = []
         self.full: Callable[[DiskFullError], None] = lambda error: None
-        """To be called if there is no space to open one."""
+        """The callback for a disk that is too full to open a state."""
 
     def send(self, order: SendSnapshot, now: float) -> None:
         self.orders.append(order)
@@ -264,7 +265,7 @@ def member(server: ServerId, voter: bool = True) -> Member:
 
 
 class NodeHarness:
-    """The node of server s1. It leads after `lead`; `settle` does what disk and peers have to do until nothing is left."""
+    """The node of server s1, which starts as a follower."""
 
     def __init__(
         self,
@@ -280,7 +281,7 @@ class NodeHarness:
         self.files = SnapshotStore(directory)
         self.peers_respond = True
         self.round = 0
-        """Of the heartbeats that were heard."""
+        """The round of the last heartbeat received."""
         self.peers = [make_server_id(f"s{n}", f"{n:032x}") for n in range(2, servers + 1)]
         self.batches: list[AppliedBatch] = []
         self.seed = seed
@@ -289,7 +290,7 @@ class NodeHarness:
         self.inbox = FakeInbox()
         self.log = RecordedLog()
         self.watched: list[bool] = []
-        """Whether the loop was told to watch something, or to stop."""
+        """True for each registration with the poller, and False for each removal."""
         self.start_gateway: Callable[[], Any] = lambda: None
         self.settings = builders.settings(
             directory, clients=ClientSettings(expiry_s=60, reap_after_s=100), limits=limits or LimitSettings()
@@ -305,7 +306,7 @@ class NodeHarness:
             self.settle()
 
     def open(self) -> None:
-        """Start on what the folder holds."""
+        """Start the node from the files in its directory."""
         self.store = LogStore.open(self.directory, "s1")
         self.me = self.store.identity.server
         recovered = self.store.recover()
@@ -338,7 +339,7 @@ class NodeHarness:
             answers=self.replies,
             files=self.files,
             reserve=Reserve(self.directory, 0),
-            worker=cast(Any, None),  # nobody turns what has work for them
+            worker=cast(Any, None),  # no component that uses them is run
             flusher=cast(Any, None),
             server_metrics=self.metrics,
             log=cast(Any, self.log),
@@ -350,6 +351,10 @@ class NodeHarness:
             metrics=lambda: {"extra": 1},
             budget=self.budget,
         )
+
+    @property
+    def last_index(self) -> Index:
+        return self.node.raft.replica.log.last
 
     def clock(self) -> float:
         return self.now
@@ -363,12 +368,10 @@ class NodeHarness:
         self.store.close()
 
     def restart(self) -> None:
-        """Lose what is in memory, keep what is on disk."""
+        """Restart as after a crash: only the files survive."""
         self.close()
         self.now += 10.0
         self.open()
-
-    # --- what moves ---------------------------------------------------------------------------------------------------
 
     def persist(self, count: int = 1000) -> None:
         for completion in self.disk.perform(count):
@@ -381,6 +384,7 @@ class NodeHarness:
         return batch
 
     def settle(self) -> None:
+        """Run the disk, the peers and the state machine until all are idle."""
         for _ in range(1000):
             moved = bool(self.disk.jobs)
             self.persist()
@@ -390,20 +394,20 @@ class NodeHarness:
             if not (moved or self.disk.jobs or self.node.behind):
                 self.node.commit_state(self.now)
                 return
-        raise AssertionError("it never settles")
+        raise AssertionError("the node never becomes idle")
 
     def deliver_peer_responses(self) -> bool:
-        """Each other server does what a healthy one would do with what it was sent."""
+        """Deliver a healthy peer's response to each sent message, and return whether there was any."""
         if not self.peers_respond:
             return False
         sent, self.links.sent = self.links.sent, []
-        answers = [answer for message in sent if (answer := agreeing_response(message)) is not None]
-        for answer in answers:
-            self.node.receive(answer, self.now)
-        return bool(answers)
+        responses = [response for message in sent if (response := agreeing_response(message)) is not None]
+        for response in responses:
+            self.node.receive(response, self.now)
+        return bool(responses)
 
     def advance(self, seconds: float) -> None:
-        """Tick whenever it is due, and settle."""
+        """Advance the clock, and settle after each tick."""
         end = self.now + seconds
         while self.node.next_deadline <= end:
             self.now = max(self.now, self.node.next_deadline)
@@ -416,10 +420,10 @@ class NodeHarness:
             if self.node.ready and self.node.raft.lease_valid(self.now):
                 return
             self.advance(0.1)
-        raise AssertionError("it does not come to lead")
+        raise AssertionError("the node does not become the leader")
 
     def receive_heartbeats(self, leader_commit: Index, commit: Index = 0, *, session: int = 1) -> None:
-        """Two heartbeats of a leader of term 5: the second proves by what it has heard that it is not old."""
+        """Deliver two heartbeats of a leader in term 5. The second proves to be recent by echoing the first round."""
         for number in (1, 2):
             self.round += 1
             heartbeat = Heartbeat(
@@ -437,32 +441,31 @@ class NodeHarness:
             self.node.receive(heartbeat, self.now)
 
     def depose(self, term: Term | None = None) -> None:
-        """Another server leads now, in a later term."""
+        """Deliver a heartbeat of another leader in a later term."""
         leader = self.peers[0]
         self.node.receive(Heartbeat(term or self.node.raft.replica.term + 1, leader, self.me, 1, 0, 1), self.now)
 
 
 def agreeing_response(message: RaftMessage) -> RaftMessage | None:
-    """The answer of a server that agrees with everything."""
+    """Return the response of a peer that grants and acknowledges everything."""
     term, me, sender = message.term, message.receiver, message.sender
     match message:
         case RequestVote(pre=pre):
             return VoteResponse(term, me, sender, True, pre)
         case Heartbeat(session=session, round=round_number):
             return HeartbeatResponse(term, me, sender, session, 1, round_number, 0.3)
-        case AppendEntries(session=session, previous_index=previous, slice=piece):
-            return AppendResponse(term, me, sender, session, 1, piece.last if piece.entries else previous)
+        case AppendEntries(session=session, previous_index=previous, slice=entries):
+            return AppendResponse(term, me, sender, session, 1, entries.last if entries.entries else previous)
     return None
 
 
 class FakeInbox:
-    """Stands for the client socket: frames that were put in."""
+    """A client socket whose incoming frames the test supplies."""
 
     def __init__(self) -> None:
         self.frames: list[tuple[bytes, bytes]] = []
         self.lost: set[bytes] = set()
         self.decongested_connections: list[bytes] = []
-        """Connections that have room again."""
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         for _ in self.frames[:max_messages]:
@@ -516,6 +519,10 @@ class RequestHarness(NodeHarness):
         assert len(replies) == 1, replies
         return replies[0]
 
+    def codes(self, request: int) -> list[str]:
+        """Return the error code or type name of each reply to a request."""
+        return [code(body) for body in self.replies.to(request)]
+
     def write(self, command: Command, **numbers: Any) -> int:
         return self.send(builders.write(command, **numbers))
 
@@ -562,24 +569,24 @@ class RequestHarness(NodeHarness):
 
 
 def run_until(server: RequestHarness, condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    """Let time pass until it is so."""
+    """Advance the clock until the condition holds."""
     for _ in range(int(seconds * 10)):
         if condition():
             return
         server.advance(0.1)
-    raise AssertionError("it does not happen")
+    raise AssertionError(f"the condition is still false after {seconds} s")
 
 
 def request_and_wait(server: RequestHarness, body: Body) -> ReplyBody:
-    """Ask, and return the answer, for which time must pass."""
-    number = server.send(body)
-    run_until(server, lambda: bool(server.replies.to(number)))
-    (answer,) = server.replies.to(number)
-    return answer
+    """Send a request, and advance the clock until its only reply arrives."""
+    request = server.send(body)
+    run_until(server, lambda: bool(server.replies.to(request)))
+    (reply,) = server.replies.to(request)
+    return reply
 
 
 def upgrade(server: RequestHarness, level: int = levels.SUPPORTED) -> None:
-    """Let the other servers say that they support this feature level, and the leader raise it."""
+    """Make the peers announce a feature level, and run until the leader has raised it."""
     for peer in server.peers:
         server.levels.heard(builders.key(server_name(peer)), msgspec.structs.replace(builders.hello(peer), level=level))
     run_until(server, lambda: server.node.machine.feature_level >= level)
@@ -590,7 +597,7 @@ MakeNode = Callable[..., NodeHarness]
 
 
 def raise_level(server: RequestHarness) -> None:
-    """As the leader does once all servers support it."""
+    """Propose the highest feature level without waiting for the peers to announce it."""
     server.clients.writes.propose(c.RaiseFeatureLevel(server.node.raft.replica.term, levels.SUPPORTED), server.now)
     server.run()
 
@@ -612,17 +619,18 @@ def value(body: ReplyBody) -> bytes | None:
     return body.value.pairs[0].value if body.value.pairs else None
 
 
-def get(server: RequestHarness, **given: object) -> ReplyBody:
-    return server.request(Read(KvGet("a"), **given))  # type: ignore[arg-type]
+def get(server: RequestHarness, **options: object) -> ReplyBody:
+    """Read the key `a`."""
+    return server.request(Read(KvGet("a"), **options))  # type: ignore[arg-type]
 
 
 class RecordingSocket:
-    def __init__(self, room: int = 1 << 30) -> None:
+    def __init__(self, capacity: int = 1 << 30) -> None:
         self.frames: list[bytes] = []
-        self._room = room
+        self._capacity = capacity
 
     def send(self, connection: bytes, frame: bytes) -> bool:
-        if len(frame) > self._room:
+        if len(frame) > self._capacity:
             return False
         self.frames.append(frame)
         return True
@@ -631,7 +639,7 @@ class RecordingSocket:
 
 
 class ManualWorker:
-    """Stands for the helper thread: work is done when the test turns it."""
+    """A worker thread whose jobs run when the test calls `run_jobs`."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None], Callable[[Exception], None]]] = []
@@ -639,7 +647,7 @@ class ManualWorker:
     def run(self, work: Callable[[], Any], then: Callable[[Any], None], failed: Callable[[Exception], None]) -> None:
         self.jobs.append((work, then, failed))
 
-    def turn(self) -> None:
+    def run_jobs(self) -> None:
         jobs, self.jobs = self.jobs, []
         for work, then, failed in jobs:
             try:

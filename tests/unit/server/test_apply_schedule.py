@@ -19,7 +19,7 @@ from tests.unit.transport.support import collect, zmq_context
 KEYS = KvList("bench/")
 
 
-class World:
+class FollowerClient:
     """A cluster, and a connection to one of its followers."""
 
     def __init__(self, cluster: calls.Cluster, writers: list[Writer], connection: Connection) -> None:
@@ -36,51 +36,51 @@ class World:
         for _ in range(count):
             self.cluster.write(self._writers)
         committed = self.cluster.servers[0].daemon._node.committed
-        wait_for(lambda: self._turn() or self.node.committed >= committed - 1)
+        wait_for(lambda: self._run_once() or self.node.committed >= committed - 1)
 
-    def ask(self, body: Body) -> ReplyBody:
+    def request(self, body: Body) -> ReplyBody:
         """Return the follower's reply, without moving the clock."""
         wait_for(lambda: self._connection.up)
         assert self._connection.send(encode_request(Request(PROTOCOL_VERSION, 1, calls.SECRET, 60_000, body)))
-        return decode_reply(collect(lambda: self._turn() or self._connection.receive(1))[0]).body
+        return decode_reply(collect(lambda: self._run_once() or self._connection.receive(1))[0]).body
 
-    def _turn(self) -> list[bytes]:
+    def _run_once(self) -> list[bytes]:
         for server in self.cluster.servers:
             server.turn(0.0)
         return []
 
 
 @pytest.fixture
-def harness() -> Iterator[World]:
+def client() -> Iterator[FollowerClient]:
     with calls.cluster_in_memory(1) as (cluster, writers), zmq_context() as context:
         follower = cluster.servers[1].daemon
         address, key = follower._client_socket.address, follower._pair.public
         with closing(Connection.to_server(context, address, key, generate())) as connection:
-            harness = World(cluster, writers, connection)
-            harness.write(5)
-            assert harness.delayed >= 3
-            yield harness
+            client = FollowerClient(cluster, writers, connection)
+            client.write(5)
+            assert client.delayed >= 3
+            yield client
 
 
-def test_follower_applies_after_a_delay_or_when_many_entries_wait(harness: World) -> None:
-    assert harness.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
-    harness.cluster._clock.next_chunk(DELAY_SECONDS)
-    harness.follower.turn(0.0, time_passed=True)
-    assert harness.delayed == 0
-    applied = harness.node.machine.applied
-    harness.write(MAX_DELAYED_ENTRIES + 2)
-    assert harness.node.machine.applied >= applied + MAX_DELAYED_ENTRIES
+def test_follower_applies_after_a_delay_or_when_many_entries_wait(client: FollowerClient) -> None:
+    assert client.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
+    client.cluster._clock.next_chunk(DELAY_SECONDS)
+    client.follower.turn(0.0, time_passed=True)
+    assert client.delayed == 0
+    applied = client.node.machine.applied
+    client.write(MAX_DELAYED_ENTRIES + 2)
+    assert client.node.machine.applied >= applied + MAX_DELAYED_ENTRIES
 
 
-def test_reads_and_subscriptions_see_no_delay(harness: World) -> None:
-    committed = harness.node.committed
-    stale = harness.ask(Read(KEYS, "stale"))
+def test_reads_and_subscriptions_see_no_delay(client: FollowerClient) -> None:
+    committed = client.node.committed
+    stale = client.request(Read(KEYS, "stale"))
     assert isinstance(stale, ReadResult)
     assert stale.index >= committed
-    harness.write(3)
-    consistent = harness.ask(Read(KEYS, "consistent"))
+    client.write(3)
+    consistent = client.request(Read(KEYS, "consistent"))
     assert isinstance(consistent, ReadResult)
-    assert consistent.index == harness.cluster.servers[0].daemon._node.committed
-    assert isinstance(harness.ask(Subscribe(1, KEYS)), View)
-    harness.write(3)
-    assert harness.delayed == 0
+    assert consistent.index == client.cluster.servers[0].daemon._node.committed
+    assert isinstance(client.request(Subscribe(1, KEYS)), View)
+    client.write(3)
+    assert client.delayed == 0

@@ -1,4 +1,4 @@
-"""What a server takes and shows while its disk is full."""
+"""Tests which commands and reads a server serves while its disk is full."""
 
 from unittest.mock import Mock
 
@@ -13,8 +13,8 @@ from tests.unit.server.builders import expect, put, write
 from tests.unit.server.support import MakeServer, NodeHarness, get, value
 
 
-def test_what_frees_space_is_taken_while_there_is_none(make_server: MakeServer) -> None:
-    """Also from a client that is not registered yet."""
+def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> None:
+    """That includes the registration of a client, which precedes its first write."""
     server = make_server(1)
     server.request(write(c.KvPut("a", b"1")))
     server.node.reserve.whole = False
@@ -26,8 +26,8 @@ def test_what_frees_space_is_taken_while_there_is_none(make_server: MakeServer) 
     assert isinstance(server.request(write(c.KvPut("b", b"1"))), Written)
 
 
-def test_what_the_leader_itself_removes_is_taken_too(make_server: MakeServer) -> None:
-    """Its other commands are due again once there is space."""
+def test_full_disk_still_expires_sessions(make_server: MakeServer) -> None:
+    """The leader's other commands are retried once there is space."""
     server = make_server(1)
     server.request(write(c.CreateSession("s", "", ttl_ms=1_000, node_checks=())))
     server.node.reserve.whole = False
@@ -35,7 +35,7 @@ def test_what_the_leader_itself_removes_is_taken_too(make_server: MakeServer) ->
     assert server.node.machine.sessions_alive() == []
 
 
-def test_what_was_applied_stays_readable_until_there_is_space_for_it(
+def test_applied_entries_stay_readable_until_they_can_be_committed(
     make_server: MakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = make_server(1)
@@ -47,19 +47,17 @@ def test_what_was_applied_stays_readable_until_there_is_space_for_it(
         assert not node.commit_state(server.now)
         assert node.disk_full
         assert value(get(server, consistency="stale")) == b"new"
-    assert not node.commit_state(server.now), "not again at once"
+    assert not node.commit_state(server.now), "the retry is delayed"
     assert node.commit_state(server.now + 1.0)
     assert not node.disk_full
     assert value(get(server)) == b"new"
 
 
-def test_a_disk_stays_full_while_what_is_applied_can_not_be_committed(
-    harness: NodeHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A leader goes on sending entries. They wait, since what is held must find space all at once."""
+def test_disk_stays_full_until_the_state_commits(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Further entries are not applied, since the whole open transaction must fit at once."""
     node = harness.node
-    facts: list[str] = []
-    node.on_fact = lambda fact: facts.append(fact.name)
+    events: list[str] = []
+    node.on_fact = lambda event: events.append(event.name)
 
     assert isinstance(node.propose([put(f"k{number}") for number in range(3)], harness.now), Accepted)
     harness.persist()
@@ -71,4 +69,4 @@ def test_a_disk_stays_full_while_what_is_applied_can_not_be_committed(
         harness.now += 0.3
         assert harness.apply(1) is None
         harness.now += 0.3
-    assert facts == ["disk full"]
+    assert events == ["disk full"]

@@ -1,4 +1,4 @@
-"""What a server tells probes over plain HTTP."""
+"""Tests the liveness and readiness probes over plain HTTP."""
 
 import socket
 import threading
@@ -29,34 +29,34 @@ def connect(port: HealthPort, data: bytes = b"") -> socket.socket:
     return connection
 
 
-def ask(port: HealthPort, harness: NodeHarness, request: bytes) -> bytes:
-    """Return all that is answered until the connection ends."""
-    answer: list[bytes] = []
+def probe(port: HealthPort, harness: NodeHarness, request: bytes) -> bytes:
+    """Send a request, and return all bytes received until the connection closes."""
+    parts: list[bytes] = []
 
     def read() -> None:
         with connect(port, request) as connection, suppress(ConnectionResetError):
             while part := connection.recv(4096):
-                answer.append(part)
+                parts.append(part)
 
     reader = threading.Thread(target=read)
     reader.start()
     while reader.is_alive():
         port.turn(harness.node, harness.now)
         reader.join(0.01)
-    return b"".join(answer)
+    return b"".join(parts)
 
 
-def test_a_leader_is_ready_and_a_server_without_a_cluster_alive(port: HealthPort, tmp_path: Path) -> None:
+def test_leader_is_ready_and_a_server_without_a_cluster_alive(port: HealthPort, tmp_path: Path) -> None:
     harness = NodeHarness(tmp_path / "a", bootstrapped=False)
-    assert ask(port, harness, b"GET /alive HTTP/1.1\r\nHost: s1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
-    assert ask(port, harness, b"GET /ready HTTP/1.0\r\n\r\n").endswith(b"belongs to no cluster yet\n")
+    assert probe(port, harness, b"GET /alive HTTP/1.1\r\nHost: s1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
+    assert probe(port, harness, b"GET /ready HTTP/1.0\r\n\r\n").endswith(b"belongs to no cluster yet\n")
     harness = NodeHarness(tmp_path / "b")
     harness.become_leader()
-    assert ask(port, harness, b"GET /ready?now HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
-    assert ask(port, harness, b"HEAD /ready HTTP/1.1\r\n\r\n").endswith(b"\r\n\r\n")
+    assert probe(port, harness, b"GET /ready?now HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
+    assert probe(port, harness, b"HEAD /ready HTTP/1.1\r\n\r\n").endswith(b"\r\n\r\n")
 
 
-def test_a_server_is_ready_as_long_as_it_hears_of_what_is_committed(tmp_path: Path) -> None:
+def test_server_is_ready_while_it_is_caught_up(tmp_path: Path) -> None:
     harness = NodeHarness(tmp_path, servers=3)
     assert find_obstacle(harness.node, harness.now) == "has not caught up with a leader"
     harness.become_leader()
@@ -66,7 +66,7 @@ def test_a_server_is_ready_as_long_as_it_hears_of_what_is_committed(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("standby", "obstacle"), [(True, ""), (msgspec.UNSET, "has no vote yet")])
-def test_a_learner_is_ready_only_as_a_standby(
+def test_learner_is_ready_only_as_a_standby(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, standby: object, obstacle: str
 ) -> None:
     harness = NodeHarness(tmp_path)
@@ -89,15 +89,15 @@ def test_a_learner_is_ready_only_as_a_standby(
         (b"GET /" + 5000 * b"a", b""),
     ],
 )
-def test_odd_requests_end(port: HealthPort, tmp_path: Path, request_: bytes, status: bytes) -> None:
-    answer = ask(port, NodeHarness(tmp_path), request_)
-    assert answer.startswith(status) if status else not answer
+def test_invalid_request_is_rejected(port: HealthPort, tmp_path: Path, request_: bytes, status: bytes) -> None:
+    response = probe(port, NodeHarness(tmp_path), request_)
+    assert response.startswith(status) if status else not response
 
 
-def test_silent_connections_neither_stay_nor_keep_others_out(port: HealthPort, tmp_path: Path) -> None:
+def test_idle_connections_are_closed_and_block_no_probe(port: HealthPort, tmp_path: Path) -> None:
     harness = NodeHarness(tmp_path)
     silent = [connect(port) for _ in range(40)]
-    assert ask(port, harness, b"GET /alive HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
+    assert probe(port, harness, b"GET /alive HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
     harness.now += 3
     port.turn(harness.node, harness.now)
     for connection in silent:
@@ -105,6 +105,6 @@ def test_silent_connections_neither_stay_nor_keep_others_out(port: HealthPort, t
         connection.close()
 
 
-def test_an_address_in_use_is_refused(port: HealthPort) -> None:
+def test_address_in_use_is_refused(port: HealthPort) -> None:
     with pytest.raises(InUseError, match="health_address"):
         HealthPort(f"127.0.0.1:{port.port}")

@@ -15,7 +15,7 @@ def test_memory_freed_in_the_middle_of_the_heap_is_returned() -> None:
     jobs: list[Any] = []
     trimmer = HeapTrimmer(cast(Any, SimpleNamespace(run=lambda work, then, failed: jobs.append(work))), 0.0)
     blocks = [b"x" * BLOCK_BYTES for _ in range(BLOCKS)]
-    blocks = blocks[::20]  # these keep the heap from shrinking by itself
+    blocks = blocks[::20]  # these keep the heap from shrinking automatically
     before = psutil.Process().memory_info().rss
     for now in (9.0, 10.0, 30.0):
         trimmer.tick(now)

@@ -1,4 +1,4 @@
-"""An entry that exceeds its budget is applied over several turns, and takes effect at once."""
+"""Tests that an entry which exceeds its budget is applied over several loop iterations, but atomically."""
 
 import threading
 
@@ -49,7 +49,7 @@ def server(make_server: MakeServer) -> RequestHarness:
 
 
 def begin(server: RequestHarness, command: Command) -> int:
-    """Propose a command, and run turns until it is being applied as a long entry."""
+    """Propose a command, and run the loop until it is being applied as a long entry."""
     number = server.enqueue(write(command))
     for _ in range(10):
         server.run_once()
@@ -75,7 +75,7 @@ def keys_in(body: object) -> int:
     ],
     ids=["range", "tree", "lease", "transaction"],
 )
-def test_no_turn_exceeds_the_budget_while_many_keys_are_deleted(
+def test_deleting_many_keys_stays_within_the_budget_of_each_iteration(
     server: RequestHarness, command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.node.commit_state(server.now)
@@ -86,7 +86,7 @@ def test_no_turn_exceeds_the_budget_while_many_keys_are_deleted(
     assert server.node.machine.verify()
 
 
-def test_no_turn_exceeds_the_budget_while_a_large_node_is_removed(
+def test_removing_a_large_node_stays_within_the_budget_of_each_iteration(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     services = tuple(ServiceDefinition(f"s{n}", f"s{n}") for n in range(100))
@@ -154,7 +154,7 @@ def test_entry_is_retried_after_the_disk_was_full(server: RequestHarness, monkey
     assert [type(body) for body in server.replies.to(deletion)] == [Written]
 
 
-def test_entry_is_applied_in_one_turn_if_no_snapshot_can_be_opened(
+def test_entry_is_applied_in_one_iteration_if_no_snapshot_can_be_opened(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(machine: Machine, path: str) -> None:

@@ -1,4 +1,4 @@
-"""How the process begins and ends."""
+"""Tests the startup and exit of the server process."""
 
 import subprocess
 import sys
@@ -23,21 +23,21 @@ main.main()
 LIMITED = """
 import resource
 from coordd.server import main
-_, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-resource.setrlimit(resource.RLIMIT_NOFILE, (most - 1, most))
+_, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (hard - 1, hard))
 main.run(["--config", "nowhere"])
-print(resource.getrlimit(resource.RLIMIT_NOFILE) == (most, most))
+print(resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard))
 """
 
 
-def test_it_takes_all_file_descriptors_that_it_may_have() -> None:
-    """Each connection needs one, and usually a process begins with 1024."""
-    ended = subprocess.run([sys.executable, "-c", LIMITED], capture_output=True, timeout=60)
-    assert ended.stdout == b"True\n"
+def test_server_raises_its_file_descriptor_limit() -> None:
+    """Each connection needs a descriptor, and the soft limit is usually 1024."""
+    process = subprocess.run([sys.executable, "-c", LIMITED], capture_output=True, timeout=60)
+    assert process.stdout == b"True\n"
 
 
 @pytest.mark.parametrize(("end", "code", "error"), [("return 3", 3, b""), ("1 / 0", 1, b"ZeroDivisionError")])
-def test_it_waits_for_no_work_on_the_helper_thread(end: str, code: int, error: bytes) -> None:
-    ended = subprocess.run([sys.executable, "-c", BUSY.format(end=end)], capture_output=True, timeout=60)
-    assert (ended.returncode, ended.stdout) == (code, b"last words")
-    assert error in ended.stderr
+def test_exit_does_not_wait_for_the_worker_thread(end: str, code: int, error: bytes) -> None:
+    process = subprocess.run([sys.executable, "-c", BUSY.format(end=end)], capture_output=True, timeout=60)
+    assert (process.returncode, process.stdout) == (code, b"last words")
+    assert error in process.stderr

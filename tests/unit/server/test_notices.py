@@ -1,4 +1,4 @@
-"""What a server tells an operator in its log, and how often."""
+"""Tests the warnings that a server logs for operators, and how often it repeats them."""
 
 from typing import Any, cast
 
@@ -11,8 +11,8 @@ from coordd.types import ServerId
 from tests.unit.server.support import MakeNode, MakeServer, NodeHarness, partial_deps
 
 
-class Room:
-    """Notices beside a real node, s1 of three."""
+class NoticesFixture:
+    """`Notices` on a real node, with this object as its links, log and bootstrap driver."""
 
     def __init__(self, harness: NodeHarness) -> None:
         self.harness = harness
@@ -20,11 +20,11 @@ class Room:
         self.knows_cluster = False
         self.bootstrap_refusal = ""
         self.overview = self
-        self.step = "found one"
+        self.step = "bootstrap one"
         self.lost: list[str] = []
         self.up: set[ServerId] = set()
-        self.said: list[tuple[float, str]] = []
-        self.began = harness.now
+        self.warnings: list[tuple[float, str]] = []
+        self.start = harness.now
         self.notices = Notices(harness.node, partial_deps(links=self, log=self, delegated_acl=None), cast(Any, self))
 
     def next_step(self) -> str:
@@ -37,7 +37,7 @@ class Room:
         return frozenset(self.up.intersection(servers))
 
     def warning(self, event: str, **facts: Any) -> None:
-        self.said.append((round(self.harness.now - self.began), event))
+        self.warnings.append((round(self.harness.now - self.start), event))
 
     def wait(self, seconds: int) -> None:
         for _ in range(seconds * 10):
@@ -46,42 +46,42 @@ class Room:
 
 
 def test_leaderless_server_periodically_logs_unreachable_servers(make_node: MakeNode) -> None:
-    room = Room(make_node(3))
-    room.wait(70)
-    assert room.said == [(5, "no leader, can't reach s2, s3"), (65, "no leader, can't reach s2, s3")]
-    room.up = {room.harness.peers[0]}
-    room.wait(60)
-    assert room.said[2:] == [(125, "no leader, can't reach s3")]
+    fixture = NoticesFixture(make_node(3))
+    fixture.wait(70)
+    assert fixture.warnings == [(5, "no leader, can't reach s2, s3"), (65, "no leader, can't reach s2, s3")]
+    fixture.up = {fixture.harness.peers[0]}
+    fixture.wait(60)
+    assert fixture.warnings[2:] == [(125, "no leader, can't reach s3")]
 
 
 def test_election_alone_logs_no_notice(make_node: MakeNode) -> None:
-    room = Room(make_node(3))
+    fixture = NoticesFixture(make_node(3))
     for _ in range(10):
-        room.wait(4)
-        room.harness.receive_heartbeats(1, 1)
-        room.notices.turn(room.harness.now)
-    assert room.said == []
+        fixture.wait(4)
+        fixture.harness.receive_heartbeats(1, 1)
+        fixture.notices.turn(fixture.harness.now)
+    assert fixture.warnings == []
 
 
-@pytest.mark.parametrize(("asked", "expected"), [(False, [(3, "found one")]), (True, [])])
-def test_a_server_without_a_cluster_says_once_what_is_to_be_done(
-    make_node: MakeNode, asked: bool, expected: list[tuple[int, str]]
+@pytest.mark.parametrize(("requested", "expected"), [(False, [(3, "bootstrap one")]), (True, [])])
+def test_server_without_a_cluster_logs_the_next_step_once(
+    make_node: MakeNode, requested: bool, expected: list[tuple[int, str]]
 ) -> None:
-    room = Room(make_node(3, bootstrapped=False))
-    room.bootstrap_asked = asked
-    room.wait(100)
-    assert room.said == expected
-    room.knows_cluster, room.step = True, "join that one"
-    room.wait(100)
-    assert room.said == [*expected, (100, "join that one")]
+    fixture = NoticesFixture(make_node(3, bootstrapped=False))
+    fixture.bootstrap_asked = requested
+    fixture.wait(100)
+    assert fixture.warnings == expected
+    fixture.knows_cluster, fixture.step = True, "join that one"
+    fixture.wait(100)
+    assert fixture.warnings == [*expected, (100, "join that one")]
 
 
-def test_whenever_access_control_is_off_the_log_says_so(make_server: MakeServer) -> None:
-    """Also where it is switched off while the server runs."""
+def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
+    """That includes disabling it at run time."""
     server = make_server(1)
-    room = Room(server)
+    fixture = NoticesFixture(server)
     term = server.node.raft.replica.term
-    for command, warnings in (
+    for command, count in (
         (RaiseFeatureLevel(term, 5), 1),
         (AclConfigure(), 1),
         (AclConfigure(disabled=True), 2),
@@ -90,15 +90,15 @@ def test_whenever_access_control_is_off_the_log_says_so(make_server: MakeServer)
         server.clients.writes.propose(command, server.now)
         server.run()
         for _ in range(3):
-            room.notices.turn(server.now)
-        assert len(room.said) == warnings, command
-    assert all("everything is allowed" in said for _, said in room.said)
+            fixture.notices.turn(server.now)
+        assert len(fixture.warnings) == count, command
+    assert all("everything is allowed" in event for _, event in fixture.warnings)
 
 
 def test_unresolvable_name_is_logged_once(make_node: MakeNode) -> None:
-    room = Room(make_node(1))
-    room.harness.become_leader()
+    fixture = NoticesFixture(make_node(1))
+    fixture.harness.become_leader()
     for lost in (["s1: gone"], [], ["s1: gone"]):
-        room.lost = lost
-        room.wait(30)
-    assert [text for _, text in room.said if "gone" in text] == ["s1: gone"] * 2
+        fixture.lost = lost
+        fixture.wait(30)
+    assert [text for _, text in fixture.warnings if "gone" in text] == ["s1: gone"] * 2

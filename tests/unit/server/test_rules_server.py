@@ -1,4 +1,4 @@
-"""Rules of the list (docs/dev/rules.md) that live in the server's room and have no other test."""
+"""Tests the server's rules in docs/dev/rules.md that have no other test."""
 
 import time
 from pathlib import Path
@@ -17,20 +17,20 @@ from tests.unit.server.support import RequestHarness
 from tests.unit.settings.examples import CONFIGS
 
 
-def test_rule_59_the_lease_leaves_a_tenth_of_the_election_timeout_to_clocks_that_drift() -> None:
+def test_rule_59_lease_leaves_a_tenth_of_the_election_timeout_for_clock_drift() -> None:
     core = core_settings(load(ServerSettings, CONFIGS / "server.toml").raft)
     assert 0 < core.lease_duration < 0.9 * core.election_timeout
 
 
-def test_rule_60_the_clock_counts_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
-    clocks = {time.CLOCK_BOOTTIME: 5000.0, time.CLOCK_MONOTONIC: 1.0}  # a host that slept for long
+def test_rule_60_clock_counts_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
+    clocks = {time.CLOCK_BOOTTIME: 5000.0, time.CLOCK_MONOTONIC: 1.0}  # a host that was suspended for long
     with monkeypatch.context() as patched:
         patched.setattr(time, "clock_gettime", clocks.__getitem__)
         assert daemon.boot_clock()() == 5000.0
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_rule_64_reads_leave_the_log_alone(server: RequestHarness, consistency: str) -> None:
+def test_rule_64_reads_append_no_entries(server: RequestHarness, consistency: str) -> None:
     server.write(KvPut("a", b"1"))
     log = server.node.raft.replica.log
     before = log.last
@@ -42,7 +42,7 @@ def test_rule_64_reads_leave_the_log_alone(server: RequestHarness, consistency: 
 
 
 def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is taken in first, and puts the next deadline off."""
+    """The heartbeat is received first, and postpones the next deadline."""
     loop, never = MagicMock(_observed=ServerMetrics(), _often_at=float("inf")), float("inf")
     loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
     loop._node.machine.applied = loop._node.committed = 0
@@ -54,8 +54,8 @@ def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monke
     assert loop._observed.tick_late_ms_max == 10_000
 
 
-def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The core has heard of the write's end: its time never falls."""
+def test_rule_101_clock_is_read_again_after_a_slow_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The core has seen the write's completion time, and its time must never go back."""
     loop, time_now = MagicMock(_observed=ServerMetrics(), _often_at=0.0), [100.0]
 
     def write() -> bool:
@@ -73,7 +73,7 @@ def test_rule_101_what_follows_a_slow_write_in_a_turn_happens_after_it(monkeypat
 
 
 def test_leader_that_lost_its_state_reports_its_metrics(tmp_path: Path) -> None:
-    """It samples them until another one leads, and the damaged file has been set aside."""
+    """The leader keeps sampling metrics after its damaged file was quarantined."""
     loop = MagicMock(_started=0.0)
     loop._node.has_state, loop._files.path.return_value = False, tmp_path / "gone"
     loop._writer.latency.quantile.return_value = loop._clients.proposals.latency.quantile.return_value = 0.0

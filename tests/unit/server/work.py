@@ -1,4 +1,4 @@
-"""Counts the metered work of each turn, on all connections."""
+"""Measures the SQLite work of each event loop iteration, over all database connections."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from tests.unit.server.support import RequestHarness
 class WorkPerTurn:
     def __init__(self, server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
         self.maximum = self.total = 0
-        meters, turn, create = [server.node.machine.meter], server.run_once, Meter.__init__
+        meters, run_once, create = [server.node.machine.meter], server.run_once, Meter.__init__
 
         def created(meter: Meter, *arguments: Any) -> None:
             create(meter, *arguments)
@@ -19,7 +19,7 @@ class WorkPerTurn:
 
         def counted() -> None:
             before = sum(meter.used for meter in meters)
-            turn()
+            run_once()
             used = sum(meter.used for meter in meters) - before
             self.maximum, self.total = max(self.maximum, used), self.total + used
 

@@ -1,4 +1,4 @@
-"""What the transport's tests share: a context with a gate, and waiting for a condition."""
+"""Helpers for the transport's tests: ZeroMQ contexts, addresses and receiving."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -14,24 +14,24 @@ T = TypeVar("T")
 
 
 def own_address() -> str:
-    """Nobody else gets it while nobody listens there: a server can come back to it."""
+    """Return an address that is reserved for this process, so that a server can bind it again."""
     return f"127.0.0.1:{own_ports(1)[0]}"
 
 
 def collect(receive: Callable[[], list[T]], count: int = 1) -> list[T]:
-    """Receive again and again until there are `count` items."""
-    got: list[T] = []
+    """Call `receive` until it has returned `count` items in all."""
+    items: list[T] = []
 
     def complete() -> bool:
-        got.extend(receive())
-        return len(got) >= count
+        items.extend(receive())
+        return len(items) >= count
 
     wait_for(complete)
-    return got
+    return items
 
 
 def stays_false(condition: Callable[[], bool], seconds: float = 0.5) -> bool:
-    """True if it never held during that time: for what must *not* happen, where there is nothing to wait for."""
+    """Return whether the condition stays false for this long. Use it for something that must not happen."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if condition():

@@ -1,5 +1,8 @@
-"""A client that fills our queue and goes must not end this process: libzmq 4.3.5 aborts if one of its own heartbeats falls due on
-a connection whose reading it has stopped and whose other end is gone. So there are none (`transport.sockets`)."""
+"""Tests that a client which fills the receive queue and disconnects can't abort the process.
+
+libzmq 4.3.5 aborts if one of its heartbeats falls due on a closed connection that it has stopped reading.
+`transport.sockets` therefore enables no heartbeats.
+"""
 
 import subprocess
 import sys
@@ -8,6 +11,7 @@ ACTOR = """
 import time
 from coordd.transport.clients import ClientSocket, Connection
 from coordd.transport.security import Gate, generate
+from tests.support.waiting import wait_for
 from tests.unit.transport.support import collect, gated_context, zmq_context
 
 pair = generate()
@@ -25,9 +29,8 @@ with gated_context() as (inside, gate), zmq_context() as outside:
 
     wait_for(full)
     connection.close()
-    # Longer than any heartbeat's interval: there is nothing to see while all is well.
-    until = time.monotonic() + 2.5
-    wait_for(lambda: time.monotonic() > until)
+    # Wait for longer than any heartbeat interval. There is no event to wait for.
+    time.sleep(2.5)
     got = collect(lambda: clients.receive(100, 10_000_000), 500)
     other = Connection.to_server(outside, clients.address, pair.public, generate())
     wait_for(lambda: other.up)

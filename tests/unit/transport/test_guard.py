@@ -30,7 +30,7 @@ METADATA = 95
 T = TypeVar("T", ClientSocket, PeerSockets, Connection, Socket, socket.socket)
 
 
-class Server:
+class GuardedServer:
     """A gate with these limits, and a context for its clients."""
 
     def __init__(self, stack: ExitStack, limits: Limits) -> None:
@@ -73,9 +73,9 @@ class Server:
 
 
 @contextlib.contextmanager
-def serving(**limits: int) -> Iterator[Server]:
+def serving(**limits: int) -> Iterator[GuardedServer]:
     with ExitStack() as stack:
-        yield Server(stack, Limits(**limits))
+        yield GuardedServer(stack, Limits(**limits))
 
 
 def is_served(listener: ClientSocket, connection: Connection) -> bool:

@@ -1,4 +1,4 @@
-"""A server that is refused today may be let in tomorrow, and must then be heard without being restarted."""
+"""Tests that a refused peer connects without a restart once its key is accepted."""
 
 from collections.abc import Iterator
 
@@ -29,7 +29,7 @@ def sides() -> Iterator[tuple[PeerSockets, Gate, str, PeerSockets]]:
         close_context(context)
 
 
-def test_a_key_accepted_later_is_let_in(sides: tuple[PeerSockets, Gate, str, PeerSockets]) -> None:
+def test_key_accepted_later_can_connect(sides: tuple[PeerSockets, Gate, str, PeerSockets]) -> None:
     here, gate, key, there = sides
     assert stays_false(lambda: bool(there.connected_peers()))
     gate.accept([key])

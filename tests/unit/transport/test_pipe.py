@@ -1,4 +1,4 @@
-"""Messages between a process and its child: whole, in order, bounded, and the end is noticed."""
+"""Tests the pipe between a process and its child: framing, order, bounds and end of file."""
 
 import socket
 
@@ -13,43 +13,43 @@ def pair() -> tuple[Pipe, Pipe]:
 
 
 def test_messages_of_any_length_arrive_whole_and_in_order() -> None:
-    one, other = pair()
+    sender, receiver = pair()
     sent = [b"", b"a", bytes(5_000_000), b"last"]
-    assert all(map(one.send, sent))
-    assert one.unsent  # the kernel holds less than that
-    found: list[bytes] = []
-    while len(found) < len(sent):
-        found += other.receive()
-        one.flush()
-    assert found == sent
-    assert not one.unsent
-    assert other.receive() == []
-    one.close()
-    other.close()
+    assert all(map(sender.send, sent))
+    assert sender.unsent  # the kernel holds less than that
+    received: list[bytes] = []
+    while len(received) < len(sent):
+        received += receiver.receive()
+        sender.flush()
+    assert received == sent
+    assert not sender.unsent
+    assert receiver.receive() == []
+    sender.close()
+    receiver.close()
 
 
-def test_what_a_slow_reader_leaves_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_send_buffer_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipe, "MAX_UNSENT_BYTES", 1_000_000)
-    one, other = pair()
+    sender, receiver = pair()
     sent = 0
-    while one.send(bytes(100_000)):
+    while sender.send(bytes(100_000)):
         sent += 1
     assert 9 <= sent < 100
-    found = 0
-    while found < sent:
-        found += len(other.receive())
-        one.flush()
-    assert one.send(b"again")
-    one.close()
-    other.close()
+    received = 0
+    while received < sent:
+        received += len(receiver.receive())
+        sender.flush()
+    assert sender.send(b"again")
+    sender.close()
+    receiver.close()
 
 
-def test_the_end_of_one_side_is_noticed_by_the_other() -> None:
-    one, other = pair()
-    one.send(b"last")
-    one.close()
-    assert other.receive() == [b"last"]
-    assert other.receive() == []
-    assert other.ended
-    assert not other.send(b"nobody")
-    other.close()
+def test_close_is_detected_by_the_other_side() -> None:
+    sender, receiver = pair()
+    sender.send(b"last")
+    sender.close()
+    assert receiver.receive() == [b"last"]
+    assert receiver.receive() == []
+    assert receiver.ended
+    assert not receiver.send(b"too late")
+    receiver.close()

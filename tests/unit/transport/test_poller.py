@@ -1,4 +1,4 @@
-"""Poller and Wakeup: no wake-up is lost, none is repeated."""
+"""Tests that `Poller` and `Wakeup` neither lose nor repeat a wakeup."""
 
 import os
 import threading
@@ -10,7 +10,7 @@ from tests.support.waiting import wait_for
 from tests.unit.transport.support import zmq_context
 
 
-def test_a_wakeup_ends_a_sleep_of_another_thread() -> None:
+def test_wakeup_interrupts_a_poll_on_another_thread() -> None:
     wakeup, poller = Wakeup(), Poller()
     poller.register(wakeup)
     threading.Timer(0.05, wakeup.wake).start()
@@ -20,7 +20,7 @@ def test_a_wakeup_ends_a_sleep_of_another_thread() -> None:
     wakeup.close()
 
 
-def test_wakeups_are_folded_and_come_again_after_clear() -> None:
+def test_wakeups_are_coalesced_until_cleared() -> None:
     wakeup, poller = Wakeup(), Poller()
     poller.register(wakeup)
     for _ in range(3):
@@ -48,7 +48,7 @@ def test_no_item_is_skipped() -> None:
     producer = threading.Thread(target=produce)
     producer.start()
     while taken < 20_000:
-        assert poller.poll(60) == {wakeup}, "an item waits, but nobody was woken"
+        assert poller.poll(60) == {wakeup}, "an item is waiting without a wakeup"
         wakeup.clear()
         while taken < len(items):
             taken += 1
@@ -56,7 +56,7 @@ def test_no_item_is_skipped() -> None:
     wakeup.close()
 
 
-def test_descriptors_can_be_polled_and_left() -> None:
+def test_descriptors_can_be_registered_and_unregistered() -> None:
     read, write = os.pipe()
     poller = Poller()
     poller.register(read)
@@ -71,7 +71,7 @@ def test_descriptors_can_be_polled_and_left() -> None:
 
 
 def test_socket_is_reported_until_it_is_drained(tmp_path: Path) -> None:
-    """Its descriptor tells of a message once."""
+    """ZeroMQ's descriptor signals a message only once."""
     with zmq_context() as context:
         socket = ClientSocket.on_path(context, tmp_path / "socket")
         connection = Connection.to_path(context, tmp_path / "socket")
@@ -80,15 +80,15 @@ def test_socket_is_reported_until_it_is_drained(tmp_path: Path) -> None:
         poller = Poller()
         poller.register(socket)
         assert connection.send(b"one")
-        wait_for(lambda: poller.poll(1) == {socket})  # a sleep may end early, when the connection is not quite made yet
-        assert poller.poll(0) == {socket}, "nobody has taken it"
+        wait_for(lambda: poller.poll(1) == {socket})  # a poll may return early while the connection is being set up
+        assert poller.poll(0) == {socket}, "the message is still unread"
         assert len(socket.receive(10, 1000)) == 1
         assert poller.poll(0) == set()
         connection.close()
         socket.close()
 
 
-def test_a_sleep_may_be_longer_than_the_kernel_allows() -> None:
+def test_timeout_may_exceed_the_kernels_maximum() -> None:
     wakeup, poller = Wakeup(), Poller()
     poller.register(wakeup)
     wakeup.wake()

@@ -1,4 +1,4 @@
-"""Key files and the gate: it fails closed, and nothing that comes in ends it."""
+"""Tests key files, the cluster secret, and the ZAP gate, which must fail closed and survive any input."""
 
 import os
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ PEER = ServerId("n2#1")
 PUBLIC_OF_SECRET = "G1-DiL^oI>*^>^?gq/O(zWwTx+RnPj3IJ{F]M%2p"
 
 
-def test_a_key_file_gives_back_the_pair(tmp_path: Path) -> None:
+def test_key_file_round_trips(tmp_path: Path) -> None:
     pair = generate()
     write_key_file(tmp_path / "n1.key", pair)
     assert load_key_file(tmp_path / "n1.key") == pair
@@ -43,23 +43,23 @@ def test_a_key_file_gives_back_the_pair(tmp_path: Path) -> None:
 
 
 def test_secret_yields_the_same_key_pair_everywhere_and_proves_its_knowledge() -> None:
-    """The key is written down, since servers of all versions must meet."""
+    """The expected key is fixed, since servers of all versions must derive the same one."""
     secret, other = ClusterSecret("0123456789abcdef" * 4), ClusterSecret(ClusterSecret.generate())
     assert secret.pair.public == PUBLIC_OF_SECRET
     assert zmq.curve_public(secret.pair.secret.encode()).decode() == secret.pair.public != other.pair.public
-    one, two = generate().public, generate().public
-    assert secret.is_proved(one, ClusterSecret("0123456789abcdef" * 4).prove(one))
-    assert not secret.is_proved(two, secret.prove(one))
-    assert not secret.is_proved(one, other.prove(one))
+    first, two = generate().public, generate().public
+    assert secret.is_proved(first, ClusterSecret("0123456789abcdef" * 4).prove(first))
+    assert not secret.is_proved(two, secret.prove(first))
+    assert not secret.is_proved(first, other.prove(first))
 
 
 @pytest.mark.parametrize("text", ["", "secret", "0" * 63, "0" * 65, "g" * 64, "0" * 64 + "\n"])
-def test_a_secret_that_could_be_guessed_is_refused(text: str) -> None:
+def test_guessable_secret_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="coordctl keygen cluster"):
         ClusterSecret(text)
 
 
-def test_a_secret_is_read_from_a_file(tmp_path: Path) -> None:
+def test_secret_is_read_from_a_file(tmp_path: Path) -> None:
     path, secret = tmp_path / "secret", ClusterSecret.generate()
     write_secret_file(path, secret + "\n")
     assert read_cluster_secret(path).pair == ClusterSecret(secret).pair
@@ -70,14 +70,14 @@ def test_a_secret_is_read_from_a_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_key_file_may_have_been_saved_by_an_editor(tmp_path: Path, encoding: str) -> None:
+def test_key_file_saved_by_an_editor_is_read(tmp_path: Path, encoding: str) -> None:
     file, pair = tmp_path / "server.key", generate()
     write_key_file(file, pair)
     file.write_text(file.read_text().replace("\n", "\r\n"), encoding=encoding)
     assert load_key_file(file) == pair
 
 
-def test_a_key_file_is_never_overwritten(tmp_path: Path) -> None:
+def test_key_file_is_never_overwritten(tmp_path: Path) -> None:
     pair = generate()
     write_key_file(tmp_path / "n1.key", pair)
     with pytest.raises(ConfigError, match=r"n1\.key exists already"):
@@ -86,7 +86,7 @@ def test_a_key_file_is_never_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o604, 0o644, 0o666])
-def test_a_key_file_that_others_may_read_is_refused(tmp_path: Path, mode: int) -> None:
+def test_key_file_that_others_may_read_is_refused(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "n1.key"
     write_key_file(path, generate())
     path.chmod(mode)
@@ -94,7 +94,7 @@ def test_a_key_file_that_others_may_read_is_refused(tmp_path: Path, mode: int) -
         load_key_file(path)
 
 
-def test_a_bad_key_file_is_named(tmp_path: Path) -> None:
+def test_bad_key_file_is_named(tmp_path: Path) -> None:
     path = tmp_path / "n1.key"
     with pytest.raises(ConfigError, match=r"n1\.key can't be read"):
         load_key_file(path)
@@ -103,9 +103,9 @@ def test_a_bad_key_file_is_named(tmp_path: Path) -> None:
         path.chmod(0o600)
         with pytest.raises(ConfigError, match=r"n1\.key is not a key file"):
             load_key_file(path)
-    one, other = generate(), generate()
+    first, other = generate(), generate()
     path.unlink()
-    write_key_file(path, KeyPair(one.public, other.secret))
+    write_key_file(path, KeyPair(first.public, other.secret))
     with pytest.raises(ConfigError, match="does not belong"):
         load_key_file(path)
 
@@ -116,7 +116,7 @@ def test_invalid_key_is_refused(key: str) -> None:
         check_key(key)
 
 
-def test_an_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq, "zmq_version_info", lambda: (4, 3, 4))
     with pytest.raises(TransportError, match=r"4\.3\.5 or newer"):
         open_context()
@@ -125,7 +125,7 @@ def test_an_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 def dial(
     context: sockets.Context, address: str, server_key: str, pair: KeyPair, routing_id: str | None = None
 ) -> Socket:
-    """A DEALER of a party that is not bound to our classes. Its context closes it; `keep` holds it until then."""
+    """Connect a raw DEALER socket, which is closed after the test."""
     socket = open_socket(context, zmq.DEALER, queue=10)
     if routing_id is not None:
         socket.setsockopt(zmq.ROUTING_ID, routing_id.encode())
@@ -146,61 +146,61 @@ def _close_kept() -> Iterator[None]:
     keep.clear()
 
 
-def test_an_accepted_key_is_heard_and_known_by_its_key() -> None:
+def test_accepted_peer_is_identified_by_its_key() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
         gate.accept([theirs.public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
         socket = dial(outside, peers.address, mine.public, theirs)
         wait_for(lambda: sockets.writable(socket))
-        # The routing id is the other side's own choice and means nothing.
+        # The peer chooses its routing id, so that is not used.
         socket.send(b"hello")
         assert collect(lambda: peers.receive(10, 1000)) == [(theirs.public, b"hello")]
         peers.close()
 
 
-def test_the_sender_is_the_key_whatever_routing_id_it_claims() -> None:
-    mine, one, other = generate(), generate(), generate()
+def test_sender_is_the_key_whatever_routing_id_it_claims() -> None:
+    mine, first, other = generate(), generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
-        gate.accept([one.public, other.public])
+        gate.accept([first.public, other.public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
-        for pair in (one, other):
-            victim = other if pair is one else one
+        for pair in (first, other):
+            victim = other if pair is first else first
             socket = dial(outside, peers.address, mine.public, pair, routing_id=victim.public)
             wait_for(partial(sockets.writable, socket))
             socket.send(b"from " + pair.public.encode())
-        got = collect(lambda: peers.receive(10, 1000), 2)
-        assert sorted(got) == sorted((pair.public, b"from " + pair.public.encode()) for pair in (one, other))
+        received = collect(lambda: peers.receive(10, 1000), 2)
+        assert sorted(received) == sorted((pair.public, b"from " + pair.public.encode()) for pair in (first, other))
         peers.close()
 
 
 def test_unknown_key_is_refused_and_logged_once() -> None:
     mine, impostor = generate(), generate()
-    told: list[tuple[str, str]] = []
-    with gated_context(lambda domain, key: told.append((domain, key))) as (context, gate), zmq_context() as outside:
+    refusals: list[tuple[str, str]] = []
+    with gated_context(lambda domain, key: refusals.append((domain, key))) as (context, gate), zmq_context() as outside:
         gate.accept([generate().public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
         attempts = [dial(outside, peers.address, mine.public, impostor) for _ in range(3)]
-        wait_for(lambda: bool(told))
+        wait_for(lambda: bool(refusals))
         assert stays_false(lambda: any(map(sockets.writable, attempts)) or bool(peers.receive(10, 1000)))
-        assert told == [("raft", impostor.public)]
+        assert refusals == [("raft", impostor.public)]
         peers.close()
 
 
-def test_ever_new_keys_do_not_fill_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[str] = []
+def test_refusal_log_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusals: list[str] = []
     now = 1000.0
     monkeypatch.setattr(security, "time", SimpleNamespace(monotonic=lambda: now))
-    with gated_context(lambda domain, key: told.append(key)) as (_, gate):
+    with gated_context(lambda domain, key: refusals.append(key)) as (_, gate):
         for number in range(200):
             gate._log_refusal("raft", f"{number}")
-        assert told == [f"{number}" for number in range(16)]
+        assert refusals == [f"{number}" for number in range(16)]
         now += 60.0
         gate._log_refusal("raft", "0")
-    assert told[16:] == ["0"]
+    assert refusals[16:] == ["0"]
 
 
-def test_the_accepted_set_changes_while_running() -> None:
+def test_accepted_set_changes_while_running() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
@@ -211,7 +211,7 @@ def test_the_accepted_set_changes_while_running() -> None:
         wait_for(lambda: sockets.writable(late))
         late.send(b"member")
         assert collect(lambda: peers.receive(10, 1000)) == [(theirs.public, b"member")]
-        # Its connection is still there after the removal, but is listened to no more.
+        # The connection outlives the removal, but its messages are dropped.
         gate.accept([])
         late.send(b"removed")
         wait_for(lambda: peers.receive(10, 1000) == [] and peers.dropped == 1)
@@ -248,7 +248,7 @@ def test_unknown_domain_accepts_no_client(domain: str) -> None:
         router.close()
 
 
-def test_a_client_that_expects_another_server_does_not_talk() -> None:
+def test_client_with_another_server_key_does_not_connect() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
         clients = ClientSocket.on_network(context, mine, "127.0.0.1:0", gate)
@@ -258,7 +258,7 @@ def test_a_client_that_expects_another_server_does_not_talk() -> None:
         clients.close()
 
 
-def test_a_client_without_curve_is_not_heard() -> None:
+def test_client_without_curve_is_refused() -> None:
     with gated_context() as (context, gate), zmq_context() as outside:
         clients = ClientSocket.on_network(context, generate(), "127.0.0.1:0", gate)
         plain = open_socket(outside, zmq.DEALER, queue=10)
@@ -267,7 +267,7 @@ def test_a_client_without_curve_is_not_heard() -> None:
         clients.close()
 
 
-def test_nothing_ends_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gate_survives_exceptions_and_malformed_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     mine, theirs = generate(), generate()
     failed: list[list[bytes]] = []
 
@@ -277,34 +277,34 @@ def test_nothing_ends_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
     with gated_context(failing) as (context, gate), zmq_context() as outside:
         gate.accept([theirs.public])
         peers = PeerSockets(context, mine, "127.0.0.1:0", gate)
-        judge = gate._authenticate
+        authenticate = gate._authenticate
 
-        def failing_judge(request: list[bytes]) -> str | None:
+        def failing_authenticate(request: list[bytes]) -> str | None:
             failed.append(request)
-            monkeypatch.setattr(gate, "_authenticate", judge)
+            monkeypatch.setattr(gate, "_authenticate", authenticate)
             raise RuntimeError("planted")
 
-        monkeypatch.setattr(gate, "_authenticate", failing_judge)
+        monkeypatch.setattr(gate, "_authenticate", failing_authenticate)
         dial(outside, peers.address, mine.public, theirs)
         wait_for(lambda: bool(failed))
-        # Malformed ZAP requests, the shapes that indexing and decoding would stumble over.
-        asker = context.socket(zmq.DEALER)
-        asker.connect("inproc://zeromq.zap.01")
+        # These ZAP requests would break indexing or decoding.
+        zap_client = context.socket(zmq.DEALER)
+        zap_client.connect("inproc://zeromq.zap.01")
         for parts in (
             [b""],
             [b"", b"1.0"],
             [b"", b"1.0", b"1", b"raft", b"", b"", b"CURVE", b"\xff"],
             [os.urandom(9)] * 9,
         ):
-            asker.send_multipart(parts)
+            zap_client.send_multipart(parts)
         dial(outside, peers.address, mine.public, generate())
         good = dial(outside, peers.address, mine.public, theirs)
         wait_for(lambda: sockets.writable(good))
-        asker.close(linger=0)
+        zap_client.close(linger=0)
         peers.close()
 
 
-def test_a_context_has_one_gate() -> None:
+def test_context_has_one_gate() -> None:
     with gated_context() as (context, _), pytest.raises(TransportError, match="has a gate already"):
         Gate(context)
 

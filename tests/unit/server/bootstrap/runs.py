@@ -1,9 +1,9 @@
-"""Randomized runs of real `BootstrapParticipant`s. The network loses, repeats and delays messages; the run kills
-servers at each write, and wipes disks.
+"""Randomized runs of real `BootstrapParticipant`s.
 
     python -m tests.unit.server.bootstrap.runs 10000
 
-What stands for Raft is one fact: once a majority acts on a configuration, a leader brings it to its other members.
+The network loses, duplicates and delays messages. Servers are killed during writes, and disks are wiped. Raft is
+modelled by one rule: once a majority has adopted a configuration, a leader replicates it to the other members.
 """
 
 import random
@@ -19,161 +19,163 @@ from coordd.types import Configuration, Member, ServerId, make_server_id
 __all__ = ["run"]
 
 ROUNDS = 30
-"""Of trouble at most, and as many afterwards, in which the cluster must come to be."""
+"""The maximum number of rounds with faults, and the number without faults in which a cluster must form."""
 
 
 class KilledError(Exception):
-    """A process ends in the middle of a write."""
+    """A process is killed during a write."""
 
 
-class Life:
-    """One life of a server's disk, perhaps with a process."""
+class Incarnation:
+    """One incarnation of a server's disk, with its process if that is running."""
 
     def __init__(self, name: str, rng: random.Random) -> None:
         self.member = Member(make_server_id(name, f"{rng.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True)
         self.record = BootstrapRecord()
-        self.talk: BootstrapParticipant | None = None
-        self.led: Configuration | None = None
-        """By a leader's word."""
+        self.participant: BootstrapParticipant | None = None
+        self.replicated: Configuration | None = None
+        """The configuration received from a leader."""
 
     @property
-    def acts(self) -> Configuration | None:
-        return self.record.configuration or self.led
+    def adopted(self) -> Configuration | None:
+        return self.record.configuration or self.replicated
 
 
 class Run:
-    """A network of such servers. A name may lead to two lives: of a lost disk, and of one that goes on unseen."""
+    """A network of servers. A name may resolve to two incarnations, if a replaced server keeps running."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.names = [f"s{n}" for n in range(1, self.rng.choice([1, 2, 3, 3, 3, 4, 5, 5]) + 1)]
-        self.calm = False
+        self.healed = False
         self.lost = self.rng.choice([0, 1, 1]) if len(self.names) > 2 else 0
-        self.present = {name: Life(name, self.rng) for name in self.names}
-        self.lives = {life.member.id: life for life in self.present.values()}
+        self.present = {name: Incarnation(name, self.rng) for name in self.names}
+        self.servers = {server.member.id: server for server in self.present.values()}
         self.net: list[tuple[ServerId, str, BootstrapMessage | BootstrapReply]] = []
         """(from, name or identity of the receiver, message)"""
         self.counts: Counter[str] = Counter()
 
-    def start(self, life: Life) -> None:
+    def start(self, server: Incarnation) -> None:
         def write(record: BootstrapRecord) -> None:
-            if not self.calm and self.rng.random() < 0.1:
+            if not self.healed and self.rng.random() < 0.1:
                 if self.rng.random() < 0.5:
-                    life.record = record
+                    server.record = record
                 self.counts["killed while writing"] += 1
                 raise KilledError
-            life.record = record
+            server.record = record
 
-        life.talk = BootstrapParticipant(
-            me=life.member,
+        server.participant = BootstrapParticipant(
+            me=server.member,
             cluster_name="test",
             names=self.names,
-            record=life.record,
+            record=server.record,
             write=write,
-            cluster_id=lambda: life.acts.cluster_id if life.acts else "",
+            cluster_id=lambda: server.adopted.cluster_id if server.adopted else "",
         )
-        life.talk.wanted = True
+        server.participant.wanted = True
         self.counts["starts"] += 1
 
-    def elects(self, configuration: Configuration) -> bool:
-        acting = [self.lives[m.id].acts == configuration for m in configuration.members]
+    def has_quorum(self, configuration: Configuration) -> bool:
+        acting = [self.servers[m.id].adopted == configuration for m in configuration.members]
         return sum(acting) > len(acting) // 2
 
-    def found(self) -> list[Configuration]:
-        """What majorities act on."""
-        configurations = {life.acts.cluster_id: life.acts for life in self.lives.values() if life.acts}
-        return list(filter(self.elects, configurations.values()))
+    def clusters(self) -> list[Configuration]:
+        """Return the configurations that a majority of their members has adopted."""
+        configurations = {
+            server.adopted.cluster_id: server.adopted for server in self.servers.values() if server.adopted
+        }
+        return list(filter(self.has_quorum, configurations.values()))
 
-    def turn(self, life: Life) -> None:
-        if life.talk is None:
-            if self.calm or self.rng.random() < 0.3:
-                self.start(life)
-        elif life.acts is None or not self.elects(life.acts):
-            self.net += [(life.member.id, to, message) for to, message in life.talk.turn()]
+    def turn(self, server: Incarnation) -> None:
+        if server.participant is None:
+            if self.healed or self.rng.random() < 0.3:
+                self.start(server)
+        elif server.adopted is None or not self.has_quorum(server.adopted):
+            self.net += [(server.member.id, to, message) for to, message in server.participant.turn()]
 
-    def deliver(self, sender: ServerId, life: Life, message: BootstrapMessage | BootstrapReply) -> None:
-        if life.talk is None:
+    def deliver(self, sender: ServerId, server: Incarnation, message: BootstrapMessage | BootstrapReply) -> None:
+        if server.participant is None:
             return
         if isinstance(message, BootstrapMessage):
-            if (answer := life.talk.heard(message)) is not None:
-                self.net.append((life.member.id, sender, answer))
+            if (reply := server.participant.heard(message)) is not None:
+                self.net.append((server.member.id, sender, reply))
         else:
-            said = life.talk.answered(self.lives[sender].member.name, message)
-            self.net += [(life.member.id, to, one) for to, one in said]
+            messages = server.participant.answered(self.servers[sender].member.name, message)
+            self.net += [(server.member.id, to, outgoing) for to, outgoing in messages]
 
-    def receiver(self, to: str) -> Life:
-        if to in self.lives:
-            return self.lives[ServerId(to)]
-        return self.rng.choice([life for life in self.lives.values() if life.member.name == to])
+    def receiver(self, to: str) -> Incarnation:
+        if to in self.servers:
+            return self.servers[ServerId(to)]
+        return self.rng.choice([server for server in self.servers.values() if server.member.name == to])
 
-    def become_leader(self) -> None:
-        """A leader brings its log to the members that can be reached."""
-        for configuration in self.found():
-            for life in self.lives.values():
-                if life.acts is None and life.talk and configuration.member(life.member.id):
-                    life.led = configuration
+    def replicate(self) -> None:
+        """Replicate each cluster's configuration to its running members, as its leader would."""
+        for configuration in self.clusters():
+            for server in self.servers.values():
+                if server.adopted is None and server.participant and configuration.member(server.member.id):
+                    server.replicated = configuration
                     self.counts["led"] += 1
 
-    def trouble(self) -> None:
+    def inject_faults(self) -> None:
         name = self.rng.choice(self.names)
         if self.rng.random() < 0.1:
-            self.present[name].talk = None
+            self.present[name].participant = None
         if self.lost and self.rng.random() < 0.2:
             self.lost -= 1
             self.counts["disks lost"] += 1
-            life = self.present[name] = Life(name, self.rng)
-            self.lives[life.member.id] = life
+            server = self.present[name] = Incarnation(name, self.rng)
+            self.servers[server.member.id] = server
 
     def round(self) -> None:
-        for life in list(self.lives.values()):
-            self.guarded(life, lambda life=life: self.turn(life))  # type: ignore[misc]
+        for server in list(self.servers.values()):
+            self.guarded(server, lambda server=server: self.turn(server))  # type: ignore[misc]
         for _ in range(8):
             waiting, self.net = self.net, []
             self.rng.shuffle(waiting)
             for sender, to, message in waiting:
-                fate = 1.0 if self.calm else self.rng.random()
+                fate = 1.0 if self.healed else self.rng.random()
                 if 0.2 < fate < 0.4:
                     self.net.append((sender, to, message))
                 if fate > 0.3:
-                    life = self.receiver(to)
-                    self.guarded(life, lambda one=(sender, life, message): self.deliver(*one))  # type: ignore[misc]
-                assert len(self.found()) <= 1, "two clusters"
-            if self.calm or self.rng.random() < 0.2:
-                self.become_leader()
+                    server = self.receiver(to)
+                    self.guarded(server, lambda delivery=(sender, server, message): self.deliver(*delivery))  # type: ignore[misc]
+                assert len(self.clusters()) <= 1, "two clusters"
+            if self.healed or self.rng.random() < 0.2:
+                self.replicate()
 
-    def guarded(self, life: Life, step: Callable[[], None]) -> None:
+    def guarded(self, server: Incarnation, step: Callable[[], None]) -> None:
         try:
             step()
         except KilledError:
-            life.talk = None
+            server.participant = None
 
 
 def run(seed: int) -> Counter[str]:
-    """Raises: AssertionError if there are two clusters, or none in the end."""
-    one = Run(seed)
-    for _ in range(one.rng.randrange(ROUNDS)):
-        one.trouble()
-        one.round()
-    one.calm = True
-    present = {life.member.id: life for life in one.present.values()}
-    if not one.found():  # else an unseen life may be needed for the majority
-        for life in one.lives.values():
-            life.talk = life.talk if life.member.id in present else None
+    """Run one seed, and assert that exactly one cluster forms."""
+    model = Run(seed)
+    for _ in range(model.rng.randrange(ROUNDS)):
+        model.inject_faults()
+        model.round()
+    model.healed = True
+    present = {server.member.id: server for server in model.present.values()}
+    if not model.clusters():  # otherwise a replaced incarnation may be needed for the majority
+        for server in model.servers.values():
+            server.participant = server.participant if server.member.id in present else None
     for _ in range(ROUNDS):
-        one.round()
-    (found,) = one.found() or [None]
-    founder = one.present["s1"].acts
+        model.round()
+    (cluster,) = model.clusters() or [None]
+    own = model.present["s1"].adopted
     if (
-        found is None
-    ):  # two founders had one name, and the one that is left has founded another cluster than the others know
-        assert founder, "no cluster"
-        assert any(life.acts not in (None, founder) for life in present.values()), "no cluster"
-        one.counts["an operator is needed"] += 1
-        return one.counts
-    for life in present.values():
-        assert found.member(life.member.id) is None or life.acts == found, "a member is left out"
-    one.counts["runs"] += 1
-    return one.counts
+        cluster is None
+    ):  # two proposers had one name, and the survivor has adopted another configuration than the others
+        assert own, "no cluster"
+        assert any(server.adopted not in (None, own) for server in present.values()), "no cluster"
+        model.counts["an operator is needed"] += 1
+        return model.counts
+    for server in present.values():
+        assert cluster.member(server.member.id) is None or server.adopted == cluster, "a member is left out"
+    model.counts["runs"] += 1
+    return model.counts
 
 
 if __name__ == "__main__":

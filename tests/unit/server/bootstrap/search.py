@@ -1,16 +1,18 @@
-"""Every order of events in the founding of a cluster, through the functions of `server/bootstrap/protocol.py`.
+"""Model checks cluster bootstrap over every order of events, using the functions of `server/bootstrap/protocol.py`.
 
     python -m tests.unit.server.bootstrap.search
 
-takes some minutes. `test_protocol.py` searches smaller bounds, and plants faults.
+That takes a few minutes. `test_protocol.py` searches smaller bounds, and plants bugs.
 
-Every message that was ever sent may arrive at any time, often or never: that covers loss, delay, repetition and every order. All
-that a server goes by is on its disk, so a crash between two steps changes nothing. A disk may be lost: then the server goes on as
-another life with an empty disk, while the old one may be dead or go on unseen. So two servers with one name are searched too.
+A sent message may arrive at any time, repeatedly or never. A server acts only on what is on its disk, so a crash
+between two steps changes nothing. A disk may be lost: the server then continues as a new incarnation with an empty
+disk, while the old incarnation may be dead or keep running.
 
-Safety, in each state: no two configurations have each been acted on by a majority of their members, dead or alive. Progress, from
-each state: if from there on one life of each name stays up and all are connected, a majority of one configuration acts on it, and
-so does each of its members that is up. Nor do the others need the founder any more once one of them acts.
+Safety: no two configurations are each adopted by a majority of their members, dead or alive.
+
+Liveness, from every state: if one incarnation of each name stays up and all are connected, a majority adopts one
+configuration, and so does each of its running members. Once another server has adopted it, the proposer is no longer
+needed.
 """
 
 import sys
@@ -28,240 +30,276 @@ from tests.unit.server.builders import expect
 __all__ = ["Bounds", "search"]
 
 
-class Life(NamedTuple):
-    """One life of a disk. The founder's name is 0."""
+class Incarnation(NamedTuple):
+    """One incarnation of a server's disk. The proposer's name is 0."""
 
     name: int
     record: BootstrapRecord = BootstrapRecord()
-    led: Configuration | None = None
-    """A leader has filled its log."""
-    telling: Configuration | None = None
-    """Of a founder: what it tells under its newest ballot."""
+    replicated: Configuration | None = None
+    """The configuration received from a leader."""
+    announced: Configuration | None = None
+    """The configuration that a proposer announces under its latest ballot."""
 
     @property
-    def acts(self) -> Configuration | None:
-        return self.record.configuration or self.led
+    def adopted(self) -> Configuration | None:
+        return self.record.configuration or self.replicated
 
 
-Lives: TypeAlias = tuple[Life, ...]
+Servers: TypeAlias = tuple[Incarnation, ...]
 Sent: TypeAlias = Prepare | Commit | Promise | AlreadyMember
-State: TypeAlias = tuple[Lives, frozenset[Sent]]
-Outcome: TypeAlias = tuple[Lives, frozenset[Sent]]
+State: TypeAlias = tuple[Servers, frozenset[Sent]]
+Outcome: TypeAlias = tuple[Servers, frozenset[Sent]]
 
 
 class Bounds(NamedTuple):
     names: int
     numbers: int
-    """Up to which a founder asks."""
+    """The highest ballot number."""
     lost: int
     """How many names may lose their disk, once each."""
     forgetful: bool = False
-    """Planted: a promise is not on disk."""
+    """A planted bug: promises are not durable."""
     later_is_lower: bool = False
-    """Of two founders the later one has the lower identity."""
+    """Whether the later of two proposers has the lower id."""
 
 
 class _Search:
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
-        lives = bounds.names + bounds.lost
-        order = reversed(range(lives)) if bounds.later_is_lower else range(lives)
+        servers = bounds.names + bounds.lost
+        order = reversed(range(servers)) if bounds.later_is_lower else range(servers)
         self.incarnations = [f"{number:032x}" for number in order]
-        self.who: dict[ServerId, int] = {}
+        self.positions: dict[ServerId, int] = {}
 
     @cache  # noqa: B019
-    def member(self, life: int, name: int) -> Member:
-        server = make_server_id(f"s{name + 1}", self.incarnations[life])
-        self.who[server] = life
+    def member(self, incarnation: int, name: int) -> Member:
+        server = make_server_id(f"s{name + 1}", self.incarnations[incarnation])
+        self.positions[server] = incarnation
         return Member(server, "", "", "", True)
 
     @cache  # noqa: B019
-    def found(self, members: tuple[Member, ...]) -> Configuration:
+    def configuration_of(self, members: tuple[Member, ...]) -> Configuration:
         return Configuration(" ".join(m.id for m in members), "", members)
 
-    # --- one step of one life: the disks after it and what it sends, or None if nothing happens
+    # Each step returns the new disks and the sent messages, or None if it changes nothing.
 
-    def asks(self, lives: Lives, me: int, number: int) -> Outcome:
-        life, member = lives[me], self.member(me, 0)
-        record = prepare(life.record, member.id, (number - 1, member.id))
-        return _with(lives, me, life._replace(record=record, telling=None)), frozenset(
+    def send_prepare(self, servers: Servers, me: int, number: int) -> Outcome:
+        incarnation, member = servers[me], self.member(me, 0)
+        record = prepare(incarnation.record, member.id, (number - 1, member.id))
+        return _with(servers, me, incarnation._replace(record=record, announced=None)), frozenset(
             [Prepare(record.promised, "", ())]
         )
 
-    def answers(self, lives: Lives, me: int, message: Prepare) -> Outcome:
-        life = lives[me]
+    def receive_prepare(self, servers: Servers, me: int, message: Prepare) -> Outcome:
+        incarnation = servers[me]
         record, reply = handle_prepare(
-            life.record, self.member(me, life.name), life.acts.cluster_id if life.acts else "", message.ballot
+            incarnation.record,
+            self.member(me, incarnation.name),
+            incarnation.adopted.cluster_id if incarnation.adopted else "",
+            message.ballot,
         )
         sent: frozenset[Sent] = frozenset() if isinstance(reply, BallotRejected) else frozenset([reply])
-        return _with(lives, me, life._replace(record=record)), sent
+        return _with(servers, me, incarnation._replace(record=record)), sent
 
-    def concludes(self, lives: Lives, me: int, answers: Mapping[str, Promise | AlreadyMember]) -> Outcome | None:
-        life, member = lives[me], self.member(me, 0)
-        ballot = life.record.promised
-        if life.telling is not None:
+    def conclude_ballot(
+        self, servers: Servers, me: int, answers: Mapping[str, Promise | AlreadyMember]
+    ) -> Outcome | None:
+        incarnation, member = servers[me], self.member(me, 0)
+        ballot = incarnation.record.promised
+        if incarnation.announced is not None:
             return None
         others = [str(name) for name in range(1, self.bounds.names)]
-        result = conclude(life.record, member, answers, others, self.found)
+        result = conclude(incarnation.record, member, answers, others, self.configuration_of)
         if result is None:
             return None
-        record = commit(life.record, member.id, ballot, result) or life.record
-        return _with(lives, me, life._replace(record=record, telling=result)), frozenset([Commit(ballot, result)])
+        record = commit(incarnation.record, member.id, ballot, result) or incarnation.record
+        return _with(servers, me, incarnation._replace(record=record, announced=result)), frozenset(
+            [Commit(ballot, result)]
+        )
 
-    def is_told(self, lives: Lives, me: int, message: Commit) -> Outcome | None:
-        life = lives[me]
-        record = commit(life.record, self.member(me, life.name).id, message.ballot, message.configuration)
-        if life.acts is None and record is not None:
-            return _with(lives, me, life._replace(record=record)), frozenset()
+    def receive_commit(self, servers: Servers, me: int, message: Commit) -> Outcome | None:
+        incarnation = servers[me]
+        record = commit(incarnation.record, self.member(me, incarnation.name).id, message.ballot, message.configuration)
+        if incarnation.adopted is None and record is not None:
+            return _with(servers, me, incarnation._replace(record=record)), frozenset()
         return None
 
-    def is_led(self, lives: Lives, me: int, configuration: Configuration) -> Outcome | None:
-        life = lives[me]
-        known = configuration.member(self.member(me, life.name).id)
-        if life.acts or known is None or not self.elects(lives, configuration):
+    def replicate(self, servers: Servers, me: int, configuration: Configuration) -> Outcome | None:
+        incarnation = servers[me]
+        known = configuration.member(self.member(me, incarnation.name).id)
+        if incarnation.adopted or known is None or not self.has_quorum(servers, configuration):
             return None
-        return _with(lives, me, life._replace(led=configuration)), frozenset()
+        return _with(servers, me, incarnation._replace(replicated=configuration)), frozenset()
 
-    def elects(self, lives: Lives, configuration: Configuration) -> bool:
-        acting = [lives[self.who[m.id]].acts == configuration for m in configuration.members]
+    def has_quorum(self, servers: Servers, configuration: Configuration) -> bool:
+        acting = [servers[self.positions[m.id]].adopted == configuration for m in configuration.members]
         return sum(acting) > len(acting) // 2
 
-    # --- all of them
+    # --- transitions
 
-    def choices(self, lives: Lives, net: frozenset[Sent], ballot: object) -> list[dict[str, Promise | AlreadyMember]]:
-        """Each way to have one answer of each name, or none."""
-        found: list[dict[str, Promise | AlreadyMember]] = [{}]
+    def choices(
+        self, servers: Servers, net: frozenset[Sent], ballot: object
+    ) -> list[dict[str, Promise | AlreadyMember]]:
+        """Return every way to choose at most one reply from each name."""
+        chosen: list[dict[str, Promise | AlreadyMember]] = [{}]
         answers = [m for m in net if isinstance(m, Promise | AlreadyMember) and m.ballot == ballot]
         for reply in answers:
-            name = lives[self.who[reply.member.id if isinstance(reply, Promise) else reply.sender]].name
-            found += [{**one, str(name): reply} for one in found if str(name) not in one]
-        return found
+            name = servers[self.positions[reply.member.id if isinstance(reply, Promise) else reply.sender]].name
+            chosen += [{**choice, str(name): reply} for choice in chosen if str(name) not in choice]
+        return chosen
 
     def steps(self, state: State) -> Iterator[tuple[int, str, Outcome | None]]:
-        lives, net = state
+        servers, net = state
         names, numbers, lost = self.bounds[:3]
-        configurations = {life.acts for life in lives if life.acts}
-        for me, life in enumerate(lives):
-            if life.name == 0:
-                overtaken = any(other.record.promised > life.record.promised for other in lives if not other.acts)
-                if not life.acts or overtaken:
-                    for number in range(life.record.promised[0] + 1, numbers + 1):
-                        yield me, "asks", self.asks(lives, me, number)
-                for answers in self.choices(lives, net, life.record.promised) if life.telling is None else ():
-                    yield me, "founds", self.concludes(lives, me, answers)
+        configurations = {incarnation.adopted for incarnation in servers if incarnation.adopted}
+        for me, incarnation in enumerate(servers):
+            if incarnation.name == 0:
+                overtaken = any(
+                    other.record.promised > incarnation.record.promised for other in servers if not other.adopted
+                )
+                if not incarnation.adopted or overtaken:
+                    for number in range(incarnation.record.promised[0] + 1, numbers + 1):
+                        yield me, "prepares", self.send_prepare(servers, me, number)
+                for answers in (
+                    self.choices(servers, net, incarnation.record.promised) if incarnation.announced is None else ()
+                ):
+                    yield me, "concludes", self.conclude_ballot(servers, me, answers)
             for message in net:
-                if isinstance(message, Prepare) and life.name != 0:
-                    yield me, "answers", self.answers(lives, me, message)
+                if isinstance(message, Prepare) and incarnation.name != 0:
+                    yield me, "replies", self.receive_prepare(servers, me, message)
                 elif isinstance(message, Commit):
-                    yield me, "is told", self.is_told(lives, me, message)
+                    yield me, "receives a commit", self.receive_commit(servers, me, message)
             for configuration in configurations:
-                yield me, "is led", self.is_led(lives, me, configuration)
-            if self.bounds.forgetful and not life.acts:
-                yield me, "restarts", (_with(lives, me, Life(life.name)), frozenset())
-            if me < names and len(lives) < names + lost and all(other.name != me for other in lives[names:]):
-                self.member(len(lives), me)
-                yield me, "is replaced", ((*lives, Life(me)), frozenset())
+                yield me, "hears from a leader", self.replicate(servers, me, configuration)
+            if self.bounds.forgetful and not incarnation.adopted:
+                yield me, "restarts", (_with(servers, me, Incarnation(incarnation.name)), frozenset())
+            if me < names and len(servers) < names + lost and all(other.name != me for other in servers[names:]):
+                self.member(len(servers), me)
+                yield me, "is replaced", ((*servers, Incarnation(me)), frozenset())
 
-    def useful(self, lives: Lives, net: frozenset[Sent]) -> frozenset[Sent]:
-        """The messages that can still change something: fewer states differ without the others."""
-        newest = {life.record.promised for life in lives if life.name == 0} if not self.bounds.forgetful else None
-        waiting = {self.member(me, life.name).id for me, life in enumerate(lives) if not life.acts}
+    def useful(self, servers: Servers, net: frozenset[Sent]) -> frozenset[Sent]:
+        """Return the messages that can still have an effect. Dropping the others merges equivalent states."""
+        newest = (
+            {incarnation.record.promised for incarnation in servers if incarnation.name == 0}
+            if not self.bounds.forgetful
+            else None
+        )
+        waiting = {
+            self.member(me, incarnation.name).id for me, incarnation in enumerate(servers) if not incarnation.adopted
+        }
         return frozenset(
             m
             for m in net
             if isinstance(m, Prepare)
-            or (isinstance(m, Commit) and any(one.id in waiting for one in m.configuration.members))
+            or (isinstance(m, Commit) and any(member.id in waiting for member in m.configuration.members))
             or (isinstance(m, Promise | AlreadyMember) and (newest is None or m.ballot in newest))
         )
 
-    # --- what must be true
+    # --- properties
 
-    def unsafe(self, lives: Lives) -> str | None:
-        configurations = {life.acts for life in lives if life.acts}
-        return "two clusters" if sum(self.elects(lives, one) for one in configurations) > 1 else None
+    def unsafe(self, servers: Servers) -> str | None:
+        configurations = {incarnation.adopted for incarnation in servers if incarnation.adopted}
+        return (
+            "two clusters"
+            if sum(self.has_quorum(servers, configuration) for configuration in configurations) > 1
+            else None
+        )
 
-    def stuck(self, lives: Lives, up: tuple[int, ...]) -> str | None:
-        """These lives stay up, one of each name, and hear each other; all others are silent. If two founders have had one name,
-        and the one that is left belongs to another configuration than the others, an operator must empty its folder."""
-        own = lives[up[0]].acts
-        if own and any(lives[me].acts not in (None, own) for me in up):
+    def stuck(self, servers: Servers, up: tuple[int, ...]) -> str | None:
+        """Return why no cluster forms if exactly the incarnations in `up` run and are connected, or None.
+
+        One case is exempt, because it needs an operator: two proposers had the same name, and the survivor has
+        adopted another configuration than the others.
+        """
+        own = servers[up[0]].adopted
+        if own and any(servers[me].adopted not in (None, own) for me in up):
             return None
         for _ in range(2):
-            highest = max(life.record.promised[0] for life in lives)
-            lives, asked = self.asks(lives, up[0], highest + 1)
-            message = expect(Prepare, *asked)
+            highest = max(incarnation.record.promised[0] for incarnation in servers)
+            servers, prepares = self.send_prepare(servers, up[0], highest + 1)
+            message = expect(Prepare, *prepares)
             answers: dict[str, Promise | AlreadyMember] = {}
             for me in up[1:]:
-                lives, sent = self.answers(lives, me, message)
-                answers |= {str(lives[me].name): reply for reply in sent if isinstance(reply, Promise | AlreadyMember)}
-            lives, told = self.concludes(lives, up[0], answers) or (lives, frozenset())
-            for found in told:
+                servers, sent = self.receive_prepare(servers, me, message)
+                answers |= {
+                    str(servers[me].name): reply for reply in sent if isinstance(reply, Promise | AlreadyMember)
+                }
+            servers, commits = self.conclude_ballot(servers, up[0], answers) or (servers, frozenset())
+            for announcement in commits:
                 for me in up:
-                    assert isinstance(found, Commit)
-                    lives, _ = self.is_told(lives, me, found) or (lives, None)
-            for configuration in {life.acts for life in lives if life.acts}:
+                    assert isinstance(announcement, Commit)
+                    servers, _ = self.receive_commit(servers, me, announcement) or (servers, None)
+            for configuration in {incarnation.adopted for incarnation in servers if incarnation.adopted}:
                 for me in up:
-                    lives, _ = self.is_led(lives, me, configuration) or (lives, None)
-        configurations = {one for life in lives if (one := life.acts) and self.elects(lives, one)}
+                    servers, _ = self.replicate(servers, me, configuration) or (servers, None)
+        configurations = {
+            cluster for incarnation in servers if (cluster := incarnation.adopted) and self.has_quorum(servers, cluster)
+        }
         if not configurations:
             return "no cluster, though all are up"
-        ids = {me: self.member(me, lives[me].name).id for me in up}
-        left_out = any(one.member(ids[me]) and lives[me].acts != one for me in up for one in configurations)
+        ids = {me: self.member(me, servers[me].name).id for me in up}
+        left_out = any(
+            cluster.member(ids[me]) and servers[me].adopted != cluster for me in up for cluster in configurations
+        )
         return "a member is left out" if left_out else None
 
-    def orphaned(self, lives: Lives) -> str | None:
-        """The founder never comes back, and no disk was lost: who acts tells the others, who are a majority."""
-        if len(lives) > self.bounds.names:
+    def orphaned(self, servers: Servers) -> str | None:
+        """Return an error if a server that has adopted a configuration can't complete it without the proposer."""
+        if len(servers) > self.bounds.names:
             return None
-        for one in lives[1:]:
-            record = one.record
+        for incarnation in servers[1:]:
+            record = incarnation.record
             if record.configuration is None:
                 continue
-            found = Commit(record.told, record.configuration)
-            if not all(lives[me].acts or self.is_told(lives, me, found) for me in range(1, len(lives))):
-                return "a majority waits for the founder"
+            announcement = Commit(record.told, record.configuration)
+            if not all(
+                servers[me].adopted or self.receive_commit(servers, me, announcement) for me in range(1, len(servers))
+            ):
+                return "a majority waits for the proposer"
         return None
 
-    def wrong(self, lives: Lives, settled: set[Lives]) -> str | None:
-        if found := self.unsafe(lives):
-            return found
+    def violation(self, servers: Servers, settled: set[Servers]) -> str | None:
+        if error := self.unsafe(servers):
+            return error
         names, _, lost = self.bounds[:3]
-        if lives in settled or self.bounds.forgetful or names - lost <= names // 2:
+        if servers in settled or self.bounds.forgetful or names - lost <= names // 2:
             return None
-        settled.add(lives)
+        settled.add(servers)
         ups: list[tuple[int, ...]] = [()]
         for name in range(names):
-            ups = [(*up, i) for up in ups for i, life in enumerate(lives) if life.name == name]
-        return next(filter(None, (self.stuck(lives, up) for up in ups)), None) or self.orphaned(lives)
+            ups = [(*up, i) for up in ups for i, incarnation in enumerate(servers) if incarnation.name == name]
+        return next(filter(None, (self.stuck(servers, up) for up in ups)), None) or self.orphaned(servers)
 
 
-def _with(lives: Lives, me: int, life: Life) -> Lives:
-    return (*lives[:me], life, *lives[me + 1 :])
+def _with(servers: Servers, me: int, incarnation: Incarnation) -> Servers:
+    return (*servers[:me], incarnation, *servers[me + 1 :])
 
 
 def search(bounds: Bounds) -> tuple[str | None, list[str], int]:
-    """(what is wrong or None, the steps that lead there, number of states). Progress is only asked for while those who have never
-    lost a disk are a majority."""
+    """Return the violation or None, the steps that lead to it, and the number of states.
+
+    Liveness is required only while a majority has never lost a disk.
+    """
     searched = _Search(bounds)
-    lives = tuple(map(Life, range(bounds.names)))
+    servers = tuple(map(Incarnation, range(bounds.names)))
     for me in range(bounds.names):
         searched.member(me, me)
-    start: State = (lives, frozenset())
+    start: State = (servers, frozenset())
     before: dict[State, tuple[State, int, str] | None] = {start: None}
-    border, settled = [start], set[Lives]()
-    for state in border:
-        if wrong := searched.wrong(state[0], settled):
+    frontier, settled = [start], set[Servers]()
+    for state in frontier:
+        if violation := searched.violation(state[0], settled):
             path = []
             while (step := before[state]) is not None:
-                state, me, what = step
-                path.append(f"s{state[0][me].name + 1}{chr(39) * (me >= bounds.names)} {what}")
-            return wrong, path[::-1], len(before)
-        for me, what, outcome in searched.steps(state):
+                state, me, action = step
+                path.append(f"s{state[0][me].name + 1}{chr(39) * (me >= bounds.names)} {action}")
+            return violation, path[::-1], len(before)
+        for me, action, outcome in searched.steps(state):
             if outcome is not None:
                 after = outcome[0], searched.useful(outcome[0], state[1] | outcome[1])
                 if after not in before:
-                    before[after] = state, me, what
-                    border.append(after)
+                    before[after] = state, me, action
+                    frontier.append(after)
     return None, [], len(before)
 
 
@@ -278,9 +316,9 @@ if __name__ == "__main__":
     sound = True
     for bounds in RUNS:
         began = time.monotonic()
-        wrong, path, states = search(bounds)
-        sound &= wrong is None
-        print(f"{bounds}: {wrong or 'sound'} ({states:,} states, {time.monotonic() - began:.0f} s)", flush=True)
+        violation, path, states = search(bounds)
+        sound &= violation is None
+        print(f"{bounds}: {violation or 'sound'} ({states:,} states, {time.monotonic() - began:.0f} s)", flush=True)
         if path:
             print("    " + ", ".join(path))
     sys.exit(not sound)

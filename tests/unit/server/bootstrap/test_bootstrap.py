@@ -1,4 +1,4 @@
-"""What a server without a configuration knows of its cluster, and what an operator is told to do for it."""
+"""Tests what a server without a configuration knows of its cluster, and which next step it suggests to the operator."""
 
 from pathlib import Path
 from unittest.mock import Mock
@@ -19,9 +19,9 @@ from tests.unit.server.support import member
 
 
 def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:
-    """To s1, whose folder is empty or, with a cluster's id, was emptied by --refill."""
-    asked = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
-    given = settings(directory, join=asked if join else ("s1", "s2", "s3") if expect else None, expect=expect)
+    """Return the advice for s1, whose directory is new or, if it has a cluster id, was emptied by --refill."""
+    target = JoinSettings(address="10.0.0.2:8311", public_key=key("s2"))
+    given = settings(directory, join=target if join else ("s1", "s2", "s3") if expect else None, expect=expect)
     return next_step(given, sid("s1"), key("s1"), cluster_id, members)
 
 
@@ -31,9 +31,9 @@ def test_operator_gets_advice_that_fits_the_cluster(tmp_path: Path) -> None:
     two = member(sid("s2"))
     adding = f"add-peer s1 --raft 10.0.0.1:8310 --client 10.0.0.1:8311 --public-key '{key('s1')}'"
     replacing = adding.replace("s1 --raft", "s1 --replaces s1 --raft")
-    nobody = advice(tmp_path)
-    assert "raft bootstrap` creates one" in nobody
-    assert adding in nobody
+    alone = advice(tmp_path)
+    assert "raft bootstrap` creates one" in alone
+    assert adding in alone
     assert "bootstrap" not in advice(tmp_path, join=True)
     removed = advice(tmp_path, two)
     assert "not a member of the cluster of s2" in removed
@@ -42,21 +42,21 @@ def test_operator_gets_advice_that_fits_the_cluster(tmp_path: Path) -> None:
     assert replacing in advice(tmp_path, two, earlier)
     another = advice(tmp_path, two, remote)
     assert "give this one another name" in another
-    well = advice(tmp_path, two, earlier, member(sid("s1")), cluster_id="c1")
-    assert "no action is needed" in well
-    assert "coordctl" not in well
+    settled = advice(tmp_path, two, earlier, member(sid("s1")), cluster_id="c1")
+    assert "no action is needed" in settled
+    assert "coordctl" not in settled
     assert "if there are no other servers" in advice(tmp_path, cluster_id="c1")
 
 
 def test_server_with_the_secret_waits_for_the_leaders_reason(tmp_path: Path) -> None:
     given = settings(tmp_path, join=("s1", "s2"), secret="0")
 
-    def told(answer: str | None) -> str:
+    def advice_for(answer: str | None) -> str:
         return next_step(given, sid("s1"), key("s1"), "", [member(sid("s2"))], answer)
 
-    assert told(None) == "this server has asked the cluster of s2 to admit it"
-    assert told("not yet") == "not yet"
-    assert "add-peer s1" in told("")
+    assert advice_for(None) == "this server has asked the cluster of s2 to admit it"
+    assert advice_for("not yet") == "not yet"
+    assert "add-peer s1" in advice_for("")
 
 
 def test_bootstrapping_server_logs_which_servers_it_waits_for(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def recovered(*configurations: tuple[Index, Configuration]) -> Recovered:
     return Recovered(HardState(), Base(), LogSlice(1, [], ()), 0, (), configurations, 0, 0)
 
 
-def test_an_older_version_has_left_no_record_but_the_first_entry(tmp_path: Path) -> None:
+def test_record_of_an_older_version_is_derived_from_the_first_entry(tmp_path: Path) -> None:
     assert bootstrap_record(tmp_path, ME, recovered()) == BootstrapRecord()
     assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (5, BOOTSTRAPPED))).configuration == BOOTSTRAPPED
     assert bootstrap_record(tmp_path, ME, recovered((5, BOOTSTRAPPED))) == BootstrapRecord()
@@ -89,27 +89,27 @@ def test_damaged_record_matters_only_before_bootstrap(tmp_path: Path) -> None:
 
 
 def test_rebootstrapped_cluster_is_not_confused_with_its_predecessor(tmp_path: Path) -> None:
-    """The log of the server that it was made of begins with the configuration of the earlier cluster."""
-    anew = structs.replace(BOOTSTRAPPED, cluster_id="c2")
-    assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (9, anew))) == BootstrapRecord()
+    """The log of the recovered server starts with the earlier cluster's configuration."""
+    recovered_cluster = structs.replace(BOOTSTRAPPED, cluster_id="c2")
+    assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED), (9, recovered_cluster))) == BootstrapRecord()
 
 
 @pytest.mark.parametrize(
-    ("advertised", "is_member", "told"),
+    ("advertised", "is_member", "expected"),
     [("", True, "10.9.0.1:8410"), ("", False, "10.0.2.15:8410"), ("10.0.2.15:8410", True, "10.0.2.15:8410")],
 )
-def test_a_member_introduces_itself_at_the_host_where_others_reach_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertised: str, is_member: bool, told: str
+def test_member_announces_the_host_at_which_others_reach_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertised: str, is_member: bool, expected: str
 ) -> None:
-    """The default interface of a virtual machine has 10.0.2.15, which leads nowhere."""
-    parts, ports, meeting = Mock(), Mock(me=sid("s1"), settings=settings(tmp_path)), Mock()
+    """A virtual machine's default interface has the unreachable address 10.0.2.15."""
+    parts, deps, join_port = Mock(), Mock(me=sid("s1"), settings=settings(tmp_path)), Mock()
     parts.node.members = [Member(sid("s1"), "10.9.0.1:8310", "10.9.0.1:8311", key("s1"), True)] * is_member
-    ports.hello.raft_address = advertised
-    ports.links.address_of = lambda member, now: member.raft_address
+    deps.hello.raft_address = advertised
+    deps.links.address_of = lambda member, now: member.raft_address
     monkeypatch.setattr(driver, "advertise_address", lambda address: "10.0.2.15:8410")
-    monkeypatch.setattr(driver, "JoinPort", meeting)
-    driver.BootstrapDriver(parts, ports, Mock(), Mock(public=key("s1")), recovered(), Mock())
-    assert meeting.call_args.kwargs["here"]().member.raft_address == told
+    monkeypatch.setattr(driver, "JoinPort", join_port)
+    driver.BootstrapDriver(parts, deps, Mock(), Mock(public=key("s1")), recovered(), Mock())
+    assert join_port.call_args.kwargs["here"]().member.raft_address == expected
 
 
 @pytest.mark.parametrize("evidence", ["", "announcement", "refused peer"])

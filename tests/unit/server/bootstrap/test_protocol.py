@@ -1,4 +1,4 @@
-"""Servers that found a cluster together found one, in every order of events; and a search that finds nothing would find faults."""
+"""Tests that bootstrap forms exactly one cluster in every order of events, and that the search finds planted bugs."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ ONE, TWO, THREE = (member(sid(name)) for name in ("s1", "s2", "s3"))
 BALLOT = (1, ONE.id)
 
 
-def found(members: tuple[Member, ...]) -> Configuration:
+def cluster_of(members: tuple[Member, ...]) -> Configuration:
     return Configuration("c1", "test", members)
 
 
@@ -30,22 +30,22 @@ def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bo
 
 
 @pytest.mark.parametrize(
-    "fault",
+    "bug",
     [
         Edit(AGREEMENT + "conclude", "all(name in answers for name in others)", "answers"),
         Edit(AGREEMENT + "handle_prepare", "if ballot < record.promised:", "if False:"),
         Edit(AGREEMENT + "commit", "ballot != record.promised or", ""),
         Edit(AGREEMENT + "conclude", "if foreign:", "if False:"),
     ],
-    ids=["a majority founds", "the last who asks wins", "an old ballot counts", "members are passed over"],
+    ids=["majority suffices", "last prepare wins", "old ballot counts", "existing members are ignored"],
 )
-def test_search_finds_planted_bugs(fault: Edit) -> None:
-    with planted(fault):
+def test_search_finds_planted_bugs(bug: Edit) -> None:
+    with planted(bug):
         wrong, _, _ = search(Bounds(3, 2, 1))
     assert wrong
 
 
-def test_a_promise_yields_only_to_a_higher_ballot() -> None:
+def test_promise_yields_only_to_a_higher_ballot() -> None:
     record, reply = handle_prepare(BootstrapRecord(), TWO, "", BALLOT)
     assert reply == Promise(BALLOT, TWO)
     assert handle_prepare(record, TWO, "", NO_BALLOT) == (record, BallotRejected(BALLOT, TWO.id))
@@ -53,8 +53,8 @@ def test_a_promise_yields_only_to_a_higher_ballot() -> None:
     assert higher.promised == (2, ONE.id)
 
 
-def test_cluster_member_says_so_and_promises_nothing() -> None:
-    record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
+def test_cluster_member_reports_its_cluster_and_makes_no_promise() -> None:
+    record = BootstrapRecord(BALLOT, cluster_of((ONE, TWO)), BALLOT)
     assert handle_prepare(record, TWO, "c1", (5, ONE.id)) == (
         record,
         AlreadyMember((5, ONE.id), TWO.id, "c1", record.configuration),
@@ -66,24 +66,23 @@ def test_proposer_uses_a_higher_ballot_than_it_has_used_or_seen() -> None:
     assert prepare(BootstrapRecord((3, ONE.id)), ONE.id, NO_BALLOT).promised == (4, ONE.id)
 
 
-def test_server_acts_forever_on_its_first_commit() -> None:
-    first, second = found((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
+def test_first_commit_is_final() -> None:
+    first, second = cluster_of((ONE, TWO, THREE)), Configuration("c2", "test", (ONE, TWO))
     record = commit(BootstrapRecord(BALLOT), TWO.id, BALLOT, first)
     assert record == BootstrapRecord(BALLOT, first, BALLOT)
     assert commit(record, TWO.id, BALLOT, second) is None
-    assert commit(BootstrapRecord(BALLOT), TWO.id, BALLOT, found((ONE, THREE))) is None
+    assert commit(BootstrapRecord(BALLOT), TWO.id, BALLOT, cluster_of((ONE, THREE))) is None
 
 
 def test_existing_cluster_is_not_bootstrapped_again() -> None:
-    """Its configuration is passed on, if it is known."""
-    remote = found((TWO, THREE))
+    remote = cluster_of((TWO, THREE))
     answers: dict[str, Promise | AlreadyMember] = {
         "s2": AlreadyMember(BALLOT, TWO.id, "c1", remote),
         "s3": Promise(BALLOT, THREE),
     }
-    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) == remote
+    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], cluster_of) == remote
     answers["s2"] = AlreadyMember(BALLOT, TWO.id, "c1", None)
-    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], found) is None
+    assert conclude(BootstrapRecord(BALLOT), ONE, answers, ["s2", "s3"], cluster_of) is None
 
 
 # --- on disk ---------------------------------------------------------------------------------------------------------
@@ -91,7 +90,7 @@ def test_existing_cluster_is_not_bootstrapped_again() -> None:
 
 def test_promise_is_read_again_by_the_same_incarnation(tmp_path: Path) -> None:
     assert read_bootstrap(tmp_path, ONE.id) == BootstrapRecord()
-    record = BootstrapRecord(BALLOT, found((ONE, TWO)), BALLOT)
+    record = BootstrapRecord(BALLOT, cluster_of((ONE, TWO)), BALLOT)
     write_bootstrap(tmp_path, ONE.id, record)
     assert read_bootstrap(tmp_path, ONE.id) == record
     assert read_bootstrap(tmp_path, sid("s1", 2)) == BootstrapRecord()

@@ -1,4 +1,4 @@
-"""The driver's duties of raft/output.py, with a disk that is done when the test says so and peers that a test speaks for."""
+"""Tests how the node carries out the Raft core's output (raft/output.py), with a manual disk and scripted peers."""
 
 import msgspec
 import pytest
@@ -26,10 +26,10 @@ from tests.unit.server.builders import expect, put, sid
 from tests.unit.server.follower import append, snapshot_of, value_of
 from tests.unit.server.support import MakeNode, NodeHarness, agreeing_response
 
-# --- the order of duties ----------------------------------------------------------------------------------------------
+# --- order of writes and messages ---
 
 
-def test_a_write_is_handed_over_before_messages_leave_and_those_now_do_not_wait(make_node: MakeNode) -> None:
+def test_leader_submits_its_write_and_sends_without_waiting_for_it(make_node: MakeNode) -> None:
     harness = make_node(3, lead=True)
     harness.links.sent.clear()
     order: list[str] = []
@@ -49,19 +49,19 @@ def test_a_write_is_handed_over_before_messages_leave_and_those_now_do_not_wait(
     assert [type(message) for message in harness.links.sent] == [AppendEntries] * 2
 
 
-def test_an_acknowledgement_leaves_when_its_write_is_durable_and_not_before(make_node: MakeNode) -> None:
+def test_append_is_acknowledged_only_when_durable(make_node: MakeNode) -> None:
     harness = make_node(3)
     harness.settle()
     harness.links.sent.clear()
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     harness.node.receive(append(harness, 5, (last, 1), [put("a")], 0), harness.now)
     assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
     harness.persist()
-    (answer,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
-    assert (answer.index, answer.rejected) == (last + 1, None)
+    (response,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    assert (response.index, response.rejected) == (last + 1, None)
 
 
-def test_a_vote_leaves_when_it_is_durable(make_node: MakeNode) -> None:
+def test_vote_is_sent_only_when_durable(make_node: MakeNode) -> None:
     harness = make_node(3)
     harness.now += 10.0
     harness.node.receive(RequestVote(9, harness.peers[1], harness.me, 100, 8), harness.now)
@@ -71,10 +71,10 @@ def test_a_vote_leaves_when_it_is_durable(make_node: MakeNode) -> None:
     assert vote.granted
 
 
-def test_what_waits_for_the_disk_leaves_in_order(make_node: MakeNode) -> None:
+def test_messages_that_wait_for_the_disk_keep_their_order(make_node: MakeNode) -> None:
     harness = make_node(3)
     harness.settle()
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     for number in range(4):
         harness.node.receive(
             append(harness, 5, (last + number, 5 if number else 1), [put(f"k{number}")], 0), harness.now
@@ -90,17 +90,17 @@ def test_what_waits_for_the_disk_leaves_in_order(make_node: MakeNode) -> None:
 
 
 def storing(make_node: MakeNode) -> tuple[NodeHarness, Index]:
-    """A follower whose disk is still writing the entry behind this index."""
+    """Return a follower whose disk is still writing an entry, and the index before that entry."""
     harness = make_node(3)
     harness.settle()
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     harness.links.sent.clear()
     harness.node.receive(append(harness, 5, (last, 1), [put("a")], 0), harness.now)
     return harness, last
 
 
-def test_an_answer_that_waits_for_the_disk_waits_once_however_often_it_is_asked_for(make_node: MakeNode) -> None:
-    """A disk may be full for days. Answers that say something else all leave."""
+def test_duplicate_responses_are_queued_once(make_node: MakeNode) -> None:
+    """A disk may be full for days. Responses that differ are all sent."""
     harness, last = storing(make_node)
     for _ in range(100):
         harness.node.receive(append(harness, 5, (last + 1, 5), [], 0), harness.now)
@@ -108,8 +108,8 @@ def test_an_answer_that_waits_for_the_disk_waits_once_however_often_it_is_asked_
         harness.node.receive(RequestVote(4, harness.peers[1], harness.me, 100, 4), harness.now)
     assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
     harness.persist()
-    answers = [m for m in harness.links.sent if isinstance(m, AppendResponse | VoteResponse)]
-    assert [(type(m), getattr(m, "rejected", None)) for m in answers] == [
+    responses = [m for m in harness.links.sent if isinstance(m, AppendResponse | VoteResponse)]
+    assert [(type(m), getattr(m, "rejected", None)) for m in responses] == [
         (AppendResponse, None),
         (AppendResponse, last + 7),
         (VoteResponse, None),
@@ -117,7 +117,6 @@ def test_an_answer_that_waits_for_the_disk_waits_once_however_often_it_is_asked_
 
 
 def test_messages_caused_by_persisting_are_sent_after_those_that_waited(make_node: MakeNode) -> None:
-    """The completion's own step may have something to say, and must not overtake."""
     harness, _ = storing(make_node)
     held = harness.node._after_persist
     assert len(held) == 1
@@ -144,7 +143,7 @@ def test_messages_of_an_older_term_are_dropped_when_the_disk_is_done(make_node: 
     assert {message.term for message in harness.links.sent} == {6}
 
 
-def test_nothing_is_applied_that_is_not_durable_here(make_node: MakeNode) -> None:
+def test_entry_is_applied_only_when_durable_locally(make_node: MakeNode) -> None:
     harness = make_node(3, lead=True)
     last = harness.node.machine.applied
     harness.peers_respond = False
@@ -162,7 +161,7 @@ def test_nothing_is_applied_that_is_not_durable_here(make_node: MakeNode) -> Non
     assert batch.terms == [term]
 
 
-def test_a_tick_is_due_at_the_deadline_and_makes_an_election(make_node: MakeNode) -> None:
+def test_tick_at_the_deadline_starts_an_election(make_node: MakeNode) -> None:
     harness = make_node(3)
     assert harness.node.next_deadline >= harness.now
     assert harness.metrics.elections_won == 0
@@ -172,7 +171,7 @@ def test_a_tick_is_due_at_the_deadline_and_makes_an_election(make_node: MakeNode
     assert harness.metrics.elections_begun >= 1
 
 
-def test_a_hanging_disk_silences_a_leader(make_node: MakeNode) -> None:
+def test_leader_with_a_hung_disk_stops_sending_heartbeats(make_node: MakeNode) -> None:
     harness = make_node(3, lead=True)
     harness.disk.pending_since = harness.now
     heartbeats = 0
@@ -186,7 +185,7 @@ def test_a_hanging_disk_silences_a_leader(make_node: MakeNode) -> None:
             heartbeats += 1
             harness.deliver_peer_responses()
     assert heartbeats
-    assert not harness.node.leading  # nobody answers a silent leader, and it notices
+    assert not harness.node.leading  # without responses it steps down
 
 
 def test_core_is_notified_of_dropped_messages_and_of_recovery(make_node: MakeNode) -> None:
@@ -203,13 +202,13 @@ def test_core_is_notified_of_dropped_messages_and_of_recovery(make_node: MakeNod
     harness.links.unreachable = set()
     harness.node.check_links(frozenset(harness.peers), harness.now)
     harness.advance(0.2)
-    assert leading.peers[peer].match == harness.node.raft.replica.log.last
+    assert leading.peers[peer].match == harness.last_index
 
 
 # --- applying ---------------------------------------------------------------------------------------------------------
 
 
-def test_applying_goes_in_slices(harness: NodeHarness) -> None:
+def test_entries_are_applied_in_batches(harness: NodeHarness) -> None:
     harness.node.propose([put(f"k{n}") for n in range(10)], harness.now)
     harness.persist()
     before = len(harness.batches)
@@ -218,9 +217,7 @@ def test_applying_goes_in_slices(harness: NodeHarness) -> None:
     assert [len(batch.applied) for batch in harness.batches[before:]] == [4, 4, 2]
 
 
-def test_rule_101_a_slice_of_applying_ends_in_time_whatever_a_command_costs(
-    harness: NodeHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rule_101_apply_batch_is_bounded_in_time(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     run = harness.node.machine._run
 
     def slow(command: Command) -> CommandResult:
@@ -237,13 +234,13 @@ def test_rule_101_a_slice_of_applying_ends_in_time_whatever_a_command_costs(
     assert [batch.size for batch in batches] == [len(b"".join(entries[n : n + 2])) for n in (0, 2, 4)]
 
 
-def test_after_a_restart_what_the_state_lacks_is_applied_from_disk(harness: NodeHarness) -> None:
+def test_restart_replays_the_entries_that_the_state_lacks(harness: NodeHarness) -> None:
     for n in range(30):
         harness.node.propose([put(f"k{n}", b"%d" % n)], harness.now)
         harness.settle()
     digest, applied = harness.node.machine.digest, harness.node.machine.applied
     harness.node.machine.close()
-    harness.files.remove(harness.node.state_file)  # as if nothing of it had become durable
+    harness.files.remove(harness.node.state_file)  # as if none of it had become durable
     harness.node.machine = Machine.open(":memory:")
     harness.restart()
     assert harness.node.machine.applied == 0
@@ -252,11 +249,11 @@ def test_after_a_restart_what_the_state_lacks_is_applied_from_disk(harness: Node
     harness.become_leader()
     assert harness.node.machine.applied > applied
     assert value_of(harness.node.machine, "k29") == b"29"
-    assert harness.node.machine.digest != digest  # it stands further on
+    assert harness.node.machine.digest != digest  # it has applied more entries
     assert harness.node.configuration == harness.configuration
 
 
-def test_replay_reads_from_disk_what_memory_no_longer_holds(harness: NodeHarness) -> None:
+def test_replay_reads_evicted_entries_from_disk(harness: NodeHarness) -> None:
     for n in range(30):
         harness.node.propose([put(f"k{n}")], harness.now)
         harness.settle()
@@ -273,8 +270,8 @@ def test_replay_reads_from_disk_what_memory_no_longer_holds(harness: NodeHarness
     assert value_of(harness.node.machine, "k3") == b"v"
 
 
-def test_one_piece_from_disk_serves_many_slices_and_ends_where_memory_begins(make_node: MakeNode) -> None:
-    """What memory holds may have been replaced while the disk was read."""
+def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNode) -> None:
+    """The entries in memory may have been replaced during the read."""
     harness = make_node()
     for _ in range(2):  # entries of two terms
         harness.become_leader()
@@ -300,7 +297,7 @@ def test_one_piece_from_disk_serves_many_slices_and_ends_where_memory_begins(mak
     assert len([job for job in harness.disk.seen if isinstance(job, ReadLog)]) == 1
 
 
-def test_a_state_that_is_older_than_the_log_or_newer_is_refused(harness: NodeHarness) -> None:
+def test_state_ahead_of_the_log_is_refused(harness: NodeHarness) -> None:
     harness.node.propose([put("a")], harness.now)
     harness.settle()
     machine = harness.node.machine
@@ -315,8 +312,8 @@ def test_a_state_that_is_older_than_the_log_or_newer_is_refused(harness: NodeHar
 
 
 def test_full_state_disk_pauses_applying_until_space_returns(harness: NodeHarness) -> None:
-    facts: list[LogEvent] = []
-    harness.node.on_fact = facts.append
+    events: list[LogEvent] = []
+    harness.node.on_fact = events.append
     machine = harness.node.machine
     real = machine.apply
     attempts = 0
@@ -345,10 +342,10 @@ def test_full_state_disk_pauses_applying_until_space_returns(harness: NodeHarnes
     assert not harness.node.machine.held, "on a full disk it is committed at once"
     assert not harness.node.lacks_space()
     assert isinstance(harness.node.propose([put("b")], harness.now), Accepted)
-    assert [fact.name for fact in facts].count("disk full") == 1
+    assert [event.name for event in events].count("disk full") == 1
 
 
-def test_a_full_disk_of_the_log_refuses_writes_until_one_is_done(harness: NodeHarness) -> None:
+def test_full_log_disk_refuses_proposals_until_a_write_succeeds(harness: NodeHarness) -> None:
     harness.node.completed(DiskFull(DiskFullError("no space")), harness.now)
     assert harness.node.propose([put("a")], harness.now) is Refusal.NO_SPACE
     harness.node.raft.replica.follow(harness.node.raft.replica.term, None, harness.now)
@@ -356,7 +353,7 @@ def test_a_full_disk_of_the_log_refuses_writes_until_one_is_done(harness: NodeHa
     assert not harness.node.disk_full
 
 
-def test_a_full_disk_that_a_compaction_met_is_over_with_it(harness: NodeHarness) -> None:
+def test_disk_full_flag_clears_when_the_compaction_completes(harness: NodeHarness) -> None:
     harness.node.propose([put("a")], harness.now)
     harness.settle()
     harness.node.machine.checkpoint()
@@ -367,8 +364,8 @@ def test_a_full_disk_that_a_compaction_met_is_over_with_it(harness: NodeHarness)
     assert isinstance(harness.node.propose([put("b")], harness.now), Accepted)
 
 
-def full(harness: NodeHarness) -> list[str]:
-    """Kinds of messages that a leader sends at its next tick, whose disk took no more and has hung since, for all we know."""
+def tick_with_full_disk(harness: NodeHarness) -> list[str]:
+    """Return the kinds of messages that a leader sends at its next tick, while a write is stuck on a full disk."""
     harness.node.completed(DiskFull(DiskFullError("no space")), harness.now)
     harness.disk.pending_since = harness.now - 10.0
     harness.links.sent.clear()
@@ -381,29 +378,29 @@ def test_leader_with_a_full_disk_transfers_to_a_server_with_space(make_node: Mak
     harness = make_node(3, lead=True)
     harness.node.propose([put("a")], harness.now)
     harness.deliver_peer_responses()
-    assert "TimeoutNow" in full(harness)
+    assert "TimeoutNow" in tick_with_full_disk(harness)
 
 
 def test_leader_with_a_full_disk_stays_if_no_server_has_more_space(make_node: MakeNode) -> None:
-    """Its heartbeats go on too, or nobody would answer reads any more."""
+    """It keeps sending heartbeats, since no server could serve reads otherwise."""
     harness = make_node(3, lead=True)
     heartbeat(harness, *harness.peers)
-    assert set(full(harness)) == {"Heartbeat"}
+    assert set(tick_with_full_disk(harness)) == {"Heartbeat"}
     leading = harness.node.raft.replica.leading
     assert leading is not None
     assert leading.transfer is None
 
 
 def heartbeat(harness: NodeHarness, *without_space: ServerId) -> None:
-    """One round of heartbeats. These servers answer as `test_server_with_a_full_disk_notifies_its_leader` has it."""
+    """Run one round of heartbeats, in which these servers report a full disk."""
     harness.links.sent.clear()
     harness.now = harness.node.next_deadline
     harness.node.tick(harness.now)
     for message in [m for m in harness.links.sent if isinstance(m, Heartbeat)]:
-        answer = expect(HeartbeatResponse, agreeing_response(message))
+        response = expect(HeartbeatResponse, agreeing_response(message))
         if message.receiver in without_space:
-            answer = msgspec.structs.replace(answer, priority=-1)
-        harness.node.receive(answer, harness.now)
+            response = msgspec.structs.replace(response, priority=-1)
+        harness.node.receive(response, harness.now)
 
 
 def test_server_with_a_full_disk_notifies_its_leader(make_node: MakeNode) -> None:
@@ -415,8 +412,8 @@ def test_server_with_a_full_disk_notifies_its_leader(make_node: MakeNode) -> Non
     assert [m.priority for m in harness.links.sent if isinstance(m, HeartbeatResponse)] == [-1, -1]
 
 
-def test_a_leader_takes_nothing_that_most_others_have_no_space_for(make_node: MakeNode) -> None:
-    """They would use up what they need for an election, and it would never be committed."""
+def test_leader_lacks_space_if_a_majority_of_followers_does(make_node: MakeNode) -> None:
+    """The entries would never commit, and would use up the space that an election needs."""
     harness = make_node(3, lead=True)
     heartbeat(harness, harness.peers[0])
     assert not harness.node.lacks_space()
@@ -425,7 +422,7 @@ def test_a_leader_takes_nothing_that_most_others_have_no_space_for(make_node: Ma
     assert not harness.node.disk_full
 
 
-def test_the_reserve_is_given_up_at_a_full_disk_and_writes_are_refused_until_it_is_back(harness: NodeHarness) -> None:
+def test_reserve_is_released_on_a_full_disk_and_writes_wait_until_it_is_restored(harness: NodeHarness) -> None:
     harness.node.reserve = reserve = Reserve(harness.directory, 4096)
     harness.node.renew_reserve(harness.now)
     assert not harness.node.disk_full
@@ -433,14 +430,14 @@ def test_the_reserve_is_given_up_at_a_full_disk_and_writes_are_refused_until_it_
     harness.node.completed(DiskFull(DiskFullError("no space")), harness.now)
     harness.now += 2.0
     harness.node.renew_reserve(harness.now)
-    assert not reserve.whole, "the write that waits comes first"
-    harness.settle()  # it has found space now
+    assert not reserve.whole, "the pending write goes first"
+    harness.settle()  # the write now succeeds
     assert harness.node.lacks_space()
     harness.node.renew_reserve(harness.now)
     assert isinstance(harness.node.propose([put("b")], harness.now), Accepted)
 
 
-def test_a_failed_writer_ends_it(make_node: MakeNode) -> None:
+def test_writer_failure_is_fatal(make_node: MakeNode) -> None:
     harness = make_node()
     with pytest.raises(StorageError, match="gone"):
         harness.node.completed(WriterFailed(StorageError("gone")), harness.now)
@@ -453,29 +450,29 @@ def test_proposals_without_leadership_are_refused(make_node: MakeNode) -> None:
 # --- age --------------------------------------------------------------------------------------------------------------
 
 
-def test_the_age_of_a_followers_state_counts_from_when_it_held_all_that_was_committed(make_node: MakeNode) -> None:
+def test_follower_age_counts_from_the_last_commit_index_that_it_has_applied(make_node: MakeNode) -> None:
     harness = make_node(3)
     assert harness.node.age(harness.now) is None
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     harness.receive_heartbeats(last + 1)
-    told = harness.now
+    heartbeat_at = harness.now
     harness.now += 1.0
-    assert harness.node.age(harness.now) is None  # it lacks an entry that is committed elsewhere
+    assert harness.node.age(harness.now) is None  # it lacks an entry that the leader has committed
     harness.node.receive(append(harness, 5, (last, 1), [put("a")], last + 1), harness.now)
     harness.persist()
     assert harness.node.age(harness.now) is None  # not applied yet
     harness.settle()
-    assert harness.node.age(harness.now) == pytest.approx(harness.now - told)
+    assert harness.node.age(harness.now) == pytest.approx(harness.now - heartbeat_at)
     harness.receive_heartbeats(last + 1)
     assert harness.node.age(harness.now) == 0.0
     harness.now += 3.0
     assert harness.node.age(harness.now) == 3.0
 
 
-def test_rule_63_a_heartbeat_that_waited_in_a_buffer_makes_nothing_young(make_node: MakeNode) -> None:
-    """This process slept; when it wakes the leader may be long gone, and its last words lie there, unread."""
+def test_rule_63_buffered_heartbeat_does_not_reset_the_age(make_node: MakeNode) -> None:
+    """After a pause the leader may be long gone, while its last heartbeats are still unread."""
     harness = make_node(3)
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     heartbeats = [
         Heartbeat(5, harness.peers[0], harness.me, 1, last, n, last, 0.0, n - 1, heard_in=1) for n in (1, 2, 3)
     ]
@@ -488,10 +485,10 @@ def test_rule_63_a_heartbeat_that_waited_in_a_buffer_makes_nothing_young(make_no
     assert harness.node.age(harness.now) == 7.0
 
 
-def test_a_state_that_always_lags_a_little_is_still_known_to_be_young(make_node: MakeNode) -> None:
-    """Under load there is always something to apply when somebody asks."""
+def test_age_stays_low_for_a_state_that_always_lags_slightly(make_node: MakeNode) -> None:
+    """Under load there are always entries left to apply."""
     harness = make_node(3)
-    last = harness.node.raft.replica.log.last
+    last = harness.last_index
     for n in range(50):
         harness.node.receive(append(harness, 5, (last + n, 5 if n else 1), [put(f"k{n}")], last + n + 1), harness.now)
         harness.receive_heartbeats(last + n + 1)
@@ -505,7 +502,7 @@ def test_a_state_that_always_lags_a_little_is_still_known_to_be_young(make_node:
     assert age < 0.5
 
 
-def test_a_leader_under_its_lease_is_current(make_node: MakeNode) -> None:
+def test_leader_under_its_lease_is_current(make_node: MakeNode) -> None:
     harness = make_node(3, lead=True)
     assert harness.node.age(harness.now) == 0.0
     assert harness.node.lease_still_valid()
@@ -537,7 +534,7 @@ def test_compaction_names_configuration_and_state_file(harness: NodeHarness) -> 
 
 
 def test_one_log_compaction_at_a_time(harness: NodeHarness) -> None:
-    """On a full disk a cut may take long. Another one, not as far, would come when the log begins behind it, and end the server."""
+    """A compaction may take long on a full disk. A second one with a lower index would then crash the server."""
     harness.node.propose([put(f"k{n}") for n in range(20)], harness.now)
     harness.settle()
     harness.node.machine.checkpoint()
@@ -551,7 +548,7 @@ def test_one_log_compaction_at_a_time(harness: NodeHarness) -> None:
 
 
 def test_heartbeats_are_answered_while_a_received_state_is_opened(make_node: MakeNode) -> None:
-    """A large one takes seconds to verify; a leader that needs this voter must not lose it meanwhile (rule 82)."""
+    """Verifying a large state takes seconds, and the leader may need this voter meanwhile (rule 82)."""
     source = make_node(lead=True)
     meta, content = snapshot_of(source)
     harness = make_node(3, bootstrapped=False)
@@ -572,7 +569,7 @@ def test_heartbeats_are_answered_while_a_received_state_is_opened(make_node: Mak
     assert acknowledged.index == meta.index == harness.node.machine.applied
 
 
-def test_a_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) -> None:
+def test_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) -> None:
     source = make_node(lead=True)
     for n in range(20):
         source.node.propose([put(f"k{n}")], source.now)
@@ -581,8 +578,8 @@ def test_a_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) 
 
     harness = make_node(3, bootstrapped=False)
     leader = sid("s2")
-    told: list[str] = []
-    harness.node.on_machine = lambda: told.append("machine")
+    callbacks: list[str] = []
+    harness.node.on_machine = lambda: callbacks.append("machine")
     harness.node.receive(InstallSnapshot(5, leader, harness.me, 3, meta), harness.now)
     harness.persist()
     assert harness.snapshots.orders == [("expect", leader, 3, 5, meta)]
@@ -598,24 +595,15 @@ def test_a_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) 
     assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
     harness.persist()
     assert harness.node.has_state
-    assert told == ["machine"]
+    assert callbacks == ["machine"]
     assert harness.node.machine.applied == meta.index == harness.node.committed
     assert value_of(harness.node.machine, "k19") == b"v"
-    (answer,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
-    assert (answer.index, answer.rejected) == (meta.index, None)
+    (response,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    assert (response.index, response.rejected) == (meta.index, None)
     assert harness.metrics.snapshots_installed == 1
+    entries = LogSlice(meta.index + 1, [put("new")], ((meta.index + 1, 5),))
     harness.node.receive(
-        AppendEntries(
-            5,
-            leader,
-            harness.me,
-            3,
-            meta.index,
-            meta.term,
-            meta.index + 1,
-            LogSlice(meta.index + 1, [put("new")], ((meta.index + 1, 5),)),
-        ),
-        harness.now,
+        AppendEntries(5, leader, harness.me, 3, meta.index, meta.term, entries.last, entries), harness.now
     )
     harness.settle()
     assert value_of(harness.node.machine, "new") == b"v"

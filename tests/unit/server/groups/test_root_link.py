@@ -1,4 +1,4 @@
-"""A group's leader says to whom the group belongs."""
+"""Tests how a Raft group's leader registers the group's root cluster."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -10,33 +10,33 @@ from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfF
 from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
 from tests.unit.server.support import MakeServer, raise_level
 
-FIRST = FirstCluster(
+ROOT_CLUSTER = FirstCluster(
     name="main",
     cluster_id="c1",
     token="s" * 64,
     servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),),
 )
-SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=FIRST)
+SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=ROOT_CLUSTER)
 
 
-def test_the_leader_says_it_once_all_servers_can_know_it(make_server: MakeServer) -> None:
+def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: MakeServer) -> None:
     server = make_server(3)
     machine = server.node.machine
-    belonging = Belonging(
+    registration = Belonging(
         server.node, SETTINGS, server.clients.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
     )
-    belonging.tick(server.now)
+    registration.tick(server.now)
     server.advance(1)
     assert machine.datacenters() == []
     raise_level(server)
     for _ in range(3):
-        belonging.tick(server.now)
+        registration.tick(server.now)
         server.advance(1)
     ((row, servers),) = machine.datacenters()
     assert (row.name, row.cluster_id, row.known_as, servers[0].address) == ("main", "c1", "metrics", "h:1")
     assert machine.is_colocated_with("main")
     applied = machine.applied
-    belonging.tick(server.now)
+    registration.tick(server.now)
     server.advance(0.1)
     assert machine.applied == applied
     assert server.request(Read(KvGet("a"))).code == "moved"  # type: ignore[union-attr]
@@ -45,12 +45,12 @@ def test_the_leader_says_it_once_all_servers_can_know_it(make_server: MakeServer
 def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: MakeServer) -> None:
     server = make_server(3)
     raise_level(server)
-    told = DelegatedAcl(cast(Any, None), server.clock)
-    belonging = Belonging(server.node, SETTINGS, server.clients.writes.propose_for, told)
-    belonging.tick(server.now)
+    delegated_acl = DelegatedAcl(cast(Any, None), server.clock)
+    registration = Belonging(server.node, SETTINGS, server.clients.writes.propose_for, delegated_acl)
+    registration.tick(server.now)
     leading = server.node.raft.replica.leading
     assert leading is not None
     assert leading.transfer is None
     server.advance(2 * KEPT_SECONDS)
-    belonging.tick(server.now)
+    registration.tick(server.now)
     assert leading.transfer is not None

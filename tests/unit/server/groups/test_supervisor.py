@@ -1,4 +1,4 @@
-"""This server's part of each group: its settings, when its process runs, and when its files are deleted."""
+"""Tests how a server configures, starts, stops and removes its processes for Raft groups."""
 
 import socket
 import tomllib
@@ -45,26 +45,26 @@ def own(directory: Path, name: str = "s1", **others: Any) -> ServerSettings:
 
 
 def written(directory: Path, plan: Plan, settings: ServerSettings) -> GroupSettings:
-    """The settings as the child reads them."""
+    """Return the settings that the child process would load."""
     return load(GroupSettings, write_toml(directory / f"{settings.name}.toml", settings_of(plan, settings)))
 
 
-def test_the_settings_of_a_groups_server_follow_from_those_of_this_one(tmp_path: Path) -> None:
+def test_group_settings_are_derived_from_the_servers(tmp_path: Path) -> None:
     raft = replace(RaftSettings(), priority=900)
-    one, two = (written(tmp_path, PLAN, own(tmp_path, name, zone="z1", raft=raft)) for name in ("s1", "s2"))
-    assert (one.name, one.cluster_name, one.zone, one.admit) == ("s1", "metrics", "z1", True)
-    assert (one.raft_address, one.client_address) == ("0.0.0.0:8320", "0.0.0.0:8321")
-    assert one.join_listen_address == "0.0.0.0:8322"
-    assert one.join == two.join == ("s1=s1.example:8322", "s2=s2.example:8322", "s3=s3.example:8322")
-    assert one.expected_names == ("s1", "s2", "s3")
-    assert two.raft.priority > one.raft.priority
+    s1, s2 = (written(tmp_path, PLAN, own(tmp_path, name, zone="z1", raft=raft)) for name in ("s1", "s2"))
+    assert (s1.name, s1.cluster_name, s1.zone, s1.admit) == ("s1", "metrics", "z1", True)
+    assert (s1.raft_address, s1.client_address) == ("0.0.0.0:8320", "0.0.0.0:8321")
+    assert s1.join_listen_address == "0.0.0.0:8322"
+    assert s1.join == s2.join == ("s1=s1.example:8322", "s2=s2.example:8322", "s3=s3.example:8322")
+    assert s1.expected_names == ("s1", "s2", "s3")
+    assert s2.raft.priority > s1.raft.priority
     assert (
         written(tmp_path, PLAN._replace(group=GROUP._replace(leader="")), own(tmp_path, raft=raft)).raft.priority == 900
     )
-    first = one.first_cluster
-    assert (first.name, first.cluster_id, first.token) == ("main", "c1", SECRET)
-    assert [(each.address, each.public_key) for each in first.servers] == [
-        (each.client_address, each.public_key) for each in MEMBERS
+    root = s1.first_cluster
+    assert (root.name, root.cluster_id, root.token) == ("main", "c1", SECRET)
+    assert [(server.address, server.public_key) for server in root.servers] == [
+        (server.client_address, server.public_key) for server in MEMBERS
     ]
 
 
@@ -74,14 +74,13 @@ def test_existing_group_is_not_bootstrapped_again(tmp_path: Path) -> None:
     assert len(settings.seeds) == 3
 
 
-def test_where_others_reach_this_server_they_reach_the_groups_server_too(tmp_path: Path) -> None:
+def test_group_server_advertises_the_same_host(tmp_path: Path) -> None:
     given = own(tmp_path, raft_advertise="a.example:18310", client_advertise="a.example:18311")
     settings = written(tmp_path, PLAN, given)
     assert (settings.raft_advertised, settings.client_advertised) == ("a.example:18320", "a.example:18321")
 
 
-def test_a_server_on_a_small_disk_can_have_groups(tmp_path: Path) -> None:
-    """What was reduced below the least that a file may say."""
+def test_settings_reduced_for_a_small_disk_are_raised_to_their_minimum(tmp_path: Path) -> None:
     storage = replace(StorageSettings(), wal_limit_bytes=700_000)
     settings = written(tmp_path, PLAN, own(tmp_path, storage=storage, raft=replace(RaftSettings(), election_ms=700)))
     assert (settings.storage.wal_limit_bytes, settings.raft.election_ms) == (1 << 20, 700)
@@ -94,12 +93,12 @@ def test_each_group_has_an_audit_log_of_its_own(tmp_path: Path) -> None:
     assert settings.audit.file == Path("/dev/null")
 
 
-def test_servers_meet_at_a_port_that_none_of_them_has() -> None:
+def test_join_port_collides_with_no_other_port() -> None:
     assert meeting_address("h:8311", "h:8310", 2) == "h:8332"
     assert meeting_address("[::1]:8310", "[::1]:8311", 1) == "[::1]:8322"
 
 
-def test_the_files_are_for_this_user_alone_and_the_key_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_files_are_private_and_the_key_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[tuple[str, ...]] = []
 
     def start(*arguments: str) -> tuple[socket.socket, Any]:
@@ -108,7 +107,7 @@ def test_the_files_are_for_this_user_alone_and_the_key_stays(tmp_path: Path, mon
 
     monkeypatch.setattr(module, "start_child", start)
     directory = tmp_path / "groups" / PLAN.directory
-    for pair in (KEYS["s1"], KEYS["s2"]):  # the server has got another key since
+    for pair in (KEYS["s1"], KEYS["s2"]):  # the server's key has been rotated since
         module.start_server(directory, PLAN, own(tmp_path), pair).pipe.close()
     assert started == 2 * [("coordd.server.group_main", "--config", str(directory / "server.toml"))]
     assert load_key_file(directory / "server.key") == KEYS["s1"]
@@ -121,8 +120,8 @@ def test_the_files_are_for_this_user_alone_and_the_key_stays(tmp_path: Path, mon
 # --- processes --------------------------------------------------------------------------------------------------------
 
 
-class AtOnce:
-    """In place of the thread: the work is done when it is given, and its result waits for the loop."""
+class InlineWorker:
+    """A worker that runs each job at once, and delivers its result when the loop asks for it."""
 
     def __init__(self, name: str, wake: Callable[[], None]) -> None:
         self._done: list[Callable[[], None]] = []
@@ -131,8 +130,8 @@ class AtOnce:
         try:
             result = work()
         except StorageError as error:
-            fault = error
-            self._done.append(lambda: failed(fault))
+            failure = error
+            self._done.append(lambda: failed(failure))
         else:
             self._done.append(lambda: then(result))
 
@@ -143,7 +142,7 @@ class AtOnce:
     def close(self) -> None: ...
 
 
-class Process:
+class FakeProcess:
     def __init__(self, directory: Path, plan: Plan) -> None:
         self.plan = plan
         self.status: int | None = None
@@ -158,39 +157,39 @@ class Process:
         self.killed = True
 
     @property
-    def told_to_end(self) -> bool:
+    def was_asked_to_exit(self) -> bool:
         return self.pipe.poll_target < 0
 
 
-class Stage:
-    """A server that leads, and its groups."""
+class GroupsFixture:
+    """A leader and its `Groups`, with fake processes."""
 
     def __init__(self, server: RequestHarness) -> None:
         self.server = server
-        self.processes: list[Process] = []
+        self.processes: list[FakeProcess] = []
         self.watched: set[Pipe] = set()
-        self.fault = ""
+        self.start_error = ""
         self.directory = server.directory / "groups"
         raise_level(server)
         self.groups = self.begin()
 
     def begin(self) -> Groups:
-        ports = replace(
+        deps = replace(
             self.server.deps,
             watch=lambda pipe, begins: (self.watched.add if begins else self.watched.discard)(pipe),
         )
         return Groups(
             self.server.node,
-            ports,
+            deps,
             wake=lambda: None,
             start=self._start,
             send_permissions=self.server.clients.send_permissions,
         )
 
     def _start(self, directory: Path, plan: Plan) -> Child:
-        if self.fault:
-            raise StorageError(self.fault)
-        self.processes.append(Process(directory, plan))
+        if self.start_error:
+            raise StorageError(self.start_error)
+        self.processes.append(FakeProcess(directory, plan))
         return Child(self.processes[-1].pipe, self.processes[-1])
 
     def tick(self, seconds: float = 0.0) -> None:
@@ -206,15 +205,15 @@ class Stage:
 
     @property
     def directories(self) -> list[str]:
-        return sorted(one.name.partition("-")[0] for one in self.directory.iterdir())
+        return sorted(path.name.partition("-")[0] for path in self.directory.iterdir())
 
 
 @pytest.fixture
-def stage(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stage]:
-    monkeypatch.setattr(module, "WorkerThread", AtOnce)
-    stage = Stage(make_server(1))
-    yield stage
-    for process in stage.processes:
+def fixture(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[GroupsFixture]:
+    monkeypatch.setattr(module, "WorkerThread", InlineWorker)
+    fixture = GroupsFixture(make_server(1))
+    yield fixture
+    for process in fixture.processes:
         process.pipe.close()
         process.theirs.close()
 
@@ -222,133 +221,133 @@ def stage(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 ADD = AddGroup("metrics", "test", SECRET)
 
 
-def test_a_cluster_without_groups_starts_nothing(stage: Stage) -> None:
-    stage.tick(10)
-    assert stage.processes == []
-    assert not stage.directory.exists()
+def test_cluster_without_groups_starts_nothing(fixture: GroupsFixture) -> None:
+    fixture.tick(10)
+    assert fixture.processes == []
+    assert not fixture.directory.exists()
 
 
-def test_a_server_runs_beside_this_one_while_there_is_a_group(stage: Stage) -> None:
-    stage.run(ADD)
-    (process,) = stage.processes
+def test_group_process_runs_while_the_group_exists(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    (process,) = fixture.processes
     assert process.plan.group.name == "metrics"
-    stage.run(RemoveGroup("metrics"))
-    assert process.told_to_end
-    assert stage.directories == ["metrics"]
+    fixture.run(RemoveGroup("metrics"))
+    assert process.was_asked_to_exit
+    assert fixture.directories == ["metrics"]
     process.status = 0
-    stage.tick()
-    assert stage.directories == []
-    stage.tick(100)
-    assert len(stage.processes) == 1
+    fixture.tick()
+    assert fixture.directories == []
+    fixture.tick(100)
+    assert len(fixture.processes) == 1
 
 
-def test_group_server_receives_the_permissions_of_a_token(stage: Stage) -> None:
-    stage.run(ADD)
-    (process,) = stage.processes
-    assert stage.watched == {process.pipe}
+def test_group_server_receives_the_permissions_of_a_token(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    (process,) = fixture.processes
+    assert fixture.watched == {process.pipe}
     process.theirs.send(encode_request(Request(PROTOCOL_VERSION, 7, "", 1_000, Read(ResolveToken(), "stale"))))
-    stage.groups.take_in({process.pipe}, stage.server.now)
-    stage.tick()
+    fixture.groups.take_in({process.pipe}, fixture.server.now)
+    fixture.tick()
     (reply,) = map(decode_reply, process.theirs.receive())
     assert isinstance(reply.body, ReadResult)
     assert isinstance(reply.body.value, TokenRules)
     assert (reply.id, reply.body.value.enabled) == (7, False)
     process.theirs.close()
-    stage.groups.take_in({process.pipe}, stage.server.now)
-    assert stage.watched == set()
+    fixture.groups.take_in({process.pipe}, fixture.server.now)
+    assert fixture.watched == set()
 
 
-def test_more_answers_than_the_pipe_holds_arrive_without_another_question(stage: Stage) -> None:
-    stage.run(ADD)
-    (process,) = stage.processes
+def test_replies_larger_than_the_pipe_are_flushed_without_another_request(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    (process,) = fixture.processes
     process.pipe.send(bytes(4 << 20))
     received: list[bytes] = []
     for _ in range(100):
         received += process.theirs.receive()
-        stage.tick()
+        fixture.tick()
     assert list(map(len, received)) == [4 << 20]
 
 
-def test_lost_or_failing_group_server_restarts_with_backoff(stage: Stage) -> None:
-    stage.run(ADD)
-    stage.processes[0].status = -9
-    stage.tick()
-    stage.tick(0.5)
-    assert len(stage.processes) == 1
-    stage.fault = "no space left"
-    stage.tick(1)
-    stage.fault = ""
-    stage.tick(1)
-    assert len(stage.processes) == 1
-    stage.tick(1.5)
-    assert len(stage.processes) == 2
+def test_lost_or_failing_group_server_restarts_with_backoff(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    fixture.processes[0].status = -9
+    fixture.tick()
+    fixture.tick(0.5)
+    assert len(fixture.processes) == 1
+    fixture.start_error = "no space left"
+    fixture.tick(1)
+    fixture.start_error = ""
+    fixture.tick(1)
+    assert len(fixture.processes) == 1
+    fixture.tick(1.5)
+    assert len(fixture.processes) == 2
 
 
-def test_one_that_does_not_end_is_killed(stage: Stage) -> None:
-    stage.run(ADD)
-    stage.run(RemoveGroup("metrics"))
-    stage.tick(5)
-    assert not stage.processes[0].killed
-    stage.tick(6)
-    assert stage.processes[0].killed
+def test_process_that_does_not_exit_is_killed(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    fixture.run(RemoveGroup("metrics"))
+    fixture.tick(5)
+    assert not fixture.processes[0].killed
+    fixture.tick(6)
+    assert fixture.processes[0].killed
 
 
-def test_all_group_servers_stop_with_this_server(stage: Stage) -> None:
-    stage.run(ADD)
-    stage.groups.stop(stage.server.now)
-    (process,) = stage.processes
-    assert process.told_to_end
-    assert not stage.groups.ended
+def test_all_group_servers_stop_with_this_server(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    fixture.groups.stop(fixture.server.now)
+    (process,) = fixture.processes
+    assert process.was_asked_to_exit
+    assert not fixture.groups.ended
     process.status = 0
-    assert stage.groups.ended
-    stage.tick(10)
-    assert len(stage.processes) == 1
+    assert fixture.groups.ended
+    fixture.tick(10)
+    assert len(fixture.processes) == 1
 
 
-def test_servers_that_bootstrap_a_group_agree_on_its_members(stage: Stage) -> None:
-    """The voters of this cluster may have changed before all have met."""
-    stage.run(ADD)
-    (process,) = stage.processes
-    (server,) = stage.groups.servers.values()
+def test_servers_that_bootstrap_a_group_agree_on_its_members(fixture: GroupsFixture) -> None:
+    """The root cluster's voters may change before the group has bootstrapped."""
+    fixture.run(ADD)
+    (process,) = fixture.processes
+    (server,) = fixture.groups.servers.values()
     server.plan = server.plan._replace(members=MEMBERS)
-    stage.run(AddGroup("other", "test", SECRET))
-    assert process.told_to_end
+    fixture.run(AddGroup("other", "test", SECRET))
+    assert process.was_asked_to_exit
     process.status = 0
-    stage.tick()
-    assert sorted(one.plan.group.name for one in stage.processes) == ["metrics", "metrics", "other"]
-    assert stage.processes[-1].plan.members != MEMBERS
+    fixture.tick()
+    assert sorted(started.plan.group.name for started in fixture.processes) == ["metrics", "metrics", "other"]
+    assert fixture.processes[-1].plan.members != MEMBERS
 
 
-def test_initial_members_that_change_during_startup_count_too(stage: Stage) -> None:
-    assert isinstance(stage.server.request(write(ADD)), Written)
-    stage.groups.tick(stage.server.now)
-    (process,), (server,) = stage.processes, stage.groups.servers.values()
+def test_initial_members_that_change_during_startup_count_too(fixture: GroupsFixture) -> None:
+    assert isinstance(fixture.server.request(write(ADD)), Written)
+    fixture.groups.tick(fixture.server.now)
+    (process,), (server,) = fixture.processes, fixture.groups.servers.values()
     assert server.starting
     server.plan = server.plan._replace(members=MEMBERS)
-    stage.groups.turn()
-    assert process.told_to_end
+    fixture.groups.turn()
+    assert process.was_asked_to_exit
 
 
-def test_a_removed_groups_files_are_deleted_after_a_restart(stage: Stage) -> None:
-    stage.run(ADD)
-    stage.run(AddGroup("other", "test", SECRET))
-    stage.groups.stop(stage.server.now)
-    assert isinstance(stage.server.request(write(RemoveGroup("metrics"))), Written)
-    stage.groups = stage.begin()
-    stage.tick()
-    assert stage.directories == ["other"]
+def test_removed_groups_files_are_deleted_after_a_restart(fixture: GroupsFixture) -> None:
+    fixture.run(ADD)
+    fixture.run(AddGroup("other", "test", SECRET))
+    fixture.groups.stop(fixture.server.now)
+    assert isinstance(fixture.server.request(write(RemoveGroup("metrics"))), Written)
+    fixture.groups = fixture.begin()
+    fixture.tick()
+    assert fixture.directories == ["other"]
 
 
-def test_a_state_that_may_lag_deletes_nothing(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    stage.run(ADD)
-    node = stage.server.node
+def test_stale_state_removes_no_group(fixture: GroupsFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    fixture.run(ADD)
+    node = fixture.server.node
     with monkeypatch.context() as behind:
         behind.setattr(node, "age", lambda now: 60.0)
-        stage.run(RemoveGroup("metrics"))
-        stage.tick(30)
-        assert not stage.processes[0].told_to_end
+        fixture.run(RemoveGroup("metrics"))
+        fixture.tick(30)
+        assert not fixture.processes[0].was_asked_to_exit
         behind.setattr(node, "age", lambda now: None)
-        stage.tick(300)
-        assert not stage.processes[0].told_to_end
-    stage.tick()
-    assert stage.processes[0].told_to_end
+        fixture.tick(300)
+        assert not fixture.processes[0].was_asked_to_exit
+    fixture.tick()
+    assert fixture.processes[0].was_asked_to_exit

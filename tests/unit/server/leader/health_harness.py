@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from coordd.messages.autopilot import Autopilot, SetAutopilot
+from coordd.messages.client import ClusterHealth
 from coordd.messages.command import encode
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.raft.events import AddServer, ChangeRequested, RemoveServers
@@ -15,48 +16,47 @@ from tests.unit.server.builders import sid
 from tests.unit.server.support import NodeHarness, member
 
 
-class Cluster:
-    """The leader's harness with its watch. Servers in `silent` answer nothing."""
+class HealthFixture(NodeHarness):
+    """A leader with its `HealthWatch`. The servers passed as `silent` don't respond."""
 
     def __init__(self, directory: Path, servers: int, settings: Autopilot | None = None) -> None:
-        self.harness = NodeHarness(directory, servers)
-        self.harness.become_leader()
+        super().__init__(directory, servers)
+        self.become_leader()
         if settings is not None:
-            self.harness.node.propose(
-                [encode_command(CommandHeader(1, 0, 0, 0), encode(SetAutopilot(settings)))], self.harness.now
-            )
-            self.harness.settle()
-        self.watch = HealthWatch(self.harness.node, Levels(self.harness.node))
+            self.node.propose([encode_command(CommandHeader(1, 0, 0, 0), encode(SetAutopilot(settings)))], self.now)
+            self.settle()
+        self.watch = HealthWatch(self.node, Levels(self.node))
 
-    def advance(self, seconds: float, *silent: ServerId) -> None:
-        self.harness.links.unreachable = set(silent)
+    def run_for(self, seconds: float, *silent: ServerId) -> None:
+        self.links.unreachable = set(silent)
         for _ in range(int(seconds * 10)):
-            self.harness.advance(0.1)
-            self.watch.turn(self.harness.now)
+            self.advance(0.1)
+            self.watch.turn(self.now)
 
     def silent_since(self, server: ServerId, seconds: float) -> None:
-        """As if so much time had passed for it alone."""
-        leading = self.harness.node.raft.replica.leading
+        """Move one server's last contact into the past."""
+        leading = self.node.raft.replica.leading
         assert leading is not None
         leading.peers[server].contact -= seconds
 
     def join(self, name: str, *silent: ServerId) -> None:
-        """Another server becomes a voter."""
+        """Add a server, and wait until it is a voter."""
         new = member(sid(name), voter=False)
-        self.harness.node.change(
-            ChangeRequested(AddServer(msgspec.structs.replace(new, promote=True), None)), self.harness.now
-        )
-        self.advance(5, *silent)
-        assert any(one.id == new.id and one.voter for one in self.watch.report(self.harness.now).servers)
+        self.node.change(ChangeRequested(AddServer(msgspec.structs.replace(new, promote=True), None)), self.now)
+        self.run_for(5, *silent)
+        assert any(server.id == new.id and server.voter for server in self.report().servers)
+
+    def report(self) -> ClusterHealth:
+        return self.watch.report(self.now)
 
     def health(self) -> list[bool]:
-        return [one.healthy for one in self.watch.report(self.harness.now).servers]
+        return [server.healthy for server in self.report().servers]
 
     def dead(self) -> ServerId | None:
-        """Who is to be removed now."""
-        return self.dead_at(self.harness.now)
+        """Return the server that autopilot would remove now."""
+        return self.dead_at(self.now)
 
     def dead_at(self, now: float) -> ServerId | None:
-        changes = [one.change for one in self.watch.advice(now) if one.change is not None]
+        changes = [advice.change for advice in self.watch.advice(now) if advice.change is not None]
         assert all(isinstance(change, RemoveServers) for change in changes)
         return next((change.servers[0] for change in changes if isinstance(change, RemoveServers)), None)

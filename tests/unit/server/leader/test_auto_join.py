@@ -1,4 +1,4 @@
-"""Servers that ask to be taken in: what the leader decides, each condition alone, and what it then does."""
+"""Tests how the leader decides on join requests, and how it admits servers."""
 
 from collections.abc import Callable
 
@@ -20,28 +20,28 @@ NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)
 DEAD = Server(sid("s3"), voter=True, silent=10.0)
 JOINING = Server(sid("s4"), voter=False, joining=True)
-HERE = JoinRequest(member(NEW), "", 1, 7)
+JOIN = JoinRequest(member(NEW), "", 1, 7)
 
 
-def judged(
-    *servers: Server, here: JoinRequest = HERE, admit: bool = True, connected: tuple[ServerId, ...] = ()
+def decide(
+    *servers: Server, join: JoinRequest = JOIN, admit: bool = True, connected: tuple[ServerId, ...] = ()
 ) -> Decision:
-    verdict = decide_admission(here, Membership("c1", admit, servers, connected))
+    verdict = decide_admission(join, Membership("c1", admit, servers, connected))
     assert verdict is not None
     return verdict
 
 
 def test_rule_75_server_with_an_empty_disk_replaces_its_earlier_incarnation() -> None:
-    added = judged(A, B, DEAD).request
+    added = decide(A, B, DEAD).request
     assert added == AddServerRequest("s3", "10.0.0.3:8310", "10.0.0.3:8311", key("s3"), replaces=DEAD.id)
-    standby = judged(A, B, DEAD._replace(voter=False, standby=True)).request
+    standby = decide(A, B, DEAD._replace(voter=False, standby=True)).request
     assert standby is not None
     assert (standby.standby, standby.learner) == (True, True)
 
 
 def test_replacement_incarnation_is_replaced_in_turn() -> None:
     second = Server(sid("s3", 9), voter=False, joining=True, silent=11.0)
-    added = judged(A, B, DEAD, second).request
+    added = decide(A, B, DEAD, second).request
     assert added is not None
     assert (added.replaces, added.learner, added.standby) == (second.id, False, False)
 
@@ -49,82 +49,80 @@ def test_replacement_incarnation_is_replaced_in_turn() -> None:
 @pytest.mark.parametrize(
     ("verdict", "reason"),
     [
-        pytest.param(lambda: judged(A, B, DEAD, admit=False), "Admit is off", id="off"),
-        pytest.param(lambda: judged(A, B, DEAD._replace(silent=9.9)), "was heard less than 10 s ago", id="heard"),
-        pytest.param(lambda: judged(A, B, DEAD, connected=(DEAD.id,)), "a peer is connected with", id="connected"),
-        pytest.param(lambda: judged(A, B._replace(silent=2.0), DEAD), "no majority", id="silent"),
-        pytest.param(lambda: judged(A, B._replace(full=2.0), DEAD), "no majority", id="full"),
-        pytest.param(lambda: judged(A, B, DEAD, JOINING), "another server is about to", id="joining"),
+        pytest.param(lambda: decide(A, B, DEAD, admit=False), "Admit is off", id="off"),
+        pytest.param(lambda: decide(A, B, DEAD._replace(silent=9.9)), "was heard less than 10 s ago", id="heard"),
+        pytest.param(lambda: decide(A, B, DEAD, connected=(DEAD.id,)), "a peer is connected with", id="connected"),
+        pytest.param(lambda: decide(A, B._replace(silent=2.0), DEAD), "no majority", id="silent"),
+        pytest.param(lambda: decide(A, B._replace(full=2.0), DEAD), "no majority", id="full"),
+        pytest.param(lambda: decide(A, B, DEAD, JOINING), "another server is about to", id="joining"),
     ],
 )
-def test_rule_75_else_it_is_refused_with_the_reason_and_the_command(
-    verdict: Callable[[], Decision], reason: str
-) -> None:
-    found = verdict()
-    assert found.request is None
-    assert reason in found.text
-    assert "`coordctl operator raft add-peer s3 --replaces s3 --raft 10.0.0.3:8310 --client 10.0.0.3:8311" in found.text
+def test_rule_75_refusal_names_the_reason_and_the_command(verdict: Callable[[], Decision], reason: str) -> None:
+    decision = verdict()
+    assert decision.request is None
+    assert reason in decision.text
+    assert (
+        "`coordctl operator raft add-peer s3 --replaces s3 --raft 10.0.0.3:8310 --client 10.0.0.3:8311" in decision.text
+    )
 
 
-def test_rule_75_the_dead_voter_is_counted() -> None:
-    """Two healthy ones of four are no majority, though they are two of the three others."""
-    assert judged(A, B, DEAD, Server(sid("s4"), voter=True, silent=50.0)).request is None
+def test_rule_75_dead_voter_counts_towards_the_quorum() -> None:
+    """Two healthy voters of four are not a majority, although they are two of the other three."""
+    assert decide(A, B, DEAD, Server(sid("s4"), voter=True, silent=50.0)).request is None
 
 
 def test_new_name_becomes_a_standby() -> None:
-    here = JoinRequest(member(sid("s4")), "", 1, 7)
-    added = judged(A, B, here=here).request
+    join = JoinRequest(member(sid("s4")), "", 1, 7)
+    added = decide(A, B, join=join).request
     assert added is not None
     assert (added.standby, added.learner, added.replaces) == (True, True, "")
     many = [Server(sid(f"s{number}"), voter=False) for number in range(10, 42)]
-    assert "has 32 servers" in judged(*many, here=here).text or "no majority" in judged(*many, here=here).text
-    assert "has 33 servers" in judged(A, *many, here=here).text
+    assert "has 32 servers" in decide(*many, join=join).text or "no majority" in decide(*many, join=join).text
+    assert "has 33 servers" in decide(A, *many, join=join).text
 
 
 def test_rule_75_removed_server_does_not_rejoin_automatically() -> None:
-    assert "was removed" in judged(A, B, here=JoinRequest(member(sid("s4")), "c1", 1, 7)).text
-    removed = msgspec.structs.replace(HERE, cluster_id="c1")
-    assert "was removed" in judged(A, B, DEAD._replace(silent=0.0), here=removed).text
-    assert judged(A, B, DEAD, here=removed).request is not None, (
-        "its disk was found again, and the one after it is lost"
-    )
-    assert "directory away" in judged(A, B, DEAD, here=msgspec.structs.replace(HERE, cluster_id="c2")).text
+    assert "was removed" in decide(A, B, join=JoinRequest(member(sid("s4")), "c1", 1, 7)).text
+    removed = msgspec.structs.replace(JOIN, cluster_id="c1")
+    assert "was removed" in decide(A, B, DEAD._replace(silent=0.0), join=removed).text
+    assert decide(A, B, DEAD, join=removed).request is not None, "its old disk is back, and the newer one is lost"
+    assert "directory away" in decide(A, B, DEAD, join=msgspec.structs.replace(JOIN, cluster_id="c2")).text
     assert decide_admission(JoinRequest(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
 
 
-def test_without_a_majority_of_the_disks_the_way_is_recover() -> None:
+def test_loss_of_most_disks_suggests_recover() -> None:
     voters = A.id, B.id, DEAD.id
     second = JoinRequest(member(sid("s2", 2)), "", 1, 7)
-    assert most_are_lost(voters, [HERE]) == ""
+    assert most_are_lost(voters, [JOIN]) == ""
     assert most_are_lost(voters, [JoinRequest(member(B.id), "c1", 1, 7)]) == ""
-    assert "s2 and s3 came back without" in most_are_lost(voters, [HERE, second])
-    assert "`coordctl operator recover` on s1" in most_are_lost(voters, [HERE, second])
+    assert "s2 and s3 came back without" in most_are_lost(voters, [JOIN, second])
+    assert "`coordctl operator recover` on s1" in most_are_lost(voters, [JOIN, second])
 
 
 def test_rule_75_learner_is_removed_if_the_earlier_incarnation_returns_before_the_swap() -> None:
     learner = Server(NEW, voter=False, joining=True, admitted_for=DEAD.id)
-    assert all(one.change is None for one in advise([A, B, DEAD, learner], Autopilot()))
+    assert all(advice.change is None for advice in advise([A, B, DEAD, learner], Autopilot()))
     back = DEAD._replace(silent=0.0)
     assert advise([A, B, back, learner], Autopilot())[0].change == RemoveServers((NEW,))
     assert advise([A, B, back, learner._replace(admitted_for=None)], Autopilot()) == [], "an operator wanted it"
 
 
-# --- what is done -----------------------------------------------------------------------------------------------------
+# --- admission ---
 
 
 def configuration(server: RequestHarness) -> Configuration:
-    found = server.node.configuration
-    assert found is not None
-    return found
+    current = server.node.configuration
+    assert current is not None
+    return current
 
 
 def greet(server: RequestHarness, seconds: float) -> str:
-    """The new server greets once a second. Returns what it is told last."""
-    told = ""
+    """Send a join request once a second, and return the last response."""
+    response = ""
     for _ in range(int(seconds)):
-        told = server.operator.admissions.greeted(HERE)
+        response = server.operator.admissions.greeted(JOIN)
         server.advance(1.0)
-    return told
+    return response
 
 
 def admits(server: RequestHarness) -> bool:
@@ -137,7 +135,7 @@ def allow(server: RequestHarness, *, admit: bool | None = True) -> None:
         server.write(SetAutopilot(Autopilot(), admit=admit))
 
 
-def test_the_leader_takes_in_a_server_that_has_lost_its_disk(server: RequestHarness) -> None:
+def test_leader_admits_a_server_that_has_lost_its_disk(server: RequestHarness) -> None:
     allow(server)
     old = server.peers[1]
     server.links.unreachable = {old}
@@ -168,7 +166,7 @@ def test_new_incarnation_is_removed_if_the_old_one_returns_first(server: Request
 
 def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -> None:
     allow(server, admit=False)
-    odd = msgspec.structs.replace(HERE, member=msgspec.structs.replace(HERE.member, raft_address="$(reboot):1"))
+    odd = msgspec.structs.replace(JOIN, member=msgspec.structs.replace(JOIN.member, raft_address="$(reboot):1"))
     for _ in range(2):
         assert "the server's Raft address" in server.operator.admissions.greeted(odd)
         server.advance(1.0)
@@ -176,14 +174,14 @@ def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -
 
 
 def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
-    facts: list[str] = []
-    server.node.on_fact = lambda fact: facts.append(fact.name)
+    events: list[str] = []
+    server.node.on_fact = lambda event: events.append(event.name)
     for _ in range(3):
         server.operator.refused("server s1 was removed from this cluster")
-    assert facts == ["server not admitted"]
+    assert events == ["server not admitted"]
 
 
-def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_nothing(server: RequestHarness) -> None:
+def test_only_the_first_leader_applies_the_admit_setting(server: RequestHarness) -> None:
     server.duties._admit = server.duties._admission_due = True
     allow(server, admit=None)
     run_until(server, lambda: admits(server))
@@ -193,28 +191,28 @@ def test_the_first_leader_gives_the_cluster_what_its_file_says_and_later_ones_no
     assert not admits(server)
 
 
-def test_what_keeps_a_server_out_is_logged_once_and_shown(server: RequestHarness) -> None:
+def test_refusal_is_logged_once_and_shown_in_health(server: RequestHarness) -> None:
     allow(server, admit=False)
     server.links.unreachable = {server.peers[1]}
-    facts: list[str] = []
-    server.node.on_fact = lambda fact: facts.append(fact.name)
-    told = greet(server, 5)
-    assert "Admit is off" in told
-    assert facts.count("server not admitted") == 1
+    events: list[str] = []
+    server.node.on_fact = lambda event: events.append(event.name)
+    reason = greet(server, 5)
+    assert "Admit is off" in reason
+    assert events.count("server not admitted") == 1
     health = expect(ClusterHealth, server.request(HealthRequest()))
-    assert told in health.advice
+    assert reason in health.advice
     server.advance(11.0)
     health = expect(ClusterHealth, server.request(HealthRequest()))
-    assert told not in health.advice, "it is gone"
+    assert reason not in health.advice, "the server has stopped asking"
 
 
 def test_advice_to_add_a_server_disappears_once_it_is_added(server: RequestHarness) -> None:
     allow(server, admit=False)
-    here = JoinRequest(member(sid("s4")), "", 1, 7)
-    server.operator.admissions.greeted(here)
+    join = JoinRequest(member(sid("s4")), "", 1, 7)
+    server.operator.admissions.greeted(join)
     server.advance(1.0)
     assert server.operator.admissions.reasons
-    server.node.change(ChangeRequested(AddServer(here.member)), server.now)
+    server.node.change(ChangeRequested(AddServer(join.member)), server.now)
     server.advance(1.0)
-    assert configuration(server).member(here.member.id) is not None
+    assert configuration(server).member(join.member.id) is not None
     assert server.operator.admissions.reasons == []

@@ -1,4 +1,4 @@
-"""What the leader does about the cluster's servers by itself: each rule, from facts alone (rule 77)."""
+"""Tests each rule of autopilot as a pure function of the servers' conditions (rule 77)."""
 
 import pytest
 
@@ -7,12 +7,12 @@ from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVote
 from coordd.server.leader.autopilot import DEAD_SECONDS, REPLACED_SECONDS, Server, advise
 from tests.unit.server.builders import sid
 
-WELL = 100.0
-"""Seconds for which a server has been healthy, if nothing else is said."""
+STABLE_SECONDS = 100.0
+"""The default for how long a server has been healthy."""
 
 
 def server(name: str, **given: object) -> Server:
-    known = Server(sid(name), voter=True, stable=WELL)._replace(**given)  # type: ignore[arg-type]
+    known = Server(sid(name), voter=True, stable=STABLE_SECONDS)._replace(**given)  # type: ignore[arg-type]
     return known._replace(stable=0.0) if known.silent else known
 
 
@@ -21,20 +21,20 @@ def standby(name: str, **given: object) -> Server:
 
 
 def change(*servers: Server, **settings: object) -> Change | None:
-    """The one that is made first."""
+    """Return the first change that autopilot would make."""
     advice = advise(servers, Autopilot(**settings))  # type: ignore[arg-type]
-    return next((one.change for one in advice if one.change is not None), None)
+    return next((item.change for item in advice if item.change is not None), None)
 
 
-def said(*servers: Server, **settings: object) -> str:
-    return " ".join(one.text for one in advise(servers, Autopilot(**settings)))  # type: ignore[arg-type]
+def advice_text(*servers: Server, **settings: object) -> str:
+    return " ".join(advice.text for advice in advise(servers, Autopilot(**settings)))  # type: ignore[arg-type]
 
 
 A, B, C = server("a", leads=True), server("b"), server("c")
 DEAD = server("c", silent=12.0)
 
 
-def test_nothing_is_done_while_all_are_well() -> None:
+def test_healthy_cluster_needs_no_change() -> None:
     assert advise([A, B, C, standby("d"), server("e", voter=False)], Autopilot()) == []
 
 
@@ -45,57 +45,57 @@ def test_dead_voter_and_standby_swap() -> None:
     assert change(A, B, DEAD, standby("d")) == ReplaceVoter(sid("c"), sid("d"))
 
 
-def test_not_before_it_has_been_silent_for_the_stable_time_nor_for_a_restart() -> None:
+def test_swap_waits_for_the_stabilization_time_and_outlasts_a_restart() -> None:
     assert change(A, B, DEAD, standby("d"), stabilization_ms=15_000) is None
-    assert "after 15 s" in said(A, B, DEAD, standby("d"), stabilization_ms=15_000)
+    assert "after 15 s" in advice_text(A, B, DEAD, standby("d"), stabilization_ms=15_000)
     assert change(A, B, server("c", silent=4.0), standby("d"), stabilization_ms=0) is None
 
 
 @pytest.mark.parametrize("other", [standby("d", stable=9.0), standby("d", silent=3.0), standby("d", joining=True)])
-def test_only_by_a_standby_that_has_been_healthy_for_the_stable_time(other: Server) -> None:
+def test_swap_needs_a_stable_standby(other: Server) -> None:
     assert change(A, B, DEAD, other) is None
 
 
-def test_an_ordinary_learner_never_votes() -> None:
+def test_plain_learner_is_never_promoted() -> None:
     assert change(A, B, DEAD, server("d", voter=False)) is None
 
 
-def test_the_standby_comes_from_a_zone_without_a_voter_or_from_the_same_one() -> None:
+def test_swap_prefers_the_same_zone_and_then_an_unused_one() -> None:
     voters = A._replace(zone="x"), B._replace(zone="y"), DEAD._replace(zone="z")
-    taken, free, same = standby("d", zone="x", stable=900.0), standby("e", zone="w"), standby("f", zone="z")
-    assert change(*voters, taken, free) == ReplaceVoter(sid("c"), sid("e"))
-    assert change(*voters, taken, free, same) == ReplaceVoter(sid("c"), sid("f"))
-    assert change(*voters, taken) == ReplaceVoter(sid("c"), sid("d")), "better than none"
+    occupied, free, same = standby("d", zone="x", stable=900.0), standby("e", zone="w"), standby("f", zone="z")
+    assert change(*voters, occupied, free) == ReplaceVoter(sid("c"), sid("e"))
+    assert change(*voters, occupied, free, same) == ReplaceVoter(sid("c"), sid("f"))
+    assert change(*voters, occupied) == ReplaceVoter(sid("c"), sid("d")), "better than none"
 
 
 # --- removal ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_dead_voter_is_removed_after_another_has_joined_or_after_days() -> None:
+def test_dead_voter_is_removed_after_another_has_joined_or_after_days() -> None:
     others = A, B, server("d")
     assert change(*others, server("c", silent=REPLACED_SECONDS, followed=True)) == RemoveServers((sid("c"),))
     assert change(*others, server("c", silent=REPLACED_SECONDS)) is None
-    assert "after 3 days" in said(*others, server("c", silent=REPLACED_SECONDS))
+    assert "after 3 days" in advice_text(*others, server("c", silent=REPLACED_SECONDS))
     assert change(*others, server("c", silent=DEAD_SECONDS)) == RemoveServers((sid("c"),))
 
 
-def test_never_below_three_healthy_voters_nor_below_the_least_number() -> None:
+def test_removal_keeps_three_healthy_voters_and_min_quorum() -> None:
     gone = server("c", silent=DEAD_SECONDS)
     assert change(A, B, gone) is None
-    assert "3 must be left" in said(A, B, gone)
+    assert "3 must be left" in advice_text(A, B, gone)
     assert change(A, B, server("d"), gone, min_quorum=4) is None
     assert change(A, B, server("d", silent=DEAD_SECONDS), gone) is None
     assert change(A, B, server("d", stable=5.0), gone) is None
     assert change(A, B, server("d"), gone, cleanup_dead_servers=False) is None
 
 
-def test_all_others_must_be_healthy_also_without_a_stable_time() -> None:
+def test_removal_needs_healthy_voters_even_without_a_stabilization_time() -> None:
     servers = A, B, server("d"), server("e", silent=20.0), server("c", silent=DEAD_SECONDS)
     assert change(*servers, stabilization_ms=0) is None
     assert change(A, B, server("d"), servers[-1], stabilization_ms=0) == RemoveServers((sid("c"),))
 
 
-def test_a_dead_standby_is_removed_after_days() -> None:
+def test_dead_standby_is_removed_after_days() -> None:
     gone = standby("d", silent=DEAD_SECONDS)
     assert change(A, B, C, gone) == RemoveServers((sid("d"),))
     assert change(A, B, C, gone, cleanup_dead_servers=False) is None
@@ -105,13 +105,13 @@ def test_a_dead_standby_is_removed_after_days() -> None:
 # --- more voters, or better ones --------------------------------------------------------------------------------------
 
 
-def test_standbys_become_voters_while_there_are_too_few() -> None:
+def test_standbys_are_promoted_up_to_min_quorum() -> None:
     assert change(A, B, C, standby("d"), min_quorum=4) == PromoteServer(sid("d"))
     assert change(A, B, C, standby("d", joining=True), standby("e"), min_quorum=4) is None
     assert change(A, B, C, standby("d"), min_quorum=3) is None
 
 
-def test_a_standby_takes_the_place_of_a_voter_whose_zone_has_another() -> None:
+def test_standby_replaces_a_voter_that_shares_its_zone() -> None:
     voters = A._replace(zone="x"), B._replace(zone="x"), C._replace(zone="y")
     assert change(*voters, standby("d", zone="z")) == ReplaceVoter(sid("b"), sid("d")), "not of the leader"
     assert change(*voters, standby("d", zone="y")) is None
@@ -119,7 +119,7 @@ def test_a_standby_takes_the_place_of_a_voter_whose_zone_has_another() -> None:
     assert change(voters[0], voters[1], voters[2]._replace(stable=1.0), standby("d", zone="z")) is None
 
 
-def test_a_standby_of_a_higher_feature_level_takes_the_place_of_a_voter() -> None:
+def test_standby_of_a_higher_level_replaces_a_voter() -> None:
     newer = standby("d", level=2)
     assert change(A, B, C, newer) == ReplaceVoter(sid("b"), sid("d")), "not of the leader"
     assert change(A, B, C, newer, disable_upgrade_migration=True) is None
@@ -129,8 +129,8 @@ def test_a_standby_of_a_higher_feature_level_takes_the_place_of_a_voter() -> Non
     assert change(A, B._replace(level=2), C._replace(level=2), newer) == ReplaceVoter(sid("a"), sid("d"))
 
 
-def test_improvements_come_to_an_end() -> None:
-    """Whoever was replaced stands by, and is never called back for the same reason."""
+def test_swaps_converge() -> None:
+    """A replaced voter becomes a standby, and must not be swapped back for the same reason."""
     zones = ["x", "x", "x", "y", "z", "z"]
     levels = [1, 2, 1, 2, 1, 2]
     servers = [
@@ -138,13 +138,14 @@ def test_improvements_come_to_an_end() -> None:
         for number, (name, zone, level) in enumerate(zip("abcdef", zones, levels, strict=True))
     ]
     for _ in range(6):
-        found = change(*servers)
-        if found is None:
+        swap = change(*servers)
+        if swap is None:
             break
-        assert isinstance(found, ReplaceVoter)
-        swapped = {found.voter, found.standby}
+        assert isinstance(swap, ReplaceVoter)
+        swapped = {swap.voter, swap.standby}
         servers = [
-            one._replace(voter=not one.voter, standby=not one.standby) if one.id in swapped else one for one in servers
+            peer._replace(voter=not peer.voter, standby=not peer.standby) if peer.id in swapped else peer
+            for peer in servers
         ]
     assert change(*servers) is None
-    assert {(one.zone, one.level) for one in servers if one.voter} == {("x", 2), ("y", 2), ("z", 2)}
+    assert {(peer.zone, peer.level) for peer in servers if peer.voter} == {("x", 2), ("y", 2), ("z", 2)}

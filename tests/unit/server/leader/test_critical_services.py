@@ -1,14 +1,14 @@
-"""The leader deregisters services whose agent is gone, if one of their checks says after which time."""
+"""Tests that the leader deregisters services by DeregisterCriticalServiceAfter."""
 
 from coordd.messages.client import AgentBeat
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Register, ServiceDefinition
 from tests.unit.server.support import RequestHarness, run_until, upgrade
 
 
-def test_a_service_goes_when_its_agent_has_been_gone_for_long_enough(server: RequestHarness) -> None:
+def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(server: RequestHarness) -> None:
     upgrade(server)
     services = (ServiceDefinition("web", "web"), ServiceDefinition("db", "db"))
-    checks = tuple(CheckDefinition(f"c-{one.id}", "c", "passing", one.id) for one in services)
+    checks = tuple(CheckDefinition(f"c-{service.id}", "c", "passing", service.id) for service in services)
     details = (CheckDetails("c-web", '{"DeregisterCriticalServiceAfter":"65s"}'),)
     server.write(Register("n1", "10.1.1.1", services=services, checks=checks, check_details=details))
     machine = server.node.machine
@@ -25,11 +25,11 @@ def test_a_service_goes_when_its_agent_has_been_gone_for_long_enough(server: Req
     assert left() == ["db", "web"]
     server.advance(15.0)
     assert left() == ["db"]
-    assert machine.nodes_alive() == {"n1": False}, "the node itself stays for its own time"
+    assert machine.nodes_alive() == {"n1": False}, "the node has its own timeout"
 
 
-def test_a_service_that_is_well_again_stays(server: RequestHarness) -> None:
-    """Also if it was critical at the last of the looks, which are some seconds apart."""
+def test_recovered_service_is_kept(server: RequestHarness) -> None:
+    """That holds even if it was critical at the last scan, since scans are seconds apart."""
     upgrade(server)
 
     def register(status: CheckStatus) -> None:

@@ -175,13 +175,13 @@ def add_server(server: RequestHarness, name: str, replaces: str = "") -> None:
     run_until(server, lambda: name in roles(server))
 
 
-def age_of_event(server: RequestHarness, name: str, what: str) -> float:
+def age_of_event(server: RequestHarness, name: str, event: str) -> float:
     """Return how many seconds of replicated time ago the timeline dates an event."""
     timeline = expect(Timeline, server.node.machine.query(ListTimeline(), ALLOW_ALL).value)
     server.clients.writes.propose(NoteLeaderMove("", "s2", "now"), server.now)
     server.advance(0.1)
     latest = expect(Timeline, server.node.machine.query(ListTimeline(), ALLOW_ALL).value).rows[0]
-    return (latest.time - next(row.time for row in timeline.rows if (row.name, row.what) == (name, what))) / 1e9
+    return (latest.time - next(row.time for row in timeline.rows if (row.name, row.what) == (name, event))) / 1e9
 
 
 def test_timeline_of_a_quiet_cluster_dates_changes_when_they_happen(

@@ -90,7 +90,7 @@ def test_leader_stays_if_every_disk_is_slow() -> None:
     assert not model.moves
 
 
-def test_load_does_not_move_a_leader_to_a_distant_server() -> None:
+def test_load_does_not_move_a_leader_to_a_server_with_high_latency() -> None:
     model = Model(*(cluster("s1", name, 500) for name in "abcd"), servers=conditions(5, 40, 80))
     model.run(7200)
     assert Counter(status.leader for status in model.clusters.values()) == {"s1": 2, "s2": 2}

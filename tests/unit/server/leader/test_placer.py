@@ -34,7 +34,7 @@ def own_condition(server: RequestHarness) -> ServerCondition:
     return server.operator.reports.conditions(server.now)["s1"]
 
 
-def test_lagging_voter_can_not_take_over(server: RequestHarness) -> None:
+def test_lagging_voter_cannot_take_over(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
     server.advance(0.2)
     assert sorted(status(server).priorities) == ["s1", "s2", "s3"]

@@ -1,4 +1,4 @@
-"""The leader clears away what a restore has left behind."""
+"""Tests that the leader cleans up after a restore."""
 
 import pytest
 
@@ -18,8 +18,8 @@ from tests.unit.server.support import MakeServer, RequestHarness, run_until
 
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
-    """A portion of a restore has come."""
-    server: RequestHarness = make_server(1)
+    """Return a leader that has received the first chunk of a restore."""
+    server = make_server(1)
     run_until(server, lambda: server.node.machine.feature_level >= 2)
     server.request(write(KvPut("a", b"1")))
     saved = expect(StateChunk, server.request(SaveRequest()))
@@ -28,32 +28,32 @@ def server(make_server: MakeServer) -> RequestHarness:
     return server
 
 
-def left(server: RequestHarness) -> bool:
+def has_leftovers(server: RequestHarness) -> bool:
     return server.node.machine.restore_leftovers() is not None
 
 
-def test_the_old_state_goes_after_a_restore(server: RequestHarness) -> None:
-    assert left(server)
+def test_old_state_is_deleted_after_a_restore(server: RequestHarness) -> None:
+    assert has_leftovers(server)
     reply = expect(Written, server.request(write(FinishRestore("r", 1))))
     assert isinstance(reply.result, Done), reply
-    run_until(server, lambda: not left(server), 1.0)
+    run_until(server, lambda: not has_leftovers(server), 1.0)
 
 
-def test_holders_of_locks_are_ended_before_the_restore(server: RequestHarness) -> None:
-    """In commands of their own: one for all would keep the servers from everything else."""
+def test_lock_holders_are_destroyed_before_the_restore(server: RequestHarness) -> None:
+    """Each has its own command, since a single large one would block the servers."""
     server.request(write(CreateSession("s", "", ttl_ms=60_000, node_checks=())))
     server.request(write(LockAcquire("lock", "s")))
     before = server.node.machine.applied
     assert expect(Written, server.request(write(FinishRestore("r", 1)))).result == Done(before + 2)
 
 
-def test_no_session_is_renewed_while_a_restore_ends_them(server: RequestHarness) -> None:
-    """Others may have its locks one TTL after the restore was proposed, however long that takes to be applied."""
+def test_renewal_is_busy_while_a_restore_destroys_sessions(server: RequestHarness) -> None:
+    """Waiters may get the locks one TTL after the restore was proposed, however long it takes to apply."""
     run_until(server, lambda: server.node.machine.feature_level >= 4)
     server.request(write(CreateSession("s", "", ttl_ms=60_000, node_checks=())))
     assert isinstance(server.request(RenewSession("s")), Renewed)
     assert isinstance(expect(Written, server.request(write(FinishRestore("another", 1)))).result, Failure)
-    assert isinstance(server.request(RenewSession("s")), Renewed), "it was not restored"
+    assert isinstance(server.request(RenewSession("s")), Renewed), "the restore has failed"
     restoring, renewing = server.enqueue(write(FinishRestore("r", 1))), server.enqueue(RenewSession("s"))
     server.run()
     assert isinstance(server.replies.to(restoring)[0], Written)
@@ -63,8 +63,8 @@ def test_no_session_is_renewed_while_a_restore_ends_them(server: RequestHarness)
 
 def test_abandoned_restore_is_cleared(server: RequestHarness) -> None:
     server.advance(ABANDONED_SECONDS - 10)
-    assert left(server)
-    run_until(server, lambda: not left(server), 20.0)
+    assert has_leftovers(server)
+    run_until(server, lambda: not has_leftovers(server), 20.0)
     reply = expect(Written, server.request(write(FinishRestore("r", 1))))
     assert isinstance(reply.result, Failure)
     assert "no such restore is under way" in reply.result.text

@@ -1,7 +1,4 @@
-"""Registrations of clients are given back, and forgotten sooner when there are many. Tokens share the places for them and for
-sessions."""
-
-from hashlib import sha256
+"""Tests the expiry of client registrations, and each token's quota of clients, sessions and events."""
 
 import pytest
 
@@ -10,26 +7,23 @@ from coordd.messages import command as c
 from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, Written
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.state.limits import Limits
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import RequestHarness, run_until
-
-
-def hashed(secret: str) -> bytes:
-    return sha256(secret.encode()).digest()
 
 
 def register(server: RequestHarness) -> int:
     return expect(Written, server.request(write(c.RegisterClient()))).result.index
 
 
-def test_a_client_that_leaves_is_forgotten(server: RequestHarness) -> None:
+def test_client_that_leaves_is_forgotten(server: RequestHarness) -> None:
     stays, leaves = register(server), register(server)
     assert server.request(Keepalive(leaves, leaving=True)) == Ok()
     assert server.request(Keepalive(12345, leaving=True)) == Ok()
     run_until(server, lambda: server.node.machine.clients_alive() == [stays], 1.0)
 
 
-def test_silent_clients_go_soon_where_there_are_many(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_clients_expire_sooner_near_the_limit(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = server.duties._settings
     object.__setattr__(settings, "expiry_s", 3600)
     few = register(server)
@@ -47,7 +41,7 @@ def test_no_token_takes_the_whole_quota() -> None:
         shares.take([client], "greedy", client)
     with pytest.raises(BusyError, match="with this token"):
         shares.take([17], "greedy", 17)
-    shares.take([16], "greedy", 17)  # asked for again
+    shares.take([16], "greedy", 17)  # a retry
     shares.take([18], "modest", 17)
     shares.left(3)
     shares.take([17], "greedy", 17)
@@ -57,7 +51,7 @@ def test_no_token_takes_the_whole_quota() -> None:
         shares.take([20], "modest", 60)
 
 
-def test_what_is_not_yet_in_the_state_counts_too() -> None:
+def test_quota_counts_proposals_that_are_not_yet_applied() -> None:
     shares: Shares[str] = Shares(16, "sessions")
     for accessor, maximum in (("a", 4), ("b", 4), ("c", 4), ("d", 3)):
         with pytest.raises(BusyError):
@@ -71,7 +65,7 @@ ROOT, GREEDY, MODEST, OPERATOR = "root-secret", "greedy-secret", "modest-secret"
 
 
 def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
-    """One by one or in transactions, on a node or not. What has ended makes room, and operators always find some."""
+    """The quota covers transactions and sessions on nodes. Destroyed sessions free it, and operators have a reserve."""
     upgraded.duties._session_shares = Shares(16, "sessions")
     sessions = '"session_prefix": {"": "write"}'
     for command in (
@@ -86,8 +80,12 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
         assert isinstance(upgraded.request(write(command), token=ROOT), Written)
 
     def create(token: str, *names: str, node: str = "") -> bool:
-        made = [c.CreateSession(name, node, ttl_ms=10_000, node_checks=()) for name in names]
-        command = made[0] if len(made) == 1 else c.Transaction(tuple(c.Step(change=one) for one in made))
+        creations = [c.CreateSession(name, node, ttl_ms=10_000, node_checks=()) for name in names]
+        command = (
+            creations[0]
+            if len(creations) == 1
+            else c.Transaction(tuple(c.Step(change=creation) for creation in creations))
+        )
         body = upgraded.request(write(command), token=token)
         assert isinstance(body, Written) or (isinstance(body, Error) and body.code == "busy"), body
         return isinstance(body, Written)
@@ -104,14 +102,14 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
     assert create(OPERATOR, "o10")
 
 
-def test_a_new_leader_knows_whose_sessions_there_are(upgraded: RequestHarness) -> None:
+def test_new_leader_knows_the_owners_of_sessions(upgraded: RequestHarness) -> None:
     upgraded.request(write(c.AclBootstrap("root", hashed(ROOT))))
     upgraded.request(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
     upgraded.duties._take_office(upgraded.now, upgraded.wall)
     assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
 
 
-def test_a_write_that_comes_again_gets_its_result_whatever_the_share(server: RequestHarness) -> None:
+def test_duplicate_write_gets_its_result_despite_a_full_quota(server: RequestHarness) -> None:
     server.duties._session_shares = Shares(16, "sessions")
     for command in (
         c.AclBootstrap("root", hashed(ROOT)),
@@ -165,7 +163,7 @@ def test_node_cannot_hold_more_than_can_be_removed_with_it(
     assert register("w4", "w5", "w6") == "Error"
     assert register("w4", "w5") == register("w3", "w4", "w5") == "Written"
     assert "as can be removed with it" in expect(Error, server.request(write(session), token=GREEDY)).text
-    for number in range(9):  # those of locks are on no node
+    for number in range(9):  # the sessions of locks have no node
         assert isinstance(
             server.request(write(c.CreateSession(f"lock{number}", "", ttl_ms=9_000, node_checks=())), token=ROOT),
             Written,
@@ -182,5 +180,5 @@ def test_sessions_are_renewed_together(server: RequestHarness) -> None:
     for _ in range(3):
         server.advance(6.0)
         assert server.request(RenewSession("s1", ("gone", "s2"))) == Renewed(10_000, ("gone",))
-    assert [one.id for one in server.node.machine.sessions_alive()] == ["s1", "s2"]
+    assert [session.id for session in server.node.machine.sessions_alive()] == ["s1", "s2"]
     assert server.request(RenewSession("gone", ("s2",))) == Renewed(0, ("gone",))

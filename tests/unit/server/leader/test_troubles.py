@@ -1,4 +1,4 @@
-"""What operators are told about a server by its figures, and at which level its log tells something."""
+"""Tests the problems that are diagnosed from a server's metrics, and the levels of log events."""
 
 import re
 import time
@@ -11,7 +11,7 @@ from coordd.messages.diagnosis import problems_of
 from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
-from tests.unit.server.leader.health_harness import Cluster
+from tests.unit.server.leader.health_harness import HealthFixture
 from tests.unit.server.support import RecordedLog
 
 
@@ -31,34 +31,39 @@ def test_each_problem_is_a_sentence() -> None:
     ]
 
 
-def test_what_was_forgotten_before_this_start_stays_known() -> None:
-    observed = ServerMetrics()
-    observed.count(LogEvent("acknowledged entries are missing", {"missing": 7, "last": 3}))
-    assert observed.entries_forgotten == 7
+def test_missing_entries_are_counted_from_their_log_event() -> None:
+    server_metrics = ServerMetrics()
+    server_metrics.count(LogEvent("acknowledged entries are missing", {"missing": 7, "last": 3}))
+    assert server_metrics.entries_forgotten == 7
 
 
 def test_leader_reports_its_own_problems_and_those_of_others(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "a", 3)
-    node, now = cluster.harness.node, cluster.harness.now
+    fixture = HealthFixture(tmp_path / "a", 3)
+    node, now = fixture.node, fixture.now
     leading = node.raft.replica.leading
     assert leading is not None
-    assert cluster.watch.report(now).advice == ()
-    second, third = cluster.harness.peers
+    assert fixture.watch.report(now).advice == ()
+    second, third = fixture.peers
     node.reserve.whole = False
     leading.peers[second].forgotten = 4
     for _ in range(4):
         for peer, wall in ((second, time.time()), (third, 4e9)):
             node.clocks.heard(HeartbeatResponse(1, peer, node.raft.replica.me, 1, 1, 1, wall=wall))
-    advice = "\n".join(cluster.watch.report(now).advice)
+    advice = "\n".join(fixture.watch.report(now).advice)
     assert "s1: disk full, writes are refused" in advice
     assert "s2: it was started with an older copy" in advice
     assert re.search(r"s3: its clock is \d+ days ahead of the others", advice)
 
 
-def test_a_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
-    observed = ServerMetrics()
-    facts = [observed.written(seconds) for seconds in (0.7, 0.01, 0.7, 0.7, 0.7, 0.8, 0.01, 0.01)]
-    assert [fact and fact.name for fact in facts] == [None] * 4 + ["disk is slow", None, "disk is quick again", None]
+def test_disk_is_slow_after_three_slow_writes_in_a_row() -> None:
+    server_metrics = ServerMetrics()
+    events = [server_metrics.written(seconds) for seconds in (0.7, 0.01, 0.7, 0.7, 0.7, 0.8, 0.01, 0.01)]
+    assert [event and event.name for event in events] == [None] * 4 + [
+        "disk is slow",
+        None,
+        "disk is quick again",
+        None,
+    ]
 
 
 def test_slow_disk_is_reported() -> None:

@@ -11,10 +11,10 @@ from tests.unit.server.support import ManualWorker, NodeHarness, partial_deps
 from tests.unit.state.harness import entry
 
 
-class Room:
+class CompactionFixture:
     def __init__(self, harness: NodeHarness, **raft: int) -> None:
-        self.harness = harness
-        self.bench, self.flusher = ManualWorker(), ManualWorker()
+        self.harness, self.node = harness, harness.node
+        self.worker, self.flusher = ManualWorker(), ManualWorker()
         self.reports: list[str] = []
         self.snapshots: list[int] = []
         settings = replace(
@@ -22,15 +22,15 @@ class Room:
             raft=RaftSettings(**{"compact_after_entries": 20, "trailing_entries": 5, **raft}),
             storage=StorageSettings(state_checkpoint_ms=10_000, state_checkpoint_entries=50),
         )
-        around = partial_deps(
+        deps = partial_deps(
             settings=settings,
-            worker=self.bench,
+            worker=self.worker,
             flusher=self.flusher,
             files=harness.files,
             report=lambda event, text: self.reports.append(f"{event}: {text}"),
             clock=lambda: harness.now,
         )
-        self.compaction = Compaction(harness.node, around, lambda: self.snapshots)
+        self.compaction = Compaction(harness.node, deps, lambda: self.snapshots)
 
     def write(self, count: int, size: int = 100) -> None:
         self.harness.node.propose([put(f"k{n}", bytes(size)) for n in range(count)], self.harness.now)
@@ -43,11 +43,11 @@ class Room:
         self.compaction.turn(self.harness.now)
 
     def round(self) -> None:
-        """A whole checkpoint, if one is due."""
+        """Run a whole checkpoint, if one is due."""
         self.turn()
-        self.bench.turn()
+        self.worker.run_jobs()
         self.turn()
-        self.flusher.turn()
+        self.flusher.run_jobs()
 
     def idle(self, seconds: float) -> None:
         for _ in range(int(seconds * 10)):
@@ -62,7 +62,7 @@ class Room:
         return self.harness.files.path(self.harness.node.state_file).stat().st_size
 
     @property
-    def cuts(self) -> list[int]:
+    def compactions(self) -> list[int]:
         return [job.base.index for job in self.harness.disk.seen if isinstance(job, CompactLog)]
 
     def wal(self) -> int:

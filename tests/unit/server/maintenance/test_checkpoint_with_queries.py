@@ -5,7 +5,7 @@ import pytest
 from coordd.messages.client import Read
 from coordd.messages.query import KvList
 from coordd.server.runtime.query_runner import CHECKPOINT_SECONDS, MAX_CHECKPOINT_SECONDS
-from tests.unit.server.maintenance.compaction_harness import Room
+from tests.unit.server.maintenance.compaction_harness import CompactionFixture
 from tests.unit.server.support import MakeServer, RequestHarness
 
 
@@ -14,33 +14,33 @@ def server(make_server: MakeServer) -> RequestHarness:
     return make_server(1)
 
 
-def begin_slow_checkpoint(server: RequestHarness) -> tuple[Room, int]:
+def begin_slow_checkpoint(server: RequestHarness) -> tuple[CompactionFixture, int]:
     """Let a long query block a checkpoint. Then queue a second query, and begin the next attempt."""
-    room = Room(server)
-    room.write(200)
+    fixture = CompactionFixture(server)
+    fixture.write(200)
     server.budget.query, server.budget.slice = 50, 50
     server.enqueue(Read(KvList("k")))
     server.run_once()
-    room.write(60, size=101)
-    room.harness.node.commit_state(server.now)
-    room.turn()
-    room.bench.turn()
+    fixture.write(60, size=101)
+    fixture.node.commit_state(server.now)
+    fixture.turn()
+    fixture.worker.run_jobs()
     assert server.node.checkpoint_blocked
     server.clients.tick(server.now)
     server.run()
     server.clients.tick(server.now)
-    room.turn()
+    fixture.turn()
     second = server.send(Read(KvList("")), budget_ms=60_000)
     server.advance(2 * CHECKPOINT_SECONDS)
-    return room, second
+    return fixture, second
 
 
 def test_queries_wait_for_a_checkpoint_that_began_during_their_pause(server: RequestHarness) -> None:
-    room, second = begin_slow_checkpoint(server)
+    fixture, second = begin_slow_checkpoint(server)
     assert server.replies.to(second) == []
-    room.round()
+    fixture.round()
     server.advance(0.2)
-    assert (room.compaction.checkpoints, len(server.replies.to(second))) == (1, 1)
+    assert (fixture.compaction.checkpoints, len(server.replies.to(second))) == (1, 1)
 
 
 def test_queries_do_not_wait_for_a_checkpoint_that_hangs(server: RequestHarness) -> None:

@@ -1,6 +1,7 @@
-"""When the state is made durable and the log is cut: never before the file holds everything, never below a snapshot."""
+"""Tests state checkpoints and log compaction, which must drop only entries that are durable in the state file."""
 
 import sqlite3
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -20,34 +21,35 @@ from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.file import checkpoint
 from coordd.storage.reserve import Reserve
 from coordd.storage.writer import ChainFound, FindChain
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.server import support
 from tests.unit.server.builders import put, sid
-from tests.unit.server.maintenance.compaction_harness import Room
+from tests.unit.server.maintenance.compaction_harness import CompactionFixture
 from tests.unit.server.support import MakeNode, NodeHarness, agreeing_response
 
 MIB = 1 << 20
 
 
-class Sent:
-    """A snapshot that is sent to somebody who takes one piece of it every twenty seconds."""
+class SlowTransfer:
+    """A snapshot transfer to a follower that accepts one chunk every twenty seconds."""
 
-    def __init__(self, room: Room) -> None:
-        self.room = room
-        harness = room.harness
+    def __init__(self, fixture: CompactionFixture) -> None:
+        self.fixture = fixture
+        harness = fixture.harness
         self.chains: list[int] = []
         settings = RaftSettings(snapshot_chunk_bytes=512, snapshot_credits=1, snapshot_receivers=1)
         self.snapshots = Snapshots(
             replace(
                 harness.deps,
                 settings=replace(harness.settings, raft=settings),
-                worker=cast(Any, room.bench),
+                worker=cast(Any, fixture.worker),
                 links=cast(Any, self),
                 writer=cast(Any, self),
             ),
             state=lambda: (harness.node.state_file, harness.node.machine.applied),
             doubt=lambda: None,
         )
-        room.compaction._snapshots = lambda: self.snapshots.indexes
+        fixture.compaction._snapshots = lambda: self.snapshots.indexes
         self.snapshots.send(SendSnapshot(sid("s2"), 1, 1, 1), harness.now)
         self.stored = 0
         self.announced: InstallSnapshot | None = None
@@ -61,11 +63,11 @@ class Sent:
         self.chains.append(job.index)
 
     def trickle(self) -> None:
-        harness = self.room.harness
+        harness = self.fixture.harness
         for _ in range(5):
             harness.now += 4.0
             self.snapshots.turn(harness.now)
-            self.room.bench.turn()
+            self.fixture.worker.run_jobs()
             chains, self.chains = self.chains, []
             for index in chains:
                 self.snapshots.builder.chain_found(ChainFound(index, harness.store.chain_at(index)))
@@ -76,141 +78,147 @@ class Sent:
 
 
 @pytest.fixture
-def room(make_node: MakeNode) -> Room:
+def fixture(make_node: MakeNode) -> CompactionFixture:
     harness = make_node()
     harness.become_leader()
-    return Room(harness)
+    return CompactionFixture(harness)
 
 
-def test_nothing_new_is_nothing_to_do(room: Room) -> None:
-    room.harness.now += 1000.0
-    room.turn()
-    assert room.bench.jobs == []
+def test_idle_state_needs_no_checkpoint(fixture: CompactionFixture) -> None:
+    fixture.harness.now += 1000.0
+    fixture.turn()
+    assert fixture.worker.jobs == []
 
 
 def test_start_does_not_trigger_a_checkpoint(harness: NodeHarness) -> None:
-    """It learns the name of the state's file only then. What is left from before would hold up the first writes."""
-    Room(harness).write(60)
+    """The state file's name is set only at startup. A checkpoint of leftovers would delay the first writes."""
+    CompactionFixture(harness).write(60)
     name, harness.node.state_file = harness.node.state_file, ""
-    room = Room(harness)
+    fixture = CompactionFixture(harness)
     harness.node.state_file = name
-    room.turn()
-    assert room.bench.jobs == room.flusher.jobs == []
+    fixture.turn()
+    assert fixture.worker.jobs == fixture.flusher.jobs == []
 
 
-def test_it_is_made_durable_after_its_time_or_its_entries(room: Room) -> None:
-    room.write(1)
-    room.harness.now += 9.9
-    room.round()
-    assert room.compaction.checkpoints == 0
-    room.harness.now += 0.2
-    room.round()
-    assert room.compaction.checkpoints == 1
-    room.round()
-    assert room.compaction.checkpoints == 1
-    room.write(15)
-    room.round()
-    assert room.compaction.checkpoints == 1
+def test_checkpoint_is_due_by_time_or_entries(fixture: CompactionFixture) -> None:
+    fixture.write(1)
+    fixture.harness.now += 9.9
+    fixture.round()
+    assert fixture.compaction.checkpoints == 0
+    fixture.harness.now += 0.2
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
+    fixture.write(15)
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
 
 
-def test_free_space_is_returned_in_steps_while_writes_continue(room: Room) -> None:
-    room.write(48, MIB // 4)
-    room.idle(11)
-    room.delete_all()
-    room.idle(5)
-    assert room.file_bytes() > 12 * MIB, "space that is soon needed again is kept"
+def test_free_space_is_returned_in_steps_while_writes_continue(fixture: CompactionFixture) -> None:
+    fixture.write(48, MIB // 4)
+    fixture.idle(11)
+    fixture.delete_all()
+    fixture.idle(5)
+    assert fixture.file_bytes() > 12 * MIB, "space that is soon needed again is kept"
     pages = []
     for number in range(80):
-        room.write(1, number)
-        room.idle(0.1)
-        pages.append(room.harness.node.machine._connection.execute("PRAGMA page_count").fetchone()[0])
-    assert room.file_bytes() < MIB + MIB // 2
-    assert max(before - after for before, after in pairwise(pages)) * 4096 < 5 * MIB, "a round has two turns"
-    assert room.harness.node.machine.verify()
+        fixture.write(1, number)
+        fixture.idle(0.1)
+        pages.append(fixture.node.machine._connection.execute("PRAGMA page_count").fetchone()[0])
+    assert fixture.file_bytes() < MIB + MIB // 2
+    assert max(before - after for before, after in pairwise(pages)) * 4096 < 5 * MIB, "a round has two steps"
+    assert fixture.node.machine.verify()
 
 
-def test_idle_server_returns_the_space_of_its_state_and_its_wal(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_server_returns_the_space_of_its_state_and_its_wal(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(checkpoint, "_GIVEN_BACK_BYTES", 2 * MIB)
-    room.compaction._wal_limit = MIB
-    room.write(48, MIB // 4)
-    room.idle(25)
-    assert room.wal() <= MIB
-    room.delete_all()
-    room.idle(25)
-    assert room.file_bytes() < MIB + MIB // 2
-    checkpoints = room.compaction.checkpoints
-    room.idle(25)
-    assert room.compaction.checkpoints == checkpoints
+    fixture.compaction._wal_limit = MIB
+    fixture.write(48, MIB // 4)
+    fixture.idle(25)
+    assert fixture.wal() <= MIB
+    fixture.delete_all()
+    fixture.idle(25)
+    assert fixture.file_bytes() < MIB + MIB // 2
+    checkpoints = fixture.compaction.checkpoints
+    fixture.idle(25)
+    assert fixture.compaction.checkpoints == checkpoints
 
 
-def test_vacuum_waits_while_a_reader_blocks_checkpoints(room: Room) -> None:
-    room.write(48, MIB // 4)
-    with closing(room.harness.node.open_snapshot(room.harness.now)):  # type: ignore[type-var]
-        room.delete_all()
-        before = room.wal()
-        room.idle(25)
-        assert room.wal() <= before + 3 * MIB
-    room.idle(15)
-    assert room.file_bytes() < MIB + MIB // 2
+def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixture) -> None:
+    fixture.write(48, MIB // 4)
+    with closing(fixture.node.open_snapshot(fixture.harness.now)):  # type: ignore[type-var]
+        fixture.delete_all()
+        before = fixture.wal()
+        fixture.idle(25)
+        assert fixture.wal() <= before + 3 * MIB
+    fixture.idle(15)
+    assert fixture.file_bytes() < MIB + MIB // 2
 
 
-def test_wal_is_checkpointed_between_long_entries(room: Room) -> None:
+def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture) -> None:
     """The periodic `turn` may always fall into a long entry."""
-    harness, node = room.harness, room.harness.node
+    harness, node = fixture.harness, fixture.node
     harness.budget.entry = harness.budget.slice = 100
-    room.compaction._max_pending_growth = MIB
+    fixture.compaction._max_pending_growth = MIB
     node.propose([put("k", bytes([number]) * (MIB // 4)) for number in range(60)], harness.now)
     harness.persist()
     while node.machine.applied < node.committed:
         if (batch := harness.apply(1)) is not None:
-            room.compaction.applied(batch.size)
-        room.bench.turn()
-        room.flusher.turn()
+            fixture.compaction.applied(batch.size)
+        fixture.worker.run_jobs()
+        fixture.flusher.run_jobs()
     assert harness.metrics.long_entries >= 60
-    assert room.wal() < 8 * MIB
+    assert fixture.wal() < 8 * MIB
 
 
-def test_one_checkpoint_at_a_time(room: Room) -> None:
-    room.write(60)
+def test_one_checkpoint_at_a_time(fixture: CompactionFixture) -> None:
+    fixture.write(60)
     for _ in range(3):
-        room.turn()
-    assert len(room.bench.jobs) == 1
+        fixture.turn()
+    assert len(fixture.worker.jobs) == 1
 
 
-def test_the_loop_never_syncs_the_state_and_nothing_is_applied_while_the_rest_is_moved(
-    room: Room, monkeypatch: pytest.MonkeyPatch
+def test_loop_never_syncs_and_applying_pauses_during_the_final_pass(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A sync may take longer than an election timeout, while other servers write to the same disk."""
-    node = room.harness.node
+    """An fsync may take longer than an election timeout if other servers write to the same disk."""
+    node = fixture.node
     monkeypatch.setattr(node.machine, "checkpoint", None)
-    room.write(60)
-    room.turn()
-    room.write(1)
+    fixture.write(60)
+    fixture.turn()
+    fixture.write(1)
     applied = node.machine.applied
-    room.bench.turn()
-    room.turn()
-    room.write(1)
+    fixture.worker.run_jobs()
+    fixture.turn()
+    fixture.write(1)
     assert (node.committed, node.machine.applied, node.behind) == (applied + 1, applied, False)
-    room.turn()
-    room.flusher.turn()
+    fixture.turn()
+    fixture.flusher.run_jobs()
     assert node.behind
-    room.harness.settle()
-    assert (node.machine.applied, room.compaction.checkpoints, room.compaction._last_index) == (applied + 1, 1, applied)
+    fixture.harness.settle()
+    assert (node.machine.applied, fixture.compaction.checkpoints, fixture.compaction._last_index) == (
+        applied + 1,
+        1,
+        applied,
+    )
 
 
-def test_state_replaced_while_idle_continues(room: Room) -> None:
-    room.write(60)
-    room.turn()
-    room.bench.turn()
-    room.turn()
-    assert room.harness.node.holding
-    room.harness.node.state_file = "another"
-    room.flusher.turn()
-    assert (room.harness.node.holding, room.compaction.checkpoints) == (False, 0)
+def test_applying_resumes_if_the_state_is_replaced_during_the_final_pass(fixture: CompactionFixture) -> None:
+    fixture.write(60)
+    fixture.turn()
+    fixture.worker.run_jobs()
+    fixture.turn()
+    assert fixture.node.holding
+    fixture.node.state_file = "another"
+    fixture.flusher.run_jobs()
+    assert (fixture.node.holding, fixture.compaction.checkpoints) == (False, 0)
 
 
-def test_while_more_comes_in_the_state_is_committed_once_a_second_and_then_at_once(room: Room) -> None:
-    harness = room.harness
+def test_state_is_committed_once_a_second_under_load_and_at_once_when_idle(fixture: CompactionFixture) -> None:
+    harness = fixture.harness
     harness.now += 1.0
     held = []
     for number in range(12):
@@ -218,281 +226,286 @@ def test_while_more_comes_in_the_state_is_committed_once_a_second_and_then_at_on
         harness.node.propose([put(f"k{number}")], harness.now)
         harness.persist()
         assert harness.apply() is not None
-        room.turn()
+        fixture.turn()
         held.append(len(harness.node.machine.held))
-    assert held == [0, *range(1, 10), 0, 1], "the first one waits for nobody"
+    assert held == [0, *range(1, 10), 0, 1], "the first entry is committed at once"
     harness.now += 0.1
-    room.turn()
+    fixture.turn()
     assert not harness.node.machine.held
 
 
-def test_what_changed_is_written_out_before_it_is_much(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or the file system writes seconds' worth of it before it makes the log durable, and a busy leader loses its office.
-    The helper may have other work for long."""
-    room = Room(harness)
+def test_writeback_starts_before_much_data_is_dirty(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the log's fsync waits for seconds of dirty data, and a busy leader is deposed. The worker may be
+    busy for long, so the flusher does it.
+    """
+    fixture = CompactionFixture(harness)
     written: list[str] = []
     monkeypatch.setattr(harness.files, "start_writeback", written.append)
     for count, size, times in [(400, 100, 0), (100, 100, 1), (400, 100, 1), (90, 50_000, 2), (1, 100, 2)]:
-        room.write(count, size)
+        fixture.write(count, size)
         for _ in range(2):
-            room.turn()
-            room.flusher.turn()
+            fixture.turn()
+            fixture.flusher.run_jobs()
         assert len(written) == times, (count, size)
-    assert (set(written), len(room.bench.jobs)) == ({harness.node.state_file}, 1)
+    assert (set(written), len(fixture.worker.jobs)) == ({harness.node.state_file}, 1)
 
 
-def test_long_log_is_compacted_and_keeps_trailing_entries(room: Room) -> None:
-    room.write(20)
-    room.round()
-    assert room.cuts == []
-    room.write(10)
-    room.round()
-    assert room.cuts == [room.harness.node.machine.applied - 5]
-    room.harness.settle()
-    assert room.harness.node.raft.replica.log.base_index == room.cuts[0]
-    room.round()
-    assert len(room.cuts) == 1
+def test_long_log_is_compacted_and_keeps_trailing_entries(fixture: CompactionFixture) -> None:
+    fixture.write(20)
+    fixture.round()
+    assert fixture.compactions == []
+    fixture.write(10)
+    fixture.round()
+    assert fixture.compactions == [fixture.node.machine.applied - 5]
+    fixture.harness.settle()
+    assert fixture.node.raft.replica.log.base_index == fixture.compactions[0]
+    fixture.round()
+    assert len(fixture.compactions) == 1
 
 
 def test_log_is_also_compacted_by_size(harness: NodeHarness) -> None:
-    room = Room(harness, compact_after_entries=10_000, compact_after_bytes=64 * 1024)
-    room.write(200)
-    room.round()
-    assert room.cuts == []
-    room.write(200)
-    room.round()
-    assert len(room.cuts) == 1
+    fixture = CompactionFixture(harness, compact_after_entries=10_000, compact_after_bytes=64 * 1024)
+    fixture.write(200)
+    fixture.round()
+    assert fixture.compactions == []
+    fixture.write(200)
+    fixture.round()
+    assert len(fixture.compactions) == 1
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_the_log_has_no_more_bytes_than_are_set(harness: NodeHarness, restarts: bool) -> None:
-    """Few large entries among many small ones, all within `trailing_entries`, also if the server is often started anew."""
+def test_log_size_is_bounded_in_bytes(harness: NodeHarness, restarts: bool) -> None:
+    """A few large entries among many small ones all fit into `trailing_entries`."""
     limits = {"compact_after_entries": 10_000, "trailing_entries": 5_000, "compact_after_bytes": 1 << 20}
-    room, log, longest = Room(harness, **limits), harness.node.raft.replica.log, []
+    fixture, log, longest = CompactionFixture(harness, **limits), harness.node.raft.replica.log, []
     for _ in range(40):
-        room.write(4, size=20_000)
-        room.write(40, size=10)
-        room.round()
+        fixture.write(4, size=20_000)
+        fixture.write(40, size=10)
+        fixture.round()
         harness.settle()
         longest.append(log.memory_bytes)
         if restarts:
-            room = Room(harness, **limits)
-            room.turn()
+            fixture = CompactionFixture(harness, **limits)
+            fixture.turn()
     assert log.first == log.base_index + 1, "all of it is in memory"
     assert 300_000 < max(longest[20:]) <= 1 << 20
-    assert min(longest[20:]) > 300_000, "some is left for others"
+    assert min(longest[20:]) > 300_000, "some entries are kept for followers"
 
 
-def test_a_full_disk_gets_what_the_log_keeps_for_others_and_what_the_state_has_unused(room: Room) -> None:
-    """Each order is given once, or they would pile up where there is no space at all."""
-    node = room.harness.node
-    room.write(10, size=1000)
+def test_full_disk_compacts_the_trailing_entries(fixture: CompactionFixture) -> None:
+    """Each compaction is submitted once, or they would pile up on a disk without any space."""
+    node = fixture.node
+    fixture.write(10, size=1000)
     node.reserve.whole = False
     for _ in range(5):
-        room.round()
-    assert room.cuts == [node.machine.applied]
-    room.harness.settle()
-    room.write(1)
+        fixture.round()
+    assert fixture.compactions == [node.machine.applied]
+    fixture.harness.settle()
+    fixture.write(1)
     for _ in range(5):
-        room.round()
-    assert room.cuts[1:] == [node.machine.applied]
+        fixture.round()
+    assert fixture.compactions[1:] == [node.machine.applied]
     assert not node.holding
 
 
-def test_the_state_is_shrunk_on_a_full_disk_now_and_then(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And nothing is written to it meanwhile."""
-    node, shrunk = room.harness.node, []
+def test_full_disk_shrinks_the_state_periodically(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    node, shrunk = fixture.node, []
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append((path.name, node.holding)))
-    room.write(10)
+    fixture.write(10)
     for _ in range(5):
-        room.round()
+        fixture.round()
     assert not shrunk, "there is space"
     node.reserve.whole = False
     for _ in range(10):
-        room.round()
-        room.harness.settle()
+        fixture.round()
+        fixture.harness.settle()
     assert shrunk == [(node.state_file, True)]
-    room.harness.now += 6.0
+    fixture.harness.now += 6.0
     for _ in range(3):
-        room.round()
+        fixture.round()
     assert len(shrunk) == 2
 
 
-def test_state_file_without_space_to_grow_is_shrunk_until_it_fits(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a disk that was full would stay so after everything was deleted."""
-    node, calls, answers = room.harness.node, [], [0, 0, 5000, 0]
+def test_state_file_without_space_to_grow_is_shrunk_until_it_fits(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a full disk would stay full after everything was deleted."""
+    node, calls, results = fixture.node, [], [0, 0, 5000, 0]
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: calls.append("shrink"))
 
     def drop_end(path: object, minimum: int) -> int:
         assert node.holding
         calls.append(minimum)
-        return answers.pop(0)
+        return results.pop(0)
 
     monkeypatch.setattr(compaction.vacuum, "drop_end", drop_end)
-    room.write(10)
+    fixture.write(10)
     node.reserve.whole = False
     with monkeypatch.context() as full:
         full.setattr(node.reserve, "has_free", lambda size: False)
         full.setattr(node.reserve, "give_up", lambda: False)
         for _ in range(10):
-            room.round()
-        assert calls == [0, 0, 0], "at once while it helps"
-        room.harness.now += 6.0
-        room.round()
+            fixture.round()
+        assert calls == [0, 0, 0], "repeated without delay while it frees space"
+        fixture.harness.now += 6.0
+        fixture.round()
         assert calls == [0, 0, 0, 5000]
     for _ in range(5):
-        room.round()
-        room.harness.settle()
+        fixture.round()
+        fixture.harness.settle()
     assert calls[4:] == ["shrink"]
     assert not node.holding
 
 
-def test_state_is_also_shrunk_while_compaction_waits_for_space(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_also_shrunk_while_compaction_waits_for_space(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shrunk: list[str] = []
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append(path.name))
-    room.write(10)
-    room.harness.node.reserve.whole = False
+    fixture.write(10)
+    fixture.node.reserve.whole = False
     for _ in range(5):
-        room.round()
-    assert len(room.cuts) == 1
-    assert room.harness.node.raft.replica.log.base_index < room.cuts[0], "it is not done"
-    assert shrunk == [room.harness.node.state_file]
+        fixture.round()
+    assert len(fixture.compactions) == 1
+    assert fixture.node.raft.replica.log.base_index < fixture.compactions[0], "the compaction is still pending"
+    assert shrunk == [fixture.node.state_file]
 
 
-def test_a_state_with_something_uncommitted_is_not_shrunk(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its file is locked then: to try it would end the server."""
+def test_state_with_an_open_transaction_is_not_shrunk(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its file is locked, so the attempt would crash the server."""
     shrunk: list[str] = []
     monkeypatch.setattr(compaction.vacuum, "shrink", lambda path: shrunk.append(path.name))
-    room.write(10)
-    node = room.harness.node
-    node.propose([put(f"k{number}", b"v") for number in range(10)], room.harness.now)
-    room.harness.persist()
-    room.harness.apply(100)
+    fixture.write(10)
+    node = fixture.node
+    node.propose([put(f"k{number}", b"v") for number in range(10)], fixture.harness.now)
+    fixture.harness.persist()
+    fixture.harness.apply(100)
     assert node.machine.held
     with monkeypatch.context() as full:
         full.setattr(type(node.machine), "commit", Mock(side_effect=DiskFullError("no space left")))
         for _ in range(10):
-            room.round()
-            room.harness.now += 1.0
+            fixture.round()
+            fixture.harness.now += 1.0
         assert node.machine.held
         assert not shrunk
-    room.harness.settle()
+    fixture.harness.settle()
     node.reserve.whole = False
     for _ in range(5):
-        room.round()
-        room.harness.settle()
+        fixture.round()
+        fixture.harness.settle()
     assert shrunk
 
 
-def test_the_state_is_made_durable_before_it_outgrows_the_reserve(
+def test_checkpoint_happens_before_the_wal_outgrows_the_reserve(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What its file lacks must fit on a disk that is full by then. Small values take several times their own size."""
+    """The file's growth must fit into the reserve. Small values need several times their own size."""
     monkeypatch.setattr(compaction, "_MIN_PENDING_GROWTH", 1000)
     harness = make_node()
     harness.become_leader()
     for size, checkpoints in ((10_000_000, 0), (100_000, 1)):
         harness.node.reserve = Reserve(harness.directory, size)
         harness.node.reserve.renew(harness.now)
-        room = Room(harness, compact_after_entries=10_000)
-        room.write(15, size=1100)
-        room.round()
-        assert room.compaction.checkpoints == checkpoints
+        fixture = CompactionFixture(harness, compact_after_entries=10_000)
+        fixture.write(15, size=1100)
+        fixture.round()
+        assert fixture.compaction.checkpoints == checkpoints
 
 
 def test_checkpoint_without_space_is_skipped_and_the_log_is_compacted_first(
-    room: Room, monkeypatch: pytest.MonkeyPatch
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would take what is left, and then nothing could be freed."""
-    room.write(60)
-    room.round()
-    before = room.harness.node.machine.applied
-    room.write(60, size=5000)
-    reserve = room.harness.node.reserve = Reserve(room.harness.directory, 1000)  # given up already
+    """The checkpoint would use the remaining space, and then nothing could be freed."""
+    fixture.write(60)
+    fixture.round()
+    before = fixture.node.machine.applied
+    fixture.write(60, size=5000)
+    reserve = fixture.node.reserve = Reserve(fixture.harness.directory, 1000)  # already released
     monkeypatch.setattr(reserve, "has_free", lambda size: size < 100_000)
     for _ in range(3):
-        room.round()
-        room.harness.settle()
-    assert room.compaction.checkpoints == 1
-    assert room.cuts[-1] == before
-    assert [report.partition(":")[0] for report in room.reports] == ["checkpoint failed"]
+        fixture.round()
+        fixture.harness.settle()
+    assert fixture.compaction.checkpoints == 1
+    assert fixture.compactions[-1] == before
+    assert [report.partition(":")[0] for report in fixture.reports] == ["checkpoint failed"]
     monkeypatch.undo()
-    room.round()
-    assert room.compaction.checkpoints == 2
+    fixture.round()
+    assert fixture.compaction.checkpoints == 2
 
 
-def test_rule_83_log_is_kept_after_a_snapshot_and_compacted_below_it(room: Room) -> None:
-    room.snapshots = [50, 40]
+def test_rule_83_log_is_kept_after_a_snapshot_and_compacted_below_it(fixture: CompactionFixture) -> None:
+    fixture.snapshots = [50, 40]
     for _ in range(3):
-        room.write(30)
-        room.round()
-        room.harness.settle()
-    assert room.cuts == [room.cuts[0], 40]
-    assert room.cuts[0] < 40
-    room.snapshots = []
-    room.write(30)
-    room.round()
-    assert room.cuts[2:] == [room.harness.node.machine.applied - 5]
+        fixture.write(30)
+        fixture.round()
+        fixture.harness.settle()
+    assert fixture.compactions == [fixture.compactions[0], 40]
+    assert fixture.compactions[0] < 40
+    fixture.snapshots = []
+    fixture.write(30)
+    fixture.round()
+    assert fixture.compactions[2:] == [fixture.node.machine.applied - 5]
 
 
-def test_retained_entries_are_compacted_when_no_longer_needed(room: Room) -> None:
-    """Also when nothing new is applied: the disk may be full of it."""
-    room.snapshots = [room.harness.node.machine.applied]
+def test_retained_entries_are_compacted_when_no_longer_needed(fixture: CompactionFixture) -> None:
+    """That happens even without new entries, since these may be what fills the disk."""
+    fixture.snapshots = [fixture.node.machine.applied]
     for _ in range(3):
-        room.write(30)
-        room.round()
-        room.harness.settle()
-    before = list(room.cuts)
-    room.round()
-    assert room.cuts == before
-    room.snapshots = []
+        fixture.write(30)
+        fixture.round()
+        fixture.harness.settle()
+    before = list(fixture.compactions)
+    fixture.round()
+    assert fixture.compactions == before
+    fixture.snapshots = []
     for _ in range(3):
-        room.turn()
-        assert not room.bench.jobs, "a second connection must not move an empty write-ahead log while others write"
-        assert room.harness.node.holding == bool(room.flusher.jobs)
-        room.flusher.turn()
-        room.harness.settle()
-    assert room.cuts == [*before, room.harness.node.machine.applied - 5]
+        fixture.turn()
+        assert not fixture.worker.jobs, "a second connection must not checkpoint an empty WAL during writes"
+        assert fixture.node.holding == bool(fixture.flusher.jobs)
+        fixture.flusher.run_jobs()
+        fixture.harness.settle()
+    assert fixture.compactions == [*before, fixture.node.machine.applied - 5]
 
 
-def test_rule_83_the_log_stays_for_a_follower_that_is_streamed_to(
+def test_rule_83_log_is_kept_for_a_lagging_follower_while_it_responds(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As long as it is heard: whoever is away may come back too late."""
     harness = make_node(3, lead=True)
-    room = Room(harness)
-    slow, deaf = harness.peers[1], False
+    fixture = CompactionFixture(harness)
+    slow, silent = harness.peers[1], False
 
-    def answer(message: RaftMessage) -> RaftMessage | None:
-        takes = message.receiver != slow or (isinstance(message, Heartbeat) and not deaf)
-        return agreeing_response(message) if takes else None
+    def respond(message: RaftMessage) -> RaftMessage | None:
+        responds = message.receiver != slow or (isinstance(message, Heartbeat) and not silent)
+        return agreeing_response(message) if responds else None
 
-    monkeypatch.setattr(support, "agreeing_response", answer)
-    has = harness.node.raft.replica.log.last
+    monkeypatch.setattr(support, "agreeing_response", respond)
+    replicated = harness.last_index
     for _ in range(3):
-        room.write(30)
+        fixture.write(30)
         harness.advance(0.2)
-        room.round()
+        fixture.round()
         harness.settle()
-    assert set(room.cuts) <= {has}
-    deaf = True
+    assert set(fixture.compactions) <= {replicated}
+    silent = True
     harness.advance(5.0)
-    room.write(30)
-    room.round()
-    assert room.cuts[-1] == harness.node.machine.applied - 5
+    fixture.write(30)
+    fixture.round()
+    assert fixture.compactions[-1] == harness.node.machine.applied - 5
 
 
-def test_rule_82_a_receiver_that_is_slow_without_end_lets_the_log_grow_no_longer_than_the_state(
+def test_rule_82_slow_transfer_retains_no_more_log_than_the_states_size(
     harness: NodeHarness,
 ) -> None:
-    """It goes on to be sent what it has a part of, though a newer snapshot is needed after that one."""
-    room = Room(harness, compact_after_bytes=64 * 1024)
-    sent = Sent(room)
+    """The transfer continues, although the follower will need a newer snapshot afterwards."""
+    fixture = CompactionFixture(harness, compact_after_bytes=64 * 1024)
+    sent = SlowTransfer(fixture)
     log, longest = harness.node.raft.replica.log, 0
     for _ in range(60):
-        room.write(30, size=1000)
+        fixture.write(30, size=1000)
         sent.trickle()
-        room.round()
+        fixture.round()
         harness.settle()
         longest = max(longest, log.last - log.base_index)
     state = harness.files.path(harness.node.state_file).stat().st_size
@@ -502,50 +515,48 @@ def test_rule_82_a_receiver_that_is_slow_without_end_lets_the_log_grow_no_longer
 
 
 @contextmanager
-def reading(room: Room) -> Iterator[None]:
-    """Somebody needs what is in the write-ahead log now."""
-    with closing(sqlite3.connect(room.harness.files.path(room.harness.node.state_file))) as reader:
+def reading(fixture: CompactionFixture) -> Iterator[None]:
+    """Keep a read transaction open on the WAL."""
+    with closing(sqlite3.connect(fixture.harness.files.path(fixture.node.state_file))) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM kv").fetchone()
         yield
 
 
-def test_not_while_a_reader_uses_the_wal(room: Room) -> None:
-    """Nothing else waits for it."""
-    room.write(10)
-    with reading(room):
-        room.write(60)
+def test_checkpoint_is_postponed_while_a_reader_uses_the_wal(fixture: CompactionFixture) -> None:
+    fixture.write(10)
+    with reading(fixture):
+        fixture.write(60)
         for _ in range(3):
-            room.turn()
-            room.bench.turn()
-            assert not room.harness.node.holding
-        assert (room.compaction.checkpoints, room.cuts) == (0, [])
-    room.round()
-    assert room.compaction.checkpoints == 1
-    assert len(room.cuts) == 1
+            fixture.turn()
+            fixture.worker.run_jobs()
+            assert not fixture.node.holding
+        assert (fixture.compaction.checkpoints, fixture.compactions) == (0, [])
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
+    assert len(fixture.compactions) == 1
 
 
-def test_not_if_a_reader_uses_the_wal_at_the_end(room: Room) -> None:
-    room.write(60)
-    room.turn()
-    room.bench.turn()
-    with reading(room):
-        room.write(1)
-        room.turn()
-        room.flusher.turn()
-        assert (room.compaction.checkpoints, room.cuts, room.harness.node.holding) == (0, [], False)
-    room.round()
-    assert room.compaction.checkpoints == 1
+def test_checkpoint_is_postponed_if_a_reader_arrives_before_the_final_pass(fixture: CompactionFixture) -> None:
+    fixture.write(60)
+    fixture.turn()
+    fixture.worker.run_jobs()
+    with reading(fixture):
+        fixture.write(1)
+        fixture.turn()
+        fixture.flusher.run_jobs()
+        assert (fixture.compaction.checkpoints, fixture.compactions, fixture.node.holding) == (0, [], False)
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
 
 
-def test_compacted_entries_are_in_the_state_file_without_its_wal(room: Room) -> None:
-    """The file alone must hold what the log no longer does."""
-    room.write(60)
-    room.round()
-    harness = room.harness
+def test_compacted_entries_are_in_the_state_file_without_its_wal(fixture: CompactionFixture) -> None:
+    fixture.write(60)
+    fixture.round()
+    harness = fixture.harness
     applied = harness.node.machine.applied
     harness.settle()
-    (cut,) = room.cuts
+    (cut,) = fixture.compactions
     copy = harness.files.path(harness.node.state_file).read_bytes()
     harness.close()
     harness.files.remove(harness.node.state_file)
@@ -554,195 +565,199 @@ def test_compacted_entries_are_in_the_state_file_without_its_wal(room: Room) -> 
     assert harness.node.machine.applied == applied >= cut == harness.node.raft.replica.log.base_index
 
 
-def test_no_compaction_while_the_state_is_being_replaced(room: Room) -> None:
-    room.write(60)
-    room.turn()
-    room.bench.turn()
-    room.turn()
-    room.harness.node._installing = cast(Any, "a snapshot")
-    room.flusher.turn()
-    assert (room.compaction.checkpoints, room.cuts) == (0, [])
-    room.round()
-    assert room.bench.jobs == []
+def test_no_compaction_while_the_state_is_being_replaced(fixture: CompactionFixture) -> None:
+    fixture.write(60)
+    fixture.turn()
+    fixture.worker.run_jobs()
+    fixture.turn()
+    fixture.node._installing = cast(Any, "a snapshot")
+    fixture.flusher.run_jobs()
+    assert (fixture.compaction.checkpoints, fixture.compactions) == (0, [])
+    fixture.round()
+    assert fixture.worker.jobs == []
 
 
-def test_a_state_that_took_the_place_of_another_is_made_durable_though_nothing_new_comes(room: Room) -> None:
+def test_replaced_state_is_checkpointed_without_new_entries(fixture: CompactionFixture) -> None:
     """Its log may be long."""
-    room.write(60)
-    room.round()
-    before = room.compaction.checkpoints
-    harness = room.harness
+    fixture.write(60)
+    fixture.round()
+    before = fixture.compaction.checkpoints
+    harness = fixture.harness
     path, harness.node.state_file = harness.files.path(harness.node.state_file), "state-60-other.db"
     path.rename(path.with_name(harness.node.state_file))
     for _ in range(2):
         harness.now += 10.1
-        room.round()
-    assert room.compaction.checkpoints == before + 1
+        fixture.round()
+    assert fixture.compaction.checkpoints == before + 1
 
 
-def test_a_state_that_is_lost_keeps_no_space(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its file may be deleted to make room for another server's state."""
+def test_lost_state_is_closed(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its file may have to be deleted to make space for a snapshot."""
     closed: list[int] = []
-    monkeypatch.setattr(room.harness.files, "close", lambda: closed.append(1))
-    room.write(60)
-    room.round()
+    monkeypatch.setattr(fixture.harness.files, "close", lambda: closed.append(1))
+    fixture.write(60)
+    fixture.round()
     assert not closed
-    room.harness.node.resync.lost = True
-    room.turn()
-    room.turn()
+    fixture.node.resync.lost = True
+    fixture.turn()
+    fixture.turn()
     assert len(closed) == 1
 
 
 @pytest.mark.parametrize("error", [DiskFullError("no space"), BusyError("too many open files")])
-def test_transient_error_is_logged_and_retried_with_backoff(room: Room, error: CoorddError) -> None:
-    room.write(60)
+def test_transient_error_is_logged_and_retried_with_backoff(fixture: CompactionFixture, error: CoorddError) -> None:
+    fixture.write(60)
 
     def fail(times: int) -> None:
         for _ in range(times):
-            room.turn()
-            jobs, room.bench.jobs = room.bench.jobs, []
+            fixture.turn()
+            jobs, fixture.worker.jobs = fixture.worker.jobs, []
             for _, _, failed in jobs:
                 failed(error)
 
     fail(10)
-    room.harness.now += 5.1
+    fixture.harness.now += 5.1
     fail(1)
-    assert room.reports == [f"checkpoint failed: {error}"]
-    room.harness.now += 5.1
-    room.round()
-    assert room.compaction.checkpoints == 1
-    applied = room.harness.node.machine.applied
-    assert room.reports[1:] == [f"checkpoints work again: the state is in its file up to index {applied}"]
+    assert fixture.reports == [f"checkpoint failed: {error}"]
+    fixture.harness.now += 5.1
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
+    applied = fixture.node.machine.applied
+    assert fixture.reports[1:] == [f"checkpoints work again: the state is in its file up to index {applied}"]
 
 
 @pytest.mark.parametrize("error", [StorageError("fsync failed"), ZeroDivisionError()])
-def test_after_any_other_failure_nothing_is_tried_again(room: Room, error: Exception) -> None:
-    """The kernel may have dropped what it could not write, and a second fsync would report success."""
+def test_other_checkpoint_errors_are_fatal(fixture: CompactionFixture, error: Exception) -> None:
+    """The kernel may have dropped the pages that it could not write, and a second fsync would report success."""
     with pytest.raises(type(error)):
-        room.compaction._failed(room.harness.node.state_file, error)
+        fixture.compaction._failed(fixture.node.state_file, error)
 
 
-def test_a_state_that_makes_no_sense_is_given_up(make_node: MakeNode) -> None:
+def test_damaged_state_is_discarded(make_node: MakeNode) -> None:
     harness = make_node(3)
-    room = Room(harness)
-    room.compaction._failed(harness.node.state_file, DamagedError("malformed"))
+    fixture = CompactionFixture(harness)
+    fixture.compaction._failed(harness.node.state_file, DamagedError("malformed"))
     assert not harness.node.has_state
-    room.compaction._failed(harness.node.state_file, StorageError("no such file"))  # of a checkpoint that was under way
-    assert room.reports == []
+    fixture.compaction._failed(
+        harness.node.state_file, StorageError("no such file")
+    )  # from a checkpoint that was still running
+    assert fixture.reports == []
 
 
-def test_a_file_that_was_replaced_meanwhile_matters_no_more(room: Room) -> None:
-    room.compaction._failed("state-of-before.db", StorageError("no such file"))
-    assert room.reports == []
+def test_error_of_a_replaced_file_is_ignored(fixture: CompactionFixture) -> None:
+    fixture.compaction._failed("state-of-before.db", StorageError("no such file"))
+    assert fixture.reports == []
 
 
-def test_a_disk_that_fills_up_for_the_last_pass_is_waited_for(room: Room) -> None:
-    room.write(60)
-    room.turn()
-    room.bench.turn()
-    room.turn()
-    [(_, _, failed)], room.flusher.jobs = room.flusher.jobs, []
+def test_full_disk_in_the_final_pass_is_retried(fixture: CompactionFixture) -> None:
+    fixture.write(60)
+    fixture.turn()
+    fixture.worker.run_jobs()
+    fixture.turn()
+    [(_, _, failed)], fixture.flusher.jobs = fixture.flusher.jobs, []
     failed(DiskFullError("no space"))
-    assert room.reports == ["checkpoint failed: no space"]
-    assert not room.harness.node.holding
-    room.harness.now += 5.1
-    room.round()
-    assert room.compaction.checkpoints == 1
+    assert fixture.reports == ["checkpoint failed: no space"]
+    assert not fixture.node.holding
+    fixture.harness.now += 5.1
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
 
 
-def test_much_that_came_meanwhile_is_moved_beside_the_commits_too(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though not without end."""
+def test_checkpoint_repeats_a_bounded_number_of_concurrent_passes(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compaction, "_MUCH_ENTRIES", 6)
     monkeypatch.setattr(compaction, "_MUCH_BYTES", 10_000)
     synced: list[str] = []
-    monkeypatch.setattr(room.harness.files, "sync_state", synced.append)
-    room.write(60)
-    for came, size, passes in [(10, 100, 1), (10, 100, 2), (1, 10_000, 3), (5, 100, 4), (1, 100, 4)]:
-        room.turn()
-        room.bench.turn()
-        room.write(came, size)
+    monkeypatch.setattr(fixture.harness.files, "sync_state", synced.append)
+    fixture.write(60)
+    for count, size, passes in [(10, 100, 1), (10, 100, 2), (1, 10_000, 3), (5, 100, 4), (1, 100, 4)]:
+        fixture.turn()
+        fixture.worker.run_jobs()
+        fixture.write(count, size)
         assert len(synced) == passes
-    assert room.harness.node.holding
-    room.flusher.turn()
-    assert room.compaction.checkpoints == 1
-    room.write(60)
+    assert fixture.node.holding
+    fixture.flusher.run_jobs()
+    assert fixture.compaction.checkpoints == 1
+    fixture.write(60)
     for _ in range(compaction._MAX_PASSES):
-        room.turn()
-        room.bench.turn()
-        room.write(10)
-    assert not room.harness.node.holding
-    room.turn()
-    assert room.harness.node.holding
+        fixture.turn()
+        fixture.worker.run_jobs()
+        fixture.write(10)
+    assert not fixture.node.holding
+    fixture.turn()
+    assert fixture.node.holding
 
 
-def full_at_commit(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Something is applied, and there is no space to commit it."""
-    monkeypatch.setattr(room.harness.node.machine, "commit", Mock(side_effect=DiskFullError("no space")))
-    room.write(1)
-    assert room.harness.node.disk_full
+def full_at_commit(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Apply an entry that can't be committed for lack of space."""
+    monkeypatch.setattr(fixture.node.machine, "commit", Mock(side_effect=DiskFullError("no space")))
+    fixture.write(1)
+    assert fixture.node.disk_full
 
 
-def test_committed_entries_are_moved_while_there_is_no_space_for_more(
-    room: Room, monkeypatch: pytest.MonkeyPatch
+def test_wal_is_checkpointed_while_there_is_no_space_to_commit(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Then its place in the write-ahead log is used again. Without it the disk would stay full until somebody deletes something."""
-    room.write(60)
-    full_at_commit(room, monkeypatch)
-    room.turn()
-    assert room.harness.node.holding
-    assert not room.harness.node.commit_state(room.harness.now), "nobody writes while the log is moved"
+    """That lets the WAL reuse its space. Otherwise the disk would stay full until something is deleted."""
+    fixture.write(60)
+    full_at_commit(fixture, monkeypatch)
+    fixture.turn()
+    assert fixture.node.holding
+    assert not fixture.node.commit_state(fixture.harness.now), "writes pause during the checkpoint"
     shrunk: list[tuple[int, bool]] = []
     monkeypatch.setattr(compaction, "shrink_wal", lambda machine, kept, at_once: shrunk.append((kept, at_once)))
-    room.flusher.turn()
+    fixture.flusher.run_jobs()
     assert shrunk == [(0, True)], "its space is needed now"
-    room.turn()
-    assert not room.flusher.jobs, "nothing new is committed"
+    fixture.turn()
+    assert not fixture.flusher.jobs, "nothing new is committed"
     monkeypatch.undo()
-    room.harness.now += 10.0
-    room.round()
-    assert room.compaction.checkpoints == 1
+    fixture.harness.now += 10.0
+    fixture.round()
+    assert fixture.compaction.checkpoints == 1
 
 
 def test_unneeded_log_is_compacted_while_there_is_no_space_for_the_state(
-    room: Room, monkeypatch: pytest.MonkeyPatch
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    room.snapshots = [10]
-    room.write(60)
-    room.round()
-    room.harness.settle()
-    [cut] = room.cuts
+    fixture.snapshots = [10]
+    fixture.write(60)
+    fixture.round()
+    fixture.harness.settle()
+    [cut] = fixture.compactions
     assert cut == 10
-    room.snapshots = []
-    full_at_commit(room, monkeypatch)
-    room.turn()
-    assert room.cuts[1:] == [room.compaction._last_index - 5]
+    fixture.snapshots = []
+    full_at_commit(fixture, monkeypatch)
+    fixture.turn()
+    assert fixture.compactions[1:] == [fixture.compaction._last_index - 5]
 
 
-def test_retained_entries_are_not_compacted_for_another_state(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that went back may have less in its file."""
-    room.snapshots = [10]
-    room.write(60)
-    room.round()
-    room.harness.settle()
-    room.snapshots = []
-    full_at_commit(room, monkeypatch)
-    room.harness.node.state_file = "another"
-    room.turn()
-    assert room.cuts == [10]
+def test_retained_entries_are_not_compacted_for_another_state(
+    fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older replacement state may have fewer entries in its file."""
+    fixture.snapshots = [10]
+    fixture.write(60)
+    fixture.round()
+    fixture.harness.settle()
+    fixture.snapshots = []
+    full_at_commit(fixture, monkeypatch)
+    fixture.node.state_file = "another"
+    fixture.turn()
+    assert fixture.compactions == [10]
 
 
-# --- the helper thread ------------------------------------------------------------------------------------------------
+# --- the worker thread ---
 
 
-def test_the_helper_gives_results_and_errors_back_on_the_loop() -> None:
-    import threading
+def test_worker_delivers_results_and_errors_on_the_loop() -> None:
 
     woken = threading.Event()
-    helper = WorkerThread("test", woken.set)
-    told: list[object] = []
+    worker = WorkerThread("test", woken.set)
+    results: list[object] = []
 
     def wait() -> None:
-        assert woken.wait(30.0)
+        assert woken.wait(TIMEOUT_S)
         woken.clear()
 
     def work() -> str:
@@ -750,10 +765,10 @@ def test_the_helper_gives_results_and_errors_back_on_the_loop() -> None:
 
     jobs: list[Callable[[], object]] = [work, Mock(side_effect=StorageError("no"))]
     for job in jobs:
-        helper.run(job, told.append, told.append)
+        worker.run(job, results.append, results.append)
         wait()
-        assert len(told) == jobs.index(job)  # nothing is called outside `turn`
-        helper.turn()
-    assert str(told[0]).startswith("test")
-    assert isinstance(told[1], StorageError)
-    helper.close()
+        assert len(results) == jobs.index(job)  # nothing is called outside `turn`
+        worker.turn()
+    assert str(results[0]).startswith("test")
+    assert isinstance(results[1], StorageError)
+    worker.close()

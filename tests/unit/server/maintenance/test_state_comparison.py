@@ -1,4 +1,4 @@
-"""Who is right when replicas differ: the majority of the voters, or nobody."""
+"""Tests that a majority of the voters decides which replica is wrong when digests differ."""
 
 import itertools
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ ME, TWO, THREE, FOUR, FIVE = (sid(f"s{n}") for n in range(1, 6))
 X, Y, Z = b"x", b"y", b"z"
 
 
-def of(*voters: Iterable[object]) -> Comparison:
+def comparison_of(*voters: Iterable[object]) -> Comparison:
     halves = tuple(tuple(half) for half in voters)
     return Comparison(ME, lambda holds: has_quorum(halves, holds))  # type: ignore[arg-type]
 
@@ -27,53 +27,51 @@ def of(*voters: Iterable[object]) -> Comparison:
         ((X, Y, Z), Verdict.UNDECIDED),
     ],
 )
-def test_of_three_two_decide_in_whatever_order_they_are_heard(
-    digests: tuple[bytes, ...], verdict: Verdict | None
-) -> None:
+def test_majority_decides_in_any_order_of_arrival(digests: tuple[bytes, ...], verdict: Verdict | None) -> None:
     for order in itertools.permutations(zip((ME, TWO, THREE), digests, strict=True)):
-        comparison = of((ME, TWO, THREE))
-        told = [comparison.note(server, 10, digest) for server, digest in order]
-        assert [each for each in told if each is not None] == ([verdict] if verdict else [])
+        comparison = comparison_of((ME, TWO, THREE))
+        verdicts = [comparison.note(server, 10, digest) for server, digest in order]
+        assert [result for result in verdicts if result is not None] == ([verdict] if verdict else [])
 
 
 def test_two_of_three_that_differ_wait_for_the_third() -> None:
-    comparison = of((ME, TWO, THREE))
+    comparison = comparison_of((ME, TWO, THREE))
     assert comparison.note(ME, 10, X) is None
     assert comparison.note(TWO, 10, Y) is None
     for index in range(11, 18):
         assert comparison.note(ME, index, X) is None
-    assert comparison.note(ME, 18, X) is Verdict.UNDECIDED  # it never came
+    assert comparison.note(ME, 18, X) is Verdict.UNDECIDED  # the third digest never arrived
 
 
 def test_two_servers_cannot_decide_which_state_is_wrong() -> None:
-    comparison = of((ME, TWO))
+    comparison = comparison_of((ME, TWO))
     comparison.note(TWO, 10, Y)
     assert comparison.note(ME, 10, X) is Verdict.UNDECIDED
-    assert comparison.note(TWO, 10, Y) is None  # told once
+    assert comparison.note(TWO, 10, Y) is None  # reported once
 
 
 def test_both_halves_of_a_joint_configuration_must_agree() -> None:
-    comparison = of((ME, TWO, THREE), (TWO, FOUR, FIVE))
+    comparison = comparison_of((ME, TWO, THREE), (TWO, FOUR, FIVE))
     comparison.note(ME, 10, X)
     comparison.note(TWO, 10, Y)
     assert comparison.note(THREE, 10, Y) is None
     assert comparison.note(FOUR, 10, Y) is Verdict.WRONG
 
 
-def test_learner_has_no_say_but_is_compared_too() -> None:
-    comparison = of((TWO, THREE, FOUR))
+def test_learner_is_compared_but_does_not_vote() -> None:
+    comparison = comparison_of((TWO, THREE, FOUR))
     comparison.note(ME, 10, X)
     comparison.note(TWO, 10, Y)
     assert comparison.note(THREE, 10, Y) is Verdict.WRONG
-    comparison = of((ME, TWO, THREE))
+    comparison = comparison_of((ME, TWO, THREE))
     comparison.note(ME, 10, X)
     comparison.note(FOUR, 10, Y)
     comparison.note(FIVE, 10, Y)
     assert comparison.note(TWO, 10, X) is Verdict.OTHERS_WRONG
 
 
-def test_what_a_replaced_state_was_counts_no_more() -> None:
-    comparison = of((ME, TWO, THREE))
+def test_digest_of_a_replaced_state_is_forgotten() -> None:
+    comparison = comparison_of((ME, TWO, THREE))
     comparison.note(ME, 10, X)
     comparison.forget_own()
     comparison.note(TWO, 10, Y)
@@ -81,7 +79,7 @@ def test_what_a_replaced_state_was_counts_no_more() -> None:
 
 
 def test_state_that_repeats_its_predecessors_error_is_reported_too() -> None:
-    comparison = of((ME, TWO, THREE))
+    comparison = comparison_of((ME, TWO, THREE))
     comparison.note(TWO, 10, Y)
     comparison.note(THREE, 10, Y)
     assert comparison.note(ME, 10, X) is Verdict.WRONG
@@ -90,7 +88,7 @@ def test_state_that_repeats_its_predecessors_error_is_reported_too() -> None:
 
 
 def test_memory_is_bounded() -> None:
-    comparison = of((ME, TWO, THREE))
+    comparison = comparison_of((ME, TWO, THREE))
     for index in range(1000):
         comparison.note(ME, index, X)
         comparison.note(TWO, index, Y)

@@ -1,4 +1,4 @@
-"""The configuration learns by itself where servers are."""
+"""Tests how the leader updates members' addresses to those at which they are reached."""
 
 import pytest
 
@@ -23,30 +23,30 @@ def look_up(address: str) -> tuple[str, ...]:
 
 
 def change(
-    known: Member, place: str, said: str = "", client: str = "", *, with_names: bool = True
+    known: Member, observed: str, announced: str = "", client: str = "", *, with_names: bool = True
 ) -> MoveServer | None:
-    """For s2, beside s1 and s3, which stay."""
+    """Return the move that is due for s2, while s1 and s3 keep their addresses."""
     members = [member(1), known, member(3)]
-    places = {one.id: one.raft_address for one in members} | {known.id: place}
+    addresses = {peer.id: peer.raft_address for peer in members} | {known.id: observed}
     resolver = Resolver(look_up=look_up, start=lambda work: work())
     return due(
         members,
-        lambda one: places[one.id],
-        lambda one: (said, client) if one.id == known.id else ("", ""),
+        lambda peer: addresses[peer.id],
+        lambda peer: (announced, client) if peer.id == known.id else ("", ""),
         resolver,
         with_names=with_names,
     )
 
 
 @pytest.mark.parametrize(
-    ("known", "place", "said", "moved"),
+    ("known", "observed", "announced", "moved"),
     [
         ("10.0.0.2:8310", "10.0.0.2:8310", "", None),
-        ("10.0.0.2:8310", "", "10.0.0.9:8310", None),  # nobody has reached it
+        ("10.0.0.2:8310", "", "10.0.0.9:8310", None),  # not reached yet
         ("10.0.0.2:8310", "10.0.0.9:8310", "", ("10.0.0.9:8310", "10.0.0.9:8311")),
         ("10.0.0.2:8310", "10.0.0.9:8310", "10.0.0.9:8310", ("10.0.0.9:8310", "10.0.0.9:8311")),
         ("10.0.0.2:8310", "10.0.0.9:8310", "s2:8310", ("s2:8310", "s2:8311")),
-        ("10.0.0.2:8310", "10.0.0.2:8310", "s2:8310", None),  # its name does not lead there yet
+        ("10.0.0.2:8310", "10.0.0.2:8310", "s2:8310", None),  # its name does not resolve to that address yet
         ("10.0.0.2:8310", "10.0.0.2:8310", "old:8310", ("old:8310", "old:8311")),
         ("s2:8310", "10.0.0.9:8310", "s2:8310", None),
         ("old:8310", "10.0.0.9:8310", "", ("10.0.0.9:8310", "10.0.0.9:8311")),
@@ -54,27 +54,27 @@ def change(
         ("10.0.0.2:8310", "[fd00::2]:8310", "", ("[fd00::2]:8310", "[fd00::2]:8311")),
     ],
 )
-def test_a_member_moves_to_where_it_is_reached(
-    known: str, place: str, said: str, moved: tuple[str, str] | None
+def test_member_moves_to_where_it_is_reached(
+    known: str, observed: str, announced: str, moved: tuple[str, str] | None
 ) -> None:
-    found = change(member(2, known), place, said)
-    assert found == (MoveServer(sid("s2"), *moved) if moved else None)
+    move = change(member(2, known), observed, announced)
+    assert move == (MoveServer(sid("s2"), *moved) if moved else None)
 
 
 def test_names_wait_until_all_servers_can_resolve_them() -> None:
     known = member(2)
     assert change(known, "10.0.0.2:8310", "old:8310", with_names=False) is None
-    found = change(known, "10.0.0.9:8310", "s2:8310", with_names=False)
-    assert found == MoveServer(sid("s2"), "10.0.0.9:8310", "10.0.0.9:8311")
+    move = change(known, "10.0.0.9:8310", "s2:8310", with_names=False)
+    assert move == MoveServer(sid("s2"), "10.0.0.9:8310", "10.0.0.9:8311")
 
 
-def test_a_client_address_on_another_host_stays() -> None:
+def test_client_address_on_another_host_stays() -> None:
     known = member(2, client_address="192.0.2.2:9000")
     assert change(known, "10.0.0.9:8310") == MoveServer(sid("s2"), "10.0.0.9:8310", "192.0.2.2:9000")
 
 
 @pytest.mark.parametrize(
-    ("client", "found"),
+    ("client", "expected"),
     [
         ("10.0.0.2:8311", None),
         ("10.0.0.2:9311", "10.0.0.2:9311"),
@@ -84,15 +84,15 @@ def test_a_client_address_on_another_host_stays() -> None:
         ("10.0.0.3:8311", None),  # s3 has that address
     ],
 )
-def test_clients_are_sent_where_the_server_answers_them(client: str, found: str | None) -> None:
-    """Its port was changed in its file. Otherwise no client finds the cluster once this server leads."""
+def test_client_address_follows_the_servers_announcement(client: str, expected: str | None) -> None:
+    """After a port change in its file, clients could otherwise not find this server as the leader."""
     moved = change(member(2), "10.0.0.2:8310", client=client)
-    assert moved == (MoveServer(sid("s2"), "10.0.0.2:8310", found) if found else None)
+    assert moved == (MoveServer(sid("s2"), "10.0.0.2:8310", expected) if expected else None)
 
 
-def test_a_port_that_an_operator_forwards_stays() -> None:
+def test_forwarded_client_port_is_kept() -> None:
     assert change(member(2, client_address="192.0.2.2:9000"), "10.0.0.2:8310", client="0.0.0.0:8311") is None
 
 
-def test_clients_wait_for_names_too() -> None:
+def test_client_host_name_waits_for_the_feature_level() -> None:
     assert change(member(2), "10.0.0.2:8310", client="s2:8311", with_names=False) is None

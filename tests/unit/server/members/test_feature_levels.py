@@ -1,4 +1,4 @@
-"""The feature level in a server: who has said what, when the leader raises it, and what must wait."""
+"""Tests when the leader raises the feature level, and which commands and servers must wait for it."""
 
 import msgspec
 import pytest
@@ -29,22 +29,24 @@ NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
 
 @pytest.fixture(autouse=True)
 def new_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This process is of the next version: it knows a kind more than the others."""
+    """Make this process the next version, which knows one more command than its peers."""
     monkeypatch.setattr(levels, "SUPPORTED", NEW)
     monkeypatch.setitem(levels.INTRODUCED, KvDeleteTree, NEW)
 
 
-def say(server: RequestHarness, number: int, level: int, boot: int = 1) -> None:
-    """The other server of this number says hello. Its acknowledgements carry boot 1."""
-    said = msgspec.structs.replace(hello(server.peers[number - 2]), level=level, boot=boot, reached_at="10.0.0.1:8310")
-    server.levels.heard(key(f"s{number}"), said)
+def announce(server: RequestHarness, number: int, level: int, boot: int = 1) -> None:
+    """Deliver a peer's hello. Its acknowledgements always carry boot 1."""
+    greeting = msgspec.structs.replace(
+        hello(server.peers[number - 2]), level=level, boot=boot, reached_at="10.0.0.1:8310"
+    )
+    server.levels.heard(key(f"s{number}"), greeting)
 
 
 def level(server: RequestHarness) -> int:
     return server.node.machine.feature_level
 
 
-def wait(server: RequestHarness) -> None:
+def tick(server: RequestHarness) -> None:
     server.clients.tick(server.now)
     server.run()
 
@@ -55,48 +57,48 @@ def refusal(body: ReplyBody) -> tuple[str, str]:
 
 
 @given(st.integers(1, 5), st.lists(st.none() | st.integers(1, 5), max_size=5))
-def test_the_next_level_is_the_highest_that_all_support(active: int, supported: list[int | None]) -> None:
+def test_next_level_is_the_highest_that_all_support(active: int, supported: list[int | None]) -> None:
     fit = [
         level for level in range(active + 1, 6) if supported and all(s is not None and s >= level for s in supported)
     ]
     assert next_level(active, supported) == max(fit, default=None)
 
 
-def test_rule_95_the_level_rises_when_the_last_server_was_upgraded(server: RequestHarness) -> None:
-    wait(server)
+def test_rule_95_level_rises_when_the_last_server_was_upgraded(server: RequestHarness) -> None:
+    tick(server)
     assert sorted(server.levels.to_ask()) == [key("s2"), key("s3")]
-    say(server, 2, NEW)
-    say(server, 3, OLD)
+    announce(server, 2, NEW)
+    announce(server, 3, OLD)
     assert server.levels.to_ask() == []
-    wait(server)
+    tick(server)
     assert level(server) == OLD
-    say(server, 3, NEW)
-    wait(server)
+    announce(server, 3, NEW)
+    tick(server)
     assert level(server) == NEW
     log = expect(LogTail, server.request(LogRequest()))
     assert [record.kind for record in log.records].count("RaiseFeatureLevel") == 1
-    wait(server)
+    tick(server)
     assert server.levels.due() is None
 
 
 def test_rule_95_level_of_an_earlier_boot_does_not_count(server: RequestHarness) -> None:
-    say(server, 2, NEW)
-    say(server, 3, NEW, boot=9)  # not the life whose acknowledgements come
+    announce(server, 2, NEW)
+    announce(server, 3, NEW, boot=9)  # not the boot that sends the acknowledgements
     assert server.levels.to_ask() == [key("s3")]
-    server.levels.heard(key("s3"), msgspec.structs.replace(hello(sid("s3", 77)), level=NEW))  # nor is this the member
+    server.levels.heard(key("s3"), msgspec.structs.replace(hello(sid("s3", 77)), level=NEW))  # another incarnation
     assert server.levels.to_ask() == [key("s3")]
-    wait(server)
+    tick(server)
     assert level(server) == OLD
 
 
 def test_rule_95_learners_count_too(server: RequestHarness) -> None:
-    say(server, 2, OLD)
-    say(server, 3, OLD)
+    announce(server, 2, OLD)
+    announce(server, 3, OLD)
     number = add(server, OLD)
     run_until(server, lambda: bool(server.replies.to(number)))
-    say(server, 2, NEW)
-    say(server, 3, NEW)
-    wait(server)
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
+    tick(server)
     assert level(server) == OLD
 
 
@@ -106,55 +108,55 @@ def test_follower_asks_no_server_for_its_level(make_server: MakeServer) -> None:
     assert server.levels.to_ask() == []
 
 
-def test_a_refused_proposal_is_made_again(server: RequestHarness) -> None:
-    say(server, 2, NEW)
-    say(server, 3, NEW)
+def test_refused_proposal_is_made_again(server: RequestHarness) -> None:
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
     assert server.levels.due() == RaiseFeatureLevel(server.node.raft.replica.term, NEW)
     assert server.levels.due() is None
     server.duties.refused(RaiseFeatureLevel(1, NEW))
-    wait(server)
+    tick(server)
     assert level(server) == NEW
 
 
 def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_server(server: RequestHarness) -> None:
-    say(server, 2, OLD)
+    announce(server, 2, OLD)
     assert refusal(server.request(write(KvDeleteTree("a")))) == (
         "conflict",
         f"KvDeleteTree needs feature level {NEW}, the cluster is at 1: not until every server has been upgraded:"
         " s2 supports level 1 only, s3 is not reached",
     )
     assert isinstance(server.request(write(KvPut("a", b""))), Written)
-    say(server, 2, NEW)
-    say(server, 3, NEW)
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
     assert refusal(server.request(write(KvDeleteTree("a"))))[0] == "busy"
-    wait(server)
+    tick(server)
     assert isinstance(server.request(write(KvDeleteTree("a"))), Written)
 
 
-def test_rule_95_the_leader_itself_proposes_nothing_above_the_level(server: RequestHarness) -> None:
+def test_rule_95_leader_itself_proposes_nothing_above_the_level(server: RequestHarness) -> None:
     with pytest.raises(InvariantError, match="not all can read"):
         server.clients.writes.propose(KvDeleteTree("a"), server.now)
 
 
 def test_versions_read_each_others_hellos() -> None:
-    """An older one says nothing of levels, addresses and zones, a later one may say more."""
-    said = msgspec.structs.replace(
+    """An older version omits the level, addresses and zone, and a later one may add fields."""
+    greeting = msgspec.structs.replace(
         hello(sid("s2")), level=NEW, raft_address="10.0.0.2:8310", zone="z", client_address="c"
     )
-    envelope = msgspec.msgpack.decode(encode_peer("", said))
+    envelope = msgspec.msgpack.decode(encode_peer("", greeting))
     assert envelope[2][-7:] == [NEW, "10.0.0.2:8310", "z", "c", "", False, False]
     older = [*envelope[:2], envelope[2][:-7]]
     assert decode_peer(msgspec.msgpack.encode(older)).message == msgspec.structs.replace(
         hello(sid("s2")), level=levels.FIRST
     )
     later = [*envelope[:2], [*envelope[2], "more"]]
-    assert decode_peer(msgspec.msgpack.encode(later)).message == said
+    assert decode_peer(msgspec.msgpack.encode(later)).message == greeting
 
 
 # --- newcomers --------------------------------------------------------------------------------------------------------
 
 
-def test_rule_76_a_server_with_the_history_of_another_cluster_is_not_added(server: RequestHarness) -> None:
+def test_rule_76_server_with_the_history_of_another_cluster_is_not_added(server: RequestHarness) -> None:
     for cluster in ("", "c1"):
         server.levels.heard(key("s4"), hello(sid("s4"), cluster=cluster))
         server.levels.require_of_newcomer(key("s4"))
@@ -173,15 +175,15 @@ def add(server: RequestHarness, supported: int | None) -> int:
     return number
 
 
-def raised(server: RequestHarness) -> None:
-    say(server, 2, NEW)
-    say(server, 3, NEW)
-    wait(server)
+def raise_to_new(server: RequestHarness) -> None:
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
+    tick(server)
     assert level(server) == NEW
 
 
 def test_joining_server_is_added_once_it_has_reported_its_level(server: RequestHarness) -> None:
-    raised(server)
+    raise_to_new(server)
     number = add(server, None)
     assert not server.replies.to(number)
     server.levels.heard(key("s4"), msgspec.structs.replace(hello(sid("s4")), level=NEW))
@@ -191,8 +193,8 @@ def test_joining_server_is_added_once_it_has_reported_its_level(server: RequestH
     assert server.node.configuration.member(sid("s4")) is not None
 
 
-def test_rule_95_a_server_that_supports_less_is_not_added(server: RequestHarness) -> None:
-    raised(server)
+def test_rule_95_server_that_supports_less_is_not_added(server: RequestHarness) -> None:
+    raise_to_new(server)
     (body,) = server.replies.to(add(server, OLD))
     assert refusal(body)[0] == "conflict"
     assert f"supports feature level 1, the cluster is at {NEW}: first upgrade" in refusal(body)[1]
@@ -200,9 +202,9 @@ def test_rule_95_a_server_that_supports_less_is_not_added(server: RequestHarness
     assert server.node.configuration.member(sid("s4")) is None
 
 
-def test_rule_95_nor_while_the_raise_is_under_way(server: RequestHarness) -> None:
-    say(server, 2, NEW)
-    say(server, 3, NEW)
+def test_rule_95_older_server_is_not_added_while_a_raise_is_pending(server: RequestHarness) -> None:
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
     server.peers_respond = False
     server.clients.tick(server.now)
     server.run()
@@ -211,8 +213,8 @@ def test_rule_95_nor_while_the_raise_is_under_way(server: RequestHarness) -> Non
     assert refusal(body)[0] == "conflict"
 
 
-def test_one_that_supports_as_much_is_added(server: RequestHarness) -> None:
-    raised(server)
+def test_server_that_supports_the_level_is_added(server: RequestHarness) -> None:
+    raise_to_new(server)
     number = add(server, NEW)
     run_until(server, lambda: bool(server.replies.to(number)))
     (body,) = server.replies.to(number)
@@ -220,35 +222,35 @@ def test_one_that_supports_as_much_is_added(server: RequestHarness) -> None:
 
 
 def test_levels_are_among_the_metrics(server: RequestHarness) -> None:
-    say(server, 2, OLD)
+    announce(server, 2, OLD)
     info = expect(Info, server.request(InfoRequest()))
     assert (info.figures["feature_level"], info.figures["feature_level_supported"]) == (OLD, NEW)
     assert {peer.id.partition("#")[0]: peer.level for peer in info.peers} == {"s1": NEW, "s2": OLD, "s3": 0}
 
 
 def test_hold_of_one_member_keeps_the_level_until_it_is_finalized(server: RequestHarness) -> None:
-    say(server, 2, NEW)
+    announce(server, 2, NEW)
     holding = msgspec.structs.replace(hello(server.peers[1]), level=NEW, boot=1, holds_upgrade=True)
     server.levels.heard(key("s3"), holding)
-    wait(server)
+    tick(server)
     assert level(server) == OLD
     assert server.levels.to_ask() == [key("s3")]
     with pytest.raises(ConflictError, match="operator upgrade finalize"):
         server.levels.require_level(NEW, "this")
-    say(server, 3, NEW)  # it has lost its hold, as with a new disk
-    wait(server)
+    announce(server, 3, NEW)  # it has lost its hold, as with a new disk
+    tick(server)
     assert level(server) == OLD
     server.request(UpgradeRequest(hold=False))
     server.levels.heard(key("s3"), holding)  # `finalize` has not reached this server yet
-    say(server, 3, NEW)
-    wait(server)
+    announce(server, 3, NEW)
+    tick(server)
     assert level(server) == NEW
 
 
 @pytest.mark.parametrize(("root_level", "reached"), [(0, OLD), (OLD, OLD), (NEW, NEW), (NEW + 1, NEW)])
 def test_group_does_not_rise_above_its_root_cluster(server: RequestHarness, root_level: int, reached: int) -> None:
     server.levels.root_level = root_level
-    say(server, 2, NEW)
-    say(server, 3, NEW)
-    wait(server)
+    announce(server, 2, NEW)
+    announce(server, 3, NEW)
+    tick(server)
     assert level(server) == reached

@@ -1,4 +1,4 @@
-"""Key file, configuration file and data folder of different servers or clusters are told apart at the start."""
+"""Tests that startup detects a key file, configuration file or data directory of another server or cluster."""
 
 import dataclasses
 import re
@@ -45,24 +45,24 @@ def remembered(key: str, cluster: str = "prod") -> Configuration:
     return Configuration("id", cluster, (Member(ME, "127.0.0.1:1", "127.0.0.1:2", key, True),))
 
 
-def test_what_belongs_together_starts() -> None:
+def test_matching_files_are_accepted() -> None:
     require_listed_key(settings(), OURS.public)
     require_membership(settings(), ME, OURS.public, None)
     require_membership(settings(), ME, OURS.public, remembered(OURS.public))
 
 
-def test_the_key_file_of_another_server_is_refused() -> None:
+def test_key_file_of_another_server_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"servers\[0\]\.public_key of alpha is"):
         require_listed_key(settings(listed=OTHERS.public), OURS.public)
 
 
-def test_a_member_keeps_the_key_by_which_the_cluster_knows_it() -> None:
+def test_member_must_use_the_key_that_the_cluster_knows() -> None:
     with pytest.raises(ConfigError, match="the cluster knows alpha by"):
         require_membership(settings(), ME, OURS.public, remembered(OTHERS.public))
 
 
 def test_key_unknown_to_the_data_dir_is_checked_by_the_members_or_the_file() -> None:
-    """A server whose key pair was lost was down while it got another one."""
+    """A server that lost its key pair was down while the cluster accepted a new one."""
     known = remembered(OTHERS.public)
     other = Member(make_server_id("beta", "1" * 32), "127.0.0.1:3", "127.0.0.1:4", generate().public, True)
     require_membership(settings(), ME, OURS.public, structs.replace(known, members=(*known.members, other)))
@@ -70,7 +70,7 @@ def test_key_unknown_to_the_data_dir_is_checked_by_the_members_or_the_file() -> 
     require_membership(dataclasses.replace(settings(), moved=(entry,)), ME, OURS.public, known)
 
 
-def test_a_member_may_start_with_the_key_that_was_announced_for_it() -> None:
+def test_member_may_start_with_its_announced_next_key() -> None:
     new = generate()
     known = remembered(OTHERS.public)
     changing = structs.replace(known, members=(structs.replace(known.members[0], next_key=new.public),))
@@ -80,7 +80,7 @@ def test_a_member_may_start_with_the_key_that_was_announced_for_it() -> None:
         require_membership(settings(), ME, OURS.public, changing)
 
 
-def test_a_server_that_was_removed_has_no_key_to_keep() -> None:
+def test_removed_server_may_use_any_key() -> None:
     require_membership(settings(), make_server_id("alpha", "1" * 32), OURS.public, remembered(OTHERS.public))
 
 
@@ -89,7 +89,7 @@ def test_data_dir_of_another_cluster_is_refused() -> None:
         require_membership(settings(cluster="test"), ME, OURS.public, remembered(OURS.public))
 
 
-def test_a_process_under_another_servers_key_ends_and_leaves_nothing(tmp_path: Path) -> None:
+def test_process_with_another_servers_key_exits_and_creates_nothing(tmp_path: Path) -> None:
     write_key_file(tmp_path / "key", OURS)
     (tmp_path / "server.toml").write_text(
         'name = "alpha"\ncluster_name = "prod"\ndata_dir = "data"\nkey_file = "key"\n'
@@ -99,14 +99,14 @@ def test_a_process_under_another_servers_key_ends_and_leaves_nothing(tmp_path: P
     )
     program = "from coordd.server.main import main; main()"
     command = [sys.executable, "-c", program, "--config", str(tmp_path / "server.toml")]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert ended.returncode == 2
-    assert "one of them belongs to another server" in ended.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert process.returncode == 2
+    assert "one of them belongs to another server" in process.stderr
     assert not (tmp_path / "data").exists()
 
 
 def test_removal_is_seen_even_if_all_changes_arrive_at_once() -> None:
-    """A server that lags gets its first membership and its last in one message."""
+    """A lagging server may get its addition and its removal in one message."""
     member = Member(ME, "127.0.0.1:1", "127.0.0.1:2", OURS.public, voter=True)
     with_us = Configuration("c", "prod", (member,))
     without = Configuration("c", "prod", ())
@@ -118,21 +118,21 @@ def test_removal_is_seen_even_if_all_changes_arrive_at_once() -> None:
     assert not was_removed(ME, [with_us, without, with_us]), "added again"
 
 
-def test_a_key_file_that_can_not_be_looked_for_is_named(tmp_path: Path) -> None:
-    """As in a folder that may not be entered, which root may."""
+def test_inaccessible_key_file_is_named(tmp_path: Path) -> None:
+    """An overlong name fails like a directory without search permission, but for root too."""
     config, name = tmp_path / "server.toml", "k" * 300
     config.write_text(
         f'name = "s1"\ncluster_name = "prod"\nsecret = "{ClusterSecret.generate()}"\njoin = ["s1"]\nkey_file = "{name}"\n'
     )
-    fault = f"key file {tmp_path / name} can't be read: File name too long"
-    with pytest.raises(ConfigError, match=re.escape(fault)):
+    error = f"key file {tmp_path / name} can't be read: File name too long"
+    with pytest.raises(ConfigError, match=re.escape(error)):
         own_key_pair(load(ServerSettings, config))
     command = [sys.executable, "-c", "from coordd.server.main import main; main()", "--check", "--config", str(config)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (ended.returncode, fault in ended.stderr, "Traceback" in ended.stderr) == (2, True, False)
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (process.returncode, error in process.stderr, "Traceback" in process.stderr) == (2, True, False)
 
 
-def test_a_server_with_a_secret_makes_its_key_pair_once(tmp_path: Path) -> None:
+def test_server_with_a_secret_generates_its_key_pair_once(tmp_path: Path) -> None:
     config = tmp_path / "server.toml"
     config.write_text(
         f'name = "s1"\ncluster_name = "prod"\ndata_dir = "data"\nraft_address = "10.0.0.1:1"\nclient_address = "10.0.0.1:2"\n'
@@ -145,11 +145,11 @@ def test_a_server_with_a_secret_makes_its_key_pair_once(tmp_path: Path) -> None:
     assert loaded.key_file.stat().st_mode & 0o777 == 0o600
     loaded.key_file.unlink()
     (tmp_path / "data" / "raft.db").touch()
-    with pytest.raises(ConfigError, match="can't be read"):  # the cluster knows the server by the lost one
+    with pytest.raises(ConfigError, match="can't be read"):  # the cluster knows the lost key
         own_key_pair(loaded)
 
 
-def test_a_check_before_the_first_start_needs_no_key_of_a_server_with_a_secret(
+def test_check_before_the_first_start_needs_no_key_file_with_a_secret(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config, secret = tmp_path / "server.toml", tmp_path / "secret"
@@ -164,8 +164,8 @@ def test_a_check_before_the_first_start_needs_no_key_of_a_server_with_a_secret(
     assert "64 hexadecimal digits" in capsys.readouterr().err
 
 
-def test_a_server_keeps_its_name_while_the_host_has_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a boot the name may come late, and it is not in the file: install.md leaves it out."""
+def test_server_keeps_its_name_while_the_host_name_is_unset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The host name may be set late after a boot, and install.md's file has no `name`."""
 
     def on(host: str) -> ServerSettings:
         monkeypatch.setattr("socket.gethostname", lambda: host)

@@ -1,4 +1,4 @@
-"""When a server holds an upgrade."""
+"""Tests when a server holds an upgrade."""
 
 from pathlib import Path
 

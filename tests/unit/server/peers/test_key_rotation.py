@@ -1,4 +1,4 @@
-"""Which keys a member has while its pair is being changed, and when the old one goes."""
+"""Tests which keys of a member are valid during a key rotation, and when the old key is dropped."""
 
 import msgspec
 import pytest
@@ -35,7 +35,7 @@ AFTERWARDS = after(BETWEEN, ChangeKey(TWO, NEW))
 
 
 def keys(roster: Roster) -> set[str]:
-    """Who is let in, and reached."""
+    """Return the keys that the roster accepts and connects to."""
     return set(roster.contacts())
 
 
@@ -45,7 +45,7 @@ def following(configuration: Configuration, me: str = key("s1")) -> Roster:
     return roster
 
 
-# --- the deciders -----------------------------------------------------------------------------------------------------
+# --- configuration changes ---
 
 
 def test_both_keys_count_until_the_new_one_is_in_use() -> None:
@@ -56,11 +56,11 @@ def test_both_keys_count_until_the_new_one_is_in_use() -> None:
     assert completed(AFTERWARDS.members, lambda m: used.get(m.id)) is None
 
 
-def test_the_old_key_takes_the_new_one_back() -> None:
+def test_announcing_the_old_key_cancels_the_rotation() -> None:
     assert after(BETWEEN, announced(BETWEEN.members, TWO, OLD)) == BEFORE
 
 
-def test_a_key_belongs_to_one_server() -> None:
+def test_key_belongs_to_one_server() -> None:
     for taken in (key("s3"), NEW):
         with pytest.raises(ConflictError, match="belongs to server"):
             announced(BETWEEN.members, ONE, taken)
@@ -70,16 +70,16 @@ def test_non_member_has_no_key() -> None:
     assert changed(BEFORE, ChangeKey(sid("s9"), NEW)) is Refusal.UNKNOWN_SERVER
 
 
-def test_servers_of_the_released_version_read_the_same_bytes_while_no_key_changes() -> None:
+def test_configuration_encoding_is_unchanged_outside_a_rotation() -> None:
     """The configuration is part of the state, whose digests servers of all versions compare."""
     assert b"next_key" not in encode_configuration(BEFORE) + encode_configuration(AFTERWARDS)
     assert b"next_key" in encode_configuration(BETWEEN)
 
 
-# --- who is let in ----------------------------------------------------------------------------------------------------
+# --- the roster ---
 
 
-def test_others_accept_both_keys_and_then_the_new_one_alone() -> None:
+def test_roster_accepts_both_keys_and_then_only_the_new_one() -> None:
     roster = following(BETWEEN)
     assert keys(roster) == {OLD, NEW, key("s3")}
     assert roster.accepts(TWO, OLD)
@@ -108,13 +108,13 @@ def test_absent_server_learns_new_keys_from_others() -> None:
     assert keys(roster) == {NEW, key("s3")}
 
 
-def test_a_server_that_has_moved_is_reached_there_under_both_keys() -> None:
+def test_moved_server_is_reached_at_its_new_address_under_the_new_key() -> None:
     roster = following(BETWEEN)
     assert roster.greeted(TWO, NEW, "10.0.0.9:1")
     assert roster.contacts()[NEW] == "10.0.0.9:1"
 
 
-def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() -> None:
+def test_key_in_the_file_is_accepted_next_to_the_configured_one() -> None:
     roster = Roster(key("s1"), [], {"s2": ("10.0.0.9:1", "10.0.0.9:2")}, {"s2": NEW})
     roster.follow([BEFORE], [])
     assert roster.contacts() == {OLD: "10.0.0.9:1", NEW: "10.0.0.9:1", key("s3"): "s3:8310"}
@@ -128,10 +128,10 @@ def test_a_key_in_the_own_file_counts_beside_the_one_that_the_cluster_knows() ->
 
 def listed(server: RequestHarness, name: str) -> ServerInfo:
     answer = expect(Servers, server.request(ServersRequest()))
-    return next(one for one in answer.servers if one.id.startswith(name))
+    return next(info for info in answer.servers if info.id.startswith(name))
 
 
-def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(server: RequestHarness) -> None:
+def test_leader_drops_the_old_key_after_a_hello_with_the_new_one(server: RequestHarness) -> None:
     two = server.peers[0]
     assert "needs feature level 2" in text(server.request(ChangeKeyRequest("s2", NEW)))
     upgrade(server, 2)
@@ -140,14 +140,14 @@ def test_the_leader_drops_the_old_key_when_it_hears_the_new_one(server: RequestH
     assert (listed(server, "s2").public_key, listed(server, "s2").next_key) == (OLD, NEW)
     server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2, boot=7))
     server.advance(1)
-    assert listed(server, "s2").next_key == NEW, "that is not its present life"
+    assert listed(server, "s2").next_key == NEW, "that hello is from another boot"
     server.levels.heard(NEW, msgspec.structs.replace(hello(two), level=2))
     server.levels._hellos.pop(OLD)
     run_until(server, lambda: listed(server, "s2").public_key == NEW)
     assert listed(server, "s2").next_key == ""
 
 
-def test_the_answer_waits_until_the_server_itself_knows_its_key(server: RequestHarness) -> None:
+def test_reply_waits_until_the_server_has_the_change(server: RequestHarness) -> None:
     upgrade(server, 2)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
@@ -159,7 +159,7 @@ def test_the_answer_waits_until_the_server_itself_knows_its_key(server: RequestH
 
 
 def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness) -> None:
-    """Its key pair may be lost: it can't start before the cluster knows another one."""
+    """Its key pair may be lost, so it can't start until the cluster has accepted a new one."""
     upgrade(server, 2)
     server.links.unreachable = {server.peers[0]}
     number = server.send(ChangeKeyRequest("s2", NEW))
@@ -175,7 +175,7 @@ def test_rotation_does_not_wait_for_a_server_that_is_down(server: RequestHarness
         (ChangeKeyRequest("s2", key("s3")), "conflict"),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused(server: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
+def test_invalid_key_change_is_refused(server: RequestHarness, body: ChangeKeyRequest, expected: str) -> None:
     upgrade(server, 2)
     assert code(server.request(body)) == expected
 
@@ -183,7 +183,7 @@ def test_a_change_that_makes_no_sense_is_refused(server: RequestHarness, body: C
 # --- configuration files ----------------------------------------------------------------------------------------------
 
 
-def test_an_old_key_in_the_file_is_noticed_when_the_change_is_over() -> None:
+def test_outdated_key_in_the_file_is_detected_after_the_rotation() -> None:
     roster = Roster(key("s1"), [Contact(f"s{n}", f"s{n}:1", f"s{n}:2", key(f"s{n}")) for n in (1, 2, 3, 4)])
     assert not roster.listed_with_stale_key()
     roster.follow([BETWEEN], [])

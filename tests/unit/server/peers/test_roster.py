@@ -1,4 +1,4 @@
-"""Who is let in, who is reached, and whose word is believed."""
+"""Tests which peers the roster accepts, and at which addresses it reaches them."""
 
 import itertools
 
@@ -25,12 +25,12 @@ def configuration(*servers: ServerId) -> Configuration:
     return Configuration("c1", "test", tuple(map(member, servers)))
 
 
-def unfounded() -> Roster:
+def unconfigured() -> Roster:
     return Roster(key("s1"), [contact("s1"), contact("s2"), contact("s3")])
 
 
 def bootstrapped() -> Roster:
-    roster = unfounded()
+    roster = unconfigured()
     roster.follow([configuration(ONE, TWO, THREE)], [])
     return roster
 
@@ -40,8 +40,8 @@ def roster() -> Roster:
     return bootstrapped()
 
 
-def test_before_there_is_a_cluster_the_list_decides() -> None:
-    roster = unfounded()
+def test_file_decides_before_there_is_a_configuration() -> None:
+    roster = unconfigured()
     assert not roster.configured
     assert roster.contacts() == {key("s2"): "s2:8310", key("s3"): "s3:8310"}
     assert roster.accepts(TWO, key("s2"))
@@ -50,23 +50,23 @@ def test_before_there_is_a_cluster_the_list_decides() -> None:
     assert not roster.accepts(sid("s9"), key("s9"))
 
 
-def test_a_hello_is_believed_under_the_name_that_belongs_to_the_key() -> None:
-    for roster in (unfounded(), bootstrapped()):
+def test_hello_is_accepted_only_with_the_key_of_its_name() -> None:
+    for roster in (unconfigured(), bootstrapped()):
         assert roster.accepts_hello(TWO, key("s2"))
         assert roster.accepts_hello(sid("s2", 99), key("s2"))
         assert not roster.accepts_hello(TWO, key("s3"))
         assert not roster.accepts_hello(sid("s9"), key("s9"))
 
 
-def test_with_a_configuration_only_its_members_speak_each_under_its_own_key(roster: Roster) -> None:
+def test_configuration_accepts_only_its_members_with_their_keys(roster: Roster) -> None:
     assert roster.accepts(TWO, key("s2"))
     assert not roster.accepts(TWO, key("s3"))
-    assert not roster.accepts(sid("s2", 2), key("s2"))  # a wiped server is not the old one
+    assert not roster.accepts(sid("s2", 2), key("s2"))  # a wiped server is a new incarnation
     roster.greeted(sid("s2", 2), key("s2"))
     assert not roster.accepts(sid("s2", 2), key("s2"))
 
 
-def test_the_list_has_no_weight_once_there_is_a_configuration() -> None:
+def test_file_is_ignored_once_there_is_a_configuration() -> None:
     roster = Roster(key("s1"), [contact("s1"), contact("s2"), contact("s4")])
     roster.follow([configuration(ONE, TWO)], [])
     assert set(roster.contacts()) == {key("s2")}
@@ -75,7 +75,7 @@ def test_the_list_has_no_weight_once_there_is_a_configuration() -> None:
 
 
 def test_members_of_every_configuration_in_force_are_reached() -> None:
-    roster = unfounded()
+    roster = unconfigured()
     roster.follow([configuration(ONE, TWO), configuration(ONE, THREE)], [])
     assert set(roster.contacts()) == {key("s2"), key("s3")}
 
@@ -99,16 +99,16 @@ def test_departing_server_is_notified_for_a_limited_time(roster: Roster) -> None
     assert not roster.accepts(THREE, key("s3"))
 
 
-def life(number: int, *, voter: bool, replaces: ServerId | None = None) -> Member:
-    """Of s3, each on another host, under one key."""
+def incarnation(number: int, *, voter: bool, replaces: ServerId | None = None) -> Member:
+    """Return an incarnation of s3. Each has its own host, and all have the same key."""
     return Member(sid("s3", number), f"host{number}:1", f"host{number}:2", key("s3"), voter, not voter, replaces)
 
 
 def replacement(old: int, new: int) -> list[Configuration]:
-    """What the cluster goes through when s3 lost its disk."""
+    """Return the configurations through which the cluster passes when s3 has lost its disk."""
     others = (member(ONE), member(TWO))
-    before, gone = life(old, voter=True), life(old, voter=False)
-    after, learner = life(new, voter=True), life(new, voter=False, replaces=before.id)
+    before, gone = incarnation(old, voter=True), incarnation(old, voter=False)
+    after, learner = incarnation(new, voter=True), incarnation(new, voter=False, replaces=before.id)
     joint = Configuration("c1", "test", (*others, gone, after), (ONE, TWO, before.id), (before.id,))
     return [
         Configuration("c1", "test", (*others, before)),
@@ -126,15 +126,15 @@ def test_later_of_two_incarnations_with_one_key_is_reached(old: int, new: int) -
         for in_force in ([committed, latest], [latest]):
             roster.follow(in_force, [])
             assert roster.contacts()[key("s3")] == f"host{new}:1"
-    for told in later:
+    for vouched in later:
         roster = Roster(key("s1"), [])
         roster.follow([first], [])
-        roster.vouch(told.members, 9)
+        roster.vouch(vouched.members, 9)
         assert roster.contacts()[key("s3")] == f"host{new}:1"
 
 
 def test_departed_incarnation_is_not_notified_at_its_replacements_address() -> None:
-    """By a leader that was elected afterwards."""
+    """The leader was elected after the replacement."""
     configurations = replacement(1, 2)
     roster = Roster(key("s1"), [])
     roster.follow(configurations[-1:], [TWO, sid("s3", 2), sid("s3", 1)], configurations)
@@ -142,7 +142,7 @@ def test_departed_incarnation_is_not_notified_at_its_replacements_address() -> N
     assert roster.keys_of(sid("s3", 1)) == ()
 
 
-def test_a_server_about_to_be_added_may_say_hello_and_nothing_else(roster: Roster) -> None:
+def test_expected_server_may_send_only_hellos(roster: Roster) -> None:
     roster.expect(contact("s4"))
     assert roster.contacts()[key("s4")] == "s4:8310"
     assert roster.is_expected(key("s4"))
@@ -167,9 +167,9 @@ def test_hello_of_an_earlier_incarnation_adds_no_server(roster: Roster) -> None:
 
 
 def test_one_incarnation_is_remembered_for_each_key() -> None:
-    roster = unfounded()
-    for life in range(1, 1000):
-        roster.greeted(sid("s2", life), key("s2"))
+    roster = unconfigured()
+    for incarnation in range(1, 1000):
+        roster.greeted(sid("s2", incarnation), key("s2"))
     assert roster.identity_under(key("s2")) == sid("s2", 999)
     assert len(roster._learned) == 1
 
@@ -207,16 +207,16 @@ def test_newer_of_two_vouched_configurations_has_the_address() -> None:
     old, new = member(FOUR), Member(FOUR, "new:1", "new:2", key("s4"), True)
     for first, second in (((old, 5), (new, 9)), ((new, 9), (old, 5))):
         roster = bootstrapped()
-        for told, index in (first, second):
-            roster.vouch([told, member(sid("s5", index))], index)
+        for vouched, index in (first, second):
+            roster.vouch([vouched, member(sid("s5", index))], index)
         assert roster.contacts()[key("s4")] == "new:1"
         assert roster.accepts(sid("s5", 5), key("s5"))
         assert roster.accepts(sid("s5", 9), key("s5"))
 
 
-def test_however_many_are_vouched_for_the_last_are_let_in(roster: Roster) -> None:
-    for life in range(1, 1000):
-        roster.vouch([member(sid("s5", life))], life)
+def test_vouched_servers_are_bounded_and_the_latest_are_kept(roster: Roster) -> None:
+    for incarnation in range(1, 1000):
+        roster.vouch([member(sid("s5", incarnation))], incarnation)
     assert len(roster.vouched) == MAX_VOUCHED
     assert roster.accepts(sid("s5", 999), key("s5"))
 
@@ -225,18 +225,18 @@ def test_servers_that_may_be_asked_for_the_members() -> None:
     roster = Roster(key("s1"), [contact("s1"), contact("s8")], {"s2": ("10.9.9.2:1", "10.9.9.2:2")})
     roster.follow([configuration(ONE, TWO)], [])
     roster.vouch([member(ONE), member(FOUR)], 9)
-    asked = {("10.9.9.2:2", key("s2")), ("s4:8311", key("s4"))}
-    assert roster.to_ask(listed=False) == asked
-    assert roster.to_ask(listed=True) == asked | {("s8:8311", key("s8"))}
+    expected = {("10.9.9.2:2", key("s2")), ("s4:8311", key("s4"))}
+    assert roster.to_ask(listed=False) == expected
+    assert roster.to_ask(listed=True) == expected | {("s8:8311", key("s8"))}
 
 
-def test_names_for_the_log() -> None:
+def test_name_of_falls_back_to_the_key() -> None:
     roster = Roster(key("s1"), [])
     roster.follow([configuration(ONE, TWO)], [])
     assert [roster.name_of(key("s2")), roster.name_of(key("s9"))] == ["s2", key("s9")]
 
 
-def test_rule_78_the_local_file_says_where_members_are_reached() -> None:
+def test_rule_78_local_file_overrides_member_addresses() -> None:
     roster = Roster(key("s1"), [], {"s2": ("10.9.9.2:1", "10.9.9.2:2"), "s9": ("10.9.9.9:1", "10.9.9.9:2")})
     roster.follow([configuration(ONE, TWO, THREE)], [])
     assert roster.contacts() == {key("s2"): "10.9.9.2:1", key("s3"): "s3:8310"}
@@ -245,29 +245,29 @@ def test_rule_78_the_local_file_says_where_members_are_reached() -> None:
     assert roster.accepts(TWO, key("s2"))
 
 
-def test_a_key_that_the_file_no_longer_names_is_believed_no_more(roster: Roster) -> None:
+def test_key_removed_from_the_file_is_no_longer_accepted(roster: Roster) -> None:
     for new_keys, keys in (({"s2": key("new")}, (key("s2"), key("new"))), ({}, (key("s2"),))):
         roster.follow_file([], {}, new_keys)
         assert roster.keys_of(TWO) == keys
     changing = msgspec.structs.replace(member(TWO), next_key=key("next"))
     roster.follow([Configuration("c1", "test", (member(ONE), changing))], [])
     roster.follow_file([], {}, {})
-    assert roster.keys_of(TWO) == (key("s2"), key("next")), "so the cluster says"
+    assert roster.keys_of(TWO) == (key("s2"), key("next")), "the configuration has both keys"
 
 
-def test_rule_78_a_member_says_itself_where_it_is_reached_until_the_configuration_knows_more(roster: Roster) -> None:
+def test_rule_78_announced_address_holds_until_the_configuration_changes_it(roster: Roster) -> None:
     roster.greeted(TWO, key("s2"), "10.9.9.2:1")
     assert roster.contacts()[key("s2")] == "10.9.9.2:1"
     roster.follow([configuration(ONE, TWO)], [])
-    assert roster.contacts() == {key("s2"): "10.9.9.2:1"}  # which has not heard of the move
+    assert roster.contacts() == {key("s2"): "10.9.9.2:1"}  # the configuration does not have the move yet
     moved = msgspec.structs.replace(member(TWO), raft_address="10.8.8.2:1")
     roster.follow([Configuration("c1", "test", (member(ONE), moved))], [])
     assert roster.contacts() == {key("s2"): "10.8.8.2:1"}
 
 
-def test_rule_78_a_server_without_a_configuration_hears_where_those_of_its_file_are_reached() -> None:
-    """Else it could not answer the leader from which it is to get one."""
-    roster = unfounded()
+def test_rule_78_server_without_a_configuration_accepts_announced_addresses() -> None:
+    """Otherwise it could not respond to the leader that sends it a configuration."""
+    roster = unconfigured()
     assert not roster.greeted(TWO, key("s2"), "s2:8310")
     assert roster.greeted(TWO, key("s2"), "10.9.9.2:1")
     assert not roster.greeted(TWO, key("s3"), "10.7.7.2:1")
@@ -281,10 +281,10 @@ def test_rule_78_no_server_sets_the_address_of_another() -> None:
     roster.follow([configuration(ONE, TWO, THREE)], [])
     roster.greeted(THREE, key("s3"), "10.9.9.3:1")
     known = roster.contacts()
-    roster.greeted(TWO, key("s2"), "10.7.7.2:1")  # the local file has the last word
+    roster.greeted(TWO, key("s2"), "10.7.7.2:1")  # the local file takes precedence
     roster.greeted(THREE, key("s2"), "10.7.7.2:1")
     roster.greeted(TWO, key("s3"), "10.7.7.2:1")
-    roster.greeted(sid("s3", 2), key("s3"), "10.7.7.2:1")  # another life
+    roster.greeted(sid("s3", 2), key("s3"), "10.7.7.2:1")  # another incarnation
     for useless in ("", "0", "a name:1", "10.7.7.2:99999"):
         roster.greeted(THREE, key("s3"), useless)
     assert roster.contacts() == known

@@ -1,1 +1,1 @@
-"""What a server does with the requests of clients."""
+"""Tests of how a server handles client requests."""

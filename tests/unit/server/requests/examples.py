@@ -1,4 +1,4 @@
-"""One example of every command, query and request body."""
+"""One example of every command and request body."""
 
 from coordd.messages import acl, acl_query, archive, groups, keyspace, mirror, two_phase
 from coordd.messages import command as c
@@ -51,7 +51,7 @@ COMMANDS: dict[type, c.Command] = {
     for command in (
         c.KvPut("other/a", b"2"),
         c.KvDelete("other/a"),
-        c.KvDeleteTree("mi"),  # everything beneath, not only what the token may write
+        c.KvDeleteTree("mi"),  # covers more than the token may write
         c.Register("n2", "10.1.1.2"),
         c.Deregister("n1"),
         UpdateCoordinates((("n1", Coordinate()),)),
@@ -191,4 +191,4 @@ BODIES: dict[type, tuple[Body, str]] = {
     Elsewhere: (wrap_for_forwarding("dc2", Read(q.KvGet("other/a"))), "no-path"),
     acl_query.Login: (acl_query.Login("none", b"x", "a", bytes(32)), "denied"),
 }
-"""Each kind of request, and what somebody without rights is told."""
+"""Each kind of request, with the reply to a token without permissions."""

@@ -1,6 +1,5 @@
 """A subscriber of deltas, and the writes that it follows."""
 
-from hashlib import sha256
 from itertools import count
 
 from coordd.access.authorizer import ALLOW_ALL
@@ -9,6 +8,7 @@ from coordd.messages import command as c
 from coordd.messages.client import Credit, View, Written
 from coordd.messages.query import Health, Query, ServiceHealth
 from coordd.messages.stream import Delta
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import RequestHarness
 
@@ -77,7 +77,7 @@ def register(server: RequestHarness, node: int, status: c.CheckStatus = "passing
 
 def grant(server: RequestHarness, token: str, rules: str) -> None:
     if not server.node.machine.acl_enabled:
-        run(server, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
+        run(server, c.AclBootstrap("root", hashed(ROOT)))
     run(server, c.AclPutPolicy(token, rules))
     if server.node.machine.authorizer(token) is None:
-        run(server, c.AclPutToken(f"id-{token}", sha256(token.encode()).digest(), (token,)))
+        run(server, c.AclPutToken(f"id-{token}", hashed(token), (token,)))

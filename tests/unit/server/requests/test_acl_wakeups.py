@@ -48,7 +48,7 @@ def watchers(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> Watche
     return Watchers(secured(make_server), monkeypatch)
 
 
-def test_new_token_wakes_nobody(watchers: Watchers) -> None:
+def test_new_token_wakes_no_watch(watchers: Watchers) -> None:
     watchers.write(c.AclPutPolicy("new", "{}"))
     watchers.write(AclSetToken("new", hashed("new"), grants=Grants(("first",))))
     assert not watchers.woken

@@ -1,4 +1,4 @@
-"""Every request kind through the one door: who may, what the answer is, and that nothing a client sends can hurt."""
+"""Tests the authorization, validation and replies of every kind of request."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
@@ -58,12 +58,12 @@ from tests.unit.server.requests.examples import BODIES, COMMANDS, QUERIES
 from tests.unit.server.support import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
 
 SUBSCRIBER = b"subscriber"
-"""A connection: other tests on the same server ask from one without subscriptions."""
+"""A separate connection, since other tests on the shared server expect theirs to have no subscriptions."""
 
 
 @pytest.fixture(scope="module")
-def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarness]:
-    """A secured one for all tests that leave the state as it is: they read, or are refused."""
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarness]:
+    """Yield a secured server for all tests that leave the state unchanged."""
     server = RequestHarness(tmp_path_factory.mktemp("refusing"), 3)
     server.become_leader()
     yield secured(lambda: server)
@@ -71,12 +71,12 @@ def refusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarnes
 
 
 @pytest.fixture
-def guarded(make_server: MakeServer) -> RequestHarness:
+def secured_server(make_server: MakeServer) -> RequestHarness:
     return secured(make_server)
 
 
 FREE_COMMANDS = {c.AclBootstrap, acl.AclStart, acl.AclEnrol}
-"""It asks for no permission: it works once, and is refused when it is applied."""
+"""Commands that need no permission. They work once, and the state machine refuses them afterwards."""
 INTERNAL = {
     c.SetNodeStatus,
     c.ExpireSessions,
@@ -103,14 +103,14 @@ OPEN = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGrou
 """Queries that everybody may ask."""
 
 
-def test_the_tables_name_every_kind() -> None:
+def test_examples_cover_every_kind() -> None:
     assert set(COMMANDS) == set(get_args(c.Command))
     assert set(QUERIES) == set(get_args(q.Query))
     assert set(BODIES) == set(get_args(Body))
 
 
 def state(server: RequestHarness) -> list[bytes]:
-    """Everything but the position in the log."""
+    """Return the contents of the state, without its log position."""
     connection = server.node.machine._connection
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")]
     keep = sorted(name for name in tables if name not in ("meta", "digests", "clients"))
@@ -119,33 +119,33 @@ def state(server: RequestHarness) -> list[bytes]:
 
 @pytest.mark.parametrize("token", [NOBODY, ""])
 @pytest.mark.parametrize("kind", COMMANDS, ids=lambda kind: kind.__name__)
-def test_no_command_passes_without_its_permission(refusing: RequestHarness, kind: type, token: str) -> None:
-    before, last = state(refusing), refusing.node.raft.replica.log.last
-    body = refusing.request(write(COMMANDS[kind]), token=token)
+def test_command_without_its_permission_is_denied(shared: RequestHarness, kind: type, token: str) -> None:
+    before, last = state(shared), shared.last_index
+    body = shared.request(write(COMMANDS[kind]), token=token)
     if kind in FREE_COMMANDS:
         assert code(body) == "Written"
     else:
         assert code(body) == "denied"
-        assert refusing.node.raft.replica.log.last == last  # refused before it was proposed
-    assert state(refusing) == before
+        assert shared.last_index == last  # refused before it was proposed
+    assert state(shared) == before
     assert not any(secret in repr(body) for secret in SECRETS)
 
 
 @pytest.mark.parametrize("kind", sorted(INTERNAL, key=str), ids=lambda kind: kind.__name__)
-def test_what_only_a_leader_proposes_is_denied_even_to_a_management_token(refusing: RequestHarness, kind: type) -> None:
-    assert code(refusing.request(write(COMMANDS[kind]), token=ROOT)) == "denied"
+def test_internal_command_is_denied_to_a_management_token(shared: RequestHarness, kind: type) -> None:
+    assert code(shared.request(write(COMMANDS[kind]), token=ROOT)) == "denied"
 
 
 @pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
-def test_a_management_token_may_do_the_rest(guarded: RequestHarness, kind: type) -> None:
-    assert code(guarded.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
+def test_management_token_may_send_every_other_command(secured_server: RequestHarness, kind: type) -> None:
+    assert code(secured_server.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale", "subscription"])
 @pytest.mark.parametrize("kind", QUERIES, ids=lambda kind: kind.__name__)
-def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind: type, consistency: Any) -> None:
-    asked = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
-    body = refusing.request(asked, token=NOBODY, connection=SUBSCRIBER)
+def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: type, consistency: Any) -> None:
+    request = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
+    body = shared.request(request, token=NOBODY, connection=SUBSCRIBER)
     if kind in ASKING | INTERNAL_QUERIES:
         assert code(body) == "denied"
     elif kind not in OPEN:
@@ -156,8 +156,8 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind:
             rows, *more = msgspec.structs.astuple(body.value)
             assert rows == ()
             assert not any(more)
-    asked = Subscribe(2, QUERIES[kind]) if consistency == "subscription" else asked
-    whole = refusing.request(asked, token=ROOT, connection=SUBSCRIBER)
+    request = Subscribe(2, QUERIES[kind]) if consistency == "subscription" else request
+    whole = shared.request(request, token=ROOT, connection=SUBSCRIBER)
     if kind in INTERNAL_QUERIES:
         assert code(whole) == "denied"
         return
@@ -176,111 +176,112 @@ def test_no_query_shows_what_a_token_may_not_see(refusing: RequestHarness, kind:
         | ACL_QUERIES
     ):
         assert msgspec.structs.astuple(whole.value)[0] != ()
-    assert not any(secret in repr(shown) for shown in (body, whole) for secret in SECRETS)
+    assert not any(secret in repr(reply) for reply in (body, whole) for secret in SECRETS)
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
-def test_each_kind_of_request_is_authorized(refusing: RequestHarness, kind: type) -> None:
+def test_request_is_authorized(shared: RequestHarness, kind: type) -> None:
     body, expected = BODIES[kind]
-    number = refusing.send(body, token=NOBODY)
-    answers = refusing.replies.to(number)
-    assert [code(answer) for answer in answers] == ([expected] if expected else [])
+    number = shared.send(body, token=NOBODY)
+    replies = shared.replies.to(number)
+    assert [code(reply) for reply in replies] == ([expected] if expected else [])
 
 
 @pytest.mark.parametrize("kind", BODIES, ids=lambda kind: kind.__name__)
-def test_an_unknown_token_is_refused_and_never_repeated(refusing: RequestHarness, kind: type) -> None:
+def test_unknown_token_is_denied_and_never_echoed(shared: RequestHarness, kind: type) -> None:
     guess = "guess-secret-9999"
-    number = refusing.send(BODIES[kind][0], token=guess)
+    number = shared.send(BODIES[kind][0], token=guess)
     free = (Credit, Unsubscribe, Keepalive, ServersRequest, Elsewhere, DatacentersRequest)
-    answers = [code(answer) for answer in refusing.replies.to(number)]
+    answers = shared.codes(number)
     assert answers == ([BODIES[kind][1]] if BODIES[kind][1] and kind in free else [] if kind is Credit else ["denied"])
-    assert guess not in repr(refusing.replies.bodies)
+    assert guess not in repr(shared.replies.bodies)
 
 
-def test_denied_write_names_the_missing_permission(guarded: RequestHarness) -> None:
-    body = expect(Error, guarded.request(write(c.KvPut("other/a", b"2")), token=USER))
+def test_denied_write_names_the_missing_permission(secured_server: RequestHarness) -> None:
+    body = expect(Error, secured_server.request(write(c.KvPut("other/a", b"2")), token=USER))
     assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
 
 
-def test_a_narrow_token_may_do_just_that(guarded: RequestHarness) -> None:
-    assert code(guarded.request(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
-    assert code(guarded.request(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
-    assert code(guarded.request(AgentBeat("n2"), token=USER)) == "denied"
-    assert code(guarded.request(RenewSession("session1"), token=USER)) == "Renewed"
+def test_narrow_token_is_limited_to_its_rules(secured_server: RequestHarness) -> None:
+    assert code(secured_server.request(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
+    assert code(secured_server.request(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
+    assert code(secured_server.request(AgentBeat("n2"), token=USER)) == "denied"
+    assert code(secured_server.request(RenewSession("session1"), token=USER)) == "Renewed"
 
 
-def test_an_operator_does_not_choose_the_secret_of_a_group(guarded: RequestHarness) -> None:
+def test_operator_cannot_choose_the_secret_of_a_group(secured_server: RequestHarness) -> None:
     for command in (c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",))):
-        guarded.request(write(command), token=ROOT)
-    assert code(guarded.request(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
-    (row,) = guarded.node.machine.groups()
+        secured_server.request(write(command), token=ROOT)
+    assert code(secured_server.request(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
+    (row,) = secured_server.node.machine.groups()
     for secret in ("x" * 32, row.secret):
-        assert code(guarded.request(Read(q.KvGet("other/a")), token=secret)) == "denied"
-        assert code(guarded.request(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
-    assert code(guarded.request(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
+        assert code(secured_server.request(Read(q.KvGet("other/a")), token=secret)) == "denied"
+        assert code(secured_server.request(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
+    assert code(secured_server.request(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
 
 
-def test_server_status_for_etcd_needs_no_permission(guarded: RequestHarness) -> None:
-    told = expect(Servers, guarded.request(ServersRequest(state=True)))
-    assert told.state is not None
-    assert (told.state.applied, told.state.disk_full) == (guarded.node.machine.applied, False)
+def test_server_status_for_etcd_needs_no_permission(secured_server: RequestHarness) -> None:
+    servers = expect(Servers, secured_server.request(ServersRequest(state=True)))
+    assert servers.state is not None
+    assert (servers.state.applied, servers.state.disk_full) == (secured_server.node.machine.applied, False)
 
 
-def test_a_transaction_names_the_steps_that_its_token_may_not_take(guarded: RequestHarness) -> None:
+def test_transaction_names_its_denied_steps(secured_server: RequestHarness) -> None:
     steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
-    body = expect(Written, guarded.request(write(c.Transaction(steps)), token=USER))
+    body = expect(Written, secured_server.request(write(c.Transaction(steps)), token=USER))
     assert isinstance(body.result, q.Transacted)
     (error,) = body.result.errors
     assert (error.step, error.code) == (1, "denied")
     assert error.text.endswith("""lacks permission 'key:write' on "other/a\"""")
-    assert code(guarded.request(write(c.Transaction(steps[:1])), token=USER)) == "Written"
-    shown = expect(
-        Written, guarded.request(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER)
+    assert code(secured_server.request(write(c.Transaction(steps[:1])), token=USER)) == "Written"
+    reply = expect(
+        Written,
+        secured_server.request(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER),
     )
-    assert isinstance(shown.result, q.Transacted)
-    assert (shown.result.errors, shown.result.keys) == ((), ())
+    assert isinstance(reply.result, q.Transacted)
+    assert (reply.result.errors, reply.result.keys) == ((), ())
 
 
 def test_transaction_with_too_many_steps_is_refused_before_authorization(make_server: MakeServer) -> None:
     server, steps = make_server(), (c.Step(),) * 257
-    last = server.node.raft.replica.log.last
+    last = server.last_index
     assert code(server.request(write(c.Transaction(steps)))) == "invalid"
     assert code(server.request(Read(q.ReadTransaction(steps)))) == "invalid"
-    assert server.node.raft.replica.log.last == last
+    assert server.last_index == last
 
 
-def test_before_bootstrap_everything_is_allowed_but_what_only_leaders_do(server: RequestHarness) -> None:
+def test_only_internal_commands_are_denied_before_acl_bootstrap(server: RequestHarness) -> None:
     assert code(server.request(write(c.KvPut("a", b"1")))) == "Written"
     assert code(server.request(InfoRequest())) == "Info"
     assert code(server.request(write(c.ExpireClients(1, ())))) == "denied"
 
 
-# --- a state that is too old to know a token ---------------------------------------------------------------------------
+# --- a state that does not have the token yet ---
 
 NEW = "new-secret-0004"
 
 
 @pytest.fixture
-def lagging(guarded: RequestHarness) -> RequestHarness:
-    """ACLs are on, and another server leads, which has acknowledged something since that has not come here yet."""
-    guarded.depose()
-    guarded.run()
-    return guarded
+def lagging(secured_server: RequestHarness) -> RequestHarness:
+    """Return a secured follower that lacks an entry which its leader has acknowledged."""
+    secured_server.depose()
+    secured_server.run()
+    return secured_server
 
 
-def tell_index(server: RequestHarness) -> None:
-    """The leader is asked for an index, and tells one above what is here."""
+def answer_read_index(server: RequestHarness) -> None:
+    """Answer the server's read index request with an index beyond its log."""
     server.run_once()
     (request,) = [message for message in server.links.sent if isinstance(message, ReadIndexRequest)]
-    missing = server.node.raft.replica.log.last + 1
+    missing = server.last_index + 1
     response = ReadIndexResponse(request.term, server.peers[0], server.me, request.request, missing)
     server.node.receive(response, server.now)
     server.run()
 
 
 def catch_up(server: RequestHarness, entry: bytes) -> None:
-    """And then it sends what is missing."""
-    tell_index(server)
+    """Answer the read index request, and then append the missing entry."""
+    answer_read_index(server)
     log, leader, term = server.node.raft.replica.log, server.peers[0], server.node.raft.replica.term
     missing = log.last + 1
     entries = LogSlice(missing, [entry], ((missing, term),))
@@ -295,19 +296,17 @@ def new_token() -> bytes:
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "body",
     [Read(q.KvGet("mine/a"), "consistent"), Read(q.KvGet("mine/a"), "stale"), Subscribe(1, q.KvGet("mine/a"))],
     ids=["consistent", "stale", "subscription"],
 )
-def test_a_token_that_was_acknowledged_is_not_denied_by_a_server_that_lags(
-    lagging: RequestHarness, asked: Body
-) -> None:
-    number = lagging.enqueue(asked, token=NEW)
+def test_lagging_server_does_not_deny_an_acknowledged_token(lagging: RequestHarness, body: Body) -> None:
+    number = lagging.enqueue(body, token=NEW)
     catch_up(lagging, new_token())
-    (answer,) = lagging.replies.to(number)
-    assert isinstance(answer, ReadResult | View), answer
-    assert isinstance(answer.value, q.KvPairs)
-    assert answer.value.pairs[0].value == b"1"
+    (reply,) = lagging.replies.to(number)
+    assert isinstance(reply, ReadResult | View), reply
+    assert isinstance(reply.value, q.KvPairs)
+    assert reply.value.pairs[0].value == b"1"
 
 
 @pytest.mark.parametrize("credit", [8, 0])
@@ -316,41 +315,41 @@ def test_invalid_token_is_denied_once_that_is_certain(lagging: RequestHarness, k
     query = q.KvGet("mine/a")
     number = lagging.enqueue(Read(query, "consistent") if kind is Read else Subscribe(1, query, credit), token="guess")
     catch_up(lagging, put("mine/a"))
-    assert [code(answer) for answer in lagging.replies.to(number)] == ["denied"]
+    assert lagging.codes(number) == ["denied"]
     assert (len(lagging.clients.watches), len(lagging.clients.reads.quota)) == (0, 0)
 
 
-def test_a_default_read_under_a_new_token_is_sent_on_to_the_leader(lagging: RequestHarness) -> None:
+def test_default_read_with_a_new_token_is_redirected_to_the_leader(lagging: RequestHarness) -> None:
     assert code(lagging.request(Read(q.KvGet("mine/a")), token=NEW)) == "not-leader"
 
 
-@pytest.mark.parametrize("asked", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
-def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: RequestHarness, asked: Body) -> None:
-    number = lagging.enqueue(asked, token=NEW, budget_ms=3_600_000)
-    tell_index(lagging)
+@pytest.mark.parametrize("body", [Subscribe(1, q.KvGet("mine/a")), AgentBeat("n1")], ids=["subscription", "beat"])
+def test_uncertain_token_is_redirected_if_the_state_stays_stale(lagging: RequestHarness, body: Body) -> None:
+    number = lagging.enqueue(body, token=NEW, budget_ms=3_600_000)
+    answer_read_index(lagging)
     assert lagging.replies.to(number) == []
     term = lagging.node.raft.replica.term
-    for _ in range(52):  # the leader lives, and sends nothing
+    for _ in range(52):  # the leader is alive, but sends no entries
         lagging.depose(term)
         lagging.advance(0.1)
-    assert [code(answer) for answer in lagging.replies.to(number)] == ["timed-out"]
+    assert lagging.codes(number) == ["timed-out"]
     assert (len(lagging.clients.watches), len(lagging.clients.reads.quota)) == (0, 0)
 
 
-def test_doubtful_subscriptions_share_the_limit_of_reads(make_server: MakeServer) -> None:
+def test_subscriptions_with_unconfirmed_tokens_count_against_the_read_quota(make_server: MakeServer) -> None:
     server = make_server(pending_reads=64)
     server.send(write(c.AclBootstrap("root", hashed(ROOT))))
     server.peers_respond = False
     numbers = [server.enqueue(Subscribe(n, q.KvGet("a")), token=NEW) for n in range(17)]
     server.run()
-    assert [code(answer) for answer in server.replies.to(numbers[16])] == ["busy"], "the connection has its quarter"
+    assert server.codes(numbers[16]) == ["busy"], "a connection gets a quarter of the quota"
     assert len(server.clients.watches) == 16
 
 
-def wait_for_what_never_comes(server: RequestHarness, connections: int) -> list[str]:
-    """Each asks once, without a token. What they were told."""
-    asked = Read(q.KvList("x"), "stale", index=1 << 62, wait_ms=600_000)
-    numbers = [server.enqueue(asked, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
+def block_without_token(server: RequestHarness, connections: int) -> list[str]:
+    """Send one blocking query without a token on each connection, and return the replies' codes."""
+    read = Read(q.KvList("x"), "stale", index=1 << 62, wait_ms=600_000)
+    numbers = [server.enqueue(read, budget_ms=3_600_000, connection=b"%d" % n) for n in range(connections)]
     server.run()
     return [code(answer) for number in numbers for answer in server.replies.to(number)]
 
@@ -358,12 +357,12 @@ def wait_for_what_never_comes(server: RequestHarness, connections: int) -> list[
 def test_unauthenticated_clients_leave_quota_for_those_with_a_token(make_server: MakeServer) -> None:
     server = make_server(watches=16)
     server.send(write(c.AclBootstrap("root", hashed(ROOT))))
-    assert wait_for_what_never_comes(server, 16) == ["busy"] * 12
+    assert block_without_token(server, 16) == ["busy"] * 12
     assert code(server.request(Subscribe(1, q.KvGet("a")), token=ROOT)) == "View"
 
 
 def test_without_acls_any_client_may_use_the_free_quota(make_server: MakeServer) -> None:
-    assert wait_for_what_never_comes(make_server(watches=16), 16) == []
+    assert block_without_token(make_server(watches=16), 16) == []
 
 
 def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: RequestHarness) -> None:
@@ -375,44 +374,44 @@ def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: RequestHar
     assert len(lagging.clients.watches) == 1
 
 
-def test_an_agent_with_a_new_token_is_not_denied_by_a_server_that_lags(lagging: RequestHarness) -> None:
+def test_lagging_server_does_not_deny_a_heartbeat_with_a_new_token(lagging: RequestHarness) -> None:
     number = lagging.enqueue(AgentBeat("n1"), token=NEW)
     catch_up(lagging, new_token())
-    assert [code(answer) for answer in lagging.replies.to(number)] == ["HeartbeatAck"]
+    assert lagging.codes(number) == ["HeartbeatAck"]
 
 
-@pytest.mark.parametrize("asked", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
-def test_a_leader_that_may_have_been_deposed_denies_nothing(guarded: RequestHarness, asked: Body) -> None:
-    guarded.peers_respond = False
-    guarded.now += 0.25  # longer than the lease
-    number = guarded.send(asked, token=NEW)
-    assert guarded.replies.to(number) == []
-    guarded.depose()
-    guarded.run()
-    assert [code(answer) for answer in guarded.replies.to(number)] == ["no-leader"]
+@pytest.mark.parametrize("body", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
+def test_leader_without_a_lease_denies_nothing(secured_server: RequestHarness, body: Body) -> None:
+    secured_server.peers_respond = False
+    secured_server.now += 0.25  # longer than the lease
+    number = secured_server.send(body, token=NEW)
+    assert secured_server.replies.to(number) == []
+    secured_server.depose()
+    secured_server.run()
+    assert secured_server.codes(number) == ["no-leader"]
 
 
-def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarness) -> None:
-    machine = guarded.node.machine
+def test_denial_is_withheld_if_the_lease_expired_meanwhile(secured_server: RequestHarness) -> None:
+    machine = secured_server.node.machine
     authorizer = machine.authorizer
 
     def slow(secret: str) -> object:
-        guarded.now += 0.25  # the process stood still
+        secured_server.now += 0.25  # the process was paused
         machine.authorizer = authorizer  # type: ignore[method-assign]
         return authorizer(secret)
 
     machine.authorizer = slow  # type: ignore[method-assign,assignment]
-    number = guarded.enqueue(Read(q.KvGet("mine/a")), token=NEW)
-    guarded.clients.take_in(guarded.clock)
-    assert guarded.replies.to(number) == []
-    guarded.run()
-    assert [code(answer) for answer in guarded.replies.to(number)] == ["denied"]
+    number = secured_server.enqueue(Read(q.KvGet("mine/a")), token=NEW)
+    secured_server.clients.take_in(secured_server.clock)
+    assert secured_server.replies.to(number) == []
+    secured_server.run()
+    assert secured_server.codes(number) == ["denied"]
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_write_is_answered_when_it_is_applied(server: RequestHarness) -> None:
+def test_write_is_answered_when_applied(server: RequestHarness) -> None:
     number = server.enqueue(write(c.KvPut("a", b"1")))
     server.run_once()
     assert server.replies.to(number) == []
@@ -436,11 +435,11 @@ def test_out_of_range_numbers_are_refused_without_harm(server: RequestHarness, f
     assert code(server.request(write(c.KvPut("a", b"1")))) == "Written"
 
 
-def test_a_deadline_that_has_passed_proposes_nothing(server: RequestHarness) -> None:
-    last = server.node.raft.replica.log.last
+def test_write_past_its_deadline_is_not_proposed(server: RequestHarness) -> None:
+    last = server.last_index
     for budget in (0, -5):
         assert code(server.request(write(c.KvPut("a", b"1")), budget_ms=budget)) == "timed-out"
-    assert server.node.raft.replica.log.last == last
+    assert server.last_index == last
 
 
 def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(server: RequestHarness) -> None:
@@ -448,18 +447,18 @@ def test_unconfirmed_write_has_an_unknown_outcome_at_its_deadline(server: Reques
     number = server.send(write(c.KvPut("a", b"1")), budget_ms=100)
     assert server.replies.to(number) == []
     server.advance(0.2)
-    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
+    assert server.codes(number) == ["outcome-unknown"]
 
 
-def test_a_write_is_unknown_when_leadership_goes(server: RequestHarness) -> None:
+def test_write_has_an_unknown_outcome_when_leadership_is_lost(server: RequestHarness) -> None:
     server.peers_respond = False
     number = server.send(write(c.KvPut("a", b"1")))
     server.depose()
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
+    assert server.codes(number) == ["outcome-unknown"]
 
 
-def test_a_follower_names_the_leader(server: RequestHarness) -> None:
+def test_follower_redirects_to_the_leader(server: RequestHarness) -> None:
     server.depose()
     for body in (write(c.KvPut("a", b"1")), Read(q.KvGet("a")), RenewSession("s"), Keepalive(5)):
         answer = expect(Error, server.request(body))
@@ -467,44 +466,46 @@ def test_a_follower_names_the_leader(server: RequestHarness) -> None:
 
 
 @pytest.mark.parametrize("command", [b"\xc0", msgspec.msgpack.encode(["zz", 1]), b"\x91\xa2kp", b"\x05"])
-def test_an_unreadable_command_is_refused(make_server: MakeServer, command: bytes) -> None:
+def test_unreadable_command_is_refused(make_server: MakeServer, command: bytes) -> None:
     assert code(make_server().request(Write(msgspec.Raw(command)))) == "invalid"
 
 
-def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: RequestHarness) -> None:
+def test_unreadable_archive_rows_take_no_space_in_the_log(secured_server: RequestHarness) -> None:
     assert (
-        code(guarded.request(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
+        code(
+            secured_server.request(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT)
+        )
         == "Written"
     )
-    before = guarded.node.machine.applied
+    before = secured_server.node.machine.applied
     node = ("n1", "", "10.0.0.1", "no map", "{}", 1, 1)
     body = expect(
         Error,
-        guarded.request(write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT),
+        secured_server.request(
+            write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT
+        ),
     )
     assert body.text.startswith("table nodes, row ('n1',): column meta")
-    assert guarded.node.machine.applied == before
+    assert secured_server.node.machine.applied == before
 
 
-def test_a_command_that_is_too_large_is_refused_with_both_numbers(make_server: MakeServer) -> None:
+def test_oversized_command_is_refused_with_the_limit(make_server: MakeServer) -> None:
     body = expect(Error, make_server().request(write(c.KvPut("a", bytes(MAX_COMMAND_BYTES)))))
     assert body.code == "invalid"
     assert str(MAX_COMMAND_BYTES) in body.text
 
 
 @pytest.mark.parametrize("kind", [q.KvGet, q.KvList, q.NodeCatalog, q.ServiceHealth, q.ListLocks])
-@pytest.mark.parametrize("ask", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
-def test_a_name_that_nothing_can_have_is_refused(
-    server: RequestHarness, kind: type, ask: Callable[[q.Query], Body]
-) -> None:
-    """Who waits for it would hold as much memory as a request may have bytes."""
-    refused = expect(Error, server.request(ask(kind("é" * 1025))))
+@pytest.mark.parametrize("make_body", [Read, lambda query: Subscribe(1, query)], ids=["read", "subscription"])
+def test_overlong_name_is_refused(server: RequestHarness, kind: type, make_body: Callable[[q.Query], Body]) -> None:
+    """A blocking query for such a name would hold as much memory as the largest request."""
+    refused = expect(Error, server.request(make_body(kind("é" * 1025))))
     assert (refused.code, refused.text) == ("invalid", "no name, key or token may have 2050 bytes: 2048 are allowed")
     assert len(server.clients.watches) == 0
-    assert code(server.request(ask(kind("é" * 1024)))) in ("ReadResult", "View")
+    assert code(server.request(make_body(kind("é" * 1024)))) in ("ReadResult", "View")
 
 
-def test_no_refusal_is_as_long_as_what_it_refuses(server: RequestHarness) -> None:
+def test_error_text_is_bounded(server: RequestHarness) -> None:
     assert code(server.request(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
     server.send(write(c.AclBootstrap("root", hashed(ROOT))))
     denied = expect(Error, server.request(write(c.KvPut("k" * 1_000_000, b""))))
@@ -512,16 +513,16 @@ def test_no_refusal_is_as_long_as_what_it_refuses(server: RequestHarness) -> Non
     assert len(denied.text) < 5000
 
 
-def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHarness) -> None:
+def test_command_that_grows_when_reencoded_has_the_same_limit(secured_server: RequestHarness) -> None:
     numbers = [0] * 30_000
     raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
-    body = expect(Error, guarded.request(Write(msgspec.Raw(raw)), token=ROOT))
+    body = expect(Error, secured_server.request(Write(msgspec.Raw(raw)), token=ROOT))
     assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)
 
 
-def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded: RequestHarness) -> None:
-    """The owner of the session."""
+def test_largest_command_may_grow_by_the_leaders_additions(secured_server: RequestHarness) -> None:
+    """The leader adds the session's owner."""
 
     def sized(last: int) -> Write:
         values = bytes(MAX_VALUE_BYTES), bytes(MAX_VALUE_BYTES), bytes(100_000), bytes(last)
@@ -530,19 +531,19 @@ def test_a_command_of_the_largest_size_may_grow_by_what_the_leader_adds(guarded:
 
     longest = sized(500_000 + MAX_COMMAND_BYTES - len(sized(500_000).command))
     assert len(longest.command) == MAX_COMMAND_BYTES
-    answer = expect(Written, guarded.request(longest, token=ROOT))
+    answer = expect(Written, secured_server.request(longest, token=ROOT))
     assert isinstance(answer.result, q.Transacted)
     assert answer.result.errors == ()
 
 
-def test_what_a_login_makes_has_the_limit_of_every_command(
-    guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+def test_login_command_has_the_size_limit_of_commands(
+    secured_server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
-    monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: made)
-    applied = guarded.node.machine.applied
-    assert code(guarded.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
-    assert guarded.node.machine.applied == applied
+    command = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
+    monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: command)
+    applied = secured_server.node.machine.applied
+    assert code(secured_server.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
+    assert secured_server.node.machine.applied == applied
 
 
 SMALL = 400_000
@@ -552,15 +553,15 @@ MANY: dict[str, Any] = {
     "services in a transaction": ["w", ["tr", [[None, ["cr", "n1", "", "", {}, {}, [["", ""]] * SMALL]]]]],
     "steps": ["r", ["qx", [[]] * SMALL]],
     "sessions": ["sr", "s", [""] * SMALL],
-    "fields that nobody knows": ["sv", [0] * SMALL],
+    "unknown fields": ["sv", [0] * SMALL],
 }
 
 
 @pytest.mark.parametrize("body", MANY.values(), ids=MANY)
-def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
+def test_request_with_too_many_values_is_refused_before_decoding(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch, body: Any
 ) -> None:
-    """It would take the loop seconds, and the leader would be deposed."""
+    """Decoding would block the loop for seconds, and the leader would be deposed."""
     monkeypatch.setattr("coordd.server.requests.api.decode_request", None)
     server.inbox.frames.append((b"c", msgspec.msgpack.encode([1, 77, "", 1000, body])))
     server.run()
@@ -577,7 +578,7 @@ def test_a_request_with_very_many_values_is_refused_before_it_is_decoded(
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_a_command_with_many_parts_is_refused_before_they_are_looked_up(
+def test_command_with_too_many_parts_is_refused_before_lookups(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch, command: c.Command
 ) -> None:
     monkeypatch.setattr(server.node.machine, "required", None)
@@ -585,14 +586,14 @@ def test_a_command_with_many_parts_is_refused_before_they_are_looked_up(
     assert (answer.code, "more than 1024 services" in answer.text) == ("invalid", True)
 
 
-def test_the_largest_registration_of_an_agent_is_taken(guarded: RequestHarness) -> None:
-    """As many services as it sends at once, each with far more tags and metadata than usual."""
+def test_largest_registration_of_an_agent_is_accepted(secured_server: RequestHarness) -> None:
+    """It has an agent's full batch of services, each with far more tags and metadata than usual."""
     meta = {f"key{number}": "value" for number in range(64)}
     services = tuple(
         c.ServiceDefinition(f"web{number}", "web", tuple(f"tag{tag}" for tag in range(256)), meta=meta)
         for number in range(64)
     )
-    answer = expect(Written, guarded.request(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
+    answer = expect(Written, secured_server.request(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
     assert isinstance(answer.result, c.Done), answer
 
 
@@ -603,7 +604,7 @@ def test_malformed_request_is_dropped(server: RequestHarness, frame: bytes) -> N
     assert server.replies.bodies == []
 
 
-def test_clients_are_held_up_while_too_many_writes_wait(make_server: MakeServer) -> None:
+def test_pending_writes_apply_backpressure(make_server: MakeServer) -> None:
     server = make_server(pending_writes=16)
     server.peers_respond = False
     for _ in range(16):
@@ -618,11 +619,11 @@ def test_clients_are_held_up_while_too_many_writes_wait(make_server: MakeServer)
         server.persist()
         server.deliver_peer_responses()
         server.run_once()
-    assert [code(body) for body in server.replies.to(number)] == ["Written"]
+    assert server.codes(number) == ["Written"]
 
 
 def test_stuck_writes_do_not_delay_keepalives(make_server: MakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disks of both followers hang: they store nothing, and keep their leader, which alone can renew a session."""
+    """The disks of both followers hang. They store nothing but keep their leader, which alone can renew a session."""
     server = make_server(pending_writes=16)
     server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     monkeypatch.setattr(
@@ -635,11 +636,11 @@ def test_stuck_writes_do_not_delay_keepalives(make_server: MakeServer, monkeypat
     assert code(server.request(write(c.KvPut("a", b"2")))) == "busy"
 
 
-# --- signs of life ----------------------------------------------------------------------------------------------------
+# --- renewals and heartbeats ---
 
 
-def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(server: RequestHarness) -> None:
-    """Under its lease at once; else after a round of its own, since a lease may be gone for the rest of a term."""
+def test_session_is_renewed_only_by_a_confirmed_leader(server: RequestHarness) -> None:
+    """Without a lease the leader confirms by a heartbeat round, since the lease may be forfeited for the whole term."""
     server.write(c.CreateSession("s", "", ttl_ms=20_000, node_checks=()))
     assert server.request(RenewSession("s")) == Renewed(20_000)
     leading = server.node.raft.replica.leading
@@ -648,48 +649,48 @@ def test_a_session_is_renewed_only_by_a_leader_that_is_sure_of_it(server: Reques
     assert server.request(RenewSession("s")) == Renewed(20_000)
     server.peers_respond = False
     number = server.send(RenewSession("s"))
-    assert server.replies.to(number) == [], "nobody confirms that it leads"
+    assert server.replies.to(number) == [], "no peer confirms the leadership"
 
 
-def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
+def test_renewal_reports_a_forced_release(secured_server: RequestHarness) -> None:
     for session in ("one", "two"):
         for command in (
             c.CreateSession(session, "", ttl_ms=20_000, node_checks=()),
             c.AcquireLocks(session, (WantedLock(session),)),
             c.ForceLockRelease(session, "it hangs"),
         ):
-            assert code(guarded.request(write(command), token=ROOT)) == "Written"
-    token = guarded.node.machine.applied
+            assert code(secured_server.request(write(command), token=ROOT)) == "Written"
+    token = secured_server.node.machine.applied
     lost = tuple(LostLock(session, session, token - at, "it hangs") for session, at in (("one", 4), ("two", 1)))
-    assert guarded.request(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
-    assert guarded.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
+    assert secured_server.request(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
+    assert secured_server.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
 
 
-def test_no_session_is_renewed_while_a_lock_is_released_by_force(guarded: RequestHarness) -> None:
-    """Others get it one TTL after that was proposed, however long it takes to be applied."""
+def test_renewal_is_busy_during_a_forced_release(secured_server: RequestHarness) -> None:
+    """Waiters get the lock one TTL after the release was proposed, however long it takes to apply."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        guarded.request(write(command), token=ROOT)
-    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
-    guarded.run()
-    assert guarded.replies.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
-    renewed = expect(Renewed, guarded.request(RenewSession("s"), token=ROOT))
-    assert [one.name for one in renewed.lost] == ["l"]
+        secured_server.request(write(command), token=ROOT)
+    forcing = secured_server.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    renewing = secured_server.enqueue(RenewSession("s"), token=ROOT)
+    secured_server.run()
+    assert secured_server.replies.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
+    renewed = expect(Renewed, secured_server.request(RenewSession("s"), token=ROOT))
+    assert [lock.name for lock in renewed.lost] == ["l"]
 
 
-def test_no_session_is_renewed_while_another_forced_release_is_under_way(guarded: RequestHarness) -> None:
-    """The first one comes too late to be proposed, and is answered before the second one stands in the log."""
+def test_renewal_is_busy_during_a_second_forced_release(secured_server: RequestHarness) -> None:
+    """The first release misses its deadline, and is answered before the second one is in the log."""
     for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        guarded.request(write(command), token=ROOT)
-    late = guarded.enqueue(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
-    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    guarded.run_once()
-    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
-    guarded.run()
-    assert guarded.replies.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
+        secured_server.request(write(command), token=ROOT)
+    late = secured_server.enqueue(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
+    forcing = secured_server.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    secured_server.run_once()
+    renewing = secured_server.enqueue(RenewSession("s"), token=ROOT)
+    secured_server.run()
+    assert secured_server.replies.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
 
 
-def test_an_expired_session_ends_in_the_state_and_is_not_renewed(server: RequestHarness) -> None:
+def test_expired_session_is_destroyed_and_not_renewed(server: RequestHarness) -> None:
     server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     server.advance(9.0)
     assert code(server.request(RenewSession("s"))) == "Renewed"
@@ -699,7 +700,7 @@ def test_an_expired_session_ends_in_the_state_and_is_not_renewed(server: Request
     assert code(server.request(RenewSession("s"))) == "not-found"
 
 
-def test_an_expiry_that_was_refused_happens_later(server: RequestHarness) -> None:
+def test_refused_expiry_is_retried(server: RequestHarness) -> None:
     server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     server.advance(9.0)
     server.node._log_full = True
@@ -710,7 +711,7 @@ def test_an_expiry_that_was_refused_happens_later(server: RequestHarness) -> Non
     run_until(server, lambda: not server.node.machine.sessions_alive(), 2.0)
 
 
-def test_a_new_leader_gives_a_full_ttl(server: RequestHarness) -> None:
+def test_new_leader_grants_a_full_ttl(server: RequestHarness) -> None:
     server.write(c.CreateSession("s", "", ttl_ms=10_000, node_checks=()))
     server.advance(9.0)
     server.depose()
@@ -722,23 +723,20 @@ def test_a_new_leader_gives_a_full_ttl(server: RequestHarness) -> None:
     run_until(server, lambda: not server.node.machine.sessions_alive(), 8.0)
 
 
-def test_when_sessions_begin_and_end_only_those_are_looked_at(
-    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """There may be very many others."""
-    looked_at: list[tuple[set[str], ...]] = []
+def test_session_changes_do_not_scan_other_sessions(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    scans: list[tuple[set[str], ...]] = []
     machine = server.node.machine
     genuine = machine.sessions_alive
 
     def alive(*among: set[str]) -> list[SessionAlive]:
-        looked_at.append(among)
+        scans.append(among)
         return genuine(*among)
 
     monkeypatch.setattr(machine, "sessions_alive", alive)
     for number in range(3):
         server.write(c.CreateSession(f"s{number}", "", ttl_ms=10_000, node_checks=()))
     server.write(c.DestroySession("s1"))
-    assert looked_at == [({"s0"},), ({"s1"},), ({"s2"},), ({"s1"},)]
+    assert scans == [({"s0"},), ({"s1"},), ({"s2"},), ({"s1"},)]
     assert [code(server.request(RenewSession(f"s{number}"))) for number in range(3)] == [
         "Renewed",
         "not-found",
@@ -769,24 +767,24 @@ def test_partitioned_server_redirects_its_subscribers(server: RequestHarness) ->
     assert code(server.request(Keepalive())) == "no-leader"
 
 
-def test_only_a_server_that_never_had_a_state_refuses_subscriptions(make_server: MakeServer) -> None:
+def test_subscription_is_refused_only_by_a_server_that_never_had_a_state(make_server: MakeServer) -> None:
     joining = make_server(bootstrapped=False)
     assert code(joining.request(Subscribe(1, q.KvGet("a")))) == "no-leader"
-    cut_off = make_server()
-    cut_off.depose()
-    cut_off.run()
-    cut_off.peers_respond = False
-    cut_off.advance(60.0)
-    assert code(cut_off.request(Subscribe(1, q.KvGet("a")))) == "View"
+    partitioned = make_server()
+    partitioned.depose()
+    partitioned.run()
+    partitioned.peers_respond = False
+    partitioned.advance(60.0)
+    assert code(partitioned.request(Subscribe(1, q.KvGet("a")))) == "View"
 
 
-def test_the_log_has_ids_as_the_catalog_spells_them(guarded: RequestHarness) -> None:
-    assert code(guarded.request(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
-    found = expect(ReadResult, guarded.request(Read(q.ServiceHealth("web")), token=ROOT))
-    assert found.value == q.Health(())
+def test_logged_ids_use_the_catalogs_spelling(secured_server: RequestHarness) -> None:
+    assert code(secured_server.request(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
+    reply = expect(ReadResult, secured_server.request(Read(q.ServiceHealth("web")), token=ROOT))
+    assert reply.value == q.Health(())
 
 
-def test_a_registration_is_kept_alive_and_expires_in_silence(server: RequestHarness) -> None:
+def test_client_registration_expires_without_keepalives(server: RequestHarness) -> None:
     bodies = [server.request(write(c.RegisterClient())) for _ in range(2)]
     kept, _ = (body.result.index for body in bodies if isinstance(body, Written))
     for _ in range(9):
@@ -804,7 +802,7 @@ def test_heartbeats_make_a_node_passing_and_silence_makes_it_critical(server: Re
     run_until(server, lambda: server.node.machine.nodes_alive() == {"n1": True}, 2.0)
 
 
-def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(server: RequestHarness) -> None:
+def test_server_coordinate_follows_the_round_trips_of_agents(server: RequestHarness) -> None:
     server.write(c.Register("n1", "10.0.0.5"))
     first = expect(HeartbeatAck, server.request(AgentBeat("n1")))
     measured = AgentBeat("n1", coordinate=Coordinate(), measured_server=first.server, round_trip_us=80_000)
@@ -813,7 +811,7 @@ def test_a_server_moves_by_the_round_trips_that_agents_have_measured_to_it(serve
 
 @pytest.mark.parametrize("servers", [1, 3])
 def test_stalled_leader_marks_no_agent_failed(make_server: MakeServer, servers: int) -> None:
-    """Its host was suspended, perhaps with all the others on it: it leads on, and heard nobody."""
+    """The leader's host was suspended, so it is still the leader but has received no heartbeats."""
     server = make_server(servers)
     nodes = server.node.machine.nodes_alive
     server.write(c.Register("n1", "10.1.1.1"))
@@ -847,7 +845,7 @@ def test_node_that_registers_again_during_a_status_update_gets_its_check(server:
     nodes = server.node.machine.nodes_alive
     server.write(c.Register("n1", "10.1.1.1"))
     server.request(AgentBeat("n1"))
-    server.clients.tick(server.now)  # the leader proposes that it passes
+    server.clients.tick(server.now)  # the leader proposes the passing status
     server.enqueue(write(c.Deregister("n1")))
     server.enqueue(write(c.Register("n1", "10.1.1.1")))
     server.run()
@@ -875,14 +873,14 @@ def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(ser
 
 
 def test_heartbeats_that_reach_no_leader_are_refused(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An agent turns to another server then."""
+    """The agent then tries another server."""
     server.write(c.Register("n1", "10.1.1.1"))
     server.depose(5)
     server.run()
     monkeypatch.setattr(server.relay, "_send", lambda beats: False)
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
     server.relay.turn()
-    assert code(server.request(AgentBeat("n1"))) == "no-leader", "taken, though nobody will hear of it"
+    assert code(server.request(AgentBeat("n1"))) == "no-leader", "accepted although it can't be forwarded"
     monkeypatch.setattr(server.relay, "_send", lambda beats: True)
     server.relay.turn()
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
@@ -891,19 +889,19 @@ def test_heartbeats_that_reach_no_leader_are_refused(server: RequestHarness, mon
 
 
 @pytest.mark.parametrize("age", [None, 60.0])
-def test_a_server_with_an_old_state_disowns_no_agent(
+def test_stale_server_does_not_report_an_agent_as_unknown(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch, age: float | None
 ) -> None:
-    """Such as one whose disk was replaced: agents registered at the others, and again at once, for as long as it was there."""
+    """Otherwise a server with a replaced disk makes agents register again and again until it has caught up."""
     assert code(server.request(AgentBeat("n1"))) == "not-found"
     monkeypatch.setattr(server.node, "age", lambda now: age)
     assert code(server.request(AgentBeat("n1"))) == "no-leader"
 
 
-def test_an_agent_claims_its_node_once_the_cluster_knows_runs(server: RequestHarness) -> None:
-    """Else a copy of its disk could still take the node for good."""
+def test_agent_claims_its_node_once_the_level_supports_run_ids(server: RequestHarness) -> None:
+    """Otherwise a clone of its disk could take over the node permanently."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
-    server.write(claim)  # the first level leaves the run out
+    server.write(claim)  # level 1 drops the run id
     assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
     raise_level(server)
     assert code(server.request(AgentBeat("n1", "id-1", "r1"))) == "not-found"
@@ -938,7 +936,7 @@ def test_lock_timeouts_advance_without_other_commands(server: RequestHarness) ->
     run_until(server, lambda: holder() == "two", 4.0)
 
 
-def test_locks_whose_delay_ends_at_once_are_all_granted_though_one_command_frees_only_some(
+def test_expired_lock_delays_are_all_granted_in_batches(
     server: RequestHarness,
 ) -> None:
     rows = server.node.machine._rows
@@ -974,28 +972,28 @@ def test_servers_and_info_requests_are_answered(server: RequestHarness) -> None:
     assert isinstance(server.request(LogRequest()), LogTail)
 
 
-# --- tokens that end, and a second beginning ----------------------------------------------------------------------------
+# --- token expiry and ACL reset ---
 
 
-def test_a_token_is_gone_when_its_time_is_over(guarded: RequestHarness) -> None:
-    machine = guarded.node.machine
+def test_expired_token_is_deleted(secured_server: RequestHarness) -> None:
+    machine = secured_server.node.machine
     for name, seconds in (("short", 5), ("long", 500)):
         expires = machine.state_time + seconds * 1_000_000_000
-        made = acl.AclSetToken(name, hashed(name), expires=expires)
-        assert code(guarded.request(write(made), token=ROOT)) == "Written"
-    run_until(guarded, lambda: guarded.node.machine.authorizer("short") is None)
+        command = acl.AclSetToken(name, hashed(name), expires=expires)
+        assert code(secured_server.request(write(command), token=ROOT)) == "Written"
+    run_until(secured_server, lambda: secured_server.node.machine.authorizer("short") is None)
     assert machine.state_time >= expires - 496 * 1_000_000_000
-    assert code(guarded.request(InfoRequest(), token="short")) == "denied"
+    assert code(secured_server.request(InfoRequest(), token="short")) == "denied"
     assert machine.authorizer("long") is not None
 
 
-def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarded: RequestHarness) -> None:
-    file = guarded.directory / RESET_FILE
-    index = guarded.node.machine._rows.acl_enabled
+def test_acl_reset_needs_the_index_in_a_file_on_the_leader(secured_server: RequestHarness) -> None:
+    file = secured_server.directory / RESET_FILE
+    index = secured_server.node.machine._rows.acl_enabled
     again = write(acl.AclStart("again", hashed("again"), reset=index))
 
     def start() -> object:
-        return expect(Written, guarded.request(again)).result
+        return expect(Written, secured_server.request(again)).result
 
     assert f"reset index: {index}" in expect(c.Failure, start()).text
     for content in ("x", str(index - 1), "9" * 40):
@@ -1003,75 +1001,76 @@ def test_a_second_bootstrap_needs_the_index_in_a_file_on_the_leaders_host(guarde
         assert isinstance(start(), c.Failure)
     file.write_text(f"{index}\n")
     assert isinstance(start(), c.Done)
-    assert code(guarded.request(InfoRequest(), token="again")) == "Info"
+    assert code(secured_server.request(InfoRequest(), token="again")) == "Info"
 
 
-# --- whose session ------------------------------------------------------------------------------------------------------
+# --- session ownership ---
 
 
-def test_a_session_without_a_node_is_its_tokens_alone(guarded: RequestHarness) -> None:
-    """Whoever has a right to one lock can't end the locks of all others."""
+def test_session_without_a_node_belongs_to_its_token(secured_server: RequestHarness) -> None:
+    """A token with permission for one lock must not be able to release all other locks."""
     locker = '{"lock_prefix": {"": "write"}, "session_prefix": {"": "write"}}'
     for command in (
         c.AclPutPolicy("locker", locker),
         c.AclPutToken("one", hashed("one"), ("locker",)),
         c.AclPutToken("two", hashed("two"), ("locker",)),
     ):
-        assert code(guarded.request(write(command), token=ROOT)) == "Written"
-    made = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=(), owner="two")  # the leader knows better
-    assert code(guarded.request(write(made), token="one")) == "Written"
-    assert code(guarded.request(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
-    for asked in (
+        assert code(secured_server.request(write(command), token=ROOT)) == "Written"
+    create = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=(), owner="two")  # the leader overwrites the owner
+    assert code(secured_server.request(write(create), token="one")) == "Written"
+    assert code(secured_server.request(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
+    for request in (
         write(c.DestroySession("mine")),
         write(c.Transaction((c.Step(change=c.DestroySession("mine")),))),
         write(c.LockAcquire("other", "mine")),
         write(c.LockCancel("l", "mine")),
         RenewSession("mine"),
     ):
-        body = guarded.request(asked, token="two")
+        body = secured_server.request(request, token="two")
         refused = isinstance(body, Written) and isinstance(body.result, q.Transacted) and bool(body.result.errors)
-        assert refused or code(body) == "denied", asked
-    assert code(guarded.request(RenewSession("mine"), token="one")) == "Renewed"
+        assert refused or code(body) == "denied", request
+    assert code(secured_server.request(RenewSession("mine"), token="one")) == "Renewed"
     look = RenewSession("mine", only_look=True)
-    assert [code(guarded.request(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
-    made = c.CreateSession("other", "", ttl_ms=20_000, node_checks=())
-    assert code(guarded.request(write(made), token="two")) == "Written"
-    assert guarded.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
-    assert guarded.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
-    assert code(guarded.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
+    assert [code(secured_server.request(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
+    create = c.CreateSession("other", "", ttl_ms=20_000, node_checks=())
+    assert code(secured_server.request(write(create), token="two")) == "Written"
+    assert secured_server.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
+    assert secured_server.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
+    assert code(secured_server.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize(
     "command",
     [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
 )
-def test_unauthenticated_clients_cannot_write_to_the_log(guarded: RequestHarness, command: c.Command) -> None:
-    last = guarded.node.raft.replica.log.last
+def test_unauthenticated_clients_cannot_write_to_the_log(secured_server: RequestHarness, command: c.Command) -> None:
+    last = secured_server.last_index
     for client in (0, 77):
         body = expect(
-            Written, guarded.request(write(command, client=client, number=1, lowest=1) if client else write(command))
+            Written,
+            secured_server.request(write(command, client=client, number=1, lowest=1) if client else write(command)),
         )
         assert isinstance(body.result, c.Failure)
         assert body.result.code == "denied"
-    assert guarded.node.raft.replica.log.last == last
+    assert secured_server.last_index == last
 
 
-def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: RequestHarness) -> None:
-    """That needs no permission, as with Consul. Whoever may write something may have asked for that session just before."""
-    last = guarded.node.raft.replica.log.last
+def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(secured_server: RequestHarness) -> None:
+    """As in Consul, it needs no permission. A token that may write might have just requested that session."""
+    last = secured_server.last_index
     for token, written in (("", 0), (ROOT, 1)):
-        body = expect(Written, guarded.request(write(c.DestroySession("unknown")), token=token))
+        body = expect(Written, secured_server.request(write(c.DestroySession("unknown")), token=token))
         assert isinstance(body.result, c.Done)
-        assert guarded.node.raft.replica.log.last == last + written
-    guarded.request(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
-    assert guarded.node.raft.replica.log.last == last + 1
+        assert secured_server.last_index == last + written
+    secured_server.request(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
+    assert secured_server.last_index == last + 1
 
 
-def test_the_log_shows_no_clients_id(guarded: RequestHarness) -> None:
+def test_log_tail_hides_client_ids(secured_server: RequestHarness) -> None:
     client = 1_234_567_890_123
-    assert code(guarded.request(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
-    numbered = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)
-    assert code(guarded.request(numbered, token=ROOT)) == "Written"
-    shown = expect(LogTail, guarded.request(LogRequest(), token=ROOT))
-    assert "write=1" in repr(shown)
-    assert str(client) not in repr(shown)
+    assert code(secured_server.request(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
+    deduplicated = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)
+    assert code(secured_server.request(deduplicated, token=ROOT)) == "Written"
+    tail = expect(LogTail, secured_server.request(LogRequest(), token=ROOT))
+    assert "write=1" in repr(tail)
+    assert str(client) not in repr(tail)

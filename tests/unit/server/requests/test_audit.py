@@ -1,4 +1,4 @@
-"""The audit log: who changed what, who was denied what, and what becomes of it when the disk is full."""
+"""Tests the audit log's lines and its file."""
 
 import errno
 import json
@@ -29,10 +29,10 @@ def audited(make_server: MakeServer, lines: list[bytes], *, reads: bool = False)
     return server
 
 
-def told(lines: list[bytes]) -> list[dict[str, Any]]:
-    found = [json.loads(line) for line in lines]
+def take_records(lines: list[bytes]) -> list[dict[str, Any]]:
+    records = [json.loads(line) for line in lines]
     lines.clear()
-    return [{name: value for name, value in one.items() if name not in ("time", "index")} for one in found]
+    return [{name: value for name, value in record.items() if name not in ("time", "index")} for record in records]
 
 
 def test_changes_and_denials_are_logged_with_caller_and_request(make_server: MakeServer) -> None:
@@ -44,12 +44,12 @@ def test_changes_and_denials_are_logged_with_caller_and_request(make_server: Mak
     server.request(Read(q.KvGet("other/a")), token=USER)
     server.request(Read(q.KvGet("mine/a")), token=USER)
     server.request(RemoveServersRequest(("s2",)), token="guess")
-    shown = "".join(map(bytes.decode, lines))
-    assert not any(secret in shown for secret in (*SECRETS, "guess", "a value"))
+    output = "".join(map(bytes.decode, lines))
+    assert not any(secret in output for secret in (*SECRETS, "guess", "a value"))
     user = {"accessor": "user", "source": "10.9.9.9"}
     lacks = "permission denied: token with AccessorID 'user' lacks permission"
     put = "key='{}' value=<7 bytes> flags=0"
-    assert told(lines) == [
+    assert take_records(lines) == [
         {**user, "request": "KvPut", "about": put.format("mine/a"), "outcome": "done"},
         {**user, "request": "KvPut", "about": f"{put.format('mine/a')} cas=1", "outcome": "refused"},
         {
@@ -77,22 +77,25 @@ def test_changes_and_denials_are_logged_with_caller_and_request(make_server: Mak
     ]
 
 
-def test_reads_are_written_if_wanted(make_server: MakeServer) -> None:
+def test_reads_are_logged_if_enabled(make_server: MakeServer) -> None:
     lines: list[bytes] = []
     server = audited(make_server, lines, reads=True)
     server.request(Read(q.KvGet("mine/a")), token=ROOT)
     server.request(FollowLog(1, 1), token=ROOT)
-    assert [(one["request"], one["outcome"]) for one in told(lines)] == [("KvGet", "done"), ("FollowLog", "done")]
+    assert [(record["request"], record["outcome"]) for record in take_records(lines)] == [
+        ("KvGet", "done"),
+        ("FollowLog", "done"),
+    ]
 
 
 # --- the file -----------------------------------------------------------------------------------------------------------
 
 
-def test_files_are_rotated_and_the_oldest_goes(tmp_path: Path) -> None:
+def test_rotation_drops_the_oldest_file(tmp_path: Path) -> None:
     file = AuditFile(tmp_path / "audit", 10, 2)
     for number in range(5):
         file._append(b"line %d\n" % number)
-    assert {one.name: one.read_bytes() for one in tmp_path.iterdir()} == {
+    assert {entry.name: entry.read_bytes() for entry in tmp_path.iterdir()} == {
         "audit": b"line 4\n",
         "audit.1": b"line 3\n",
         "audit.2": b"line 2\n",
@@ -101,7 +104,7 @@ def test_files_are_rotated_and_the_oldest_goes(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_link_stays_one_and_the_files_are_rotated_where_it_leads_to(tmp_path: Path) -> None:
+def test_rotation_follows_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "large").mkdir()
     (tmp_path / "audit").symlink_to(tmp_path / "large" / "real")
     file = AuditFile(tmp_path / "audit", 10, 1)
@@ -109,14 +112,14 @@ def test_a_link_stays_one_and_the_files_are_rotated_where_it_leads_to(tmp_path: 
         assert file._append(b"line %d\n" % number)
     file.close()
     assert (tmp_path / "audit").is_symlink()
-    assert {one.name: one.read_bytes() for one in (tmp_path / "large").iterdir()} == {
+    assert {entry.name: entry.read_bytes() for entry in (tmp_path / "large").iterdir()} == {
         "real": b"line 2\n",
         "real.1": b"line 1\n",
     }
 
 
 def test_file_that_cannot_be_renamed_is_copied_and_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As one that is mounted into a container."""
+    """A file that is mounted into a container can't be renamed."""
     path, rename = tmp_path / "audit", os.replace
 
     def replace(source: Path, target: Path) -> None:
@@ -134,14 +137,14 @@ def test_file_that_cannot_be_renamed_is_copied_and_truncated(tmp_path: Path, mon
         assert file._append(b"line 4\n")
     file.close()
     assert path.stat().st_ino == number
-    assert {one.name: one.read_bytes() for one in tmp_path.iterdir()} == {
+    assert {entry.name: entry.read_bytes() for entry in tmp_path.iterdir()} == {
         "audit": b"line 3\nline 4\n",
         "audit.1": b"line 2\n",
         "audit.2": b"line 1\n",
     }
 
 
-def test_a_pipe_is_written_to_and_never_waited_for(tmp_path: Path) -> None:
+def test_fifo_is_written_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "audit")
     with pytest.raises(ConfigError, match="can't be written"):
         AuditFile(tmp_path / "audit", 10, 1)
@@ -152,7 +155,7 @@ def test_a_pipe_is_written_to_and_never_waited_for(tmp_path: Path) -> None:
     file.close()
     assert os.read(reader, 100) == b"line 0\nline 1\nline 2\n"
     os.close(reader)
-    assert [one.name for one in tmp_path.iterdir()] == ["audit"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["audit"]
 
 
 def test_moved_file_is_recreated(tmp_path: Path) -> None:
@@ -164,10 +167,10 @@ def test_moved_file_is_recreated(tmp_path: Path) -> None:
     assert (tmp_path / "audit").read_bytes() == b"two\n"
 
 
-def test_lines_that_a_full_disk_does_not_take_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_lost_to_a_full_disk_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = AuditFile(tmp_path / "audit", 1000, 1)
     with monkeypatch.context() as full:
-        full.setattr(os, "write", lambda descriptor, lines: 2)  # as write(2) does when there is room for two bytes
+        full.setattr(os, "write", lambda descriptor, lines: 2)  # a short write
         assert not file._append(b"lost\n")
         file._count_lost(3)
     file.write(b"later\n")
@@ -182,16 +185,16 @@ def test_missing_directory_is_reported_at_the_start(tmp_path: Path) -> None:
         AuditFile(tmp_path / "none" / "audit", 1000, 1)
 
 
-def test_a_check_refuses_the_files_that_a_start_would(tmp_path: Path) -> None:
+def test_validation_refuses_the_same_files_as_startup(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    (tmp_path / "folder").mkdir()
+    (tmp_path / "directory").mkdir()
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "astray").symlink_to("missing/audit.log")
-    (tmp_path / "ahead").symlink_to("folder/audit.log")
-    for name in ("file/audit.log", "folder", "loop", "astray", "missing/audit.log", "n" * 300):
-        for judge in (require_writable, open_audit):
+    (tmp_path / "ahead").symlink_to("directory/audit.log")
+    for name in ("file/audit.log", "directory", "loop", "astray", "missing/audit.log", "n" * 300):
+        for check in (require_writable, open_audit):
             with pytest.raises(ConfigError, match=rf"audit\.file {tmp_path / name} can't be written"):
-                judge(AuditSettings(file=tmp_path / name))
+                check(AuditSettings(file=tmp_path / name))
     for name in ("file", "new", "ahead"):
         require_writable(AuditSettings(file=tmp_path / name))
     assert not (tmp_path / "new").exists()
@@ -202,9 +205,9 @@ def test_forwarded_request_is_logged_like_a_local_one(make_server: MakeServer) -
     server = audited(make_server, lines)
     server.request(wrap_for_forwarding("dc2", write(c.KvPut("a", b"a value"))), token="of dc2")
     server.request(wrap_for_forwarding("dc2", Read(q.KvGet("a"))), token="of dc2")
-    shown = "".join(map(bytes.decode, lines))
-    assert "a value" not in shown
-    assert "of dc2" not in shown
-    (change,) = told(lines)
+    output = "".join(map(bytes.decode, lines))
+    assert "a value" not in output
+    assert "of dc2" not in output
+    (change,) = take_records(lines)
     assert (change["request"], change["outcome"]) == ("KvPut", "refused")
     assert change["about"] == "datacenter='dc2' key='a' value=<7 bytes> flags=0"

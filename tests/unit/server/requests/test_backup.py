@@ -1,4 +1,4 @@
-"""A server gives out its state in portions, to few at once and not for ever."""
+"""Tests that a server exports its state in chunks, with limits on the number and duration of exports."""
 
 from unittest.mock import Mock
 
@@ -6,17 +6,17 @@ import pytest
 
 from coordd.errors import DiskFullError
 from coordd.messages.archive import SaveRequest, StateChunk
-from coordd.messages.client import Error, ReplyBody
+from coordd.messages.client import ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
 from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer, RequestHarness
+from tests.unit.server.support import MakeServer, RequestHarness, code
 
 
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
-    """Its state needs several portions."""
-    server: RequestHarness = make_server()
+    """Return a server whose state needs several chunks."""
+    server = make_server()
     for number in range(3):
         server.request(write(KvPut(f"k{number}", bytes(400_000))))
     return server
@@ -25,10 +25,6 @@ def server(make_server: MakeServer) -> RequestHarness:
 def chunk(body: ReplyBody) -> StateChunk:
     assert isinstance(body, StateChunk), body
     return body
-
-
-def code(body: ReplyBody) -> str:
-    return body.code if isinstance(body, Error) else ""
 
 
 def test_chunks_come_in_order_and_the_last_one_can_be_repeated(server: RequestHarness) -> None:
@@ -44,7 +40,7 @@ def test_chunks_come_in_order_and_the_last_one_can_be_repeated(server: RequestHa
     assert number < 10
 
 
-def test_there_are_few_at_once(server: RequestHarness) -> None:
+def test_concurrent_saves_are_limited(server: RequestHarness) -> None:
     for _ in range(MOST):
         chunk(server.request(SaveRequest()))
     assert code(server.request(SaveRequest())) == "busy"
@@ -62,8 +58,8 @@ def test_abandoned_save_expires(server: RequestHarness) -> None:
     assert code(server.request(SaveRequest(save))) == "not-found"
 
 
-def test_only_a_leader_gives_out_what_is_surely_current(make_server: MakeServer) -> None:
-    server: RequestHarness = make_server()
+def test_follower_serves_only_stale_saves(make_server: MakeServer) -> None:
+    server = make_server()
     server.request(write(KvPut("a", b"")))
     server.depose()
     server.run()
@@ -71,9 +67,7 @@ def test_only_a_leader_gives_out_what_is_surely_current(make_server: MakeServer)
     assert chunk(server.request(SaveRequest(stale=True))).data
 
 
-def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
-    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_allows_only_stale_saves(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = server.node.machine
     machine.commit()
     committed = machine.applied
@@ -83,6 +77,6 @@ def test_on_a_full_disk_only_a_state_that_may_be_older_is_given_out(
     assert code(server.request(SaveRequest())) == "busy"
     assert chunk(server.request(SaveRequest(stale=True))).info.index == committed < machine.applied
     monkeypatch.undo()
-    server.node.holding = True  # the write-ahead log is being moved, and nobody may write
+    server.node.holding = True  # a checkpoint blocks writes
     assert code(server.request(SaveRequest())) == "busy"
     assert chunk(server.request(SaveRequest(stale=True))).info.index == committed

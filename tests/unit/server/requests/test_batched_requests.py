@@ -19,8 +19,8 @@ from tests.bench import calls
 from tests.unit.transport.support import collect
 
 
-class World:
-    """A cluster and one client, whose loops are turned by hand."""
+class BatchingClient:
+    """A client of three real servers. The test runs all event loops."""
 
     def __init__(self, cluster: calls.Cluster) -> None:
         self._cluster, self.leader = cluster, cluster.servers[0].daemon
@@ -39,10 +39,10 @@ class World:
         ]
         for call in started:
             self._core.start(call, now)
-        results = dict(collect(self._turn, len(started)))
+        results = dict(collect(self._run_once, len(started)))
         return [results[call] for call in started]
 
-    def _turn(self) -> list[Any]:
+    def _run_once(self) -> list[Any]:
         self._links.turn(self._now(), self._connections)
         for server in self._cluster.servers:
             server.turn(0.0)
@@ -54,32 +54,32 @@ class World:
 
 
 @pytest.fixture
-def harness() -> Iterator[World]:
+def client() -> Iterator[BatchingClient]:
     with calls.cluster_in_memory(1) as (cluster, _):
-        harness = World(cluster)
-        harness.write(*[(calls.SECRET, KvPut("bench/offer", b""))] * 2)
-        yield harness
-        harness.close()
+        client = BatchingClient(cluster)
+        client.write(*[(calls.SECRET, KvPut("bench/offer", b""))] * 2)
+        yield client
+        client.close()
 
 
-def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(harness: World) -> None:
-    machine = harness.leader._node.machine
+def test_batch_takes_one_frame_each_way_and_resolves_its_token_once(client: BatchingClient) -> None:
+    machine = client.leader._node.machine
     with (
         patch.object(Connection, "send", autospec=True, side_effect=Connection.send) as requests,
         patch.object(ClientSocket, "send", autospec=True, side_effect=ClientSocket.send) as replies,
         patch.object(machine, "authorizer", side_effect=machine.authorizer) as resolutions,
     ):
         first = machine.applied + 1
-        results = harness.write(*[(calls.SECRET, KvPut("bench/key", b"%d" % number)) for number in range(40)])
+        results = client.write(*[(calls.SECRET, KvPut("bench/key", b"%d" % number)) for number in range(40)])
     assert results == [Written(Done(first + number, version=number + 1)) for number in range(40)]
     assert (requests.call_count, replies.call_count, resolutions.call_count) == (1, 1, 1)
 
 
-def test_each_request_of_a_batch_is_authorized(harness: World) -> None:
+def test_each_request_of_a_batch_is_authorized(client: BatchingClient) -> None:
     allowed, outside = KvPut("bench/key", b""), KvPut("other", b"")
-    results = harness.write(
+    results = client.write(
         ("management", outside), (calls.SECRET, allowed), (calls.SECRET, outside), ("wrong", allowed)
     )
     assert [type(result) for result in results] == [Written, Written, DeniedError, DeniedError]
-    harness.write((calls.SECRET, allowed), ("management", AclDeleteToken("bench")))
-    assert isinstance(harness.write((calls.SECRET, allowed))[0], DeniedError)
+    client.write((calls.SECRET, allowed), ("management", AclDeleteToken("bench")))
+    assert isinstance(client.write((calls.SECRET, allowed))[0], DeniedError)

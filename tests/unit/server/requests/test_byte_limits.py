@@ -1,7 +1,8 @@
-"""Large requests can't fill a server's memory, wherever they wait or are remembered."""
+"""Tests that large requests can't exhaust a server's memory while they are queued or cached."""
 
 import tracemalloc
 from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import pytest
 
@@ -11,8 +12,8 @@ from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.query import KvGet, KvList, ListChecks, ListServices, ReadTransaction
 from tests.unit.server.acl_setup import ROOT, USER, secured
 from tests.unit.server.builders import write
-from tests.unit.server.gateway_harness import Stage, staged
-from tests.unit.server.rpc.group_harness import Host
+from tests.unit.server.gateway_harness import GatewayFixture, gateway_fixture
+from tests.unit.server.rpc.group_harness import GroupAndRoot
 from tests.unit.server.support import MakeServer, RequestHarness, code
 
 MIB = 1 << 20
@@ -43,18 +44,14 @@ def connection(number: int) -> bytes:
     return b"connection %d" % number
 
 
-def codes(server: RequestHarness, request: int) -> list[str]:
-    return [code(body) for body in server.replies.to(request)]
-
-
 @pytest.fixture
 def server(make_server: MakeServer) -> RequestHarness:
     return secured(make_server)
 
 
 @pytest.fixture
-def stage(server: RequestHarness) -> Iterator[Stage]:
-    yield from staged(server)
+def fixture(server: RequestHarness) -> Iterator[GatewayFixture]:
+    yield from gateway_fixture(server)
 
 
 @pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
@@ -76,18 +73,18 @@ def test_answered_queries_are_not_retained(
 )
 def test_unauthenticated_watches_share_a_byte_quota(server: RequestHarness, body: Callable[[int], Body]) -> None:
     assert retained_mib(lambda number: server.send(body(number), connection=connection(number))) < 20
-    assert codes(server, server.send(body(0), connection=b"last")) == ["busy"]
-    assert "busy" not in codes(server, server.send(body(0), token=USER))
-    assert codes(server, server.send(Subscribe(2, KvList("")), connection=b"small")) == ["View"]
+    assert server.codes(server.send(body(0), connection=b"last")) == ["busy"]
+    assert "busy" not in server.codes(server.send(body(0), token=USER))
+    assert server.codes(server.send(Subscribe(2, KvList("")), connection=b"small")) == ["View"]
     for number in range(REQUESTS):
         server.clients.watches.gone(connection(number))
-    assert "busy" not in codes(server, server.send(body(0), connection=b"last"))
+    assert "busy" not in server.codes(server.send(body(0), connection=b"last"))
 
 
 def test_quota_counts_the_decoded_size(server: RequestHarness) -> None:
     small_values = Subscribe(1, ListServices(node_meta=(("ab", "cd"),) * 10_000))  # 70 kB, and 1.6 MB decoded
     requests = [server.send(small_values, connection=connection(number)) for number in range(15)]
-    assert codes(server, requests[-1]) == ["busy"]
+    assert server.codes(requests[-1]) == ["busy"]
 
 
 def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(server: RequestHarness) -> None:
@@ -100,54 +97,48 @@ def test_unauthenticated_reads_that_wait_for_a_read_index_share_a_byte_quota(ser
         begin(Read(large(number), "consistent"), f"invented {number}", connection(number)) for number in range(15)
     ]
     valid = begin(Read(large(0), "consistent"), USER, b"valid")
-    assert codes(server, requests[-1]) == ["busy"]
+    assert server.codes(requests[-1]) == ["busy"]
     server.run()
-    assert codes(server, valid) == ["ReadResult"]
+    assert server.codes(valid) == ["ReadResult"]
     assert code(server.request(Read(large(0), "consistent"))) == "ReadResult"
 
 
-def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(stage: Stage) -> None:
-    child = stage.joined(token=ROOT)
+def test_unauthenticated_requests_to_another_datacenter_share_a_byte_quota(fixture: GatewayFixture) -> None:
+    child = fixture.join_dc2(token=ROOT)
     body = wrap_for_forwarding("dc2", Read(ListChecks(ids=("x" * 2_000,) * 750)))
     requests = []
     for number in range(15):
-        requests.append(stage.server.send(body, token=f"invented {number}", connection=connection(number)))
-        while stage.gateway.unsent:
-            child.heard()
-            stage.gateway.flush()
-    assert stage.code(requests[0]) == []
-    assert stage.code(requests[-1]) == ["busy"]
+        requests.append(fixture.server.send(body, token=f"invented {number}", connection=connection(number)))
+        while fixture.gateway.unsent:
+            child.receive()
+            fixture.gateway.flush()
+    assert fixture.server.codes(requests[0]) == []
+    assert fixture.server.codes(requests[-1]) == ["busy"]
 
 
-def test_overlong_key_is_not_forwarded_to_another_datacenter(stage: Stage) -> None:
-    child = stage.joined(token=ROOT)
-    child.heard()
-    assert stage.code(stage.server.send(wrap_for_forwarding("dc2", Read(KvGet("x" * 3_000))))) == ["invalid"]
-    assert child.heard() == []
+def test_overlong_key_is_not_forwarded_to_another_datacenter(fixture: GatewayFixture) -> None:
+    child = fixture.join_dc2(token=ROOT)
+    child.receive()
+    assert fixture.server.codes(fixture.server.send(wrap_for_forwarding("dc2", Read(KvGet("x" * 3_000))))) == [
+        "invalid"
+    ]
+    assert child.receive() == []
 
 
 def test_group_does_not_forward_an_overlong_token(make_server: MakeServer, server: RequestHarness) -> None:
-    host = Host(server, make_server(1))
-    try:
-        assert host.codes(host.begin(Read(KvGet("a")), "x" * 100_000)) == ["invalid"]
+    with closing(GroupAndRoot(server, make_server(1))) as host:
+        assert host.group.codes(host.send(Read(KvGet("a")), "x" * 100_000)) == ["invalid"]
         host.run()
-        assert host.asked == []
-    finally:
-        host.pipe.close()
-        host.told.pipe.close()
+        assert host.resolved_tokens == []
 
 
-def test_unknown_tokens_leave_room_for_known_ones_in_a_group(make_server: MakeServer, server: RequestHarness) -> None:
-    host = Host(server, make_server(1))
-    try:
+def test_unknown_tokens_leave_quota_for_known_ones_in_a_group(make_server: MakeServer, server: RequestHarness) -> None:
+    with closing(GroupAndRoot(server, make_server(1))) as host:
         assert host.code(Read(KvGet("mine/a")), USER) == "ReadResult"
         host.group.advance(6)  # the token must be looked up again
         for number in range(25):
-            host.begin(Read(large(number)), f"invented {number}", connection(number))
-        assert host.codes(host.begin(Read(large(0)), USER, b"valid")) == []
-    finally:
-        host.pipe.close()
-        host.told.pipe.close()
+            host.send(Read(large(number)), f"invented {number}", connection(number))
+        assert host.group.codes(host.send(Read(large(0)), USER, b"valid")) == []
 
 
 def test_refused_session_ids_are_not_retained(server: RequestHarness) -> None:

@@ -1,6 +1,5 @@
-"""Every kind of request of the clients' protocol, well typed and odd, with rights and without: no server fails at one."""
+"""Fuzzes a server with well-typed but unusual requests of every kind, with and without permissions."""
 
-from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, get_args
@@ -15,13 +14,17 @@ from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet
 from coordd.raft.output import LogEvent
 from tests.support.odd import of_type
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import write
 from tests.unit.server.support import RequestHarness, run_until
 
 ROOT = "root secret"
 COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))
 WRITES = st.builds(
-    wire.Write, COMMANDS.map(lambda one: msgspec.Raw(encode(one))), client=st.integers(0, 2), number=st.integers(0, 3)
+    wire.Write,
+    COMMANDS.map(lambda command: msgspec.Raw(encode(command))),
+    client=st.integers(0, 2),
+    number=st.integers(0, 3),
 )
 OTHERS = [of_type(kind) for kind in get_args(wire.Body) if kind is not wire.Write]
 REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, "", "unknown"]))
@@ -30,19 +33,19 @@ REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, ""
 @seed(7)
 @settings(suppress_health_check=list(HealthCheck), database=None)
 @given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())
-def test_no_request_fails_a_server(requests: list[tuple[Any, str]], secured: bool) -> None:
+def test_no_request_causes_an_internal_error(requests: list[tuple[Any, str]], secured: bool) -> None:
     with TemporaryDirectory() as directory:
         server = RequestHarness(Path(directory), 1)
         server.become_leader()
         run_until(server, lambda: server.node.machine.feature_level == SUPPORTED)
-        facts: list[LogEvent] = []
-        server.node.on_fact = facts.append
+        events: list[LogEvent] = []
+        server.node.on_fact = events.append
         if secured:
-            server.write(AclBootstrap("root", sha256(ROOT.encode()).digest()))
+            server.write(AclBootstrap("root", hashed(ROOT)))
         for body, token in requests:
             server.send(body, token=token)
         server.advance(0.5)
-        assert [str(fact.values["trace"]) for fact in facts if fact.name == "request failed"] == []
+        assert [str(event.values["trace"]) for event in events if event.name == "request failed"] == []
         server.become_leader()
         assert isinstance(server.request(write(KvPut("k", b"")), token=ROOT), wire.Written)
         assert isinstance(server.request(wire.Read(KvGet("k")), token=ROOT), wire.ReadResult)

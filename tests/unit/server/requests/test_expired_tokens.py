@@ -49,7 +49,7 @@ def test_subscription_ends_when_its_token_expires(server: RequestHarness) -> Non
     server.advance(0.2)
     server.wall += 30
     server.advance(0.2)
-    assert [code(body) for body in server.replies.to(request)] == ["View", "denied"]
+    assert server.codes(request) == ["View", "denied"]
 
 
 def test_prepared_query_stops_lending_an_expired_token(server: RequestHarness) -> None:

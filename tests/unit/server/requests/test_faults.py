@@ -1,4 +1,4 @@
-"""Exceptions that nobody has foreseen: they fail the request that brings them up, and end no server."""
+"""Tests that an unexpected exception fails only its request, and not the server."""
 
 import msgspec
 import pytest
@@ -44,8 +44,8 @@ def broken(*given: object) -> None:
 def test_request_that_raises_is_answered_counted_and_logged_once(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    facts: list[LogEvent] = []
-    server.node.on_fact = facts.append
+    events: list[LogEvent] = []
+    server.node.on_fact = events.append
     waits = server.send(Read(KvGet("k"), index=server.node.machine.applied, wait_ms=5000))
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "query", broken)
@@ -59,13 +59,13 @@ def test_request_that_raises_is_answered_counted_and_logged_once(
         server.write(KvPut("k", b""))
         assert expect(Error, *server.replies.to(waits)).code == "internal"
     assert server.metrics.requests_failed == 5
-    told = [fact.values for fact in facts if fact.name == "request failed"]
-    assert len(told) == 1
-    assert "planted" in str(told[0]["trace"])
-    assert isinstance(server.request(Read(KvGet("a"))), ReadResult), "it goes on answering"
+    failures = [event.values for event in events if event.name == "request failed"]
+    assert len(failures) == 1
+    assert "planted" in str(failures[0]["trace"])
+    assert isinstance(server.request(Read(KvGet("a"))), ReadResult), "the server keeps responding"
 
 
-def test_a_program_that_contradicts_itself_ends(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_the_raft_core_is_fatal(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server.node.raft, "step", broken)
     with pytest.raises(InvariantError, match="planted"):
         server.send(Read(KvGet("a"), "consistent"))
@@ -80,10 +80,8 @@ def test_leader_survives_an_internal_error_in_its_duties(
     assert isinstance(server.request(builders.write(KvPut("k", b""))), Written)
 
 
-def test_duties_that_failed_while_they_began_begin_again(
-    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else no session of this leader's time in office would ever end."""
+def test_failed_start_of_leader_duties_is_retried(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise no session would expire during this leader's term."""
     server.write(Register("n", "10.0.0.1"))
     server.write(CreateSession("s", "n", ttl_ms=10_000, node_checks=()))
     machine = server.node.machine
@@ -118,18 +116,18 @@ def test_duties_that_failed_while_they_began_begin_again(
     ],
     ids=lambda command: type(command).__name__,
 )
-def test_what_others_could_not_read_is_not_written(upgraded: RequestHarness, command: Command) -> None:
-    last = upgraded.node.raft.replica.log.last
+def test_command_that_readers_could_not_parse_is_refused(upgraded: RequestHarness, command: Command) -> None:
+    last = upgraded.last_index
     assert expect(Error, upgraded.request(builders.write(command))).code == "invalid"
-    assert upgraded.node.raft.replica.log.last == last
+    assert upgraded.last_index == last
 
 
 def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bounded = tuple(
-        one._replace(setting=Setting(help="a zone", default="", choices=("", "a"))) if one.name == "zone" else one
-        for one in SERVICE
+        field._replace(setting=Setting(help="a zone", default="", choices=("", "a"))) if field.name == "zone" else field
+        for field in SERVICE
     )
     monkeypatch.setitem(validation._TABLES, "service", bounded)
 
@@ -142,10 +140,10 @@ def test_leader_enforces_field_bounds_but_accepts_existing_values_from_agents(
     assert [register("a"), register("b"), register("b", AgentRun("r"))] == ["Written", "Error", "Written"]
 
 
-def test_a_bad_pattern_in_the_log_ends_no_server_that_meets_it(
+def test_invalid_pattern_in_the_log_fails_only_its_query(
     upgraded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An earlier version has let it in."""
+    """An earlier version accepted such patterns."""
     monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
     written = expect(Written, upgraded.request(builders.write(PutPreparedQuery("t", query))))

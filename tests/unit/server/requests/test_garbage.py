@@ -1,4 +1,4 @@
-"""Bytes that are no request never end a server: they are dropped, or answered as invalid."""
+"""Tests that malformed frames are dropped or answered as invalid, and never crash a server."""
 
 from collections.abc import Callable
 
@@ -30,7 +30,6 @@ from coordd.messages.codec import (
     encode_reply,
     encode_request,
 )
-from coordd.messages.codec import decode_reply as read_reply
 from coordd.messages.command import KvPut, encode
 from coordd.messages.local import decode_local_request
 from coordd.messages.peer import StateWanted
@@ -43,12 +42,12 @@ from tests.unit.server.support import RecordingSocket, RequestHarness
 
 NO_UTF8 = b"\xff\xfe\xfd"
 NESTED = b"\x91" * 400_000 + b"\x01"
-"""An array in an array, and so on, deeper than any version of Python reads: 3.14 skips 170,000."""
+"""Arrays nested more deeply than any Python can decode. Python 3.14 skips 170,000 levels."""
 REQUEST = encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, ServersRequest()))
 
 
-def with_a_field_too_many(frame: bytes) -> bytes:
-    """A nested one, as of a later version: readers skip what they do not know."""
+def with_extra_field(frame: bytes) -> bytes:
+    """Append a deeply nested field, which readers skip as they do the fields of a later version."""
     return bytes([frame[0] + 1]) + frame[1:] + NESTED
 
 
@@ -56,11 +55,11 @@ def test_token_that_is_not_a_string_is_dropped(server: RequestHarness) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
     server.inbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
     server.run()
-    assert isinstance(server.request(ServersRequest()), Servers), "it goes on answering"
+    assert isinstance(server.request(ServersRequest()), Servers), "the server keeps responding"
 
 
 def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(server: RequestHarness) -> None:
-    """The latter would be logged as it is, and could mean something to a later version."""
+    """An extra field would be logged unchanged, and could mean something to a later version."""
     command = encode(KvPut("abc", b"v"))
     longer = msgspec.msgpack.encode([*msgspec.msgpack.decode(command), "from the future"])
     for odd in (command.replace(b"abc", NO_UTF8), longer):
@@ -70,15 +69,15 @@ def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(server: Requ
 @pytest.mark.parametrize(
     "frame",
     [
-        with_a_field_too_many(REQUEST),
+        with_extra_field(REQUEST),
         encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, Write(msgspec.Raw(NESTED)))),
     ],
     ids=["field too many", "command"],
 )
-def test_a_request_that_is_nested_deeply_does_not_end_a_server(server: RequestHarness, frame: bytes) -> None:
-    server.inbox.frames.append((b"stranger", frame))
+def test_deeply_nested_request_does_not_crash_the_server(server: RequestHarness, frame: bytes) -> None:
+    server.inbox.frames.append((b"other", frame))
     server.run()
-    assert isinstance(server.request(ServersRequest()), Servers), "it goes on answering"
+    assert isinstance(server.request(ServersRequest()), Servers), "the server keeps responding"
 
 
 @pytest.mark.parametrize(
@@ -91,14 +90,14 @@ def test_a_request_that_is_nested_deeply_does_not_end_a_server(server: RequestHa
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_what_is_nested_deeply_is_unreadable_on_every_socket(decode: Callable[[bytes], object], frame: bytes) -> None:
+def test_deeply_nested_frame_is_rejected_by_every_decoder(decode: Callable[[bytes], object], frame: bytes) -> None:
     decode(frame)
     with pytest.raises(TransportError, match="unreadable"):
-        decode(with_a_field_too_many(frame))
+        decode(with_extra_field(frame))
 
 
 @given(st.binary(max_size=64), st.integers(0, 40), st.integers(1, 255))
-def test_no_bytes_raise_anything_but_a_transport_error(junk: bytes, at: int, flip: int) -> None:
+def test_decoders_raise_only_transport_errors(junk: bytes, at: int, flip: int) -> None:
     frame = bytearray(
         encode_request(Request(PROTOCOL_VERSION, 1, "token", 1000, Write(msgspec.Raw(encode(KvPut("key", b"v"))))))
     )
@@ -111,23 +110,23 @@ def test_no_bytes_raise_anything_but_a_transport_error(junk: bytes, at: int, fli
                 continue
 
 
-def test_an_answer_too_large_for_a_frame_becomes_an_error() -> None:
+def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
     socket = RecordingSocket()
     answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     assert answers.answer(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
-    reply = read_reply(socket.frames[0])
+    reply = decode_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
     assert (reply.id, reply.body.code) == (7, "invalid")
 
 
 def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
-    """Its client would wait in vain. To a subscriber an error is the end: a view waits for room."""
-    socket = RecordingSocket(room=1000)
+    """The client would otherwise wait until its deadline. A view waits for buffer space, since an error ends a subscription."""
+    socket = RecordingSocket(capacity=1000)
     answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
     keys = Keys(("k" * 1001,))
     assert not answers.answer(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
     assert socket.frames == []
     assert not answers.answer(Waiter(b"c", 8, 1.0), ReadResult(1, keys))
-    reply = read_reply(socket.frames[0])
+    reply = decode_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
     assert (reply.id, reply.body.code) == (8, "busy")

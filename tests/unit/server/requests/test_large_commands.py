@@ -1,4 +1,4 @@
-"""What changes many rows goes in portions: no command holds a leader up, and one request does all of it."""
+"""Tests that one request which changes many rows is split into several small commands."""
 
 import msgspec
 import pytest
@@ -25,10 +25,10 @@ def server(make_server: MakeServer) -> RequestHarness:
 
 
 def logged(server: RequestHarness, kind: type, after: int) -> int:
-    """So many commands of this kind stand in the log behind an index."""
+    """Count the commands of a kind in the log after an index."""
     log = server.node.raft.replica.log
     entries = log.slice(after + 1, 10_000, 1 << 20, log.last).entries
-    return sum(isinstance(commands.decode(decode_command(one)[1]), kind) for one in entries if one[0] == COMMAND)
+    return sum(isinstance(commands.decode(decode_command(entry)[1]), kind) for entry in entries if entry[0] == COMMAND)
 
 
 def count(server: RequestHarness, table: str) -> int:
@@ -51,13 +51,13 @@ def test_tree_is_deleted_in_chunks_and_once(server: RequestHarness) -> None:
     assert isinstance(done, Written)
     assert isinstance(done.result, Done)
     assert isinstance(busy, Error)
-    assert busy.code == "busy", "an earlier attempt is under way"
+    assert busy.code == "busy", "an earlier attempt is in progress"
     assert (count(server, "kv"), logged(server, KvDeleteTree, before)) == (0, 5)
     put_many(server, 23)
     assert server.request(delete) == done
-    assert count(server, "kv") == 23, "the same write again does nothing"
+    assert count(server, "kv") == 23, "the duplicate has no effect"
     server.clients.writes.propose(ExpireClients(server.node.raft.replica.term, (client,)), server.now)
-    server.advance(10.0)  # nobody waits for the first attempt any more
+    server.advance(10.0)  # the first attempt's deadline passes
     server.write(KvPut("other", b""))
     forgotten = expect(Written, server.request(delete))
     assert isinstance(forgotten.result, Failure)
@@ -68,7 +68,7 @@ def test_tokens_of_an_auth_method_are_deleted_before_it(server: RequestHarness) 
     server.write(AclStart("root", b"\1" * 32))
     root = server.node.machine.row_counts["tokens"]
     machine = server.node.machine
-    machine._rows.acl_enabled = 0  # what follows needs no token
+    machine._rows.acl_enabled = 0  # the following writes need no token
     machine._authorizers.forget()
     server.write(AclSetMethod("m", "jwt"))
     for number in range(12):

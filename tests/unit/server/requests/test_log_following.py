@@ -1,24 +1,17 @@
-"""Whoever keeps the log beside backups gets the committed entries in order, and hears of every gap."""
-
-from typing import Any
+"""Tests that a follower of the log for backups gets committed entries in order, and an error at every gap."""
 
 import pytest
 
 from coordd.messages.archive import FollowLog, LogPiece, SaveRequest
-from coordd.messages.client import Error
 from coordd.messages.command import KvPut
 from coordd.messages.entry import COMMAND
 from coordd.storage.writer import ReadLog
 from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness
+from tests.unit.server.support import RequestHarness, code
 
 
 def followed(server: RequestHarness, after: int, term: int) -> LogPiece:
     return expect(LogPiece, server.request(FollowLog(after, term)))
-
-
-def code(body: Any) -> str:
-    return body.code if isinstance(body, Error) else ""
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
@@ -40,7 +33,7 @@ def test_entries_after_a_backup_come_in_order(server: RequestHarness, *, in_memo
     assert followed(server, info.index + 3, last_term).entries == ()
 
 
-def test_what_is_not_committed_is_not_given_out(server: RequestHarness) -> None:
+def test_uncommitted_entries_are_not_returned(server: RequestHarness) -> None:
     applied, log = server.node.machine.applied, server.node.raft.replica.log
     server.enqueue(write(KvPut("a", b"1")))
     server.run_once()
@@ -51,7 +44,7 @@ def test_what_is_not_committed_is_not_given_out(server: RequestHarness) -> None:
     assert piece == LogPiece(piece.cluster, (), piece.lag, piece.complete_at)
 
 
-def test_another_history_is_a_conflict(server: RequestHarness) -> None:
+def test_diverged_history_is_a_conflict(server: RequestHarness) -> None:
     server.request(write(KvPut("a", b"1")))
     applied = server.node.machine.applied
     assert code(server.request(FollowLog(applied, 99))) == "conflict"
@@ -65,14 +58,14 @@ def test_compacted_log_is_reported(server: RequestHarness) -> None:
     assert code(server.request(FollowLog(0, 0))) == "not-found"
 
 
-def test_only_a_leader_answers(server: RequestHarness) -> None:
+def test_follower_redirects_to_the_leader(server: RequestHarness) -> None:
     server.depose()
     server.run()
     assert code(server.request(FollowLog(0, 0))) == "not-leader"
 
 
 def test_times_follow_the_leaders_clock_when_replicated_time_lags(server: RequestHarness) -> None:
-    """It follows a clock that was set an hour ahead at a hundredth of the pace."""
+    """Replicated time catches up with a clock that jumped ahead at only a hundredth of real time."""
     server.request(write(KvPut("a", b"1")))
     server.wall += 3600
     machine, log = server.node.machine, server.node.raft.replica.log

@@ -40,7 +40,7 @@ def server(make_server: MakeServer) -> RequestHarness:
 
 
 def change(server: RequestHarness, command: Command) -> None:
-    """Apply a command in as few turns as possible."""
+    """Apply a command in as few loop iterations as possible."""
     number = server.enqueue(write(command), token=ROOT, connection=b"writer")
     while not server.replies.to(number):
         server.run_once()
@@ -50,7 +50,7 @@ def change(server: RequestHarness, command: Command) -> None:
 
 
 def start(server: RequestHarness, body: Read | Subscribe, token: str = ROOT, budget_ms: int = 10_000) -> int:
-    """Send a request, and run turns until its query has a snapshot."""
+    """Send a request, and run the loop until its query has a snapshot."""
     before, number = server.metrics.long_queries, server.enqueue(body, token=token, budget_ms=budget_ms)
     server.run_once()
     assert (server.metrics.long_queries, server.replies.to(number)) == (before + 1, [])
@@ -69,7 +69,7 @@ def has_tasks() -> bool:
 
 
 @pytest.mark.parametrize("query", [LIST, KvRead(ReadRange("mine/", "mine0"))], ids=["list", "range"])
-def test_no_turn_exceeds_the_budget(server: RequestHarness, query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_iteration_exceeds_the_budget(server: RequestHarness, query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
     work = WorkPerTurn(server, monkeypatch)
     assert code(server.request(Read(query), token=ROOT)) == "ReadResult"
     assert work.maximum < 1_200 < 2_400 < work.total
@@ -140,14 +140,14 @@ def test_token_that_is_deleted_during_the_query_gets_no_result(server: RequestHa
     number = start(server, Read(LIST), USER)
     change(server, AclDeleteToken("user"))
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["denied"]
+    assert server.codes(number) == ["denied"]
 
 
 def test_token_that_loses_permissions_does_not_get_the_shared_result(server: RequestHarness) -> None:
     number = start(server, Read(LIST), USER)
     change(server, AclPutToken("user", hashed(USER)))
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["busy"]
+    assert server.codes(number) == ["busy"]
 
 
 def test_queued_query_uses_the_permissions_at_its_snapshot(server: RequestHarness) -> None:
@@ -210,11 +210,11 @@ def test_query_is_aborted_when_the_wal_grows_too_much(server: RequestHarness, mo
     server.node.commit_state(server.now)
     server.clients.tick(server.now)
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["busy"]
+    assert server.codes(number) == ["busy"]
     assert server.node.machine.checkpoint()
 
 
-def test_queries_pause_for_a_blocked_checkpoint_but_not_for_ever(server: RequestHarness) -> None:
+def test_queries_pause_for_a_blocked_checkpoint_for_a_bounded_time(server: RequestHarness) -> None:
     first = start(server, Read(LIST))
     server.node.checkpoint_blocked = True
     server.clients.tick(server.now)
@@ -230,7 +230,7 @@ def test_query_fails_when_the_state_is_lost(server: RequestHarness) -> None:
     server.run_once()
     server.node.lose_state("damaged", server.now)
     server.run_once()
-    assert ([code(body) for body in server.replies.to(number)], has_tasks()) == (["busy"], False)
+    assert (server.codes(number), has_tasks()) == (["busy"], False)
 
 
 def test_query_is_answered_without_a_snapshot_or_a_thread(

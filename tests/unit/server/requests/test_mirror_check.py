@@ -1,4 +1,4 @@
-"""What a datacenter says before its keys are followed, and what the person hears who has asked for it."""
+"""Tests how the source datacenter's response to a new mirror is reported to the caller."""
 
 import msgspec
 import pytest
@@ -11,16 +11,16 @@ from coordd.server.requests.mirror_check import Reply, ask_source
 FOLLOW = FollowKeys("app/", "dc1")
 
 
-def told(reply: Reply) -> RequestError | None:
-    found: list[RequestError | None] = []
+def error_for(reply: Reply) -> RequestError | None:
+    errors: list[RequestError | None] = []
 
     def ask(datacenter: str, question: Read, then: object) -> None:
         assert datacenter == "dc1"
         assert isinstance(question.query, ReadCopy)
         then(reply)  # type: ignore[operator]
 
-    ask_source(FOLLOW, ask, found.append)
-    return found[0]
+    ask_source(FOLLOW, ask, errors.append)
+    return errors[0]
 
 
 def raw(body: ReplyBody) -> msgspec.Raw:
@@ -32,12 +32,12 @@ def raw(body: ReplyBody) -> msgspec.Raw:
     [("no-leader", BusyError), ("no-path", NoPathError), ("outcome-unknown", NoPathError), ("denied", ConflictError)],
 )
 def test_follow_reports_the_reason_of_the_remote_side(code: str, kind: type) -> None:
-    fault = told(Error(code, "its reason"))
-    assert type(fault) is kind
-    assert "dc1" in str(fault)
-    assert "its reason" in str(fault)
+    error = error_for(Error(code, "its reason"))
+    assert type(error) is kind
+    assert "dc1" in str(error)
+    assert "its reason" in str(error)
 
 
 def test_readable_prefix_is_followed() -> None:
-    assert told(raw(Ok())) is None
-    assert isinstance(told(msgspec.Raw(b"\xc1")), ConflictError)
+    assert error_for(raw(Ok())) is None
+    assert isinstance(error_for(msgspec.Raw(b"\xc1")), ConflictError)

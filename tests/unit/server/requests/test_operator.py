@@ -1,4 +1,4 @@
-"""The operator's requests: each is answered once, and says what became of it."""
+"""Tests operator requests: bootstrap, membership changes, leadership transfer and the log tail."""
 
 from typing import Any
 
@@ -46,9 +46,9 @@ from tests.unit.server.support import (
 FOUR = sid("s4")
 
 
-def adding(name: str = "s4", **given: Any) -> AddServerRequest:
+def add_request(name: str = "s4", **overrides: Any) -> AddServerRequest:
     fields: dict[str, Any] = {"raft_address": f"10.0.0.{name[1:]}:8310", "client_address": f"10.0.0.{name[1:]}:8311"}
-    return AddServerRequest(name, **{**fields, "public_key": key(name), **given})
+    return AddServerRequest(name, **{**fields, "public_key": key(name), **overrides})
 
 
 def names(server: RequestHarness) -> list[str]:
@@ -56,7 +56,7 @@ def names(server: RequestHarness) -> list[str]:
     return [peer.id.partition("#")[0] for peer in body.servers]
 
 
-# --- founding ---------------------------------------------------------------------------------------------------------
+# --- bootstrap ---
 
 
 def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_server: MakeServer) -> None:
@@ -91,12 +91,12 @@ def test_server_configured_to_join_does_not_bootstrap(make_server: MakeServer) -
 def test_server_list_before_bootstrap_comes_from_the_file(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
     assert names(server) == ["s1", "s2", "s3"]
-    server.roster.vouch([member(sid("s7"))], 9)  # of use to clients of a server that waits to join
+    server.roster.vouch([member(sid("s7"))], 9)  # clients of a joining server get this list
     assert names(server) == ["s7"]
 
 
 def greet(server: RequestHarness) -> None:
-    """The new server says hello, as `Handshake.heard` takes it."""
+    """Deliver the new server's hello, as the handshake does."""
     server.roster.greeted(FOUR, key("s4"))
     server.levels.heard(key("s4"), msgspec.structs.replace(hello(FOUR), level=server.node.machine.feature_level))
 
@@ -104,8 +104,8 @@ def greet(server: RequestHarness) -> None:
 # --- adding -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_server_is_added_after_its_hello_and_when_it_is_committed(server: RequestHarness) -> None:
-    number = server.send(adding())
+def test_server_is_added_after_its_hello_and_the_commit(server: RequestHarness) -> None:
+    number = server.send(add_request())
     server.advance(0.5)
     assert server.replies.to(number) == []
     assert server.roster.is_expected(key("s4"))
@@ -124,15 +124,15 @@ def test_a_server_is_added_after_its_hello_and_when_it_is_committed(server: Requ
     assert not server.roster.is_expected(key("s4"))
 
 
-def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_voter(server: RequestHarness) -> None:
+def test_standby_needs_level_2_and_replaces_a_dead_voter(server: RequestHarness) -> None:
     two, three = server.peers
-    assert "a standby needs feature level 2" in text(server.request(adding(standby=True, learner=True)))
+    assert "a standby needs feature level 2" in text(server.request(add_request(standby=True, learner=True)))
     for peer in (two, three, FOUR):
-        said = msgspec.structs.replace(hello(peer), level=2)
-        server.levels.heard(key(said.name), said)
+        greeting = msgspec.structs.replace(hello(peer), level=2)
+        server.levels.heard(key(greeting.name), greeting)
     run_until(server, lambda: server.node.machine.feature_level >= 2)
-    assert "s3 votes" in text(server.request(adding(standby=True, learner=True, replaces="s3")))
-    number = server.send(adding(standby=True, learner=True))
+    assert "s3 votes" in text(server.request(add_request(standby=True, learner=True, replaces="s3")))
+    number = server.send(add_request(standby=True, learner=True))
     greet(server)
     run_until(server, lambda: bool(server.replies.to(number)))
     assert text(server.replies.to(number)[0]) == f"{FOUR} stands by"
@@ -153,10 +153,10 @@ def test_a_standby_is_added_at_feature_level_2_and_takes_the_place_of_a_dead_vot
 
 
 def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(server: RequestHarness) -> None:
-    number = server.send(adding(), budget_ms=1_000)
+    number = server.send(add_request(), budget_ms=1_000)
     server.advance(1.1)
     (body,) = server.replies.to(number)
-    assert code(body) == "conflict"  # no word that makes clients try again
+    assert code(body) == "conflict"  # not a code that clients retry
     assert "10.0.0.4:8310" in text(body)
     assert not server.roster.is_expected(key("s4"))
     assert names(server) == ["s1", "s2", "s3"]
@@ -164,9 +164,9 @@ def test_server_that_sends_no_hello_is_not_added_and_no_longer_expected(server: 
 
 def test_hello_of_an_earlier_incarnation_adds_no_server(server: RequestHarness) -> None:
     server.roster.greeted(FOUR, key("s4"))
-    number = server.send(adding(), budget_ms=1_000)
+    number = server.send(add_request(), budget_ms=1_000)
     server.advance(1.1)
-    assert [code(body) for body in server.replies.to(number)] == ["conflict"]
+    assert server.codes(number) == ["conflict"]
 
 
 @pytest.mark.parametrize(
@@ -178,36 +178,36 @@ def test_hello_of_an_earlier_incarnation_adds_no_server(server: RequestHarness) 
         ({"raft_address": "10.0.0.4"}, "Raft address"),
         ({"client_address": "10.0.0.4:0"}, "client address"),
         ({"public_key": "short"}, "public key"),
-        ({"public_key": "#" * 40}, "public key"),  # of the right letters, but no number of 32 bits
+        ({"public_key": "#" * 40}, "public key"),  # valid Z85 characters, but above 32 bits
         ({"public_key": "é" * 40}, "public key"),
     ],
 )
-def test_what_no_server_could_use_is_refused_before_anyone_is_let_in(
+def test_invalid_server_is_refused_before_the_roster_changes(
     server: RequestHarness, given: dict[str, str], named: str
 ) -> None:
-    body = server.request(adding(**{"name": "s4", **given}))
+    body = server.request(add_request(**{"name": "s4", **given}))
     assert code(body) == "invalid"
     assert named in text(body)
     assert server.links.followed == 0
 
 
-def test_a_name_or_key_that_is_in_use_is_not_added_again(server: RequestHarness) -> None:
-    assert "--replaces" in text(server.request(adding("s2")))
-    body = server.request(adding("s4", public_key=key("s2")))
+def test_name_or_key_in_use_is_not_added_again(server: RequestHarness) -> None:
+    assert "--replaces" in text(server.request(add_request("s2")))
+    body = server.request(add_request("s4", public_key=key("s2")))
     assert code(body) == "conflict"
     assert "s2" in text(body)
 
 
-def test_the_same_server_is_not_added_twice_at_once(server: RequestHarness) -> None:
-    first = server.send(adding())
-    assert code(server.request(adding())) == "busy"
+def test_concurrent_add_of_the_same_server_is_busy(server: RequestHarness) -> None:
+    first = server.send(add_request())
+    assert code(server.request(add_request())) == "busy"
     greet(server)
     run_until(server, lambda: bool(server.replies.to(first)))
     assert code(server.replies.to(first)[0]) == "Ok"
 
 
-def test_leadership_lost_before_the_hello_had_no_effect(server: RequestHarness) -> None:
-    number = server.send(adding())
+def test_add_is_redirected_if_leadership_is_lost_before_the_hello(server: RequestHarness) -> None:
+    number = server.send(add_request())
     server.depose()
     server.run()
     server.clients.tick(server.now)
@@ -216,9 +216,9 @@ def test_leadership_lost_before_the_hello_had_no_effect(server: RequestHarness) 
     assert not server.roster.is_expected(key("s4"))
 
 
-def test_leadership_lost_after_the_proposal_is_unknown_whatever_takes_its_place(server: RequestHarness) -> None:
-    number = server.send(adding())
-    last = server.node.raft.replica.log.last
+def test_add_has_an_unknown_outcome_if_leadership_is_lost_after_the_proposal(server: RequestHarness) -> None:
+    number = server.send(add_request())
+    last = server.last_index
     server.peers_respond = False
     greet(server)
     server.clients.tick(server.now)
@@ -234,16 +234,16 @@ def test_leadership_lost_after_the_proposal_is_unknown_whatever_takes_its_place(
     assert code(body) == "outcome-unknown"
 
 
-# --- removing, handing over -------------------------------------------------------------------------------------------
+# --- removal ---
 
 
-def test_a_server_is_removed_when_it_is_out(server: RequestHarness) -> None:
+def test_removed_server_leaves_the_list(server: RequestHarness) -> None:
     assert code(request_and_wait(server, RemoveServersRequest(("s3",)))) == "Ok"
     assert names(server) == ["s1", "s2"]
 
 
 def test_several_servers_are_removed_in_one_change(server: RequestHarness) -> None:
-    before = server.node.raft.replica.log.last
+    before = server.last_index
     assert code(request_and_wait(server, RemoveServersRequest(("s3", "s2")))) == "Ok"
     assert names(server) == ["s1"]
     assert server.node.raft.replica.configuration_index == before + 2
@@ -253,7 +253,7 @@ def test_unfinished_removal_reports_that_it_continues(server: RequestHarness) ->
     server.peers_respond = False
     number = server.send(RemoveServersRequest(("s3",)), budget_ms=200)
     server.advance(0.25)
-    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
+    assert server.codes(number) == ["outcome-unknown"]
 
 
 def test_unknown_server_is_not_removed(server: RequestHarness) -> None:
@@ -268,11 +268,11 @@ def test_unknown_server_is_not_removed(server: RequestHarness) -> None:
 
 def addresses(server: RequestHarness, name: str) -> tuple[str, str]:
     assert server.node.configuration is not None
-    (found,) = (m for m in server.node.configuration.members if m.name == name)
-    return found.raft_address, found.client_address
+    (match,) = (m for m in server.node.configuration.members if m.name == name)
+    return match.raft_address, match.client_address
 
 
-def test_rule_78_a_server_moves_when_that_is_committed(server: RequestHarness) -> None:
+def test_rule_78_move_is_answered_when_committed(server: RequestHarness) -> None:
     server.peers_respond = False
     number = server.send(MoveServerRequest("s3", "10.9.9.3:1", "10.9.9.3:2"))
     server.clients.tick(server.now)
@@ -286,7 +286,7 @@ def test_rule_78_a_server_moves_when_that_is_committed(server: RequestHarness) -
     assert [s.raft_address for s in listed.servers] == ["10.0.0.1:8310", "10.0.0.2:8310", "10.9.9.3:1"]
 
 
-def test_what_is_left_out_of_a_move_stays(server: RequestHarness) -> None:
+def test_move_keeps_the_omitted_address(server: RequestHarness) -> None:
     request_and_wait(server, MoveServerRequest("s2", client_address="10.9.9.2:2"))
     assert addresses(server, "s2") == ("10.0.0.2:8310", "10.9.9.2:2")
 
@@ -300,7 +300,7 @@ def test_what_is_left_out_of_a_move_stays(server: RequestHarness) -> None:
         (MoveServerRequest("s2", "10.0.0.3:8310"), "conflict", "server s3 has one of these"),
     ],
 )
-def test_a_move_that_makes_no_sense_is_refused(server: RequestHarness, body: Any, expected: str, words: str) -> None:
+def test_invalid_move_is_refused(server: RequestHarness, body: Any, expected: str, words: str) -> None:
     answer = server.request(body)
     assert code(answer) == expected
     assert words in text(answer)
@@ -308,7 +308,7 @@ def test_a_move_that_makes_no_sense_is_refused(server: RequestHarness, body: Any
 
 
 def resolve(server: RequestHarness, known: dict[str, str]) -> None:
-    """What names mean from now on."""
+    """Make the resolver know only these host names."""
 
     def look_up(address: str) -> tuple[str, ...]:
         host, _, port = address.partition(":")
@@ -319,10 +319,10 @@ def resolve(server: RequestHarness, known: dict[str, str]) -> None:
     server.resolver._look_up = look_up
 
 
-def test_a_name_gets_into_the_configuration_when_all_servers_can_resolve_it(server: RequestHarness) -> None:
+def test_host_name_needs_level_7_and_must_resolve(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2", "s4": "10.9.9.4"})
     move = MoveServerRequest("s2", "s2:1", "s2:2")
-    for request in (move, adding(raft_address="s4:1")):
+    for request in (move, add_request(raft_address="s4:1")):
         assert f"the name in {request.raft_address} needs feature level 7" in text(server.request(request))
     upgrade(server)
 
@@ -334,19 +334,19 @@ def test_a_name_gets_into_the_configuration_when_all_servers_can_resolve_it(serv
     assert expect(ClusterHealth, server.request(HealthRequest())).servers[1].raft_address == "10.9.9.2:1"
 
 
-def test_where_a_name_is_gone_clients_get_the_address_at_which_the_server_is_heard(server: RequestHarness) -> None:
+def test_unresolvable_name_falls_back_to_the_observed_address(server: RequestHarness) -> None:
     resolve(server, {"s2": "10.9.9.2"})
     upgrade(server)
     request_and_wait(server, MoveServerRequest("s2", client_address="s2:2"))
     resolve(server, {})
     server.resolver._names.clear()  # as after a restart
 
-    def told() -> str:
+    def advertised() -> str:
         return expect(Servers, server.request(ServersRequest())).servers[1].client_address
 
-    assert told() == "s2:2", "nobody has heard it yet"
+    assert advertised() == "s2:2", "no address was observed yet"
     server.links.address_of = lambda member, now: member.raft_address
-    assert told() == "10.0.0.2:2"
+    assert advertised() == "10.0.0.2:2"
     health = expect(ClusterHealth, server.request(HealthRequest()))
     assert "s2: the name s2 can't be resolved; clients are told 10.0.0.2:2" in health.advice
 
@@ -359,37 +359,35 @@ def test_leader_records_the_new_address_of_a_moved_server(server: RequestHarness
     assert addresses(server, "s2") == ("10.0.0.2:8310", "10.0.0.2:8311")
 
 
-def test_the_leader_is_where_the_others_reach_it(server: RequestHarness) -> None:
-    """In virtual machines all servers may have taken the same address, that of a network which leads nowhere."""
+def test_leader_adopts_the_address_at_which_peers_reach_it(server: RequestHarness) -> None:
+    """In virtual machines all servers may have chosen the same address, on an isolated network."""
     upgrade(server)
     assert sorted(server.levels.to_ask()) == [key("s2"), key("s3")]
-    for name, place in (("s2", "127.0.0.1:8310"), ("s3", "10.9.9.1:8310")):
-        said = hello(next(one for one in server.peers if server_name(one) == name))
-        server.levels.heard(key(name), msgspec.structs.replace(said, reached_at=place))
+    for name, address in (("s2", "127.0.0.1:8310"), ("s3", "10.9.9.1:8310")):
+        greeting = hello(next(peer for peer in server.peers if server_name(peer) == name))
+        server.levels.heard(key(name), msgspec.structs.replace(greeting, reached_at=address))
     assert server.levels.to_ask() == []
     run_until(server, lambda: addresses(server, "s1") == ("10.9.9.1:8310", "10.9.9.1:8311"))
 
 
 @pytest.mark.parametrize("odd", ["nonsense", "10.9.9.2", "10.9.9.2:0", "host:8310", "::1:8310"])
-def test_hello_without_a_numeric_address_neither_moves_a_server_nor_crashes_the_leader(
-    server: RequestHarness, odd: str
-) -> None:
+def test_hello_without_a_numeric_address_is_ignored(server: RequestHarness, odd: str) -> None:
     upgrade(server)
-    for peer, place in zip(server.peers, (odd, "10.9.9.1:8310"), strict=True):
-        server.levels.heard(key(server_name(peer)), msgspec.structs.replace(hello(peer), reached_at=place))
+    for peer, address in zip(server.peers, (odd, "10.9.9.1:8310"), strict=True):
+        server.levels.heard(key(server_name(peer)), msgspec.structs.replace(hello(peer), reached_at=address))
     run_until(server, lambda: addresses(server, "s1") == ("10.9.9.1:8310", "10.9.9.1:8311"))
 
 
 @pytest.mark.parametrize("body", [MoveServerRequest("s2", "10.9.9.2:1"), RemoveServersRequest(("s2",))])
-def test_a_change_whose_leader_is_lost_is_unknown(server: RequestHarness, body: Any) -> None:
+def test_membership_change_has_an_unknown_outcome_if_leadership_is_lost(server: RequestHarness, body: Any) -> None:
     server.peers_respond = False
     number = server.send(body)
     server.depose()
     server.clients.tick(server.now)
-    assert [code(body) for body in server.replies.to(number)] == ["outcome-unknown"]
+    assert server.codes(number) == ["outcome-unknown"]
 
 
-def test_leadership_is_handed_over_and_the_new_leader_named(server: RequestHarness) -> None:
+def test_transfer_names_the_new_leader(server: RequestHarness) -> None:
     number = server.send(TransferRequest("s2"))
     assert [m for m in server.links.sent if isinstance(m, TimeoutNow)] or server.replies.to(number) == []
     server.node.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1), server.now)
@@ -399,7 +397,7 @@ def test_leadership_is_handed_over_and_the_new_leader_named(server: RequestHarne
     assert text(body) == f"{server.peers[0]} leads now"
 
 
-def test_leadership_that_was_lost_to_another_server_was_not_handed_over(server: RequestHarness) -> None:
+def test_transfer_fails_if_another_server_wins(server: RequestHarness) -> None:
     number = server.send(TransferRequest("s3"))
     server.node.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1), server.now)
     server.run()
@@ -408,7 +406,7 @@ def test_leadership_that_was_lost_to_another_server_was_not_handed_over(server: 
     assert (code(body), f"{server.peers[0]} leads now" in text(body)) == ("conflict", True)
 
 
-def test_a_transfer_that_fails_says_so(server: RequestHarness) -> None:
+def test_failed_transfer_is_reported(server: RequestHarness) -> None:
     body = request_and_wait(server, TransferRequest("s2"))
     assert code(body) == "busy"
     assert "still the leader" in text(body)
@@ -428,8 +426,8 @@ def test_transfer_to_a_silent_server_is_refused_without_pausing_writes(
     assert "s2" in text(answer)
 
 
-def test_a_single_server_says_at_once_that_no_other_can_lead(make_server: MakeServer) -> None:
-    """`busy` would have clients try again."""
+def test_transfer_on_a_single_server_is_a_conflict(make_server: MakeServer) -> None:
+    """Clients would retry after `busy`."""
     assert code(make_server(1).request(TransferRequest())) == "conflict"
 
 
@@ -437,7 +435,9 @@ def test_transfer_to_the_current_leader_is_refused(make_server: MakeServer) -> N
     assert code(make_server().request(TransferRequest("s1"))) == "conflict"
 
 
-@pytest.mark.parametrize("body", [adding(), RemoveServersRequest(("s3",)), MoveServerRequest("s3"), TransferRequest()])
+@pytest.mark.parametrize(
+    "body", [add_request(), RemoveServersRequest(("s3",)), MoveServerRequest("s3"), TransferRequest()]
+)
 def test_follower_names_the_leader_and_a_new_leader_reports_busy(server: RequestHarness, body: Any) -> None:
     server.depose()
     answer = expect(Error, server.request(body))
@@ -453,26 +453,26 @@ def test_follower_names_the_leader_and_a_new_leader_reports_busy(server: Request
     assert not server.node.ready
     number = server.enqueue(body)
     server.clients.take_in(server.clock)
-    assert server.replies.to(number) == []  # it mostly takes no longer than an election
+    assert server.replies.to(number) == []  # the wait is usually no longer than an election
     server.now += 0.6
     server.clients.publish(server.clock)
-    assert [code(answer) for answer in server.replies.to(number)] == ["busy"]
+    assert server.codes(number) == ["busy"]
 
 
-def test_the_number_of_requests_that_wait_is_bounded(make_server: MakeServer) -> None:
+def test_waiting_operator_requests_are_bounded(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
     numbers = [server.send(BootstrapRequest()) for _ in range(65)]
-    assert [code(body) for body in server.replies.to(numbers[64])] == ["busy"]
+    assert server.codes(numbers[64]) == ["busy"]
     assert all(server.replies.to(number) == [] for number in numbers[:64])
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_newest_entries_are_shown(server: RequestHarness) -> None:
+def test_log_tail_shows_the_newest_entries(server: RequestHarness) -> None:
     for n in range(5):
         server.write(KvPut(f"k{n}", b"v"))
-    last = server.node.raft.replica.log.last
+    last = server.last_index
     body = expect(LogTail, server.request(LogRequest(count=2)))
     assert [(r.index, r.kind) for r in body.records] == [(last - 1, "KvPut"), (last, "KvPut")]
     assert "key='k4'" in body.records[-1].text
@@ -488,18 +488,18 @@ def test_range_after_the_end_is_empty_and_not_read_from_disk(server: RequestHarn
 
 
 @pytest.mark.parametrize(("first", "count"), [(-5, 3), (0, -1), (-(1 << 63), 1 << 63)])
-def test_odd_numbers_are_read_as_near_ones(make_server: MakeServer, first: int, count: int) -> None:
+def test_log_tail_clamps_out_of_range_arguments(make_server: MakeServer, first: int, count: int) -> None:
     assert expect(LogTail, make_server().request(LogRequest(first=first, count=count))).records
 
 
-def test_a_log_read_that_the_disk_never_answers_ends(server: RequestHarness) -> None:
+def test_log_tail_times_out_if_the_disk_hangs(server: RequestHarness) -> None:
     number = server.enqueue(LogRequest(), budget_ms=100)
     server.run_once()
     (job,) = [job for job in server.disk.jobs if isinstance(job, ReadLog)]
     server.now += 0.1
     server.operator.turn(server.now)
-    assert [code(body) for body in server.replies.to(number)] == ["timed-out"]
-    server.run()  # the disk answers after all
+    assert server.codes(number) == ["timed-out"]
+    server.run()  # the read completes late
     assert len(server.replies.to(number)) == 1
     assert job.first >= 1
 
@@ -512,7 +512,7 @@ def oldest(server: RequestHarness) -> tuple[Any, Any]:
 
 
 def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> None:
-    assert oldest(server) == (1, -1.0)  # nothing but Raft's own entries so far
+    assert oldest(server) == (1, -1.0)  # only Raft's own entries so far
     server.write(KvPut("a", b"1"))
     stamped = server.node.machine.state_time / 1e9
     server.advance(60.0)
@@ -531,16 +531,16 @@ def test_rule_83_age_of_the_oldest_entry_is_reported(server: RequestHarness) -> 
     assert oldest(server)[1] == 0.0
 
 
-def test_the_log_shows_no_secrets_and_no_values() -> None:
-    def shown(command: Any) -> str:
+def test_log_tail_hides_secrets_and_values() -> None:
+    def describe(command: Any) -> str:
         return log_record(7, 3, encode_command(CommandHeader(1, 5, 2, 1), write(command).command)).text
 
-    assert shown(KvPut("a", b"sesame")) == "write=2 key='a' value=<6 bytes> flags=0"
-    assert "hash" not in shown(AclPutToken("accessor", b"\x01" * 32))
-    assert "accessor" in shown(AclPutToken("accessor", b"\x01" * 32))
-    assert "nn… address='1.1.1.1'" in shown(Register("n" * 500, "1.1.1.1"))
-    assert "payload=<6 bytes>" in shown(FireEvent("id", "deploy", b"sesame"))
+    assert describe(KvPut("a", b"sesame")) == "write=2 key='a' value=<6 bytes> flags=0"
+    assert "hash" not in describe(AclPutToken("accessor", b"\x01" * 32))
+    assert "accessor" in describe(AclPutToken("accessor", b"\x01" * 32))
+    assert "nn… address='1.1.1.1'" in describe(Register("n" * 500, "1.1.1.1"))
+    assert "payload=<6 bytes>" in describe(FireEvent("id", "deploy", b"sesame"))
     for proving in (AclEnrol("a", bytes(32), "n", proofs=("5e5a",)), Register("n", "1.1.1.1", run=AgentRun("5e5a"))):
-        assert "5e5a" not in shown(proving)
-    assert shown(RestoreRows("id", 0, b"sesame")) == "write=2 id='id' number=0 data=<6 bytes>"
+        assert "5e5a" not in describe(proving)
+    assert describe(RestoreRows("id", 0, b"sesame")) == "write=2 id='id' number=0 data=<6 bytes>"
     assert log_record(1, 1, put("a")).kind == "KvPut"

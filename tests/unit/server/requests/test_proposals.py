@@ -1,4 +1,4 @@
-"""Clients' writes between proposal and answer: an answer says exactly what is known, and everyone gets one."""
+"""Tests that every proposed write gets exactly one reply, which states what is known about its outcome."""
 
 from collections.abc import Callable
 
@@ -17,13 +17,13 @@ from tests.unit.server.support import RecordedReplies
 
 
 @pytest.fixture
-def told() -> RecordedReplies:
+def replies() -> RecordedReplies:
     return RecordedReplies()
 
 
 @pytest.fixture
-def proposals(told: RecordedReplies) -> Proposals:
-    return Proposals(told, 10)
+def proposals(replies: RecordedReplies) -> Proposals:
+    return Proposals(replies, 10)
 
 
 def waiter(request: int, deadline: float = 100.0) -> Waiter:
@@ -40,43 +40,43 @@ def batch(first: int, *terms: int) -> AppliedBatch:
     return AppliedBatch(applied, [(term, b"") for term in terms])
 
 
-def only(told: RecordedReplies, request: int) -> ReplyBody:
-    (body,) = told.to(request)
+def only(replies: RecordedReplies, request: int) -> ReplyBody:
+    (body,) = replies.to(request)
     return body
 
 
-def code(told: RecordedReplies, request: int) -> str:
-    return expect(Error, only(told, request)).code
+def code(replies: RecordedReplies, request: int) -> str:
+    return expect(Error, only(replies, request)).code
 
 
-def test_what_comes_in_one_slice_is_proposed_together_and_in_order(proposals: Proposals) -> None:
+def test_writes_of_one_iteration_are_proposed_as_one_ordered_batch(proposals: Proposals) -> None:
     add(proposals, 1, 2, 3)
     assert proposals.take_batch(0.0) == [b"e1", b"e2", b"e3"]
 
 
-def test_the_term_at_the_index_decides(told: RecordedReplies, proposals: Proposals) -> None:
+def test_outcome_depends_on_the_term_at_the_index(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, 2, 3)
     proposals.take_batch(0.0)
     proposals.proposed(Accepted(5, 3, 7), "")
     proposals.applied(batch(4, 7, 7, 8), 0.0)
-    assert only(told, 1) == Written(Done(5))
-    assert code(told, 2) == "not-leader"
-    assert told.to(3) == []
+    assert only(replies, 1) == Written(Done(5))
+    assert code(replies, 2) == "not-leader"
+    assert replies.to(3) == []
     proposals.applied(batch(7, 7), 0.0)
-    assert only(told, 3) == Written(Done(7))
+    assert only(replies, 3) == Written(Done(7))
     assert len(proposals) == 0
 
 
-def test_no_client_is_answered_twice(told: RecordedReplies, proposals: Proposals) -> None:
+def test_no_client_is_answered_twice(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1)
     proposals.proposed(Accepted(5, 1, 7), "")
     proposals.applied(batch(5, 7), 0.0)
     proposals.leadership_lost()
     proposals.expire(1e9)
-    assert told.codes() == [(1, "Written")]
+    assert replies.codes() == [(1, "Written")]
 
 
-def test_own_proposals_get_no_reply_and_count_in_the_order(told: RecordedReplies, proposals: Proposals) -> None:
+def test_own_proposals_get_no_reply_and_count_in_the_order(replies: RecordedReplies, proposals: Proposals) -> None:
     refusals: list[str] = []
     add(proposals, 1)
     proposals.add_own(b"own", lambda: refusals.append("own"))
@@ -84,63 +84,65 @@ def test_own_proposals_get_no_reply_and_count_in_the_order(told: RecordedReplies
     assert proposals.take_batch(0.0) == [b"e1", b"own", b"e2"]
     proposals.proposed(Accepted(5, 3, 7), "")
     proposals.applied(batch(5, 7, 7, 7), 0.0)
-    assert [only(told, 1), only(told, 2)] == [Written(Done(5)), Written(Done(7))]
+    assert [only(replies, 1), only(replies, 2)] == [Written(Done(5)), Written(Done(7))]
     assert refusals == []
 
 
-def test_what_goes_before_a_write_is_proposed_one_by_one(told: RecordedReplies, proposals: Proposals) -> None:
-    """So that no read that comes meanwhile waits for all of it."""
+def test_preceding_commands_are_proposed_one_by_one(replies: RecordedReplies, proposals: Proposals) -> None:
+    """A concurrent read then waits for only one of them."""
     proposals.add(b"write", waiter(1), [b"first", b"second"])
     for index, entry in enumerate((b"first", b"second", b"write"), 5):
         assert proposals.take_batch(0.0) == [entry]
         proposals.proposed(Accepted(index, 1, 7), "")
-        assert (proposals.take_batch(0.0), told.to(1)) == ([], [])
+        assert (proposals.take_batch(0.0), replies.to(1)) == ([], [])
         proposals.applied(batch(index, 7), 0.0)
-    assert only(told, 1) == Written(Done(7))
+    assert only(replies, 1) == Written(Done(7))
     assert len(proposals) == 0
 
 
 @pytest.mark.parametrize(
-    ("fail", "told_code"),
+    ("fail", "expected"),
     [
         (lambda proposals: proposals.proposed(Refusal.NOT_LEADER, ""), "not-leader"),
         (lambda proposals: (proposals.proposed(Accepted(5, 1, 7), ""), proposals.leadership_lost()), "outcome-unknown"),
         (lambda proposals: (proposals.proposed(Accepted(5, 1, 7), ""), fill_up(proposals)), "busy"),
     ],
 )
-def test_nothing_follows_what_has_failed(fail: Callable[[Proposals], object], told_code: str) -> None:
-    told = RecordedReplies()
-    proposals = Proposals(told, 2)
+def test_write_is_not_proposed_after_a_preceding_command_fails(
+    fail: Callable[[Proposals], object], expected: str
+) -> None:
+    replies = RecordedReplies()
+    proposals = Proposals(replies, 2)
     proposals.add(b"write", waiter(1), [b"before"])
     fail(proposals)
-    assert code(told, 1) == told_code
+    assert code(replies, 1) == expected
     assert b"write" not in proposals.take_batch(0.0)
 
 
 def fill_up(proposals: Proposals) -> None:
-    """There is no room for another write when the first entry is applied."""
+    """Apply the first entry while the limit of pending writes is reached."""
     add(proposals, 2)
     proposals.limit = 1
     proposals.applied(batch(5, 7), 0.0)
 
 
 @pytest.mark.parametrize("refusal", [Refusal.BUSY, Refusal.TRANSFERRING, Refusal.NOT_LEADER])
-def test_a_refused_batch_had_no_effect_and_all_hear_of_it(
-    told: RecordedReplies, proposals: Proposals, refusal: Refusal
+def test_refused_batch_fails_all_of_its_writes(
+    replies: RecordedReplies, proposals: Proposals, refusal: Refusal
 ) -> None:
     refused: list[str] = []
     add(proposals, 1, 2)
     proposals.add_own(b"own", lambda: refused.append("own"))
     proposals.take_batch(0.0)
     proposals.proposed(refusal, "10.0.0.2:8311")
-    assert [code(told, 1), code(told, 2)] == ["not-leader" if refusal is Refusal.NOT_LEADER else "busy"] * 2
-    assert expect(Error, only(told, 1)).hint == ("10.0.0.2:8311" if refusal is Refusal.NOT_LEADER else "")
+    assert [code(replies, 1), code(replies, 2)] == ["not-leader" if refusal is Refusal.NOT_LEADER else "busy"] * 2
+    assert expect(Error, only(replies, 1)).hint == ("10.0.0.2:8311" if refusal is Refusal.NOT_LEADER else "")
     assert refused == ["own"]
     assert len(proposals) == 0
     assert proposals.take_batch(0.0) == []
 
 
-def test_above_the_limit_it_is_busy_but_not_for_the_server_itself() -> None:
+def test_limit_applies_to_clients_but_not_to_own_proposals() -> None:
     proposals = Proposals(RecordedReplies(), 3)
     add(proposals, 1)
     proposals.proposed(Accepted(5, 1, 7), "")
@@ -153,60 +155,56 @@ def test_above_the_limit_it_is_busy_but_not_for_the_server_itself() -> None:
     add(proposals, 5)
 
 
-def test_a_deadline_before_proposing_is_timed_out_and_never_proposed(
-    told: RecordedReplies, proposals: Proposals
-) -> None:
+def test_write_times_out_before_its_proposal(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, deadline=5.0)
     add(proposals, 2, deadline=50.0)
     add(proposals, 3, deadline=5.0)
     assert proposals.take_batch(5.0) == [b"e2"]
-    assert [code(told, 1), code(told, 3)] == ["timed-out"] * 2
+    assert [code(replies, 1), code(replies, 3)] == ["timed-out"] * 2
     proposals.proposed(Accepted(9, 1, 7), "")
     proposals.applied(batch(9, 7), 0.0)
-    assert only(told, 2) == Written(Done(9))
+    assert only(replies, 2) == Written(Done(9))
 
 
-def test_a_deadline_after_proposing_is_unknown(told: RecordedReplies, proposals: Proposals) -> None:
+def test_write_has_an_unknown_outcome_after_its_proposal(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, deadline=5.0)
     add(proposals, 2, deadline=50.0)
     proposals.take_batch(0.0)
     proposals.proposed(Accepted(9, 2, 7), "")
     proposals.expire(4.9)
-    assert told.bodies == []
+    assert replies.bodies == []
     proposals.expire(5.0)
-    assert code(told, 1) == "outcome-unknown"
+    assert code(replies, 1) == "outcome-unknown"
     proposals.applied(batch(9, 7, 7), 0.0)
-    assert told.codes() == [(1, "outcome-unknown"), (2, "Written")]
+    assert replies.codes() == [(1, "outcome-unknown"), (2, "Written")]
 
 
-def test_lost_leadership_is_unknown_for_what_was_proposed_and_no_effect_for_the_rest(
-    told: RecordedReplies, proposals: Proposals
-) -> None:
+def test_lost_leadership_leaves_only_proposed_writes_unknown(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1, 2)
     proposals.take_batch(0.0)
     proposals.proposed(Accepted(9, 2, 7), "")
     add(proposals, 3)
     proposals.leadership_lost()
-    assert [code(told, 1), code(told, 2)] == ["outcome-unknown"] * 2
+    assert [code(replies, 1), code(replies, 2)] == ["outcome-unknown"] * 2
     proposals.take_batch(0.0)
     proposals.proposed(Refusal.NOT_LEADER, "")
-    assert code(told, 3) == "not-leader"
+    assert code(replies, 3) == "not-leader"
     assert len(proposals) == 0
 
 
-def test_an_entry_without_a_result_is_unknown(told: RecordedReplies, proposals: Proposals) -> None:
+def test_entry_without_a_result_has_an_unknown_outcome(replies: RecordedReplies, proposals: Proposals) -> None:
     add(proposals, 1)
     proposals.proposed(Accepted(9, 1, 7), "")
     proposals.applied(AppliedBatch([Applied(9, 0, 0, None)], [(7, b"")]), 0.0)
-    assert code(told, 1) == "outcome-unknown"
+    assert code(replies, 1) == "outcome-unknown"
 
 
-def test_the_time_of_one_write_after_the_other_is_measured(proposals: Proposals) -> None:
+def test_latency_is_sampled_one_batch_at_a_time(proposals: Proposals) -> None:
     add(proposals, 1, 2)
     proposals.take_batch(1.0)
     proposals.proposed(Accepted(4, 2, 7), "")
     add(proposals, 3)
-    proposals.take_batch(1.5)  # while the first is under way nothing else is timed
+    proposals.take_batch(1.5)  # not timed, since the first batch is in flight
     proposals.proposed(Accepted(6, 1, 7), "")
     proposals.applied(batch(4, 7, 7, 7), 3.0)
     assert proposals.latency.quantile(1.0) == 2.0

@@ -1,9 +1,8 @@
-"""Reads of every consistency: nobody is shown less than what was acknowledged before he asked, and everyone gets an answer."""
+"""Tests reads at every consistency level, blocking queries and subscriptions."""
 
 import gc
 import weakref
 from collections.abc import Callable, Iterator
-from hashlib import sha256
 from typing import Any
 from unittest.mock import Mock
 
@@ -42,6 +41,7 @@ from coordd.messages.query import KvGet, KvList, Query
 from coordd.state.machine import QueryAnswer
 from coordd.types import LogSlice
 from tests.support.garbage import no_collector
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import expect, put, write
 from tests.unit.server.support import MakeServer, RequestHarness, code, get, value
 
@@ -50,23 +50,23 @@ from tests.unit.server.support import MakeServer, RequestHarness, code, get, val
 
 @pytest.fixture
 def leaderless(make_server: MakeServer) -> RequestHarness:
-    """One of three servers, which followed the first of the others: that one is gone."""
+    """Return a follower whose leader has become unreachable."""
     server = make_server(3)
     server.depose()
     server.links.unreachable.add(server.peers[0])
     return server
 
 
-def test_what_only_a_leader_can_answer_waits_for_the_end_of_an_election(leaderless: RequestHarness) -> None:
-    """A client that is refused comes back after a pause, when somebody has led for long."""
+def test_request_for_the_leader_waits_for_the_election(leaderless: RequestHarness) -> None:
+    """A refused client would back off, and return long after a leader was elected."""
     numbers = [leaderless.send(body) for body in (write(KvPut("a", b"1")), Read(KvGet("a")))]
     assert [leaderless.replies.to(number) for number in numbers] == [[], []]
     leader = leaderless.peers[1]
     leaderless.node.receive(Heartbeat(99, leader, leaderless.me, 1, 0, 1), leaderless.now)
     assert leaderless.clients.reads.unfinished
     leaderless.run()
-    answers = [body for number in numbers for body in leaderless.replies.to(number)]
-    assert [(body.code, body.hint) for body in answers if isinstance(body, Error)] == [
+    replies = [body for number in numbers for body in leaderless.replies.to(number)]
+    assert [(body.code, body.hint) for body in replies if isinstance(body, Error)] == [
         ("not-leader", "10.0.0.3:8311")
     ] * 2
 
@@ -87,10 +87,10 @@ def test_wait_for_a_leader_is_bounded_in_time_and_bytes(leaderless: RequestHarne
     assert leaderless.replies.to(number) == []
     leaderless.now += 0.02
     leaderless.run_once()
-    assert [code(body) for body in leaderless.replies.to(number)] == ["not-leader"]
+    assert leaderless.codes(number) == ["not-leader"]
 
 
-def test_a_server_without_a_cluster_says_how_to_found_one(
+def test_server_without_a_cluster_explains_how_to_bootstrap(
     leaderless: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(type(leaderless.node), "configuration", None)
@@ -107,25 +107,25 @@ def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: RequestHarn
     assert [len(leaderless.replies.to(number)) for number in (numbers[0], numbers[4095], numbers[4096])] == [0, 0, 1]
 
 
-# --- turns of the loop ------------------------------------------------------------------------------------------------
+# --- event loop iterations ---
 
 
 def slow_queries(server: RequestHarness, seconds: float) -> list[Query]:
-    """Let each look at the state take its time; what is looked up."""
-    machine, asked = server.node.machine, list[Query]()
+    """Make each query take this long, and return the list that records the queries."""
+    machine, queries = server.node.machine, list[Query]()
     query = machine.query
 
     def slow(*arguments: Any) -> QueryAnswer:
         server.now += seconds
-        asked.append(arguments[0])
+        queries.append(arguments[0])
         return query(*arguments)
 
     machine.query = slow  # type: ignore[method-assign,assignment]
-    return asked
+    return queries
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "make_body",
     [
         lambda number: Read(KvGet(f"{number}")),
         lambda number: Read(KvGet(f"{number}"), "consistent"),
@@ -134,29 +134,29 @@ def slow_queries(server: RequestHarness, seconds: float) -> list[Query]:
     ids=["requests", "confirmed reads", "watches"],
 )
 def test_rule_101_loop_iteration_ends_in_time_and_the_next_one_continues(
-    make_server: MakeServer, ask: Callable[[int], Body]
+    make_server: MakeServer, make_body: Callable[[int], Body]
 ) -> None:
-    """A heartbeat is due meanwhile."""
+    """A heartbeat may be due meanwhile."""
     server = make_server(1)
     slow_queries(server, 0.004)
-    numbers = [server.enqueue(ask(number)) for number in range(50)]
-    turns = 0
+    numbers = [server.enqueue(make_body(number)) for number in range(50)]
+    iterations = 0
     while server.inbox.frames or server.clients.has_backlog or server.clients.reads.unfinished:
-        began, turns = server.now, turns + 1
+        began, iterations = server.now, iterations + 1
         server.run_once()
         assert server.now - began < 0.02
     assert [len(server.replies.to(number)) for number in numbers] == [1] * 50
-    assert turns > 10
+    assert iterations > 10
 
 
-def test_what_many_ask_of_one_state_is_looked_up_once(make_server: MakeServer) -> None:
+def test_identical_subscriptions_share_one_query(make_server: MakeServer) -> None:
     server = make_server(1)
-    asked = slow_queries(server, 0.0)
+    queries = slow_queries(server, 0.0)
     numbers = [server.enqueue(Subscribe(1, KvGet("a")), connection=b"%d" % number) for number in range(20)]
     server.run()
     server.write(KvPut("a", b"1"))
     assert [[value(view) for view in views(server, number)] for number in numbers] == [[None, b"1"]] * 20
-    assert asked == [KvGet("a")] * 2
+    assert queries == [KvGet("a")] * 2
 
 
 def test_agents_with_their_own_tokens_share_a_query_unless_permissions_hide_something(make_server: MakeServer) -> None:
@@ -165,25 +165,25 @@ def test_agents_with_their_own_tokens_share_a_query_unless_permissions_hide_some
     def done(command: Command, token: str = "root") -> None:
         expect(Written, server.request(write(command), token=token))
 
-    done(AclBootstrap("root", sha256(b"root").digest()))
+    done(AclBootstrap("root", hashed("root")))
     done(AclPutPolicy("all", '{"key_prefix": {"": "read"}}'))
     done(AclPutPolicy("some", '{"key_prefix": {"a": "read"}}'))
     for name in ("t1", "t2", "t3"):
-        done(AclPutToken(name, sha256(name.encode()).digest(), ("some" if name == "t3" else "all",)))
-    asked = slow_queries(server, 0.0)
+        done(AclPutToken(name, hashed(name), ("some" if name == "t3" else "all",)))
+    queries = slow_queries(server, 0.0)
     query = KvList("")
-    shown = [server.send(Subscribe(1, query), token=name, connection=name.encode()) for name in ("t1", "t2", "t3")]
-    assert asked == [query] * 2
+    requests = [server.send(Subscribe(1, query), token=name, connection=name.encode()) for name in ("t1", "t2", "t3")]
+    assert queries == [query] * 2
     done(KvPut("b", b""))
-    assert [len(server.replies.to(number)) for number in shown] == [2, 2, 1]
-    assert asked == [query] * 4
+    assert [len(server.replies.to(number)) for number in requests] == [2, 2, 1]
+    assert queries == [query] * 4
 
 
 def test_flood_of_reads_does_not_delay_watchers(make_server: MakeServer) -> None:
     server = make_server(1)
     numbers = [server.enqueue(Subscribe(1, KvGet("a")), connection=b"%d" % number) for number in range(40)]
     server.run()
-    asked = slow_queries(server, 0.004)
+    queries = slow_queries(server, 0.004)
     server.enqueue(write(KvPut("a", b"1")))
     for turn in range(5):
         for number in range(3):
@@ -191,23 +191,23 @@ def test_flood_of_reads_does_not_delay_watchers(make_server: MakeServer) -> None
         server.run_once()
         server.persist()
     assert [len(server.replies.to(number)) for number in numbers] == [2] * 40
-    assert asked.count(KvGet("a")) == 1
+    assert queries.count(KvGet("a")) == 1
 
 
 def test_cached_result_is_not_shown_to_a_token_with_other_permissions(make_server: MakeServer) -> None:
     server = make_server(1)
     server.write(KvPut("a", b"1"))
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
-    server.send(write(AclPutToken("user", sha256(b"user").digest())), token="root")
-    shown = [value(server.request(Read(KvList("")), token=token)) for token in ("root", "user", "root", "")]
-    assert shown == [b"1", None, b"1", None]
+    server.send(write(AclBootstrap("root", hashed("root"))))
+    server.send(write(AclPutToken("user", hashed("user"))), token="root")
+    values = [value(server.request(Read(KvList("")), token=token)) for token in ("root", "user", "root", "")]
+    assert values == [b"1", None, b"1", None]
 
 
 def test_reauthorized_write_is_proposed_in_the_same_iteration(make_server: MakeServer) -> None:
-    """Else it waits until something else ends the loop's sleep."""
+    """Otherwise it waits until another event wakes the loop."""
     server = make_server(1)
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
-    token = encode(AclPutToken("user", sha256(b"user").digest(), management=True))
+    server.send(write(AclBootstrap("root", hashed("root"))))
+    token = encode(AclPutToken("user", hashed("user"), management=True))
     server.node.propose([encode_command(CommandHeader(1, 0, 0, 0), token)], server.now)
     server.persist()  # committed, and not yet applied
     server.enqueue(write(KvPut("a", b"1")), token="user")
@@ -218,7 +218,7 @@ def test_reauthorized_write_is_proposed_in_the_same_iteration(make_server: MakeS
 # --- under the lease --------------------------------------------------------------------------------------------------
 
 
-def test_under_the_lease_a_read_is_answered_at_once(server: RequestHarness) -> None:
+def test_lease_read_is_answered_at_once(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
     number = server.enqueue(Read(KvGet("a")))
     server.clients.take_in(server.clock)
@@ -230,15 +230,13 @@ def test_under_the_lease_a_read_is_answered_at_once(server: RequestHarness) -> N
 
 
 @pytest.mark.parametrize(("query", "method"), [(KvGet("a"), "cached_answer"), (KvList("a"), "query")])
-def test_the_lease_is_looked_at_again_after_the_value_was_made(
-    server: RequestHarness, query: Query, method: str
-) -> None:
+def test_lease_is_checked_again_after_the_query(server: RequestHarness, query: Query, method: str) -> None:
     server.write(KvPut("a", b"1"))
     machine = server.node.machine
     evaluate = getattr(machine, method)
 
     def slow(*arguments: object) -> object:
-        server.now += 0.25  # the process stood still
+        server.now += 0.25  # the process was paused
         return evaluate(*arguments)
 
     setattr(machine, method, slow)
@@ -251,15 +249,13 @@ def test_the_lease_is_looked_at_again_after_the_value_was_made(
     assert value(body) == b"1"
 
 
-def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
-    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A successor may lead by then, and would not know of the promise."""
+def test_rule_60_expired_lease_confirms_no_renewal(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A successor may be the leader by then, and would not know of the renewal."""
     server.write(CreateSession("s", "", ttl_ms=20_000, node_checks=()))
     take = server.inbox.iter_messages
 
     def late(*limits: int) -> Iterator[tuple[bytes, bytes]]:
-        server.now += 0.25  # the process stood still before it looked
+        server.now += 0.25  # the process was paused before it read the socket
         yield from take(*limits)
 
     monkeypatch.setattr(server.inbox, "iter_messages", late)
@@ -271,8 +267,8 @@ def test_rule_60_a_lease_that_ended_before_a_request_came_confirms_no_session(
     assert server.replies.to(number) == [Renewed(20_000)]
 
 
-def test_a_read_under_the_lease_waits_for_what_is_committed(server: RequestHarness) -> None:
-    """Somebody may have seen it on a follower already."""
+def test_lease_read_waits_for_committed_entries(server: RequestHarness) -> None:
+    """A client may already have seen the entry on a follower."""
     node = server.node
     node.propose([put("a", b"new")], server.now)
     for _ in range(3):
@@ -304,7 +300,7 @@ def test_only_stale_reads_continue_without_space_for_committed_entries(
     assert [value(body) for body in server.replies.to(waiting)] == [b"new"]
 
 
-def test_without_a_lease_the_leader_asks_its_peers(server: RequestHarness) -> None:
+def test_read_without_a_lease_uses_a_read_index(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
     server.node.raft.replica.leading.lease_until = 0.0  # type: ignore[union-attr]
     assert value(get(server)) == b"1"
@@ -312,9 +308,9 @@ def test_without_a_lease_the_leader_asks_its_peers(server: RequestHarness) -> No
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_a_denied_read_leaves_nothing_to_the_garbage_collector(server: RequestHarness, consistency: str) -> None:
-    """That seldom runs in a server, and a request may be larger than a megabyte."""
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
+def test_denied_read_leaves_no_reference_cycle(server: RequestHarness, consistency: str) -> None:
+    """The garbage collector seldom runs in a server, and a request may exceed a megabyte."""
+    server.send(write(AclBootstrap("root", hashed("root"))))
     with no_collector(DeniedError) as left:
         assert code(get(server, consistency=consistency)) == "denied"
         assert not left()
@@ -325,21 +321,21 @@ def test_a_denied_read_leaves_nothing_to_the_garbage_collector(server: RequestHa
 
 def test_reads_of_one_slice_share_a_round(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
-    asked: list[int] = []
+    rounds: list[int] = []
     original = server.node.read
 
     def read(number: int, now: float) -> None:
-        asked.append(number)
+        rounds.append(number)
         original(number, now)
 
     server.node.read = read  # type: ignore[method-assign,assignment]
     numbers = [server.enqueue(Read(KvGet("a"), "consistent")) for _ in range(5)]
     server.run()
     assert [value(*server.replies.to(number)) for number in numbers] == [b"1"] * 5
-    assert len(asked) == 1
+    assert len(rounds) == 1
 
 
-def test_a_consistent_read_waits_for_the_quorum(server: RequestHarness) -> None:
+def test_consistent_read_waits_for_the_quorum(server: RequestHarness) -> None:
     server.peers_respond = False
     number = server.send(Read(KvGet("a"), "consistent"))
     assert server.replies.to(number) == []
@@ -348,26 +344,26 @@ def test_a_consistent_read_waits_for_the_quorum(server: RequestHarness) -> None:
     expect(ReadResult, *server.replies.to(number))
 
 
-def test_an_unconfirmed_read_times_out(server: RequestHarness) -> None:
+def test_unconfirmed_read_times_out(server: RequestHarness) -> None:
     server.peers_respond = False
     number = server.send(Read(KvGet("a"), "consistent"), budget_ms=100)
     server.now += 0.11
     server.clients.reads.expire(server.now)
-    assert [code(body) for body in server.replies.to(number)] == ["timed-out"]
+    assert server.codes(number) == ["timed-out"]
     assert len(server.clients.reads.quota) == 0
 
 
-def test_lost_leadership_ends_a_read_that_waits(server: RequestHarness) -> None:
+def test_waiting_read_fails_when_leadership_is_lost(server: RequestHarness) -> None:
     server.peers_respond = False
     number = server.send(Read(KvGet("a"), "consistent"))
     server.depose()
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["no-leader"]
+    assert server.codes(number) == ["no-leader"]
 
 
-def test_a_follower_asks_its_leader_and_waits_until_it_has_applied(make_server: MakeServer) -> None:
+def test_follower_read_waits_until_the_read_index_is_applied(make_server: MakeServer) -> None:
     server = make_server(lead=False)
-    leader, last = server.peers[0], server.node.raft.replica.log.last
+    leader, last = server.peers[0], server.last_index
     server.node.receive(Heartbeat(5, leader, server.me, 1, last, 1), server.now)
     number = server.enqueue(Read(KvGet("a"), "consistent"))
     server.run_once()
@@ -382,7 +378,7 @@ def test_a_follower_asks_its_leader_and_waits_until_it_has_applied(make_server: 
     assert value(body) == b"7"
 
 
-def test_without_any_leader_a_consistent_read_says_so(make_server: MakeServer) -> None:
+def test_consistent_read_fails_without_a_leader(make_server: MakeServer) -> None:
     assert code(get(make_server(lead=False), consistency="consistent")) == "no-leader"
 
 
@@ -391,14 +387,14 @@ def test_too_many_waiting_reads_are_busy_until_capacity_returns(make_server: Mak
     server.peers_respond = False
     numbers = [server.enqueue(Read(KvGet("a"), "consistent")) for _ in range(17)]
     server.run()
-    assert [code(body) for body in server.replies.to(numbers[16])] == ["busy"]
+    assert server.codes(numbers[16]) == ["busy"]
     server.peers_respond = True
     server.run()
     assert all(isinstance(server.replies.to(number)[0], ReadResult) for number in numbers[:16])
     assert len(server.clients.reads.quota) == 0
 
 
-def test_the_last_answer_keeps_no_state_that_was_replaced(server: RequestHarness) -> None:
+def test_cached_answer_does_not_keep_a_replaced_state_alive(server: RequestHarness) -> None:
     get(server)
     state = weakref.ref(server.node.machine)
     server.node.lose_state("test", server.now)
@@ -409,11 +405,11 @@ def test_the_last_answer_keeps_no_state_that_was_replaced(server: RequestHarness
 # --- stale ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_stale_read_is_answered_by_anyone_with_its_age(make_server: MakeServer) -> None:
+def test_stale_read_is_served_by_any_server_with_its_age(make_server: MakeServer) -> None:
     server = make_server(lead=False)
     body = expect(ReadResult, get(server, consistency="stale"))
     assert (body.age_ms, body.known_leader) == (-1, False)
-    server.receive_heartbeats(server.node.raft.replica.log.last, server.node.raft.replica.log.last)
+    server.receive_heartbeats(server.last_index, server.last_index)
     server.run()
     server.now += 0.2
     body = expect(ReadResult, get(server, consistency="stale"))
@@ -421,26 +417,26 @@ def test_a_stale_read_is_answered_by_anyone_with_its_age(make_server: MakeServer
 
 
 @pytest.mark.parametrize(("bound", "expected"), [(1_000, "result"), (100, "no-leader"), (0, "result")])
-def test_a_stale_read_keeps_its_bound(make_server: MakeServer, bound: int, expected: str) -> None:
+def test_stale_read_respects_max_staleness(make_server: MakeServer, bound: int, expected: str) -> None:
     server = make_server(lead=False)
-    server.receive_heartbeats(server.node.raft.replica.log.last, server.node.raft.replica.log.last)
+    server.receive_heartbeats(server.last_index, server.last_index)
     server.run()
     server.now += 0.2
     body = get(server, consistency="stale", max_stale_ms=bound)
     assert (body.code if isinstance(body, Error) else "result") == expected
 
 
-def test_rule_63_a_follower_that_lags_does_not_keep_a_bound_by_what_it_has_itself(make_server: MakeServer) -> None:
-    """It has applied all it was allowed to commit, and hears its leader: but the leader has committed more."""
+def test_rule_63_staleness_is_measured_against_the_leaders_commit_index(make_server: MakeServer) -> None:
+    """The follower has applied its own commit index and gets heartbeats, but the leader has committed more."""
     server = make_server(lead=False)
-    last = server.node.raft.replica.log.last
+    last = server.last_index
     server.receive_heartbeats(last + 1, last)
     server.run()
     assert server.node.machine.applied == last
     assert code(get(server, consistency="stale", max_stale_ms=60_000)) == "no-leader"
 
 
-def test_a_bound_is_not_kept_by_a_server_that_never_heard_a_leader(make_server: MakeServer) -> None:
+def test_bounded_stale_read_fails_before_the_first_heartbeat(make_server: MakeServer) -> None:
     assert code(get(make_server(lead=False), consistency="stale", max_stale_ms=60_000)) == "no-leader"
 
 
@@ -452,7 +448,7 @@ def index_of(server: RequestHarness) -> int:
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
-def test_a_blocking_read_waits_for_a_change_of_its_own(server: RequestHarness, consistency: str) -> None:
+def test_blocking_read_waits_for_a_change_of_its_key(server: RequestHarness, consistency: str) -> None:
     server.write(KvPut("a", b"1"))
     number = server.send(Read(KvGet("a"), consistency, 0, index_of(server), 5_000))  # type: ignore[arg-type]
     server.write(KvPut("b", b"1"))
@@ -463,15 +459,15 @@ def test_a_blocking_read_waits_for_a_change_of_its_own(server: RequestHarness, c
     assert len(server.clients.watches) == 0
 
 
-def test_watcher_of_a_key_hears_of_a_write_before_its_writer(server: RequestHarness) -> None:
-    """Kubernetes' API server would otherwise work with what it has cached, and have its next write refused."""
+def test_watcher_is_notified_before_the_writer(server: RequestHarness) -> None:
+    """Kubernetes' API server would otherwise use its outdated cache, and its next write would be refused."""
     server.write(KvPut("k", b"1"))
     waiting = server.send(Read(KvGet("k"), index=server.node.machine.applied, wait_ms=5_000), connection=b"w")
     writing = server.write(KvPut("k", b"2"))
     assert [request for request, _ in server.replies.codes()][-2:] == [waiting, writing]
 
 
-def test_a_large_result_does_not_hold_up_each_writer(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_watch_does_not_delay_every_writer(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = server.node.machine
     evaluate = machine.query
 
@@ -490,7 +486,7 @@ def test_a_large_result_does_not_hold_up_each_writer(server: RequestHarness, mon
     assert writer_is_first == [False, True, False]
 
 
-def test_a_blocking_read_whose_data_have_changed_is_answered_at_once(server: RequestHarness) -> None:
+def test_blocking_read_with_an_old_index_returns_at_once(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
     before = index_of(server)
     server.write(KvPut("a", b"2"))
@@ -498,9 +494,8 @@ def test_a_blocking_read_whose_data_have_changed_is_answered_at_once(server: Req
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent"])
-def test_a_blocking_read_with_an_index_of_a_lost_cluster_is_answered_at_once(
-    server: RequestHarness, consistency: Consistency
-) -> None:
+def test_blocking_read_with_a_future_index_returns_at_once(server: RequestHarness, consistency: Consistency) -> None:
+    """Such an index comes from a cluster that was replaced."""
     server.write(KvPut("a", b"1"))
     assert value(server.request(Read(KvGet("a"), consistency, index=999_999, wait_ms=5_000))) == b"1"
     server.write(KvPut("b", b"1"))
@@ -508,7 +503,7 @@ def test_a_blocking_read_with_an_index_of_a_lost_cluster_is_answered_at_once(
     assert server.replies.to(number) == []
 
 
-def test_a_key_that_was_never_there_is_waited_for(server: RequestHarness) -> None:
+def test_blocking_read_waits_for_a_missing_key(server: RequestHarness) -> None:
     number = server.send(Read(KvGet("a"), index=index_of(server), wait_ms=5_000))
     assert server.replies.to(number) == []
     server.write(KvPut("a", b"1"))
@@ -517,7 +512,7 @@ def test_a_key_that_was_never_there_is_waited_for(server: RequestHarness) -> Non
 
 @pytest.mark.parametrize("consistency", ["default", "consistent"])
 @pytest.mark.parametrize(("wait_ms", "budget_ms"), [(1_000, 10_000), (60_000, 1_200)])
-def test_a_blocking_read_ends_with_the_present_state_in_time(
+def test_blocking_read_returns_the_current_value_before_its_deadline(
     server: RequestHarness, consistency: str, wait_ms: int, budget_ms: int
 ) -> None:
     server.write(KvPut("a", b"1"))
@@ -531,7 +526,7 @@ def test_a_blocking_read_ends_with_the_present_state_in_time(
     assert [value(body) for body in server.replies.to(number)] == [b"1"]
 
 
-def test_the_longest_wait_is_the_servers(make_server: MakeServer) -> None:
+def test_blocking_read_wait_is_capped_by_the_server(make_server: MakeServer) -> None:
     server = make_server(watch_wait_ms=1_000)
     number = server.send(Read(KvGet("a"), index=index_of(server), wait_ms=600_000), budget_ms=3_600_000)
     server.advance(1.2)
@@ -543,11 +538,11 @@ def test_blocking_read_moves_on_to_the_leaders_successor(server: RequestHarness)
     stale = server.send(Read(KvGet("a"), "stale", 0, index_of(server), 60_000), budget_ms=60_000)
     server.depose()
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["not-leader"]
+    assert server.codes(number) == ["not-leader"]
     assert server.replies.to(stale) == []
 
 
-def test_a_blocking_read_that_waits_for_the_state_when_leadership_goes_is_sent_on_too(server: RequestHarness) -> None:
+def test_blocking_read_that_awaits_apply_is_redirected_when_leadership_is_lost(server: RequestHarness) -> None:
     index = index_of(server)
     server.node.propose([put("b")], server.now)
     server.persist()
@@ -556,15 +551,15 @@ def test_a_blocking_read_that_waits_for_the_state_when_leadership_goes_is_sent_o
     server.clients.take_in(server.clock)
     server.depose()
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["not-leader"]
+    assert server.codes(number) == ["not-leader"]
 
 
 @pytest.mark.parametrize("asleep", [True, False])
 def test_consistent_blocking_read_learns_that_its_server_is_partitioned(make_server: MakeServer, asleep: bool) -> None:
-    """No change would ever wake it there. If it is not asleep yet, it waits for the state."""
+    """No change would ever wake the read there. If it has not blocked yet, it is waiting for its read index to be applied."""
     server = make_server(lead=False)
     server.peers_respond = False
-    leader, last = server.peers[0], server.node.raft.replica.log.last
+    leader, last = server.peers[0], server.last_index
     entries = LogSlice(last + 1, [put("b")], ((last + 1, 5),))
     server.node.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries), server.now)
     number = server.enqueue(Read(KvGet("a"), "consistent", index=last, wait_ms=60_000), budget_ms=60_000)
@@ -577,27 +572,27 @@ def test_consistent_blocking_read_learns_that_its_server_is_partitioned(make_ser
     server.now += 10.0
     server.node.tick(server.now)
     server.run()
-    assert [code(body) for body in server.replies.to(number)] == ["no-leader"]
+    assert server.codes(number) == ["no-leader"]
 
 
 def test_blocking_reads_have_a_limit(make_server: MakeServer) -> None:
     server = make_server(watches=16)
     index = index_of(server)
     numbers = [server.send(Read(KvGet("a"), index=index, wait_ms=5_000)) for _ in range(17)]
-    assert [code(body) for body in server.replies.to(numbers[16])] == ["busy"]
+    assert server.codes(numbers[16]) == ["busy"]
 
 
-def test_a_deleted_token_ends_what_sleeps_under_it(server: RequestHarness) -> None:
+def test_deleted_token_fails_its_blocking_reads_and_subscriptions(server: RequestHarness) -> None:
     index = index_of(server)
-    secret = "secret-of-somebody"
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
-    server.send(write(AclPutToken("user", sha256(secret.encode()).digest(), (), "", True)), token="root")
+    secret = "secret-of-user"
+    server.send(write(AclBootstrap("root", hashed("root"))))
+    server.send(write(AclPutToken("user", hashed(secret), (), "", True)), token="root")
     blocked = server.send(Read(KvGet("a"), index=index, wait_ms=60_000), token=secret, budget_ms=60_000)
     watching = server.send(Subscribe(1, KvGet("a")), token=secret)
     assert server.replies.to(blocked) == []
     assert len(server.replies.to(watching)) == 1
     server.send(write(AclDeleteToken("user")), token="root")
-    assert [code(body) for body in server.replies.to(blocked)] == ["denied"]
+    assert server.codes(blocked) == ["denied"]
     assert code(server.replies.to(watching)[-1]) == "denied"
     assert len(server.clients.watches) == 0
     assert secret not in repr(server.replies.bodies)
@@ -610,26 +605,26 @@ def views(server: RequestHarness, number: int) -> list[View]:
     return [body for body in server.replies.to(number) if isinstance(body, View)]
 
 
-def test_a_subscription_shows_the_state_and_then_each_change_in_a_chain(server: RequestHarness) -> None:
+def test_subscription_sends_a_chain_of_views(server: RequestHarness) -> None:
     number = server.send(Subscribe(4, KvGet("a")))
     server.write(KvPut("a", b"1"))
     server.write(KvPut("b", b"1"))
     server.write(KvPut("a", b"2"))
-    shown = views(server, number)
-    assert [value(view) for view in shown] == [None, b"1", b"2"]
-    assert [view.previous for view in shown] == [0, *[view.index for view in shown[:-1]]]
-    assert {view.subscription for view in shown} == {4}
+    received = views(server, number)
+    assert [value(view) for view in received] == [None, b"1", b"2"]
+    assert [view.previous for view in received] == [0, *[view.index for view in received[:-1]]]
+    assert {view.subscription for view in received} == {4}
 
 
-def test_without_credit_a_subscriber_gets_one_view_of_many_changes(server: RequestHarness) -> None:
+def test_subscription_without_credit_coalesces_changes(server: RequestHarness) -> None:
     number = server.send(Subscribe(4, KvGet("a"), 2))
     for n in range(5):
         server.write(KvPut("a", b"%d" % n))
     assert [value(view) for view in views(server, number)] == [None, b"0"]
     server.send(Credit(4, 1))
-    shown = views(server, number)
-    assert [value(view) for view in shown] == [None, b"0", b"4"]
-    assert shown[2].previous == shown[1].index
+    received = views(server, number)
+    assert [value(view) for view in received] == [None, b"0", b"4"]
+    assert received[2].previous == received[1].index
 
 
 def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(server: RequestHarness) -> None:
@@ -640,9 +635,9 @@ def test_view_that_did_not_fit_is_resent_after_the_next_keepalive(server: Reques
     server.replies.blocked.clear()
     assert [value(view) for view in views(server, number)] == [None]
     server.send(Keepalive())
-    shown = views(server, number)
-    assert [value(view) for view in shown] == [None, b"2"]
-    assert shown[1].previous == shown[0].index
+    received = views(server, number)
+    assert [value(view) for view in received] == [None, b"2"]
+    assert received[1].previous == received[0].index
 
 
 def test_view_that_did_not_fit_is_resent_when_there_is_capacity(server: RequestHarness) -> None:
@@ -658,18 +653,18 @@ def test_view_that_did_not_fit_is_resent_when_there_is_capacity(server: RequestH
 def test_no_further_views_are_built_for_a_congested_connection(server: RequestHarness) -> None:
     numbers = [server.send(Subscribe(n, KvList("a" * n))) for n in range(5)]
     server.replies.blocked.add(b"c")
-    asked = slow_queries(server, 0.0)
+    queries = slow_queries(server, 0.0)
     server.send(write(KvPut("aaaa", b"1")), connection=b"other")
-    assert len(asked) == 1
+    assert len(queries) == 1
     server.replies.blocked.clear()
     server.send(Keepalive())
     assert [[value(view) for view in views(server, number)] for number in numbers] == [[None, b"1"]] * 5
 
 
-def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(server: RequestHarness) -> None:
-    """Others of the same connection live on, so that its client has no other reason to subscribe anew."""
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
-    server.send(write(AclPutToken("user", sha256(b"user").digest(), (), "", True)), token="root")
+def test_error_that_did_not_fit_is_sent_after_the_next_keepalive(server: RequestHarness) -> None:
+    """The connection's other subscriptions survive, so the client has no other reason to resubscribe."""
+    server.send(write(AclBootstrap("root", hashed("root"))))
+    server.send(write(AclPutToken("user", hashed("user"), (), "", True)), token="root")
     server.send(Subscribe(3, KvGet("a")), token="root")
     ended = server.send(Subscribe(4, KvGet("a")), token="user")
     server.replies.blocked.add(b"c")
@@ -681,9 +676,9 @@ def test_end_that_did_not_fit_is_sent_after_the_next_keepalive(server: RequestHa
     assert len(server.clients.watches) == 1
 
 
-def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(server: RequestHarness) -> None:
-    """A subscription that comes from another server, whose views are still unread, begins without credit."""
-    server.send(write(AclBootstrap("root", sha256(b"root").digest())))
+def test_error_that_did_not_fit_is_sent_when_credit_arrives(server: RequestHarness) -> None:
+    """A subscription that moves here with unread views from another server starts without credit."""
+    server.send(write(AclBootstrap("root", hashed("root"))))
     server.send(Subscribe(3, KvGet("a")), token="root")
     server.peers_respond = False
     server.now += 0.25  # longer than the lease: the denial must wait for a round
@@ -695,7 +690,7 @@ def test_end_without_credit_that_did_not_fit_is_sent_when_there_is_credit(server
     server.replies.blocked.clear()
     assert server.request(Keepalive()) == Ok()
     server.send(Credit(4, 4))
-    assert [code(answer) for answer in server.replies.to(denied)] == ["denied"]
+    assert server.codes(denied) == ["denied"]
     assert len(server.clients.watches) == 1
 
 
@@ -708,14 +703,14 @@ def test_slow_subscriber_is_no_longer_evaluated(server: RequestHarness) -> None:
     assert len(server.clients.watches) == 0
 
 
-def test_after_unsubscribing_nothing_comes(server: RequestHarness) -> None:
+def test_unsubscribe_stops_views(server: RequestHarness) -> None:
     number = server.send(Subscribe(4, KvGet("a")))
     server.send(Unsubscribe(4))
     server.write(KvPut("a", b"1"))
     assert len(views(server, number)) == 1
 
 
-def test_what_a_client_waits_for_ends_when_it_is_gone_or_gives_up(server: RequestHarness) -> None:
+def test_watches_are_removed_on_cancellation_and_disconnect(server: RequestHarness) -> None:
     waiting = Read(KvGet("a"), index=index_of(server) + 1, wait_ms=600_000)
     given_up = server.send(waiting, budget_ms=900_000)
     server.send(waiting, budget_ms=900_000, connection=b"gone")

@@ -26,7 +26,7 @@ def name(command: c.Command) -> str:
 
 
 def last(server: RequestHarness) -> int:
-    return server.node.raft.replica.log.last
+    return server.last_index
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
-"""Batches of renewals, their confirmation, and their way past a backlog."""
+"""Tests renewal batches, their confirmation, and their priority over a backlog."""
 
-import hashlib
 import json
 
 import pytest
@@ -25,6 +24,7 @@ from coordd.messages.renewals import DENIED, GONE, MAX_SESSIONS, Renewal, Renewa
 from coordd.messages.summary import described_request
 from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import MakeServer, RequestHarness, run_until, upgrade
 
@@ -44,10 +44,10 @@ def guarded(server: RequestHarness) -> RequestHarness:
     """The tokens `one` and `two` each own a session of the same name."""
     upgrade(server)
     for command in (
-        c.AclBootstrap("root", hashlib.sha256(b"root").digest()),
+        c.AclBootstrap("root", hashed("root")),
         c.AclPutPolicy("own", '{"session": {"": "write"}}'),
-        c.AclPutToken("one", hashlib.sha256(b"one").digest(), ("own",)),
-        c.AclPutToken("two", hashlib.sha256(b"two").digest(), ("own",)),
+        c.AclPutToken("one", hashed("one"), ("own",)),
+        c.AclPutToken("two", hashed("two"), ("own",)),
     ):
         assert isinstance(expect(Written, server.request(write(command), token="root")).result, c.Done)
     create_session(server, "one", 10_000, token="one")

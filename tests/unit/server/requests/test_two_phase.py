@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from hashlib import sha256
 from typing import NamedTuple
 from unittest.mock import Mock
 
@@ -23,8 +22,9 @@ from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, 
 from coordd.server.requests.two_phase import coordinator, participants
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
+from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import write
-from tests.unit.server.rpc.group_harness import Host
+from tests.unit.server.rpc.group_harness import GroupAndRoot
 from tests.unit.server.support import MakeServer, RequestHarness, upgrade
 
 SECRET = "s" * 64
@@ -56,7 +56,7 @@ class Clusters:
     """A root cluster, and a group that owns `m/`. Requests to the group wait in `sent`."""
 
     def __init__(self, root: RequestHarness, group: RequestHarness) -> None:
-        self.root, self.group, self.host = root, group, Host(root, group)
+        self.root, self.group, self.host = root, group, GroupAndRoot(root, group)
         self.sent: list[Sent] = []
         root.clients.gateway.ask_itself = lambda name, body, then, *times: self.sent.append(Sent(body, then))  # type: ignore[method-assign,assignment,misc]
         for command in (SetHistory(), AddGroup("metrics", "main", SECRET), RenewDatacenter("metrics", "c3", SERVERS)):
@@ -72,7 +72,7 @@ class Clusters:
         self.in_group(write(c.KvPut("m/a", b"old")))
 
     def in_group(self, body: Read | Write, token: str = "") -> ReplyBody:
-        (reply,) = self.group.replies.to(self.host.ask(body, token))
+        (reply,) = self.group.replies.to(self.host.send_and_run(body, token))
         return reply
 
     def take(self, kind: type) -> Sent:
@@ -106,11 +106,6 @@ class Clusters:
         rows = (self.group.node.machine._rows.kv.get("m/a"), self.root.node.machine._rows.kv.get("root"))
         return [row and row.value for row in rows]
 
-    def codes(self, request: int) -> list[str]:
-        return [
-            reply.code if isinstance(reply, Error) else type(reply).__name__ for reply in self.root.replies.to(request)
-        ]
-
     def result(self, request: int) -> object:
         (reply,) = self.root.replies.to(request)
         assert isinstance(reply, Written | ReadResult), reply
@@ -126,8 +121,7 @@ def add_group(make_server: MakeServer) -> Iterator[AddsGroup]:
 
         def add(root: RequestHarness) -> Clusters:
             clusters = Clusters(root, make_server(3))
-            for pipe in (clusters.host.pipe, clusters.host.told.pipe):
-                stack.callback(pipe.close)
+            stack.callback(clusters.host.close)
             return clusters
 
         yield add
@@ -143,7 +137,7 @@ def clusters(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
 def test_client_is_acknowledged_at_the_commit(clusters: Clusters) -> None:
     request = clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
-    assert (clusters.codes(request), clusters.values()) == (["Written"], [b"old", b"new"])
+    assert (clusters.root.codes(request), clusters.values()) == (["Written"], [b"old", b"new"])
     clusters.deliver(ResolveIntent)
     assert clusters.values() == [b"new", b"new"]
 
@@ -199,7 +193,7 @@ def test_intent_that_arrives_after_its_abort_is_swept(clusters: Clusters) -> Non
     clusters.in_group(late.body, SECRET)
     clusters.sweep()
     clusters.deliver(ResolveIntent)
-    assert (clusters.codes(request), clusters.values()) == (["busy"], [b"old", None])
+    assert (clusters.root.codes(request), clusters.values()) == (["busy"], [b"old", None])
     assert not clusters.group.node.machine.two_phase.has_intents
 
 
@@ -211,7 +205,7 @@ def test_deposed_leader_neither_commits_nor_sweeps(clusters: Clusters) -> None:
     clusters.deliver(ResolveIntent)
     clusters.in_group(write(c.PrepareTransaction("of-the-next-leader", (put("m/a", ""),))), SECRET)
     clusters.deliver(ListIntents)
-    assert clusters.codes(running) == clusters.codes(queued) == ["not-leader"]
+    assert clusters.root.codes(running) == clusters.root.codes(queued) == ["not-leader"]
     assert (clusters.pending(), clusters.values()) == ([], [b"old", None])
 
 
@@ -222,7 +216,7 @@ def test_proposed_commit_is_not_aborted_when_leadership_is_lost(clusters: Cluste
     clusters.root.run_once()
     clusters.root.depose()
     clusters.root.run()
-    assert (clusters.codes(request), clusters.pending()) == (["outcome-unknown"], [])
+    assert (clusters.root.codes(request), clusters.pending()) == (["outcome-unknown"], [])
 
 
 @pytest.mark.parametrize("holds", [True, False])
@@ -242,7 +236,7 @@ def test_duplicate_gets_the_first_outcome(clusters: Clusters, holds: bool) -> No
 def test_results_without_a_final_index_are_withheld(clusters: Clusters) -> None:
     request = clusters.root.write(c.Transaction((*BOTH.steps, get("m/a"))))
     clusters.deliver(c.PrepareTransaction)
-    assert clusters.codes(request) == []
+    assert clusters.root.codes(request) == []
     clusters.deliver(ResolveIntent, reply_is_lost=True)
     assert clusters.result(request) == c.Done(clusters.root.node.machine.applied)
 
@@ -281,7 +275,7 @@ def test_waiting_transactions_are_bounded_and_time_out(
     apply(root, PauseCommits("backup", 60_000))
     requests = [root.send(write(BOTH), budget_ms=200) for _ in range(9)]
     root.advance(0.3)
-    assert (clusters.codes(requests[0]), clusters.codes(requests[-1])) == (["timed-out"], ["busy"])
+    assert (clusters.root.codes(requests[0]), clusters.root.codes(requests[-1])) == (["timed-out"], ["busy"])
     root.write(BOTH)
     assert clusters.pending() == []
     apply(root, ResumeCommits("backup"))
@@ -293,7 +287,7 @@ def test_oversized_results_abort_the_transaction(clusters: Clusters, monkeypatch
     request = clusters.root.write(c.Transaction((get("m/a"), *BOTH.steps)))
     clusters.deliver(c.PrepareTransaction)
     clusters.deliver(ResolveIntent)
-    assert (clusters.codes(request), clusters.values()) == (["invalid"], [b"old", None])
+    assert (clusters.root.codes(request), clusters.values()) == (["invalid"], [b"old", None])
 
 
 @pytest.mark.parametrize("is_root_upgraded", [False, True])
@@ -326,7 +320,7 @@ def test_recursive_delete_across_groups_is_refused_with_advice(clusters: Cluster
 
 def test_proclamation_in_a_group_is_not_reported_as_a_lost_lock(clusters: Clusters) -> None:
     request = clusters.root.write(c.KvPut("m/a", b"", acquire="s", fence=c.Fence("m/a", 1)))
-    assert clusters.codes(request) == ["invalid"]
+    assert clusters.root.codes(request) == ["invalid"]
 
 
 @pytest.mark.parametrize(("body", "code"), [(READ_BOTH, "timed-out"), (write(BOTH), "outcome-unknown")])
@@ -338,9 +332,9 @@ def test_started_request_frees_its_slot_if_a_callback_is_lost(
     clusters = add_group(root)
     request = root.send(body, budget_ms=200)
     root.advance(0.4 + participants.TIMEOUT_SECONDS)
-    assert (clusters.codes(request), root.clients.writes.coordinator.admitted) == ([code], {})
+    assert (clusters.root.codes(request), root.clients.writes.coordinator.admitted) == ([code], {})
     clusters.deliver_all()
-    assert (clusters.codes(request), clusters.values()) == ([code], [b"old", None])
+    assert (clusters.root.codes(request), clusters.values()) == ([code], [b"old", None])
 
 
 # --- hidden keys ----------------------------------------------------------------------------------------------------------
@@ -353,9 +347,9 @@ def restricted(make_server: MakeServer, add_group: AddsGroup) -> Clusters:
     upgrade(root)
     clusters = add_group(root)
     root.write(c.KvPut("root", b"old"))
-    apply(root, c.AclBootstrap("root", sha256(ROOT.encode()).digest()))
+    apply(root, c.AclBootstrap("root", hashed(ROOT)))
     apply(root, c.AclPutPolicy("some", '{"key": {"m/a": "write", "root": "write"}}'))
-    apply(root, c.AclPutToken("user", sha256(USER.encode()).digest(), ("some",)))
+    apply(root, c.AclPutToken("user", hashed(USER), ("some",)))
     return clusters
 
 
@@ -440,7 +434,7 @@ def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root
             clusters.root.write(c.KvPut("root", b"%d" % rounds))
         clusters.deliver(ReadPart)
     if root_changes:
-        assert clusters.codes(request) == ["busy"]
+        assert clusters.root.codes(request) == ["busy"]
     else:
         assert listed_values(clusters, request) == [b"2"]
 
@@ -461,7 +455,7 @@ def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Cluste
             clusters.deliver_all()
         clusters.reply(read, reply)
     if quiet_round is None:
-        assert clusters.codes(request) == ["busy"]
+        assert clusters.root.codes(request) == ["busy"]
     else:
         busy, pair = b"%d" % quiet_round, b"%d" % (quiet_round - 1) if quiet_round > 1 else b"new"
         assert listed_values(clusters, request) == [busy, pair, busy, pair]
@@ -479,15 +473,15 @@ def test_read_does_not_finish_during_a_restore(clusters: Clusters) -> None:
     request = clusters.root.send(READ_BOTH)
     apply(clusters.root, PauseCommits("restore", 60_000))
     clusters.deliver(ReadPart)
-    assert clusters.codes(request) == ["busy"]
+    assert clusters.root.codes(request) == ["busy"]
 
 
 def test_requests_in_the_group_wait_for_an_intent(clusters: Clusters) -> None:
     clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
     bodies = (Read(KvGet("m/a")), Read(KvList("m/"), "consistent"), SaveRequest(), write(c.KvPut("m/a", b"later")))
-    requests = [clusters.host.ask(body) for body in bodies]
-    assert [clusters.host.codes(request) for request in requests] == [[]] * 4
+    requests = [clusters.host.send_and_run(body) for body in bodies]
+    assert [clusters.group.codes(request) for request in requests] == [[]] * 4
     for passing in (Read(KvGet("m/a"), "stale"), Read(KvGet("m/b")), write(c.KvPut("m/b", b""))):
         assert not isinstance(clusters.in_group(passing), Error)
     clusters.deliver(ResolveIntent)
@@ -505,15 +499,15 @@ def test_deferred_read_waits_for_an_intent_in_its_snapshot(clusters: Clusters, m
     with monkeypatch.context() as patch:
         patch.setattr(queries, "attempt", Mock(side_effect=OverBudgetError))
         patch.setattr(queries, "defer", jobs.append)
-        listing = clusters.host.ask(Read(KvList("m/")))
+        listing = clusters.host.send_and_run(Read(KvList("m/")))
     clusters.root.write(BOTH)
     clusters.deliver(c.PrepareTransaction)
     clusters.in_group(write(c.KvPut("m/b", b"after the commit")))
     queries.defer(*jobs)
     clusters.host.run()
-    assert clusters.host.codes(listing) == []
+    assert clusters.group.codes(listing) == []
     clusters.deliver(ResolveIntent)
-    assert clusters.host.codes(listing) == ["ReadResult"]
+    assert clusters.group.codes(listing) == ["ReadResult"]
 
 
 def test_waiting_request_keeps_new_intents_off_its_keys(clusters: Clusters) -> None:
@@ -523,6 +517,6 @@ def test_waiting_request_keeps_new_intents_off_its_keys(clusters: Clusters) -> N
     clusters.host.advance(0.2)
     request = clusters.root.write(c.Transaction((put("m/b", ""), put("root", ""))))
     clusters.deliver(c.PrepareTransaction)
-    assert clusters.codes(request) == ["busy"]
+    assert clusters.root.codes(request) == ["busy"]
     clusters.host.advance(0.5)
-    assert clusters.host.codes(listing) == ["timed-out"]
+    assert clusters.group.codes(listing) == ["timed-out"]

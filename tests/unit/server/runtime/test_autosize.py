@@ -1,4 +1,4 @@
-"""Sizes that follow the volume and the memory."""
+"""Tests the settings that scale with the size of the volume and the memory."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ from coordd.storage.reserve import reserve_bytes
 from tests.unit.server.builders import settings
 
 
-def test_on_a_large_volume_the_settings_stay(tmp_path: Path) -> None:
+def test_large_volume_keeps_the_settings(tmp_path: Path) -> None:
     usual = settings(tmp_path / "data")
     assert autosize.fitted(usual, 512 * MIB) == usual
 
@@ -27,22 +27,20 @@ def test_on_a_large_volume_the_settings_stay(tmp_path: Path) -> None:
 def test_small_volume_leaves_half_for_the_state_and_a_reserve_for_writes_in_flight(tmp_path: Path, size: int) -> None:
     fitted = autosize.fitted(settings(tmp_path / "data"), size * MIB)
     reserve = reserve_bytes(fitted.storage.reserve_mib * MIB, size * MIB)
-    under_way = fitted.raft.max_uncommitted_bytes
-    assert 2 * (under_way + fitted.storage.wal_limit_bytes) <= reserve
+    in_flight = fitted.raft.max_uncommitted_bytes
+    assert 2 * (in_flight + fitted.storage.wal_limit_bytes) <= reserve
     assert reserve + fitted.raft.compact_after_bytes + 6 * fitted.storage.wal_limit_bytes <= size * MIB // 2
 
 
-def test_only_a_new_server_is_refused_on_a_volume_that_is_too_small(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_too_small_volume_is_refused_only_for_a_new_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usual = settings(tmp_path / "data")
-    monkeypatch.setattr(autosize, "volume_bytes", lambda folder: 16 * MIB)
+    monkeypatch.setattr(autosize, "volume_bytes", lambda directory: 16 * MIB)
     with pytest.raises(StorageError, match="on a volume of 16 MiB, and a server needs 24"):
         autosize.fitted_to_disk(usual)
     usual.data_dir.mkdir(exist_ok=True)
     (usual.data_dir / DATABASE).touch()
     assert autosize.fitted_to_disk(usual).storage.wal_limit_bytes == MIB // 2
-    monkeypatch.setattr(autosize, "volume_bytes", lambda folder: 0)
+    monkeypatch.setattr(autosize, "volume_bytes", lambda directory: 0)
     assert autosize.fitted_to_disk(usual) == usual
 
 
@@ -72,7 +70,7 @@ def sizes(given: ServerSettings, mib: int) -> tuple[int, int]:
     return fitted.storage.state_cache_mib, fitted.raft.memory_tail_bytes // MIB
 
 
-def test_caches_have_a_share_of_the_memory_and_never_more_than_the_settings_say() -> None:
+def test_caches_scale_with_memory_up_to_their_settings() -> None:
     given = load(ServerSettings, Path(__file__).parents[4] / "configs" / "server.toml")
     assert sizes(given, 4096) == (256, 32)
     assert sizes(given, 256) == (64, 16)
@@ -80,19 +78,19 @@ def test_caches_have_a_share_of_the_memory_and_never_more_than_the_settings_say(
     assert sizes(replace(given, storage=StorageSettings(state_cache_mib=16)), 256) == (16, 16)
 
 
-def test_a_server_fits_itself_to_its_memory_at_the_start_and_at_a_reload(tmp_path: Path) -> None:
+def test_caches_are_fitted_at_startup_and_reload(tmp_path: Path) -> None:
     file = tmp_path / "server.toml"
     file.write_text(
         f'name = "s1"\ncluster_name = "test"\ndata_dir = "{tmp_path}"\njoin = ["s1"]\nsecret = "{64 * "0"}"\n'
     )
-    ended = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", STARTED, file], capture_output=True, text=True, timeout=60, check=False
     )
-    assert ended.stdout == "16 16\n", ended.stderr
+    assert process.stdout == "16 16\n", process.stderr
 
 
-def test_settings_stay_as_they_are_where_the_memory_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As under our own unit."""
+def test_settings_are_unchanged_if_meminfo_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    """coordd's own systemd unit hides it."""
     monkeypatch.setattr("coordd.server.runtime.autosize.memory", Mock(side_effect=FileNotFoundError("/proc/meminfo")))
     given = load(ServerSettings, Path(__file__).parents[4] / "configs" / "server.toml")
     assert fitted_to_memory(given) is given

@@ -1,4 +1,4 @@
-"""What a server remembers of the last minutes."""
+"""Tests the history of metrics that a server keeps for the last minutes."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_SECONDS, History
 from tests.unit.server.support import NodeHarness, RequestHarness
 
 
-def test_a_sample_every_some_seconds_and_no_more_than_so_many(tmp_path: Path) -> None:
+def test_samples_are_periodic_and_bounded(tmp_path: Path) -> None:
     harness = NodeHarness(tmp_path, 1)
     harness.become_leader()
     history = History(harness.node, lambda: {"write_p50_ms": 1.5, "write_p99_ms": 4})
@@ -23,13 +23,13 @@ def test_a_sample_every_some_seconds_and_no_more_than_so_many(tmp_path: Path) ->
     assert len(history.told(harness.now)) == MAX_SAMPLES
 
 
-def test_a_server_that_catches_up_takes_no_samples(tmp_path: Path) -> None:
-    """Else the entries of hours would look like writes of seconds, and the terms before it came like elections."""
+def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
+    """Otherwise catching up would look like a burst of writes, and old terms like elections."""
     harness = NodeHarness(tmp_path, 3)
     history = History(harness.node, dict)
     history.turn(harness.now)
-    assert not history.told(harness.now), "it has heard of no leader"
-    last = harness.node.raft.replica.log.last
+    assert not history.told(harness.now), "no leader is known"
+    last = harness.last_index
     harness.receive_heartbeats(last + 1)
     history.turn(harness.now)
     assert not history.told(harness.now), "an entry is missing"
@@ -39,7 +39,7 @@ def test_a_server_that_catches_up_takes_no_samples(tmp_path: Path) -> None:
     history.turn(harness.now)
     assert len(history.told(harness.now)) == 1
     history.turn(harness.now + 3 * SAMPLE_SECONDS)
-    assert len(history.told(harness.now)) == 1, "it is cut off"
+    assert len(history.told(harness.now)) == 1, "the server is partitioned"
 
 
 def test_history_is_returned_on_request(server: RequestHarness) -> None:

@@ -1,4 +1,4 @@
-"""Which writes of the log the loop does itself, and when."""
+"""Tests which log writes the event loop does inline, and which it leaves to the writer thread."""
 
 from unittest.mock import MagicMock
 
@@ -8,9 +8,7 @@ from coordd.storage.writer import Job, ReadLog
 from coordd.types import HardState, LogSlice, LogWrite, ServerId
 
 
-class Disk:
-    """A `LogWriter` that notes what it was given."""
-
+class RecordingWriter:
     def __init__(self) -> None:
         self.usual_seconds = 0.0002
         self.submitted: list[Job] = []
@@ -29,24 +27,24 @@ def write(sequence: int, entries: int = 1, size: int = 100) -> LogWrite:
     return LogWrite(sequence, HardState(1), LogSlice(sequence, [bytes(size)] * entries, ((sequence, 1),)))
 
 
-def made() -> tuple[Disk, SmallWrites]:
-    disk = Disk()
+def make_writer() -> tuple[RecordingWriter, SmallWrites]:
+    disk = RecordingWriter()
     return disk, SmallWrites(disk)  # type: ignore[arg-type]
 
 
-def test_little_is_written_at_the_end_of_the_turn() -> None:
-    disk, small = made()
+def test_small_writes_are_done_inline_at_the_end_of_the_iteration() -> None:
+    disk, small = make_writer()
     small.submit(write(1))
     small.submit(write(2))
     assert not disk.at_once, "messages leave first"
     assert small.write()
-    assert [each.sequence for each in disk.at_once] == [1, 2]
+    assert [done.sequence for done in disk.at_once] == [1, 2]
     assert not small.waiting
     assert not disk.submitted
 
 
-def test_what_comes_after_the_turns_write_asks_for_another_turn() -> None:
-    _, small = made()
+def test_late_write_requests_another_iteration() -> None:
+    _, small = make_writer()
     assert not small.waiting
     small.submit(write(1))
     assert small.waiting
@@ -54,18 +52,18 @@ def test_what_comes_after_the_turns_write_asks_for_another_turn() -> None:
     assert not small.waiting
 
 
-def test_much_is_for_the_thread_and_so_is_what_came_before_it() -> None:
+def test_large_write_goes_to_the_thread_with_earlier_writes() -> None:
     for large in (write(2, entries=9), write(2, size=40_000)):
-        disk, small = made()
+        disk, small = make_writer()
         small.submit(write(1))
         small.submit(large)
         assert not small.waiting
         assert disk.submitted == [write(1), large]
 
 
-def test_after_much_the_loop_writes_what_is_little_again() -> None:
-    """It asks for a write only in turns that have `waiting` ones."""
-    disk, small = made()
+def test_small_write_after_a_large_one_is_inline_again() -> None:
+    """The loop calls `write` only in iterations in which `waiting` is true."""
+    disk, small = make_writer()
     small.submit(write(1, entries=9))
     assert not small.waiting
     small.submit(write(2))
@@ -74,16 +72,16 @@ def test_after_much_the_loop_writes_what_is_little_again() -> None:
     assert disk.at_once == [write(2)]
 
 
-def test_whatever_else_the_log_is_to_do_keeps_its_order() -> None:
-    disk, small = made()
+def test_other_log_jobs_keep_their_order() -> None:
+    disk, small = make_writer()
     small.submit(write(1))
     read = ReadLog(ServerId("s2"), 1, 1, 100)
     small.submit(read)
     assert disk.submitted == [write(1), read]
 
 
-def test_while_writes_take_long_the_thread_does_them() -> None:
-    disk, small = made()
+def test_slow_disk_moves_writes_to_the_thread() -> None:
+    disk, small = make_writer()
     disk.usual_seconds = 0.02
     small.submit(write(1))
     assert not small.write()
@@ -94,9 +92,9 @@ def test_while_writes_take_long_the_thread_does_them() -> None:
     assert disk.at_once == [write(2)]
 
 
-def test_the_loop_does_not_sleep_over_what_came_late_in_a_turn() -> None:
-    """Such as the first entry of who leads alone, or the end of a session."""
-    _, small = made()
+def test_loop_does_not_sleep_while_a_write_is_waiting() -> None:
+    """Such a write may be a single server's first entry, or a session's expiry."""
+    _, small = make_writer()
     daemon = MagicMock(_small_writes=small, _often_at=float("inf"))
     daemon._node.behind = daemon._clients.awake = daemon._clients.has_backlog = daemon._snapshots.active = False
     daemon._node.machine.applied = daemon._node.committed = 0
@@ -106,7 +104,7 @@ def test_the_loop_does_not_sleep_over_what_came_late_in_a_turn() -> None:
     assert Daemon._sleep(daemon) == 0
 
 
-def test_a_stop_leaves_nothing_out() -> None:
+def test_shutdown_passes_on_waiting_writes() -> None:
     daemon = MagicMock()
     Daemon.close(daemon)
     calls = [name for name, _, _ in daemon.mock_calls]

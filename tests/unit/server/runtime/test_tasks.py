@@ -30,13 +30,13 @@ def test_exception_is_raised_by_result() -> None:
         task.result()
 
 
-def test_cancel_ends_the_work_at_its_pause() -> None:
-    answers: list[bool] = []
-    task = Task(lambda pause: answers.extend((pause(), pause(), pause())), Budget())
+def test_cancel_stops_the_task_at_its_next_pause() -> None:
+    results: list[bool] = []
+    task = Task(lambda pause: results.extend((pause(), pause(), pause())), Budget())
     task.resume()
     task.resume()
     task.cancel()
-    assert answers == [True, False, False]
+    assert results == [True, False, False]
 
 
 def test_loop_continues_during_a_slow_slice_but_not_during_a_hung_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""A server whose state is lost: it keeps to what its log allows, asks for another state, and goes on from it."""
+"""Tests a server that has lost its state: it keeps following the log, requests a snapshot and resumes from it."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def follower(make_node: MakeNode) -> NodeHarness:
 
 
 def deliver(harness: NodeHarness, meta: SnapshotMeta, content: bytes) -> None:
-    """The leader's snapshot arrives, from its announcement to its last byte."""
+    """Deliver the leader's snapshot, from its announcement to its last byte."""
     leader = harness.peers[0]
     harness.snapshots.orders.clear()
     harness.node.receive(InstallSnapshot(TERM, leader, harness.me, 3, meta), harness.now)
@@ -38,16 +38,16 @@ def deliver(harness: NodeHarness, meta: SnapshotMeta, content: bytes) -> None:
     harness.node.snapshot_received(SnapshotReceived(TERM, leader, 3, meta), harness.now)
 
 
-def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: NodeHarness) -> None:
+def test_lost_state_is_requested_and_adopted_on_top_of_the_existing_log(follower: NodeHarness) -> None:
     meta, content = snapshot_of(follower)
     follower.files.remove_all_but({follower.node.state_file})
-    last = follower.node.raft.replica.log.last
-    told: list[str] = []
-    follower.node.on_machine = lambda: told.append("machine")
+    last = follower.last_index
+    callbacks: list[str] = []
+    follower.node.on_machine = lambda: callbacks.append("machine")
     old = follower.node.state_file
     follower.node.lose_state("a flipped bit", follower.now)
     assert (follower.node.has_state, follower.node.behind, follower.node.age(follower.now)) == (False, False, None)
-    assert told == ["machine"]
+    assert callbacks == ["machine"]
     assert not follower.files.path(old).exists()
     assert follower.files.path(EVIDENCE).exists()
     assert follower.metrics.states_lost == 1
@@ -56,7 +56,7 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: NodeHar
     assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 0)]
     follower.node.resync.turn(follower.now + 1.0)
     assert len(follower.links.wanted) == 2
-    # the log goes on meanwhile, acknowledged and not applied
+    # Meanwhile entries are acknowledged, but not applied.
     follower.links.sent.clear()
     follower.node.receive(append(follower, TERM, (last, TERM), [put("new")], last + 1), follower.now)
     follower.settle()
@@ -66,7 +66,7 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: NodeHar
     (job,) = [job for job in follower.disk.jobs if isinstance(job, CompactLog)]
     assert (job.base.index, job.base.state_file) == (0, follower.snapshots.arrived)
     follower.node.resync.turn(follower.now + 9.0)
-    assert len(follower.links.wanted) == 2  # it is about to have one
+    assert len(follower.links.wanted) == 2  # no further request while the snapshot is installed
     follower.settle()
     assert follower.node.has_state
     assert follower.node.state_file == follower.snapshots.arrived
@@ -76,7 +76,7 @@ def test_a_lost_state_is_asked_for_and_taken_above_the_own_log(follower: NodeHar
     assert (follower.node.has_state, value_of(follower.node.machine, "k19")) == (True, b"v")
 
 
-def test_a_state_beyond_the_own_log_is_installed_with_it(make_node: MakeNode) -> None:
+def test_snapshot_beyond_the_log_replaces_state_and_log(make_node: MakeNode) -> None:
     source = make_node(lead=True)
     for n in range(30):
         source.node.propose([put(f"k{n}")], source.now)
@@ -92,8 +92,8 @@ def test_a_state_beyond_the_own_log_is_installed_with_it(make_node: MakeNode) ->
 
 
 @pytest.mark.parametrize("log_stays", [True, False])
-def test_a_full_disk_that_a_new_state_met_is_over_with_it(make_node: MakeNode, log_stays: bool) -> None:
-    """A server that went on to call itself full kept its cluster of two from writing."""
+def test_disk_full_flag_clears_when_the_snapshot_is_installed(make_node: MakeNode, log_stays: bool) -> None:
+    """A server that kept reporting a full disk blocked writes in a cluster of two."""
     harness = following(make_node(3))
     source = harness if log_stays else following(make_node(3), 30)
     meta, content = snapshot_of(source)
@@ -107,7 +107,7 @@ def test_a_full_disk_that_a_new_state_met_is_over_with_it(make_node: MakeNode, l
     assert not harness.node.disk_full
 
 
-def test_the_reserve_is_given_up_for_a_new_state_that_can_not_be_opened(follower: NodeHarness) -> None:
+def test_reserve_is_released_if_a_new_state_cannot_be_opened(follower: NodeHarness) -> None:
     meta, content = snapshot_of(follower)
     follower.node.reserve = Reserve(follower.directory, 4096)
     follower.node.renew_reserve(follower.now)
@@ -122,52 +122,52 @@ def test_the_reserve_is_given_up_for_a_new_state_that_can_not_be_opened(follower
     assert follower.node.has_state
 
 
-def forget(harness: NodeHarness, log: dict[Path, bytes]) -> None:
-    """raft.db is again what it was; mark and state know more."""
+def roll_back_log(harness: NodeHarness, log: dict[Path, bytes]) -> None:
+    """Restore an earlier raft.db, so that the high-water mark and the state are ahead of the log."""
     harness.close()
     for path, content in log.items():
         path.write_bytes(content)
     harness.open()
-    assert harness.node.raft.replica.log.last < harness.node.machine.applied
+    assert harness.last_index < harness.node.machine.applied
 
 
 def log_of(harness: NodeHarness) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in harness.directory.glob("raft.db*")}
 
 
-def test_rule_50_after_a_snapshot_older_than_the_own_state_nothing_is_applied_that_is_not_durable(
+def test_rule_50_snapshot_older_than_the_state_applies_only_durable_entries(
     make_node: MakeNode,
 ) -> None:
-    """Found by seed 2203: the log has forgotten its end, the state has not; the leader's snapshot lies between them."""
+    """Found by seed 2203: the log has lost its tail, the state has not, and the leader's snapshot lies between them."""
     harness = following(make_node(3), 2)
     early = log_of(harness)
     following(harness, 10)
     meta, content = snapshot_of(harness)
     following(harness, 10)
     last = harness.node.machine.applied
-    forget(harness, early)
-    assert harness.node.raft.replica.log.last < meta.index < last
+    roll_back_log(harness, early)
+    assert harness.last_index < meta.index < last
     harness.receive_heartbeats(last)
     assert harness.node.age(harness.now) == 0.0
     deliver(harness, meta, content)
     harness.persist()
     assert (harness.node.machine.applied, harness.node.behind) == (meta.index, False)
-    assert harness.node.age(harness.now) is None, "it has gone back"
+    assert harness.node.age(harness.now) is None, "the state has moved backwards"
     harness.node.receive(append(harness, TERM, (meta.index, meta.term), [put("next")], last), harness.now)
     assert not harness.node.behind
     harness.settle()
     assert harness.node.machine.applied == meta.index + 1
 
 
-def test_rule_50_an_adopted_state_is_followed_by_what_its_log_has_and_no_more(make_node: MakeNode) -> None:
-    """The log had forgotten its end; then the state that knew more is lost, and an older one taken above the log."""
+def test_rule_50_adopted_state_applies_only_entries_in_the_log(make_node: MakeNode) -> None:
+    """The log loses its tail, then the newer state is lost, and an older one is adopted on top of the log."""
     harness = following(make_node(3), 10)
     meta, content = snapshot_of(harness)
     following(harness, 5)
     early = log_of(harness)
     following(harness, 10)
-    forget(harness, early)
-    last = harness.node.raft.replica.log.last
+    roll_back_log(harness, early)
+    last = harness.last_index
     harness.node.lose_state("a flipped bit", harness.now)
     deliver(harness, meta, content)
     harness.persist()
@@ -178,8 +178,8 @@ def test_rule_50_an_adopted_state_is_followed_by_what_its_log_has_and_no_more(ma
     assert not harness.node.behind
 
 
-def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: NodeHarness) -> None:
-    """As one whose file was set aside, after the log before it was dropped."""
+def test_state_older_than_the_log_base_counts_as_lost_at_startup(follower: NodeHarness) -> None:
+    """That happens if the state file is quarantined after the log was compacted."""
     meta, content = snapshot_of(follower)
     follower.node.machine.checkpoint()
     follower.node.compact(15, follower.now)
@@ -191,20 +191,14 @@ def test_a_state_below_the_beginning_of_the_log_is_lost_at_the_start(follower: N
     assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
     old = SnapshotMeta(10, TERM, 0, meta.configuration, 1, meta.size, "0" * 64)
     deliver(follower, old, content)
-    assert (
-        "expect",
-        follower.peers[0],
-        3,
-        TERM,
-        old,
-    ) not in follower.snapshots.orders  # nothing could go on from there
+    assert ("expect", follower.peers[0], 3, TERM, old) not in follower.snapshots.orders  # the log starts later
     assert not follower.node.has_state
     deliver(follower, meta, content)
     follower.settle()
     assert value_of(follower.node.machine, "new") == b"v"
 
 
-def test_without_others_a_state_below_the_log_is_refused(harness: NodeHarness) -> None:
+def test_single_server_refuses_a_state_older_than_the_log_base(harness: NodeHarness) -> None:
     for n in range(20):
         harness.node.propose([put(f"k{n}")], harness.now)
     harness.settle()
@@ -218,8 +212,8 @@ def test_without_others_a_state_below_the_log_is_refused(harness: NodeHarness) -
         harness.restart()
 
 
-def test_a_compaction_under_way_is_waited_for(follower: NodeHarness) -> None:
-    """It moves the base on which the new state is to stand."""
+def test_snapshot_waits_for_a_running_compaction(follower: NodeHarness) -> None:
+    """The compaction moves the log base to which the new state refers."""
     meta, content = snapshot_of(follower)
     follower.node.machine.checkpoint()
     follower.node.compact(15, follower.now)
@@ -235,7 +229,7 @@ def test_a_compaction_under_way_is_waited_for(follower: NodeHarness) -> None:
     assert (follower.node.has_state, follower.node.raft.replica.log.base_index) == (True, 15)
 
 
-def test_it_votes_and_does_not_campaign(follower: NodeHarness) -> None:
+def test_server_without_state_votes_but_does_not_campaign(follower: NodeHarness) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     follower.now += 10.0
     follower.links.sent.clear()
@@ -245,17 +239,17 @@ def test_it_votes_and_does_not_campaign(follower: NodeHarness) -> None:
     assert [m.granted for m in follower.links.sent if isinstance(m, VoteResponse)] == [True]
     follower.peers_respond = False
     follower.links.sent.clear()
-    follower.advance(2.0)  # after some more it would: see `raft.election`
+    follower.advance(2.0)  # it would campaign later: see `raft.election`
     assert not [m for m in follower.links.sent if isinstance(m, RequestVote)]
 
 
-def test_a_leader_hands_over_and_sends_no_state(make_node: MakeNode) -> None:
+def test_leader_without_state_transfers_leadership_and_sends_no_snapshot(make_node: MakeNode) -> None:
     harness = make_node(3, lead=True)
     peer = harness.peers[0]
     harness.node.resync.wanted(StateWanted(peer, harness.me, 0), harness.now)
     order = expect(SendSnapshot, *harness.snapshots.orders)
     assert (order.peer, order.at_least) == (peer, 0)
-    harness.node.resync.wanted(StateWanted(harness.me, harness.me, 0), harness.now)  # of nobody that it leads
+    harness.node.resync.wanted(StateWanted(harness.me, harness.me, 0), harness.now)  # not from a follower
     harness.snapshots.orders.clear()
     harness.node.lose_state("a flipped bit", harness.now)
     harness.node.lose_state("and another", harness.now)
@@ -268,7 +262,7 @@ def test_a_leader_hands_over_and_sends_no_state(make_node: MakeNode) -> None:
     assert not harness.links.wanted
 
 
-def test_no_client_is_admitted_without_a_state_to_authorize_it(follower: NodeHarness) -> None:
+def test_authorization_fails_without_a_state(follower: NodeHarness) -> None:
     follower.node.lose_state("a flipped bit", follower.now)
     with pytest.raises(NoLeaderError, match="damaged"):
         Authority(follower.node, None, lambda: follower.wall).require("", KvGet("k0"))
@@ -283,8 +277,8 @@ def test_client_is_sent_to_another_server(tmp_path_factory: pytest.TempPathFacto
     server.close()
 
 
-def test_a_subscriber_is_not_taken_back_with_the_state(tmp_path: Path) -> None:
-    """The log had forgotten its end, and the leader's snapshot is older than the state that was shown."""
+def test_subscription_does_not_go_back_with_the_state(tmp_path: Path) -> None:
+    """The log has lost its tail, and the leader's snapshot is older than the last view."""
     harness = following(NodeHarness(tmp_path, 3), 2)
     early = log_of(harness)
     following(harness, 10)
@@ -303,6 +297,6 @@ def test_a_subscriber_is_not_taken_back_with_the_state(tmp_path: Path) -> None:
     rest = [*(put("k") for _ in range(last - meta.index)), put("new")]
     server.node.receive(append(server, TERM, (meta.index, meta.term), rest, last + 1), server.now)
     server.run()
-    shown = [(view.index, view.previous) for view in server.replies.to(number) if isinstance(view, View)]
-    assert shown == [(last, 0), (last + 1, last)]
+    views = [(view.index, view.previous) for view in server.replies.to(number) if isinstance(view, View)]
+    assert views == [(last, 0), (last + 1, last)]
     server.close()
