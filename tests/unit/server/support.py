@@ -284,7 +284,7 @@ class NodeHarness:
         """The round of the last heartbeat received."""
         self.peers = [make_server_id(f"s{n}", f"{n:032x}") for n in range(2, servers + 1)]
         self.batches: list[AppliedBatch] = []
-        self.seed = seed
+        self._seed = seed
         self.wall = 2e9
         self.replies = RecordedReplies()
         self.inbox = FakeInbox()
@@ -330,7 +330,7 @@ class NodeHarness:
         return Deps(
             settings=self.settings,
             hello=builders.hello(self.me),
-            raft=Raft(RaftSettings(), random.Random(self.seed)),
+            raft=Raft(RaftSettings(), random.Random(self._seed)),
             writer=self.disk,
             links=cast(PeerLinks, self.links),
             roster=self.roster,

@@ -57,7 +57,7 @@ def test_disk_stays_full_until_the_state_commits(harness: NodeHarness, monkeypat
     """Further entries are not applied, since the whole open transaction must fit at once."""
     node = harness.node
     events: list[str] = []
-    node.on_fact = lambda event: events.append(event.name)
+    node.on_event = lambda event: events.append(event.name)
 
     assert isinstance(node.propose([put(f"k{number}") for number in range(3)], harness.now), Accepted)
     harness.persist()

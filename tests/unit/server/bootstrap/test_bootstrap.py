@@ -109,7 +109,7 @@ def test_member_announces_the_host_at_which_others_reach_it(
     monkeypatch.setattr(driver, "advertise_address", lambda address: "10.0.2.15:8410")
     monkeypatch.setattr(driver, "JoinPort", join_port)
     driver.BootstrapDriver(parts, deps, Mock(), Mock(public=key("s1")), recovered(), Mock())
-    assert join_port.call_args.kwargs["here"]().member.raft_address == expected
+    assert join_port.call_args.kwargs["join_request"]().member.raft_address == expected
 
 
 @pytest.mark.parametrize("evidence", ["", "announcement", "refused peer"])

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from coordd.resolver.servers import Resolver
 
 from coordd.messages.bootstrap import JoinRequest, Prepare
 from coordd.messages.client import (
@@ -21,6 +20,7 @@ from coordd.messages.client import (
 )
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.join import MAX_JOIN_BYTES, Greeting, encode_greeting
+from coordd.resolver.hosts import Resolver
 from coordd.server.bootstrap.join import JoinPort
 from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.storage.bootstrap import BootstrapRecord
@@ -81,9 +81,9 @@ class JoiningServer:
             self.pair,
             self.participant,
             cast(Any, SimpleNamespace(overview=self, refused=lambda reason: None)),
-            here=lambda: JoinRequest(self.member, "", 1, 1),
-            greeted=lambda here: self.greeted.append(here.member.id),
-            told=lambda servers, now: self.server_lists.append(servers),
+            join_request=lambda: JoinRequest(self.member, "", 1, 1),
+            greeted=lambda request: self.greeted.append(request.member.id),
+            on_servers=lambda servers, now: self.server_lists.append(servers),
         )
 
     def servers(self) -> Servers:
@@ -196,9 +196,9 @@ def test_public_key_reveals_only_the_server_list(servers: list[JoiningServer]) -
     info = encode_request(Request(PROTOCOL_VERSION, 6, "", 1000, InfoRequest()))
     copied = SECRET.prove(generate().public)
     frames = [encode_greeting(Greeting(proof, prepare)) for proof in (b"", copied)]
-    refused, servers = map(decode_reply, exchange(servers[0], client, *frames, b"garbage", info))
+    refused, listing = map(decode_reply, exchange(servers[0], client, *frames, b"garbage", info))
     assert isinstance(refused.body, Error)
-    assert servers == Reply(7, Servers("", "test", server.listed, 1))
+    assert listing == Reply(7, Servers("", "test", server.listed, 1))
     assert servers[0].participant._record == BootstrapRecord()
     proved = encode_greeting(Greeting(SECRET.prove(client.public), prepare))
     assert len(exchange(servers[0], client, proved)) == 2

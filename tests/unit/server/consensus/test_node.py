@@ -313,7 +313,7 @@ def test_state_ahead_of_the_log_is_refused(harness: NodeHarness) -> None:
 
 def test_full_state_disk_pauses_applying_until_space_returns(harness: NodeHarness) -> None:
     events: list[LogEvent] = []
-    harness.node.on_fact = events.append
+    harness.node.on_event = events.append
     machine = harness.node.machine
     real = machine.apply
     attempts = 0

@@ -175,7 +175,7 @@ def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -
 
 def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
     events: list[str] = []
-    server.node.on_fact = lambda event: events.append(event.name)
+    server.node.on_event = lambda event: events.append(event.name)
     for _ in range(3):
         server.operator.refused("server s1 was removed from this cluster")
     assert events == ["server not admitted"]
@@ -195,7 +195,7 @@ def test_refusal_is_logged_once_and_shown_in_health(server: RequestHarness) -> N
     allow(server, admit=False)
     server.links.unreachable = {server.peers[1]}
     events: list[str] = []
-    server.node.on_fact = lambda event: events.append(event.name)
+    server.node.on_event = lambda event: events.append(event.name)
     reason = greet(server, 5)
     assert "Admit is off" in reason
     assert events.count("server not admitted") == 1

@@ -67,4 +67,4 @@ def test_abandoned_restore_is_cleared(server: RequestHarness) -> None:
     run_until(server, lambda: not has_leftovers(server), 20.0)
     reply = expect(Written, server.request(write(FinishRestore("r", 1))))
     assert isinstance(reply.result, Failure)
-    assert "no such restore is under way" in reply.result.text
+    assert "this restore is not in progress" in reply.result.text

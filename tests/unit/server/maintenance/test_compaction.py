@@ -47,7 +47,7 @@ class SlowTransfer:
                 writer=cast(Any, self),
             ),
             state=lambda: (harness.node.state_file, harness.node.machine.applied),
-            doubt=lambda: None,
+            on_corrupt=lambda: None,
         )
         fixture.compaction._snapshots = lambda: self.snapshots.indexes
         self.snapshots.send(SendSnapshot(sid("s2"), 1, 1, 1), harness.now)

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from coordd.errors import ConflictError, InvariantError
 from coordd.messages import levels
+from coordd.messages.archive import ClearRestore
 from coordd.messages.client import (
     AddServerRequest,
     Error,
@@ -21,6 +22,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
+from tests.unit.server import support
 from tests.unit.server.builders import expect, hello, key, sid, write
 from tests.unit.server.support import MakeServer, RequestHarness, run_until
 
@@ -134,7 +136,7 @@ def test_rule_95_command_above_the_level_is_refused_and_names_the_blocking_serve
 
 
 def test_rule_95_leader_itself_proposes_nothing_above_the_level(server: RequestHarness) -> None:
-    with pytest.raises(InvariantError, match="not all can read"):
+    with pytest.raises(InvariantError, match="above the active feature level"):
         server.clients.writes.propose(KvDeleteTree("a"), server.now)
 
 
@@ -254,3 +256,17 @@ def test_group_does_not_rise_above_its_root_cluster(server: RequestHarness, root
     announce(server, 3, NEW)
     tick(server)
     assert level(server) == reached
+
+
+def test_command_is_retryable_until_a_peer_stays_silent(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A restore right after a bootstrap must not fail with the advice to upgrade the servers."""
+    assert expect(Error, server.request(write(ClearRestore()))).code == "busy"
+    respond, silent = support.agreeing_response, server.peers[1]
+    monkeypatch.setattr(
+        support, "agreeing_response", lambda message: None if message.receiver == silent else respond(message)
+    )
+    server.advance(6)
+    error = expect(Error, server.request(write(ClearRestore())))
+    assert (error.code, "s3 is not reached" in error.text) == ("conflict", True)

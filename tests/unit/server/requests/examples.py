@@ -5,7 +5,7 @@ from coordd.messages import command as c
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
 from coordd.messages.archive import FollowLog, SaveRequest
-from coordd.messages.autopilot import Autopilot, GetAutopilot, SetAutopilot
+from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import (
     AddServerRequest,
     AgentBeat,
@@ -39,10 +39,9 @@ from coordd.messages.datacenter import (
     RenewDatacenter,
     ServerElsewhere,
 )
-from coordd.messages.event import FireEvent, ListEvents
-from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
-from coordd.messages.timeline import BringPast, ListTimeline, NoteLeader, NoteLeaderMove
-from coordd.messages.usage import GetUsage
+from coordd.messages.event import FireEvent
+from coordd.messages.lock import WantedLock
+from coordd.messages.timeline import BringPast, NoteLeader, NoteLeaderMove
 from tests.unit.server.builders import key, write
 
 REMOTE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
@@ -122,47 +121,6 @@ COMMANDS: dict[type, c.Command] = {
         two_phase.ForgetCommits("metrics", ("t",)),
         two_phase.PauseCommits("backup", 1),
         two_phase.ResumeCommits("backup"),
-    )
-}
-QUERIES: dict[type, q.Query] = {
-    type(query): query
-    for query in (
-        q.KvGet("other/a"),
-        q.KvList(""),
-        q.ListNodes(),
-        q.NodeCatalog("n1"),
-        q.ListServices(),
-        q.ServiceHealth("web"),
-        q.ListChecks(),
-        q.ListCoordinates(),
-        q.ListSessions(),
-        q.ListLocks(),
-        ListSessionLocks("session1"),
-        GetLockGraph(),
-        q.ListPolicies(),
-        q.ListTokens(),
-        q.ResolveToken(),
-        q.ReadTransaction((c.Step(look=c.Look("key", "other/a")),)),
-        p.ListPreparedQueries(),
-        p.FindPreparedQuery("some"),
-        ListEvents(),
-        acl_query.ListRoles(),
-        acl_query.OwnToken(),
-        acl_query.ExplainTokens(),
-        acl_query.ListAuthMethods(),
-        acl_query.ListBindingRules(),
-        GetAutopilot(),
-        GetUsage(),
-        keyspace.KvRead(keyspace.ReadRange("other/a")),
-        keyspace.ListKvEvents("other/new"),
-        keyspace.GetHistory(),
-        mirror.ReadCopy("other/", mirror.CopiedTo()),
-        mirror.ListCopies(),
-        mirror.ListAside("other/"),
-        ListTimeline(),
-        groups.ListGroups(),
-        two_phase.ListIntents(),
-        q.ReadPart(()),
     )
 }
 BODIES: dict[type, tuple[Body, str]] = {

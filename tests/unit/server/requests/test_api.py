@@ -6,11 +6,9 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from coordd.messages import acl, acl_query, archive, groups, keyspace, mirror, two_phase
+from coordd.messages import acl, acl_query, archive, groups, mirror, two_phase
 from coordd.messages import command as c
-from coordd.messages import prepared_query as p
 from coordd.messages import query as q
-from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.client import (
     AgentBeat,
     Body,
@@ -46,7 +44,6 @@ from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
 from coordd.messages.timeline import NoteLeader, NoteLeaderMove
-from coordd.messages.usage import GetUsage
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
 from coordd.state.locks.sessions import SessionAlive
@@ -54,8 +51,15 @@ from coordd.types import LogSlice
 from tests.unit.server import support
 from tests.unit.server.acl_setup import NOBODY, ROOT, SECRETS, USER, hashed, secured
 from tests.unit.server.builders import expect, put, write
-from tests.unit.server.requests.examples import BODIES, COMMANDS, QUERIES
+from tests.unit.server.requests.examples import BODIES, COMMANDS
 from tests.unit.server.support import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
+from tests.unit.state.example_queries import (
+    ACL_QUERIES,
+    INTERNAL_QUERIES,
+    OPEN_QUERIES,
+    QUERIES,
+    QUERIES_WITH_PERMISSION,
+)
 
 SUBSCRIBER = b"subscriber"
 """A separate connection, since other tests on the shared server expect theirs to have no subscriptions."""
@@ -93,14 +97,6 @@ INTERNAL = {
     two_phase.ResolveIntent,
     two_phase.ForgetCommits,
 }
-
-INTERNAL_QUERIES = {two_phase.ListIntents, q.ReadPart}
-ACL_QUERIES = {acl_query.ExplainTokens, acl_query.ListRoles, acl_query.ListAuthMethods, acl_query.ListBindingRules}
-KEYSPACE_QUERIES = {keyspace.KvRead, keyspace.ListKvEvents, keyspace.GetHistory, mirror.ReadCopy, mirror.ListAside}
-ASKING = {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSPACE_QUERIES | ACL_QUERIES
-"""Queries that are refused without a permission; in the others the rows one may not see are left out."""
-OPEN = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups}
-"""Queries that everybody may ask."""
 
 
 def test_examples_cover_every_kind() -> None:
@@ -146,9 +142,9 @@ def test_management_token_may_send_every_other_command(secured_server: RequestHa
 def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: type, consistency: Any) -> None:
     request = Subscribe(1, QUERIES[kind]) if consistency == "subscription" else Read(QUERIES[kind], consistency)
     body = shared.request(request, token=NOBODY, connection=SUBSCRIBER)
-    if kind in ASKING | INTERNAL_QUERIES:
+    if kind in QUERIES_WITH_PERMISSION | INTERNAL_QUERIES:
         assert code(body) == "denied"
-    elif kind not in OPEN:
+    elif kind not in OPEN_QUERIES:
         assert isinstance(body, ReadResult | View)
         if isinstance(body.value, q.Transacted):
             assert body.value.keys == ()
@@ -162,19 +158,16 @@ def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: t
         assert code(whole) == "denied"
         return
     assert isinstance(whole, ReadResult | View)
-    if (
-        kind
-        not in {
-            q.ListLocks,
-            ListSessionLocks,
-            GetLockGraph,
-            q.ListChecks,
-            mirror.ListCopies,
-            mirror.ListAside,
-            groups.ListGroups,
-        }
-        | ACL_QUERIES
-    ):
+    empty = {
+        q.ListLocks,
+        ListSessionLocks,
+        GetLockGraph,
+        q.ListChecks,
+        mirror.ListCopies,
+        mirror.ListAside,
+        groups.ListGroups,
+    }
+    if kind not in empty | ACL_QUERIES:
         assert msgspec.structs.astuple(whole.value)[0] != ()
     assert not any(secret in repr(reply) for reply in (body, whole) for secret in SECRETS)
 

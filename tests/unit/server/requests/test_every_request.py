@@ -39,7 +39,7 @@ def test_no_request_causes_an_internal_error(requests: list[tuple[Any, str]], se
         server.become_leader()
         run_until(server, lambda: server.node.machine.feature_level == SUPPORTED)
         events: list[LogEvent] = []
-        server.node.on_fact = events.append
+        server.node.on_event = events.append
         if secured:
             server.write(AclBootstrap("root", hashed(ROOT)))
         for body, token in requests:

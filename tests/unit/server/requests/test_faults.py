@@ -45,7 +45,7 @@ def test_request_that_raises_is_answered_counted_and_logged_once(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[LogEvent] = []
-    server.node.on_fact = events.append
+    server.node.on_event = events.append
     waits = server.send(Read(KvGet("k"), index=server.node.machine.applied, wait_ms=5000))
     with monkeypatch.context() as patch:
         patch.setattr(Machine, "query", broken)

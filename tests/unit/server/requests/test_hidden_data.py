@@ -6,24 +6,23 @@ request goes to both, with several tokens.
 
 import re
 from collections.abc import Iterator
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple
 
 import pytest
 
-from coordd.messages import acl_query, groups, keyspace, mirror, two_phase
 from coordd.messages import command as c
+from coordd.messages import keyspace, mirror
 from coordd.messages import prepared_query as p
 from coordd.messages import query as q
-from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.client import Body, Read, ReplyBody, Unsubscribe, Written
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent, ListEvents
-from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
+from coordd.messages.lock import ListSessionLocks, WantedLock
 from coordd.messages.timeline import ListTimeline
-from coordd.messages.usage import GetUsage
 from tests.unit.server.acl_setup import ROOT, hashed
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import RequestHarness, upgrade
+from tests.unit.state.example_queries import with_examples
 
 HIDDEN = 60
 """Number of hidden rows of each kind."""
@@ -58,7 +57,7 @@ BY_ID: tuple[tuple[c.Step, ...], ...] = (
     (look("service", "open1", "hid0"), look("check", "open1", "hid0")),
     (look("node", "open1", HIDDEN_NODE_ID),),
 )
-QUERIES: tuple[q.Query, ...] = (
+VARIANTS: tuple[q.Query, ...] = (
     q.KvGet("open/a"),
     q.KvGet("hid/0"),
     *(q.KvList(prefix) for prefix in ("", "open/", "hid/")),
@@ -71,7 +70,6 @@ QUERIES: tuple[q.Query, ...] = (
     keyspace.ListKvEvents("open/a"),
     keyspace.ListKvEvents("hid/", "hid0"),
     mirror.ReadCopy("hid/", mirror.CopiedTo()),
-    mirror.ListCopies(),
     mirror.ListAside("hid/"),
     q.ListNodes(),
     q.ListNodes(node_id=HIDDEN_NODE_ID),
@@ -104,7 +102,6 @@ QUERIES: tuple[q.Query, ...] = (
     q.ListLocks("hid0", past=True, keys=True),
     ListSessionLocks("open"),
     ListSessionLocks("hid0"),
-    GetLockGraph(),
     p.ListPreparedQueries(),
     p.ListPreparedQueries("id-hid0"),
     p.FindPreparedQuery("open"),
@@ -113,24 +110,13 @@ QUERIES: tuple[q.Query, ...] = (
     ListTimeline(),
     ListTimeline(lock=""),
     ListTimeline(key="hid/"),
-    q.ListPolicies(),
-    q.ListTokens(),
-    q.ResolveToken(),
-    acl_query.ListRoles(),
-    acl_query.OwnToken(),
-    acl_query.ExplainTokens(),
-    acl_query.ListAuthMethods(),
-    acl_query.ListBindingRules(),
-    GetAutopilot(),
-    GetUsage(),
-    groups.ListGroups(),
-    two_phase.ListIntents(),
     q.ReadPart(STEPS[0]),
     *(q.ReadTransaction(steps) for steps in (*STEPS, *BY_ID)),
 )
 TOTALS = {keyspace.GetHistory}
 """Queries that report totals of the whole cluster by design, as etcd's `Status` does: the number and
 size of the events in the history. They name nothing."""
+QUERIES = with_examples(VARIANTS, without=TOTALS)
 
 
 def unequal_work(query: q.Query) -> str:
@@ -247,10 +233,6 @@ def assert_alike(twins: tuple[RequestHarness, RequestHarness], body: Body, token
 
 def label(value: object) -> str:
     return re.sub(r"\w+=(''|False|None|\(\)|0)(, )?", "", repr(value))[:90]
-
-
-def test_every_kind_of_query_has_an_example() -> None:
-    assert {type(query) for query in QUERIES} | TOTALS == set(get_args(q.Query))
 
 
 @pytest.mark.parametrize("query", QUERIES, ids=label)

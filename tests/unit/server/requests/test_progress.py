@@ -21,7 +21,7 @@ def progress(server: RequestHarness) -> Progress:
 
 def apply_without_sending(server: RequestHarness, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Write a key, while the server has no time for its subscriptions."""
-    monkeypatch.setattr(server.clients.reads, "_view", lambda watch, now: None)
+    monkeypatch.setattr(server.clients.reads.views, "update", lambda watch, now: None)
     server.send(write(KvPut(key, b"")), token=ROOT)
 
 

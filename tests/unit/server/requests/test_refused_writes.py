@@ -50,7 +50,7 @@ def test_refused_write_with_a_sequence_number_is_not_logged(guarded: RequestHarn
 def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: RequestHarness, command: c.Command) -> None:
     before = last(guarded)
     guarded.now += 0.2
-    assert not guarded.clients.reads.is_current()
+    assert not guarded.clients.barrier.is_current()
     assert code(guarded.request(write(command))) == "Written"
     assert last(guarded) == before
 

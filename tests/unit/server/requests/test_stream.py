@@ -148,15 +148,15 @@ def test_reply_is_sent_with_the_cached_encoding(web: RequestHarness) -> None:
     assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
 
-def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answer_cache, "MAX_BYTES", 50_000)
+def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: RequestHarness) -> None:
     cache = web.clients.reads._cache
+    cache.lru.max_size = 50_000
     for number in range(10):
         run(web, c.KvPut(f"k{number}", bytes(10_000)))
         web.request(Read(KvList(f"k{number}")))
-    assert 40_000 < cache.bytes <= 50_000
+    assert 40_000 < cache.lru.size <= 50_000
     web.advance(answer_cache.IDLE_SECONDS + 0.2)
-    assert cache.bytes == 0
+    assert cache.lru.size == 0
 
 
 def test_query_without_a_feed_gets_views(web: RequestHarness) -> None:

@@ -1,13 +1,13 @@
 """Tests the watch registry: wake-ups by topic, their order, credit, quotas and cleanup."""
 
 import pytest
-from coordd.server.requests.make_watches import BlockedRead, Standing, Subscription, Watches
 
 from coordd.errors import BusyError
 from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import KvGet, KvList, ListNodes, ListServices, Query, ServiceHealth
 from coordd.messages.timeline import ListTimeline
-from coordd.server.requests import make_watches as watches_module
+from coordd.server.requests import watches as watches_module
+from coordd.server.requests.watches import BlockedRead, Standing, Subscription, Watches
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.queries import topics
 from coordd.state.topics import ALL_TOKENS, Topic, token_topic

@@ -7,15 +7,14 @@ from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.server.rpc.answer_cache import AnswerCache, _follows_topics
 from coordd.state.machine import Machine
-from tests.unit.state.every_write import describe, every_command, field_changes
+from tests.unit.state.every_write import WATCHED_QUERIES, describe, every_command, field_changes
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.test_wakeups import QUERIES
 
 NARROW = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}, "key": {"a": "read"}}')])
 
 
 def test_cached_answer_equals_the_query_after_every_write() -> None:
-    queries = [q.ServiceHealth("web"), q.ListChecks(), *filter(_follows_topics, QUERIES)]
+    queries = [q.ServiceHealth("web"), q.ListChecks(), *filter(_follows_topics, WATCHED_QUERIES)]
     hits = 0
     for log in (field_changes(), every_command()):
         machine, cache = Machine.open(":memory:"), AnswerCache()
@@ -38,20 +37,20 @@ def test_cached_answer_equals_the_query_after_every_write() -> None:
 
 
 def test_filtered_answer_outlasts_unrelated_writes() -> None:
-    harness, cache, query = StateHarness(), AnswerCache(), q.ListNodes()
-    harness.node()
-    cache.keep(query, NARROW, answer := harness.ask(query, NARROW), harness.index)
-    harness.done(c.KvPut("a", b""))
-    assert cache.answer(harness.machine, query, NARROW) is answer
-    assert cache.answer(harness.machine, query, None) is None
+    state, cache, query = StateHarness(), AnswerCache(), q.ListNodes()
+    state.node()
+    cache.keep(query, NARROW, answer := state.ask(query, NARROW), state.index)
+    state.done(c.KvPut("a", b""))
+    assert cache.answer(state.machine, query, NARROW) is answer
+    assert cache.answer(state.machine, query, None) is None
 
 
 def test_list_of_keys_outlasts_unrelated_writes_but_no_identical_put() -> None:
-    harness, cache, query = StateHarness(), AnswerCache(), q.KvList("a")
-    harness.done(c.KvPut("a", b"1"))
-    cache.keep(query, None, answer := harness.ask(query), harness.index)
-    harness.done(c.KvPut("b", b""))
-    assert cache.answer(harness.machine, query, None) is answer
-    harness.done(c.KvPut("a", b"1"))
-    assert harness.ask(query).value != answer.value
-    assert cache.answer(harness.machine, query, None) is None
+    state, cache, query = StateHarness(), AnswerCache(), q.KvList("a")
+    state.done(c.KvPut("a", b"1"))
+    cache.keep(query, None, answer := state.ask(query), state.index)
+    state.done(c.KvPut("b", b""))
+    assert cache.answer(state.machine, query, None) is answer
+    state.done(c.KvPut("a", b"1"))
+    assert state.ask(query).value != answer.value
+    assert cache.answer(state.machine, query, None) is None

@@ -15,12 +15,12 @@ def test_samples_are_periodic_and_bounded(tmp_path: Path) -> None:
     log, term = harness.node.raft.replica.log, harness.node.raft.replica.term
     for tenth in range(101):
         history.turn(harness.now + tenth / 10)
-    assert history.told(harness.now + 11) == tuple(
+    assert history.samples(harness.now + 11) == tuple(
         Sample(age, log.last, term, 1.5, 4.0) for age in (11_000, 6_000, 1_000)
     )
     for number in range(2 * MAX_SAMPLES):
         history.turn(harness.now + 10 + number * SAMPLE_SECONDS)
-    assert len(history.told(harness.now)) == MAX_SAMPLES
+    assert len(history.samples(harness.now)) == MAX_SAMPLES
 
 
 def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
@@ -28,18 +28,18 @@ def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
     harness = NodeHarness(tmp_path, 3)
     history = History(harness.node, dict)
     history.turn(harness.now)
-    assert not history.told(harness.now), "no leader is known"
+    assert not history.samples(harness.now), "no leader is known"
     last = harness.last_index
     harness.receive_heartbeats(last + 1)
     history.turn(harness.now)
-    assert not history.told(harness.now), "an entry is missing"
+    assert not history.samples(harness.now), "an entry is missing"
     harness.restart()
     history = History(harness.node, dict)
     harness.receive_heartbeats(last)
     history.turn(harness.now)
-    assert len(history.told(harness.now)) == 1
+    assert len(history.samples(harness.now)) == 1
     history.turn(harness.now + 3 * SAMPLE_SECONDS)
-    assert len(history.told(harness.now)) == 1, "the server is partitioned"
+    assert len(history.samples(harness.now)) == 1, "the server is partitioned"
 
 
 def test_history_is_returned_on_request(server: RequestHarness) -> None:

@@ -79,7 +79,7 @@ class Endpoint:
             snapshot_keep_seconds=KEEP_SECONDS,
         )
         doubt = partial(self.reports.append, "doubt")
-        self.snapshots = Snapshots(deps, state=lambda: (self.state_file, 0), doubt=doubt)
+        self.snapshots = Snapshots(deps, state=lambda: (self.state_file, 0), on_corrupt=doubt)
 
     def send(self, message: PeerMessage) -> bool:
         if len(self.sent) >= self.capacity:
@@ -441,7 +441,7 @@ def test_copy_without_space_is_skipped_and_not_retried_at_once(
     """Otherwise the copy uses up the log's space, is deleted, and starts again."""
     size = pair.leader.files.path(pair.leader.state_file).stat().st_size
     with monkeypatch.context() as patch:
-        patch.setattr(SnapshotStore, "fixture", lambda store: size - 1)
+        patch.setattr(SnapshotStore, "room", lambda store: size - 1)
         patch.setattr(SnapshotStore, "_vacuum", None)
         for pair.session in range(1, 10):
             pair.order()
@@ -453,7 +453,7 @@ def test_copy_without_space_is_skipped_and_not_retried_at_once(
 
 def test_snapshot_is_refused_until_there_is_space(pair: TransferPair, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(pair.follower.files, "fixture", lambda: 20 * CHUNK)
+        patch.setattr(pair.follower.files, "room", lambda: 20 * CHUNK)
         pair.order()
         assert pair.run(2.0) == ([], [])
         assert pair.leader.snapshots.builder.made == 1
