@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "d2d2f475"
+LAST_RELEASE = "44653a7d"
 
 
 def is_in_history(revision: str = LAST_RELEASE) -> bool:
