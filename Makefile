@@ -48,6 +48,7 @@ generate: | .venv/bin/lint-imports
 	.venv/bin/python -m tests.unit.settings.registration_settings
 	.venv/bin/python -m tests.unit.cli.consul.consul_settings
 	.venv/bin/python -m tests.reference
+	.venv/bin/python -m tests.reference.feature_levels
 	.venv/bin/python -m tests.unit.access.permission_matrix
 
 # Options go into ARGS: make sim ARGS=--help
