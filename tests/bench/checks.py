@@ -114,7 +114,7 @@ def main() -> None:
             time.sleep(1)
         busy = share(agent, options.seconds)
         sys.stdout.write(
-            f"{options.checks} HTTP checks every {options.interval} s: {busy:.1f} % of a processor; idle {idle:.1f} %; "
+            f"{options.checks} HTTP checks every {options.interval} s: {busy:.1f} % of a core; idle {idle:.1f} %; "
             f"{agent.memory_info().rss / 2**20:.0f} MiB\n"
         )
 

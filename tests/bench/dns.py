@@ -231,7 +231,7 @@ def main() -> int:
         enough = agent >= MIN_ANSWERS and agent >= MIN_SHARE * unbound
         failed |= not enough and not options.no_thresholds
         sys.stdout.write(
-            f"{qtype:4}{services:6,} services   coordd-agent {agent:9,.0f} answers/s, {agent_us:.1f} µs of processor time "
+            f"{qtype:4}{services:6,} services   coordd-agent {agent:9,.0f} answers/s, {agent_us:.1f} µs of CPU time "
             f"each   unbound {unbound:9,.0f} answers/s, {unbound_us:.1f} µs   ratio {agent / unbound:.2f}\n"
         )
     few, *_, many = [options.services[0], *options.services]

@@ -139,7 +139,7 @@ def _memory_mib(server: ServerProcess) -> float:
 def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, management: str, token: str) -> None:
     leader = cluster.leader(management)
     term = cluster.metrics(leader, management)["term"]
-    _report(f"{keys:,} keys, one client, nobody else", outcome(start(leader, token, 1, keys, 20.0)))
+    _report(f"{keys:,} keys, one client alone", outcome(start(leader, token, 1, keys, 20.0)))
     seconds = 60 * options.minutes
     load = start(leader, token, options.clients, keys, seconds)
     _report("the same under full load", outcome(start(leader, token, 1, keys, seconds - 2)))

@@ -55,7 +55,7 @@ def main() -> None:
         if options.busy:
             elections = bench.elections_under_load(options.busy)
             print(f"{elections} elections in {options.busy:.0f} s with all cores busy", flush=True)
-            wrong += ["there were elections though nobody was killed"] if options.thresholds and elections else []
+            wrong += ["there were elections although no server was killed"] if options.thresholds and elections else []
         if options.kills:
             outages = bench.repeat(options.kills, bench.kill)
             report("SIGKILL of the leader, to the next acknowledged write", outages)

@@ -132,7 +132,7 @@ class Chainer(_Writer):
                 return
             record.refused.append(number)
             if self._is_certain:
-                record.violations.append(f"compare-and-set {number} was refused though nobody else writes the key")
+                record.violations.append(f"compare-and-swap {number} was refused although the key has no other writer")
             self._reload(client, key)
 
     def _reload(self, client: Client, key: str) -> None:

@@ -1,7 +1,8 @@
-"""Programs of coordd, forked from a process that has loaded their modules: that is four fifths of what a start costs.
+"""Starts coordd's programs by forking a process that has already imported their modules, which saves 80 % of a
+start.
 
-For tests that are not about the start itself. A program that is started here has another parent and another line in `ps` than
-one that is started by its command, and variables that count before Python runs have no effect, but for LD_PRELOAD.
+Don't use it in tests of startup. A forked program has another parent and another command line in `ps`, and ignores
+environment variables that take effect before Python runs, except LD_PRELOAD.
 """
 
 import atexit
@@ -25,22 +26,21 @@ from coordd.processes.guarded import on_death_of
 
 __all__ = ["Program", "run", "start"]
 
-LOADED = ("coordd.server.daemon", "coordd_agent.agent", "coordd_cli.connect", "coordd_cli.commands.keys.kv")
-"""What the programs load when they run."""
-MAX_BYTES = 1 << 17
-"""Of a request."""
+PRELOADED = ("coordd.server.daemon", "coordd_agent.agent", "coordd_cli.connect", "coordd_cli.commands.keys.kv")
+"""The modules that the programs import lazily."""
+MAX_REQUEST_BYTES = 1 << 17
 _NUMBER = struct.Struct("i")
 
 
 class Program:
-    """A running program, with what tests use of subprocess.Popen."""
+    """A running program, with the part of `subprocess.Popen`'s interface that tests use."""
 
     def __init__(self, pid: int, status: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
         self._status = status
-        self._ended = select.poll()  # `select` takes no descriptor above 1023
-        self._ended.register(status, select.POLLIN)
+        self._exit_poll = select.poll()  # select() fails for descriptors above 1023
+        self._exit_poll.register(status, select.POLLIN)
 
     def poll(self) -> int | None:
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -49,7 +49,7 @@ class Program:
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            if not self._ended.poll(None if timeout is None else timeout * 1000):
+            if not self._exit_poll.poll(None if timeout is None else timeout * 1000):
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0)
             (self.returncode,) = _NUMBER.unpack(os.read(self._status, _NUMBER.size))
             os.close(self._status)
@@ -57,7 +57,7 @@ class Program:
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
@@ -76,14 +76,14 @@ def start(
     stderr: int = 2,
     first: str = "",
 ) -> Program:
-    """Standard input and output are /dev/null if no descriptor is given. `first`: Python code that runs before the program."""
-    status, its_status = os.pipe()
+    """Start a program after the Python code in `first`. Standard input and output default to /dev/null."""
+    status, status_writer = os.pipe()
     request = pickle.dumps((name, tuple(arguments), dict(environment), os.getcwd(), first))
-    assert len(request) <= MAX_BYTES
-    with open(os.devnull, "r+b") as nothing:
-        streams = [nothing.fileno() if stream is None else stream for stream in (stdin, stdout, stderr)]
-        socket.send_fds(_server(environment.get("LD_PRELOAD", "")), [request], [*streams, its_status])
-    os.close(its_status)
+    assert len(request) <= MAX_REQUEST_BYTES
+    with open(os.devnull, "r+b") as devnull:
+        streams = [devnull.fileno() if stream is None else stream for stream in (stdin, stdout, stderr)]
+        socket.send_fds(_server(environment.get("LD_PRELOAD", "")), [request], [*streams, status_writer])
+    os.close(status_writer)
     return Program(*_NUMBER.unpack(os.read(status, _NUMBER.size)), status)
 
 
@@ -95,51 +95,53 @@ def run(
     timeout: float = 60,
     first: str = "",
 ) -> "subprocess.CompletedProcess[str]":
-    """To its end. Output that is no UTF-8 keeps its bytes as surrogates."""
-    with TemporaryFile() as given, TemporaryFile() as printed, TemporaryFile() as told:
-        given.write(stdin)
-        given.seek(0)
-        program = start(name, arguments, environment, given.fileno(), printed.fileno(), told.fileno(), first)
+    """Run a program until it exits. Invalid UTF-8 in its output is kept as surrogates."""
+    with TemporaryFile() as stdin_file, TemporaryFile() as stdout_file, TemporaryFile() as stderr_file:
+        stdin_file.write(stdin)
+        stdin_file.seek(0)
+        program = start(
+            name, arguments, environment, stdin_file.fileno(), stdout_file.fileno(), stderr_file.fileno(), first
+        )
         try:
             status = program.wait(timeout)
         finally:
             program.kill()
-        printed.seek(0)
-        told.seek(0)
-        stdout, stderr = (file.read().decode("utf-8", "surrogateescape") for file in (printed, told))
+        stdout_file.seek(0)
+        stderr_file.seek(0)
+        stdout, stderr = (file.read().decode("utf-8", "surrogateescape") for file in (stdout_file, stderr_file))
     return subprocess.CompletedProcess([name, *arguments], status, stdout, stderr)
 
 
 @functools.cache
 def _server(libraries: str) -> socket.socket:
-    """One for this process and these libraries. It ends with it."""
+    """Return the socket of the fork server for this LD_PRELOAD. The server exits with this process."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         theirs.set_inheritable(True)
-        nothing = [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in (0, 1)]
+        devnull = [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in (0, 1)]
         command = [sys.executable, "-P", __file__, str(theirs.fileno())]
-        os.posix_spawn(sys.executable, command, os.environ | {"LD_PRELOAD": libraries}, file_actions=nothing)
+        os.posix_spawn(sys.executable, command, os.environ | {"LD_PRELOAD": libraries}, file_actions=devnull)
     atexit.register(ours.close)
     return ours
 
 
-# --- in the process that forks ----------------------------------------------------------------------------------------
+# --- in the fork server -----------------------------------------------------------------------------------------------
 
 
-def _serve(door: socket.socket) -> None:
-    """Returns in each process that is to run a program."""
-    for module in (*MODULES.values(), *LOADED):
+def _serve(listener: socket.socket) -> None:
+    """Serve requests forever. This function returns only in a forked process, which then runs the program."""
+    for module in (*MODULES.values(), *PRELOADED):
         importlib.import_module(module)
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     server = os.getpid()
     while True:
-        request, descriptors, _, _ = socket.recv_fds(door, MAX_BYTES, 4)
+        request, descriptors, _, _ = socket.recv_fds(listener, MAX_REQUEST_BYTES, 4)
         if not request:
             os._exit(0)
         if os.fork() == 0:
             on_death_of(server, signal.SIGKILL)
-            door.close()
+            listener.close()
             _watch(pickle.loads(request), descriptors[:3], descriptors[3])
             return
         for descriptor in descriptors:
@@ -147,9 +149,9 @@ def _serve(door: socket.socket) -> None:
 
 
 def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], streams: list[int], status: int) -> None:
-    """Returns in a child that is to run the program. Tells its process id and, when it has ended, its exit status.
+    """Fork, and return in the child. The parent writes the child's pid to `status`, and later its exit status.
 
-    The program ends with the tests, also if these were killed.
+    The child dies with the tests, even if they are killed.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     watcher = os.getpid()
@@ -170,9 +172,9 @@ def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], strea
     for stream in streams:
         os.close(stream)
     os.write(status, _NUMBER.pack(pid))
-    _, ended = os.waitpid(pid, 0)
-    with contextlib.suppress(BrokenPipeError):  # nobody wants to know
-        os.write(status, _NUMBER.pack(os.waitstatus_to_exitcode(ended)))
+    _, wait_status = os.waitpid(pid, 0)
+    with contextlib.suppress(BrokenPipeError):  # the test has closed the pipe
+        os.write(status, _NUMBER.pack(os.waitstatus_to_exitcode(wait_status)))
     os._exit(0)
 
 

@@ -217,7 +217,7 @@ class SimulatedAgent:
         self._loop.unwatch(connection.poll_target)
 
     def _turn(self, *woken: Connection) -> None:
-        while self.alive and (self._links.turn(self._loop.now(), woken) | self._take_views()):
+        while self.alive and (self._links.run_once(self._loop.now(), woken) | self._take_views()):
             woken = ()
         if self.alive and (deadline := self._links.next_deadline or math.inf) < self._wake_at:
             self._wake_at = deadline

@@ -163,7 +163,7 @@ def test_client_uses_keys_and_locks_of_a_remote_datacenter(pair: tuple[Cluster, 
             pass
         assert here.kv_get("a") is None
     assert coordctl_output(dc1, "kv", "get", "a", "--datacenter", "dc2").strip() == "2"
-    assert "subscriptions" in coordctl_output(dc1, "--datacenter", "dc2", "watch", "kv", "a", "--", "true", status=1)
+    assert "can't subscribe" in coordctl_output(dc1, "--datacenter", "dc2", "watch", "kv", "a", "--", "true", status=1)
 
 
 def test_remote_lock_through_an_agent_needs_only_the_permissions_of_a_local_one(

@@ -149,7 +149,7 @@ def test_prefix_is_followed_only_if_it_can_be_mirrored(tmp_path: Path) -> None:
         coordctl_output(dc2, "kv", "delete", "app/a")
         coordctl_output(dc1, "operator", "history", "on")
         coordctl_output(dc2, "kv", "follow", "app/", "--from", "dc1")
-        assert "is a copy here" in coordctl_output(dc1, "kv", "follow", "app/", "--from", "dc2", status=1)
+        assert "is only a mirror here" in coordctl_output(dc1, "kv", "follow", "app/", "--from", "dc2", status=1)
         coordctl_output(dc1, "kv", "put", "app/a", "of dc1")
         wait_for(lambda: content(dc2) == {"app/a": b"of dc1"}, "the mirror")
         wait_for(lambda: mirror_status(dc2)["whole"], "a complete mirror")

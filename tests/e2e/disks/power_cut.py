@@ -41,7 +41,7 @@ def find_losses(cluster: ServerCluster, directory: Path) -> list[str]:
     """Describe each server whose log lacks entries that it acknowledged according to its high-water mark."""
     losses = []
     for server in cluster.servers:
-        copy = directory / f"look-{server.name}"
+        copy = directory / f"copy-{server.name}"
         shutil.copytree(server.data, copy)
         store = LogStore.open(copy, server.name)
         recovered = store.recover()

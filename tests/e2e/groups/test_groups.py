@@ -133,8 +133,8 @@ def test_root_cluster_decides_permissions_in_a_group(tmp_path: Path) -> None:
 
                 wait_for(is_denied, "a deleted token to be refused")
             for token in ("", "unknown"):
-                with cluster.group_client("metrics", token=token) as nobody, pytest.raises(DeniedError):
-                    nobody.kv_put("metrics/a", "3")
+                with cluster.group_client("metrics", token=token) as unauthorized, pytest.raises(DeniedError):
+                    unauthorized.kv_put("metrics/a", "3")
 
 
 def test_added_server_also_joins_the_group(tmp_path: Path) -> None:

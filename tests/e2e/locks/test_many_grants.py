@@ -70,7 +70,7 @@ class Nemesis:
     def __init__(self, cluster: Cluster, programs: list[Contender], clocks: mmap.mmap, rng: random.Random) -> None:
         self._cluster, self._programs, self._clocks, self._rng = cluster, programs, clocks, rng
         self._client = cluster.client(timeout=2)
-        self._ends: dict[object, tuple[float, Callable[[], None]]] = {}
+        self._heals: dict[object, tuple[float, Callable[[], None]]] = {}
         self.counts: Counter[str] = Counter()
 
     def inject(self) -> None:
@@ -87,18 +87,18 @@ class Nemesis:
         self._cluster.heal()
 
     def _heal_due(self, now: float) -> None:
-        for victim, (due, undo) in list(self._ends.items()):
+        for victim, (due, undo) in list(self._heals.items()):
             if due <= now:
-                del self._ends[victim]
+                del self._heals[victim]
                 undo()
 
     def _schedule_heal(self, victim: object, fault: str, undo: Callable[[], None], seconds: float) -> None:
         self.counts[fault] += 1
-        self._ends[victim] = time.monotonic() + self._rng.uniform(0, seconds), undo
+        self._heals[victim] = time.monotonic() + self._rng.uniform(0, seconds), undo
 
     def _disrupt_server(self) -> None:
         """Disrupt the leader or a random server, with equal probability."""
-        if "server" in self._ends:
+        if "server" in self._heals:
             return
         server = self._cluster.leader() if self._rng.random() < 0.5 else self._rng.choice(self._cluster.servers)
         fault = self._rng.choice(["kill", "pause", "pause", "cut", "cut"])
@@ -107,7 +107,7 @@ class Nemesis:
 
     def _disrupt_contender(self) -> None:
         program = self._rng.choice(self._programs)
-        if program in self._ends:
+        if program in self._heals:
             return
         fault = self._rng.choice(["kill", "pause", "cut"])
         if fault == "kill":

@@ -188,10 +188,10 @@ def test_member_is_not_added_again(cluster: ServerCluster) -> None:
 
 def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None:
     keys = generate()
-    nobody = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)
+    unreachable = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)
     with cluster.client() as client:
         with pytest.raises(ConflictError, match="s9 has not said hello"):
-            retried(client, request_types.request(nobody, timeout=2.0))
+            retried(client, request_types.request(unreachable, timeout=2.0))
         assert "s9" not in cluster.members()
         put(client, "a", b"1")
 

@@ -1,4 +1,4 @@
-"""An upgrade from the last release is held, rolled back and finalized while clients write."""
+"""Tests holding, rolling back and finalizing an upgrade from an earlier release, under load."""
 
 import json
 import subprocess
@@ -16,11 +16,14 @@ from tests.e2e.agents import coordctl, run_coordctl
 from tests.e2e.cluster import ServerProcess
 from tests.e2e.groups.cluster import GroupCluster
 from tests.e2e.writers import Writers, violations
-from tests.support.released import is_in_history, unpack
+from tests.support.released import LAST_RELEASE, is_in_history, unpack
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.skipif(not is_in_history(), reason="needs the last release in the git history")
-OLD_LEVEL = 10
+BEFORE_HOLDS = "d2d2f475"
+"""The last release whose servers don't support `coordctl operator upgrade hold`."""
+LEVELS = {BEFORE_HOLDS: 10, "44653a7d": 12}
+
+pytestmark = pytest.mark.skipif(not is_in_history(BEFORE_HOLDS), reason="needs earlier releases in the git history")
 
 
 def newest_in(directory: Path) -> Path:
@@ -28,15 +31,15 @@ def newest_in(directory: Path) -> Path:
 
 
 class Upgrade:
-    """A cluster of the last release with a Raft group, and writers in both."""
+    """A cluster of an earlier release with a Raft group, and writers in both."""
 
-    def __init__(self, cluster: GroupCluster, old_path: str) -> None:
-        self.cluster = cluster
+    def __init__(self, cluster: GroupCluster, old_path: str, old_level: int) -> None:
+        self.cluster, self.old_level = cluster, old_level
         self._old = {"PYTHONPATH": old_path}
         for server in cluster.servers:
             server.environment = self._old
         cluster.bootstrap()
-        wait_for(lambda: self.levels() == {OLD_LEVEL}, "the old version's level")
+        wait_for(lambda: self.levels() == {self.old_level}, "the old version's level")
         cluster.add_group("metrics")
         cluster.wait_for_group("metrics")
         self.run("group", "move", "metrics/", "--to", "metrics")
@@ -89,7 +92,7 @@ class Upgrade:
         assert server.stop() == 0
         server.environment = self._old if old else environment
         server.start()
-        supported = OLD_LEVEL if old else levels.SUPPORTED
+        supported = self.old_level if old else levels.SUPPORTED
         wait_for(lambda: (self.cluster.info(server) or {}).get("feature_level_supported") == supported, "the restart")
         self.wait_for_writes()
 
@@ -106,10 +109,10 @@ class Upgrade:
 
 
 @pytest.fixture
-def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
+def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
     (tmp_path / "old").mkdir()
     with GroupCluster(tmp_path / "cluster") as cluster:
-        upgrade = Upgrade(cluster, unpack(tmp_path / "old"))
+        upgrade = Upgrade(cluster, unpack(tmp_path / "old", release), LEVELS[release])
         try:
             yield upgrade
         finally:
@@ -117,11 +120,12 @@ def upgrade(tmp_path: Path) -> Iterator[Upgrade]:
                 writers.stop()
 
 
+@pytest.mark.parametrize("release", [LAST_RELEASE])
 def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")
     upgrade.wait_for_writes(200)
-    assert (upgrade.levels(), upgrade.group_level()) == ({OLD_LEVEL}, OLD_LEVEL)
+    assert (upgrade.levels(), upgrade.group_level()) == ({upgrade.old_level}, upgrade.old_level)
     assert "can be rolled back. It is held" in upgrade.run("operator", "upgrade", "status")
     (backups := tmp_path / "backups").mkdir()
     at = upgrade.archive(backups)
@@ -133,6 +137,7 @@ def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrad
     assert (saved.stdout, logged.stdout) == ("saved", "logged"), saved.stderr + logged.stderr
 
 
+@pytest.mark.parametrize("release", [BEFORE_HOLDS])
 def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade: Upgrade) -> None:
     first, *others = upgrade.cluster.servers
     refused = coordctl(upgrade.cluster, "operator", "upgrade", "hold")
@@ -148,7 +153,7 @@ def test_upgrade_held_by_command_survives_restarts_until_it_is_finalized(upgrade
         rows = json.loads(upgrade.run("--output", "json", "operator", "upgrade", "status"))
         return [(row["level"], row["holds"]) for row in rows]
 
-    wait_for(lambda: holds() == [(OLD_LEVEL, True)] * 3, "all servers to adopt the hold")
+    wait_for(lambda: holds() == [(upgrade.old_level, True)] * 3, "all servers to adopt the hold")
     upgrade.run("operator", "upgrade", "finalize")
     assert holds() == [(levels.SUPPORTED, False)] * 3
     assert "is final, and can't be rolled back" in upgrade.run("operator", "upgrade", "hold")

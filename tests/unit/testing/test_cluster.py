@@ -16,7 +16,8 @@ from coordd.messages.query import Registered
 from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program
 from coordd.testing import Cluster, Server
 from coordd.testing.programs import LocalAgent
-from tests.support.waiting import wait_for
+from tests.e2e.launchers import command_launcher
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 PROJECT = """
 import subprocess, sys
@@ -133,3 +134,10 @@ def test_partitioned_server_is_reachable_after_healing() -> None:
 def test_start_failure_includes_the_servers_error() -> None:
     with pytest.raises(ProcessError, match="nonsense"), Cluster(settings={"nonsense": 1}):
         pass
+
+
+def test_launcher_replaces_the_default_command(tmp_path: Path) -> None:
+    process = LocalAgent(tmp_path, "h1", (0, 0))
+    process.launcher = command_launcher(["echo", "launched"])
+    process.start()
+    assert (process.process.wait(TIMEOUT_S), process.log) == (0, "launched\n")

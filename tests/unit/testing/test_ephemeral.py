@@ -128,7 +128,7 @@ def test_service_lives_as_long_as_its_process(client: Client, agent: AgentProces
     wait_for(lambda: instances() == [("web-80", 80)], "the service")
     with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as other:
         Service(other, "web", port=80)._end()
-    wait_for(lambda: instances() == [("web-80", 80)], "the service, registered anew")
+    wait_for(lambda: instances() == [("web-80", 80)], "the service to be registered again")
     process.kill()
     process.communicate()
     wait_for(lambda: instances() == [], "the end of the service")
