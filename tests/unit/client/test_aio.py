@@ -143,8 +143,8 @@ def test_subscription_is_an_async_iterator(uv: bool) -> None:
         run(work, uv)
 
 
-def test_calls_fail_on_timeout_cancellation_and_close() -> None:
-    async def work() -> None:
+async def test_calls_fail_on_timeout_cancellation_and_close() -> None:
+    with fake_server(lambda request: None) as server:
         client = AsyncClient([server.target], timeout=0.3)
         with pytest.raises(TimedOutError):
             await client.kv_get("k")
@@ -159,9 +159,6 @@ def test_calls_fail_on_timeout_cancellation_and_close() -> None:
             await closed
         with pytest.raises(TransportError, match="closed"):
             await client.kv_get("k")
-
-    with fake_server(lambda request: None) as server:
-        run(work, False)
 
 
 def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
@@ -178,8 +175,8 @@ def test_exception_in_a_reply_parser_fails_only_its_call() -> None:
         run(work, False)
 
 
-def test_send_returns_a_future_without_a_task() -> None:
-    async def work() -> None:
+async def test_send_returns_a_future_without_a_task() -> None:
+    with fake_server(lambda request: Written(Done(7)) if isinstance(request.body, Write) else None) as server:
         client = AsyncClient([server.target], token="own")
         body = Write(msgspec.Raw(encode(KvPut("k", b""))))
         assert await client.send(body, token="other", timeout=60) == Written(Done(7))
@@ -188,12 +185,9 @@ def test_send_returns_a_future_without_a_task() -> None:
         with pytest.raises(TransportError, match="closed"):
             await waiting
 
-    with fake_server(lambda request: Written(Done(7)) if isinstance(request.body, Write) else None) as server:
-        run(work, False)
 
-
-def test_failing_callback_does_not_affect_other_replies() -> None:
-    async def work() -> None:
+async def test_failing_callback_does_not_affect_other_replies() -> None:
+    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
         failed: list[object] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: failed.append(context["exception"]))
         replies: list[ReplyBody | CoorddError] = []
@@ -205,21 +199,15 @@ def test_failing_callback_does_not_affect_other_replies() -> None:
         assert [type(item) for item in failed] == [ZeroDivisionError]
         assert [type(item) for item in replies] == [ReadResult, TransportError]
 
-    with fake_server(lambda request: ReadResult(1, KvPairs(()))) as server:
-        run(work, uv=False)
 
-
-def test_close_fails_open_subscriptions() -> None:
-    async def work() -> None:
+async def test_close_fails_open_subscriptions() -> None:
+    with fake_server(lambda request: None) as server:
         client = AsyncClient([server.target])
         waiting = asyncio.ensure_future(anext(client.subscribe(KvGet("k"))))
         await eventually(lambda: bool(server.seen))
         client.close()
         with pytest.raises(TransportError, match="closed"):
             await waiting
-
-    with fake_server(lambda request: None) as server:
-        run(work, False)
 
 
 def test_relay_can_check_whether_its_views_are_current() -> None:
@@ -256,16 +244,13 @@ def test_blocking_read_is_not_retried_during_its_wait() -> None:
         run(work, False)
 
 
-def test_failed_call_leaves_no_reference_cycle() -> None:
-    async def work() -> None:
+async def test_failed_call_leaves_no_reference_cycle() -> None:
+    with fake_server(lambda request: Error("denied", "no")) as server:
         async with AsyncClient([server.target]) as client:
             with no_collector(DeniedError) as left:
                 with contextlib.suppress(DeniedError):
                     await client.kv_get("k")
                 await eventually(lambda: not left())
-
-    with fake_server(lambda request: Error("denied", "no")) as server:
-        run(work, False)
 
 
 def test_known_servers_are_reported() -> None:

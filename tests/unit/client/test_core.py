@@ -45,6 +45,12 @@ from tests.unit.client.core_harness import EMPTY_RESULT, CoreHarness, indexes, p
 READ = Read(KvGet("k"))
 
 
+@pytest.fixture
+def harness() -> CoreHarness:
+    """Return a core that is connected to the servers a and b."""
+    return CoreHarness("a", "b")
+
+
 def written(request: Request) -> Write:
     assert isinstance(request.body, Write)
     return request.body
@@ -116,9 +122,8 @@ def test_unanswered_read_is_hedged_and_any_reply_counts() -> None:
     assert len(harness.sent) == 2
 
 
-def test_blocking_read_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
+def test_blocking_read_moves_to_a_new_leader_as_soon_as_it_is_known(harness: CoreHarness) -> None:
     """A lock waiter would otherwise learn of its grant only after its wait, and block the lock until then."""
-    harness = CoreHarness("a", "b")
     harness.submit(READ)
     old, request = harness.fetch_one()
     harness.reply(old, request, EMPTY_RESULT)
@@ -138,8 +143,7 @@ def test_blocking_read_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
     assert harness.done[waiting] == EMPTY_RESULT
 
 
-def test_pending_write_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
-    harness = CoreHarness("a", "b")
+def test_pending_write_moves_to_a_new_leader_as_soon_as_it_is_known(harness: CoreHarness) -> None:
     call = harness.submit(put(), timeout=60, numbered=True)
     harness.registered()
     old, _ = harness.fetch_one()
@@ -159,9 +163,8 @@ def test_pending_write_moves_to_a_new_leader_as_soon_as_it_is_known() -> None:
 
 
 @pytest.mark.parametrize("body", [READ, put()])
-def test_redirect_to_a_stalled_leader_tries_other_servers(body: Body) -> None:
+def test_redirect_to_a_stalled_leader_tries_other_servers(harness: CoreHarness, body: Body) -> None:
     """The followers don't know yet that their leader is gone."""
-    harness = CoreHarness("a", "b")
     call = harness.submit(body, timeout=60, numbered=body is not READ)
     if body is not READ:
         harness.registered()
@@ -177,8 +180,7 @@ def test_redirect_to_a_stalled_leader_tries_other_servers(body: Body) -> None:
     assert call in harness.done
 
 
-def test_reply_counts_only_from_the_server_that_was_asked() -> None:
-    harness = CoreHarness("a", "b")
+def test_reply_counts_only_from_the_server_that_was_asked(harness: CoreHarness) -> None:
     harness.submit(READ)
     server, request = harness.fetch_one()
     harness.reply("b" if server == "a" else "a", request, EMPTY_RESULT)
@@ -243,8 +245,7 @@ def test_leader_hint_resets_the_backoff() -> None:
     assert len(harness.sent) == before + 1
 
 
-def test_servers_that_redirect_to_each_other_are_retried_with_backoff() -> None:
-    harness = CoreHarness("a", "b")
+def test_servers_that_redirect_to_each_other_are_retried_with_backoff(harness: CoreHarness) -> None:
     call = harness.submit(put(), timeout=5)
     harness.fetch()
     answered = 0
@@ -293,8 +294,7 @@ def test_write_whose_registration_times_out_reports_no_leader() -> None:
     assert error.text == "no cluster yet"
 
 
-def test_leaders_refusal_is_reported_despite_later_redirects() -> None:
-    harness = CoreHarness("a", "b")
+def test_leaders_refusal_is_reported_despite_later_redirects(harness: CoreHarness) -> None:
     call = harness.submit(put(), timeout=4)
     harness.fetch()
     answered = 0
@@ -325,8 +325,7 @@ def test_unknown_leader_hint_refreshes_the_server_list() -> None:
     assert ServersRequest() in bodies
 
 
-def test_lost_connection_moves_reads_to_another_server_at_once() -> None:
-    harness = CoreHarness("a", "b")
+def test_lost_connection_moves_reads_to_another_server_at_once(harness: CoreHarness) -> None:
     call = harness.submit(READ)
     first, _ = harness.fetch_one()
     harness.core.lost(first, harness.now)
@@ -349,8 +348,7 @@ def test_requests_for_any_server_stick_to_one() -> None:
 
 @pytest.mark.parametrize("body", [AgentBeat("n1"), Read(KvGet("k"), "stale")], ids=["beat", "stale read"])
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
-def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: str) -> None:
-    harness = CoreHarness("a", "b")
+def test_stale_read_moves_to_another_server_after_a_refusal(harness: CoreHarness, body: Body, code: str) -> None:
     harness.submit(body)
     first, request = harness.fetch_one()
     harness.reply(first, request, Error(code, "ask another"))
@@ -365,8 +363,7 @@ def test_stale_read_moves_to_another_server_after_a_refusal(body: Body, code: st
 # --- writes -----------------------------------------------------------------------------------------------------------------
 
 
-def test_write_without_deduplication_is_not_retried_after_it_was_sent() -> None:
-    harness = CoreHarness("a", "b")
+def test_write_without_deduplication_is_not_retried_after_it_was_sent(harness: CoreHarness) -> None:
     lost, silent = harness.submit(put("lost")), harness.submit(put("silent"), timeout=30)
     for server in {server for server, _ in harness.fetch()}:
         if server != harness.sent[1][0]:
@@ -380,8 +377,7 @@ def test_write_without_deduplication_is_not_retried_after_it_was_sent() -> None:
     assert isinstance(harness.error(silent), OutcomeUnknownError)
 
 
-def test_unsent_write_without_deduplication_is_retried() -> None:
-    harness = CoreHarness("a", "b")
+def test_unsent_write_without_deduplication_is_retried(harness: CoreHarness) -> None:
     call = harness.submit(put())
     sends = [send for send in harness.core.take_sends(harness.now) if decode_request(send.frame).body == put()]
     harness.core.not_sent(sends[0].request, harness.now)
@@ -447,8 +443,7 @@ def test_abandoned_write_is_not_outstanding() -> None:
 
 
 @pytest.mark.parametrize("how", ["silence", "lost", "unknown"])
-def test_unanswered_write_is_retried_with_its_sequence_number(how: str) -> None:
-    harness = CoreHarness("a", "b")
+def test_unanswered_write_is_retried_with_its_sequence_number(harness: CoreHarness, how: str) -> None:
     call = harness.submit(put(), numbered=True)
     harness.registered()
     first, request = harness.fetch_one()
@@ -525,9 +520,8 @@ def test_repeatedly_refused_write_blocks_no_others() -> None:
     assert refused in harness.done
 
 
-def test_rule_92_refused_retry_keeps_its_sequence_number() -> None:
+def test_rule_92_refused_retry_keeps_its_sequence_number(harness: CoreHarness) -> None:
     """The first attempt may still take effect."""
-    harness = CoreHarness("a", "b")
     harness.submit(put(), timeout=30, numbered=True)
     harness.registered()
     _, first = harness.fetch_one()
@@ -543,8 +537,7 @@ def test_rule_92_refused_retry_keeps_its_sequence_number() -> None:
 
 
 @pytest.mark.parametrize("code", ["denied", "busy"])
-def test_write_falls_back_to_one_attempt_without_a_registration(code: str) -> None:
-    harness = CoreHarness("a", "b")
+def test_write_falls_back_to_one_attempt_without_a_registration(harness: CoreHarness, code: str) -> None:
 
     def submit(key: str) -> Call:
         return harness.submit(put(key), timeout=30, numbered=True, or_once=True)
@@ -596,8 +589,7 @@ def test_rule_92_write_is_not_sent_while_it_waits_for_a_sequence_number() -> Non
     assert (written(request).client, written(request).number) == (88, 1)
 
 
-def test_refused_retry_leaves_the_outcome_unknown() -> None:
-    harness = CoreHarness("a", "b")
+def test_refused_retry_leaves_the_outcome_unknown(harness: CoreHarness) -> None:
     doubtful, certain = harness.submit(put("1"), numbered=True), harness.submit(put("2"), numbered=True)
     harness.registered()
     sent = harness.fetch()
@@ -608,8 +600,7 @@ def test_refused_retry_leaves_the_outcome_unknown() -> None:
     assert isinstance(harness.error(doubtful), OutcomeUnknownError)
 
 
-def test_lost_attempt_leaves_the_outcome_unknown() -> None:
-    harness = CoreHarness("a", "b")
+def test_lost_attempt_leaves_the_outcome_unknown(harness: CoreHarness) -> None:
     call = harness.submit(put(), timeout=3, numbered=True)
     harness.registered()
     first, _ = harness.fetch_one()
@@ -641,8 +632,7 @@ def test_unknown_outcome_names_its_cause_and_the_last_refusal() -> None:
     assert harness.error(silent).text == f"no response before the deadline; {doubt}"
 
 
-def test_result_of_a_retry_settles_the_outcome() -> None:
-    harness = CoreHarness("a", "b")
+def test_result_of_a_retry_settles_the_outcome(harness: CoreHarness) -> None:
     call = harness.submit(put(), numbered=True)
     harness.registered()
     first, _ = harness.fetch_one()
@@ -689,8 +679,7 @@ def test_window_of_sequence_numbers_is_bounded_and_slides() -> None:
     assert written(harness.fetch_one()[1]).number == MAX_WINDOW + 1
 
 
-def test_relayed_write_keeps_its_sequence_number_and_token() -> None:
-    harness = CoreHarness("a", "b")
+def test_relayed_write_keeps_its_sequence_number_and_token(harness: CoreHarness) -> None:
     body = Write(put().command, 5, 6, 4)
     call = harness.submit(body, timeout=5, token="theirs")
     first, request = harness.fetch_one()
@@ -988,8 +977,7 @@ def test_client_never_bypasses_its_agent_for_the_servers() -> None:
     assert not call.finished
 
 
-def test_request_for_one_server_is_not_hedged() -> None:
-    harness = CoreHarness("a", "b")
+def test_request_for_one_server_is_not_hedged(harness: CoreHarness) -> None:
     call = harness.submit(InfoRequest(), timeout=10, server="b")
     server, request = harness.fetch_one()
     assert server == "b"
@@ -1032,8 +1020,7 @@ def test_views_arrive_in_order_and_a_gap_resubscribes() -> None:
     assert indexes(harness) == [21]
 
 
-def test_subscription_moves_when_its_connection_is_lost() -> None:
-    harness = CoreHarness("a", "b")
+def test_subscription_moves_when_its_connection_is_lost(harness: CoreHarness) -> None:
     first, request = subscribe(harness)
     harness.core.lost(first, harness.now)
     second, again = harness.fetch_one()
@@ -1090,8 +1077,7 @@ def test_rebootstrapped_cluster_is_trusted_once_proved_current() -> None:
     assert indexes(harness) == [50, 51]
 
 
-def test_subscription_moves_when_its_server_does_not_answer() -> None:
-    harness = CoreHarness("a", "b")
+def test_subscription_moves_when_its_server_does_not_answer(harness: CoreHarness) -> None:
     first, _ = subscribe(harness)
     harness.advance(5)
     moved = [server for server, request in harness.sent if isinstance(request.body, Subscribe)]
@@ -1112,8 +1098,7 @@ def test_subscription_stays_at_a_stale_agent_until_the_agent_loses_it() -> None:
     assert isinstance(harness.fetch_one()[1].body, Subscribe)
 
 
-def test_probe_timeout_is_three_seconds() -> None:
-    harness = CoreHarness("a", "b")
+def test_probe_timeout_is_three_seconds(harness: CoreHarness) -> None:
     subscribe(harness)
     harness.advance(2.9)
     harness.reply(*harness.probes[-1], Ok())
@@ -1135,8 +1120,7 @@ def test_subscription_waits_without_servers_and_after_a_refusal() -> None:
 
 
 @pytest.mark.parametrize("code", ["no-leader", "busy"])
-def test_refused_subscription_goes_to_another_server(code: str) -> None:
-    harness = CoreHarness("a", "b")
+def test_refused_subscription_goes_to_another_server(harness: CoreHarness, code: str) -> None:
     first, request = subscribe(harness)
     harness.reply(first, request, Error(code, ""))
     harness.advance(0.5)
@@ -1183,8 +1167,7 @@ def test_credit_is_returned_only_for_consumed_views() -> None:
     assert sum(r.body.credit for _, r in harness.fetch() if isinstance(r.body, Credit)) == 8
 
 
-def test_slow_subscriber_gets_no_more_from_other_servers_and_resumes_when_it_reads() -> None:
-    harness = CoreHarness("a", "b")
+def test_slow_subscriber_gets_no_more_from_other_servers_and_resumes_when_it_reads(harness: CoreHarness) -> None:
     server, request = subscribe(harness)
     index, unread = 0, list[Subscription]()
     for _ in range(5):
@@ -1277,3 +1260,19 @@ def test_requests_for_one_server_or_host_are_not_forwarded(body: Body, server: s
         harness.submit(body, timeout=1, server=server)
     with pytest.raises(InvalidError, match="dc2"):
         harness.core.follow(harness.core.new_subscription(KvGet("k")), harness.now)
+
+
+def test_only_a_leader_subscription_moves_with_the_leader(harness: CoreHarness) -> None:
+    old, new = sorted(harness.core.servers.up)
+    harness.core.servers.leader = old
+    for at_leader in (True, False):
+        subscription = harness.core.new_subscription(KvGet("k"))
+        subscription.at_leader = at_leader
+        harness.core.follow(subscription, harness.now)
+    assert harness.fetch()[0][0] == old
+    harness.core.servers.leader = new
+    harness.core.tick(harness.now)
+    assert [(server, type(request.body)) for server, request in harness.fetch()] == [
+        (old, Unsubscribe),
+        (new, Subscribe),
+    ]

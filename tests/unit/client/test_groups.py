@@ -174,7 +174,7 @@ class RoutingFixture:
         """Returns the next request's fault: "request" or "reply" is lost with the connection, or there is "silence"."""
 
     def add_group(self) -> None:
-        """main has a group, of which this client knows nothing yet."""
+        """Add the group to the root cluster, without informing the client."""
         self.main.groups = (GroupInfo("metrics", 1, "c2", (ServerElsewhere("group:1", "K"),), "", 7),)
 
     def leave(self) -> None:
@@ -248,22 +248,25 @@ class RoutingFixture:
         return min((item for item in deadlines if item is not None), default=None)
 
 
+@pytest.fixture
+def fixture() -> RoutingFixture:
+    return RoutingFixture()
+
+
 def value(result: ReplyBody | RequestError) -> bytes:
     assert isinstance(result, ReadResult)
     assert isinstance(result.value, KvPairs)
     return result.value.pairs[0].value
 
 
-def test_client_without_groups_does_not_request_the_shard_map() -> None:
-    fixture = RoutingFixture()
+def test_client_without_groups_does_not_request_the_shard_map(fixture: RoutingFixture) -> None:
     assert fixture.request(put(A)) == Written(Done(502))
     fixture.advance(100)
     assert not [request for request in fixture.main.seen if isinstance(request.body, Read)]
     assert not fixture.core.group_cores
 
 
-def test_moved_keys_are_routed_to_their_group() -> None:
-    fixture = RoutingFixture()
+def test_moved_keys_are_routed_to_their_group(fixture: RoutingFixture) -> None:
     assert fixture.request(put(A, b"1")) == Written(Done(502))
     fixture.move()
     assert value(fixture.request(Read(KvGet(A)))) == b"1"
@@ -277,8 +280,7 @@ def test_moved_keys_are_routed_to_their_group() -> None:
     assert len(refused) == 1, "later requests go there at once"
 
 
-def test_write_waits_while_its_key_is_moving() -> None:
-    fixture = RoutingFixture()
+def test_write_waits_while_its_key_is_moving(fixture: RoutingFixture) -> None:
     fixture.leave()
     call = fixture.submit(put(A))
     fixture.advance(5)
@@ -291,8 +293,7 @@ def test_write_waits_while_its_key_is_moving() -> None:
     assert len(fixture.group.applied) == 1
 
 
-def test_write_fails_with_no_leader_if_the_move_outlasts_its_deadline() -> None:
-    fixture = RoutingFixture()
+def test_write_fails_with_no_leader_if_the_move_outlasts_its_deadline(fixture: RoutingFixture) -> None:
     fixture.leave()
     call = fixture.submit(put(A), timeout=3)
     fixture.advance(3)
@@ -302,8 +303,7 @@ def test_write_fails_with_no_leader_if_the_move_outlasts_its_deadline() -> None:
     assert not fixture.group.applied, "the write has no effect after its deadline"
 
 
-def test_call_cancelled_during_a_move_is_not_retried() -> None:
-    fixture = RoutingFixture()
+def test_call_cancelled_during_a_move_is_not_retried(fixture: RoutingFixture) -> None:
     fixture.leave()
     call = fixture.submit(put(A))
     assert fixture.core.cancel(call)
@@ -314,8 +314,7 @@ def test_call_cancelled_during_a_move_is_not_retried() -> None:
     assert call not in fixture.done
 
 
-def test_call_in_a_group_is_cancelled_once() -> None:
-    fixture = RoutingFixture()
+def test_call_in_a_group_is_cancelled_once(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(put(A))
     fixture.fault = lambda: "silence"
@@ -324,8 +323,7 @@ def test_call_in_a_group_is_cancelled_once() -> None:
     assert not fixture.core.abandon()
 
 
-def test_new_token_applies_in_groups_too() -> None:
-    fixture = RoutingFixture()
+def test_new_token_applies_in_groups_too(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(Read(KvGet(A)))
     fixture.core.first.token = "new"
@@ -335,9 +333,8 @@ def test_new_token_applies_in_groups_too() -> None:
     )
 
 
-def test_older_shard_map_is_ignored() -> None:
+def test_older_shard_map_is_ignored(fixture: RoutingFixture) -> None:
     """An operator, or a program behind this agent, may have read it from a lagging server."""
-    fixture = RoutingFixture()
     fixture.move()
     fixture.request(Read(KvGet(A)))
     known, fixture.main.groups, fixture.main.index = fixture.main.groups, (), 400
@@ -348,8 +345,7 @@ def test_older_shard_map_is_ignored() -> None:
     assert len(fixture.main.seen) == before
 
 
-def test_only_transactions_may_span_clusters() -> None:
-    fixture = RoutingFixture()
+def test_only_transactions_may_span_clusters(fixture: RoutingFixture) -> None:
     fixture.move()
     steps = tuple(Step(Expect("key", key), change=KvPut(key, b"")) for key in (A, B))
     both = Write(msgspec.Raw(encode(Transaction(steps))))
@@ -359,9 +355,8 @@ def test_only_transactions_may_span_clusters() -> None:
     assert isinstance(fixture.request(Read(KvList(""))), ConflictError)
 
 
-def test_root_cluster_index_is_not_used_in_a_group() -> None:
+def test_root_cluster_index_is_not_used_in_a_group(fixture: RoutingFixture) -> None:
     """The group may have reached that index before, with a change that the caller has not seen."""
-    fixture = RoutingFixture()
     fixture.move()
     fixture.group.index = 9_000
     result = fixture.request(Read(KvGet(A)))
@@ -374,8 +369,7 @@ def test_root_cluster_index_is_not_used_in_a_group() -> None:
         assert (read.index, read.wait_ms) == (understood, 5 if understood else 0)
 
 
-def test_write_sequenced_by_another_client_is_left_to_that_client() -> None:
-    fixture = RoutingFixture()
+def test_write_sequenced_by_another_client_is_left_to_that_client(fixture: RoutingFixture) -> None:
     fixture.main.results[7] = {}
     fixture.move()
     body = put(A)
@@ -469,8 +463,7 @@ def test_list_across_clusters_is_one_request_unless_stale(consistency: Consisten
     assert (route.seen(too_large) is too_large) == (consistency != "default")
 
 
-def test_browsing_across_clusters_takes_no_snapshot() -> None:
-    fixture = RoutingFixture()
+def test_browsing_across_clusters_takes_no_snapshot(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(put(A))
     page = fixture.request(Read(KvList("", keys_only=True, after=NO_SNAPSHOT)))
@@ -480,8 +473,7 @@ def test_browsing_across_clusters_takes_no_snapshot() -> None:
     assert not [request for request in fixture.main.seen if request.body == Read(KvList("", keys_only=True))]
 
 
-def test_blocking_read_across_several_clusters_is_refused() -> None:
-    fixture = RoutingFixture()
+def test_blocking_read_across_several_clusters_is_refused(fixture: RoutingFixture) -> None:
     fixture.move()
     for index in 0, 5:
         result = fixture.request(Read(KvList("", after=""), index=index, wait_ms=5000))
@@ -494,8 +486,7 @@ def test_blocking_read_across_several_clusters_is_refused() -> None:
 # --- subscriptions ------------------------------------------------------------------------------------------------------
 
 
-def test_subscription_follows_its_keys_to_a_group_and_back() -> None:
-    fixture = RoutingFixture()
+def test_subscription_follows_its_keys_to_a_group_and_back(fixture: RoutingFixture) -> None:
     subscription = fixture.core.subscribe(KvGet(A), fixture.now)
     fixture.run()
     assert [view.index for _, view in fixture.views if isinstance(view, View)] == [500]
@@ -521,9 +512,8 @@ def test_subscription_follows_its_keys_to_a_group_and_back() -> None:
     assert fixture.core.abandon_subscriptions() == [other]
 
 
-def test_lagging_server_does_not_show_keys_from_before_their_moves() -> None:
+def test_lagging_server_does_not_show_keys_from_before_their_moves(fixture: RoutingFixture) -> None:
     """The keys have moved to the group and back, and that server still has their original values."""
-    fixture = RoutingFixture()
     fixture.move()
     fixture.request(Read(KvGet(A)))
     subscription = fixture.core.subscribe(KvGet(A), fixture.now)
@@ -545,9 +535,8 @@ def test_lagging_server_does_not_show_keys_from_before_their_moves() -> None:
     assert len(fixture.views) == seen
 
 
-def test_failed_subscription_in_a_group_ends_no_other() -> None:
+def test_failed_subscription_in_a_group_ends_no_other(fixture: RoutingFixture) -> None:
     """Each cluster numbers its subscriptions independently."""
-    fixture = RoutingFixture()
     fixture.move()
     fixture.request(Read(KvGet(A)))
     in_group, in_root = (fixture.core.subscribe(KvGet(key), fixture.now) for key in (A, B))
@@ -561,8 +550,7 @@ def test_failed_subscription_in_a_group_ends_no_other() -> None:
     assert fixture.core.abandon_subscriptions() == [in_root]
 
 
-def test_non_key_subscription_goes_to_the_root_cluster() -> None:
-    fixture = RoutingFixture()
+def test_non_key_subscription_goes_to_the_root_cluster(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(Read(KvGet(A)))
     subscription = fixture.core.subscribe(ListNodes(), fixture.now)
@@ -573,8 +561,7 @@ def test_non_key_subscription_goes_to_the_root_cluster() -> None:
 # --- removed groups ---
 
 
-def test_keys_of_a_removed_group_are_found_in_the_root_cluster() -> None:
-    fixture = RoutingFixture()
+def test_keys_of_a_removed_group_are_found_in_the_root_cluster(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(put(A))
     subscription = fixture.core.subscribe(KvGet(A), fixture.now)
@@ -591,8 +578,9 @@ def test_keys_of_a_removed_group_are_found_in_the_root_cluster() -> None:
 
 
 @pytest.mark.parametrize("asked_before", [True, False])
-def test_group_removed_soon_after_an_operator_request_blocks_no_call(asked_before: bool) -> None:
-    fixture = RoutingFixture()
+def test_group_removed_soon_after_an_operator_request_blocks_no_call(
+    fixture: RoutingFixture, asked_before: bool
+) -> None:
     fixture.move()
     fixture.request(Read(ListGroups()))
     if asked_before:
@@ -606,8 +594,7 @@ def test_group_removed_soon_after_an_operator_request_blocks_no_call(asked_befor
     assert value(fixture.request(Read(KvGet(A)))) == b"v"
 
 
-def test_write_that_may_have_reached_a_removed_group_is_not_rerouted() -> None:
-    fixture = RoutingFixture()
+def test_write_that_may_have_reached_a_removed_group_is_not_rerouted(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.request(put(A, b"1"))
     (group,) = fixture.core.group_cores
@@ -765,8 +752,7 @@ def test_next_page_of_a_list_is_requested_at_once(
         assert client.kv_keys() == ("z",)
 
 
-def test_client_finds_a_group_whose_servers_were_all_replaced() -> None:
-    fixture = RoutingFixture()
+def test_client_finds_a_group_whose_servers_were_all_replaced(fixture: RoutingFixture) -> None:
     fixture.move()
     fixture.clusters["group:2"] = fixture.clusters.pop("group:1")
     call = fixture.submit(put(A))

@@ -663,7 +663,6 @@ def test_refused_fenced_write_loses_the_lock_at_once(other: Fence) -> None:
         lock.release()
 
 
-@pytest.mark.asyncio
 async def test_refused_async_fenced_write_loses_the_lock_at_once() -> None:
     script = LockServer()
     with fake_server(partial(refusing_fences, script)) as server:
@@ -747,7 +746,6 @@ def test_waiter_whose_session_expired_queues_again() -> None:
 
 
 @pytest.mark.usefixtures("clock")
-@pytest.mark.asyncio
 async def test_async_waiter_whose_session_expired_queues_again() -> None:
     script = DropsFirstWaiter()
     with fake_server(script) as server:
@@ -820,7 +818,6 @@ def test_exception_in_the_with_block_is_not_hidden() -> None:
             lock.check()
 
 
-@pytest.mark.asyncio
 async def test_async_lock_is_acquired_renewed_and_released(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server:
@@ -834,7 +831,6 @@ async def test_async_lock_is_acquired_renewed_and_released(clock: Clock) -> None
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
-@pytest.mark.asyncio
 async def test_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server:
@@ -851,7 +847,6 @@ async def test_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> N
                 await lock.__aexit__(None, None, None)
 
 
-@pytest.mark.asyncio
 async def test_failing_loss_callback_does_not_affect_other_locks(clock: Clock) -> None:
     script = LockServer()
 
@@ -875,7 +870,6 @@ async def test_failing_loss_callback_does_not_affect_other_locks(clock: Clock) -
     assert [type(error) for error in errors] == [ZeroDivisionError]
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize("times", [1, 2])
 async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
     script = LockServer()
@@ -895,7 +889,6 @@ async def test_cancelled_async_waiter_leaves_no_state(times: int) -> None:
             assert kinds(script) == [CreateSession, AcquireLocks, ReleaseLocks, DestroySession]
 
 
-@pytest.mark.asyncio
 async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
     script = LockServer()
 

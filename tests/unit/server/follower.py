@@ -51,9 +51,7 @@ def following(harness: NodeHarness, count: int = 20) -> NodeHarness:
     """Make the node follow s2 and apply this many of its entries."""
     last = harness.last_index
     entries = [put(f"k{n}") for n in range(count)]
-    harness.node.receive(
-        append(harness, TERM, (last, harness.node.raft.replica.log.last_term), entries, last + count), harness.now
-    )
+    harness.receive(append(harness, TERM, (last, harness.node.raft.replica.log.last_term), entries, last + count))
     harness.settle()
     assert value_of(harness.node.machine, "k0") == b"v"
     return harness

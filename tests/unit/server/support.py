@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -94,6 +94,7 @@ from coordd.types import (
 from tests.unit.server import builders
 
 KEY = builders.key
+T = TypeVar("T")
 
 
 class RecordedReplies:
@@ -356,6 +357,18 @@ class NodeHarness:
     def last_index(self) -> Index:
         return self.node.raft.replica.log.last
 
+    def sent(self, kind: type[T]) -> list[T]:
+        """Return the messages of this type that no peer has received yet."""
+        return [message for message in self.links.sent if isinstance(message, kind)]
+
+    def receive(self, message: RaftMessage) -> None:
+        self.node.receive(message, self.now)
+
+    def commit(self, *entries: bytes) -> None:
+        """Propose entries as the leader, and run until they are applied."""
+        self.node.propose(list(entries), self.now)
+        self.settle()
+
     def clock(self) -> float:
         return self.now
 
@@ -526,6 +539,12 @@ class RequestHarness(NodeHarness):
     def write(self, command: Command, **numbers: Any) -> int:
         return self.send(builders.write(command, **numbers))
 
+    def write_all(self, *commands: Command, token: str = "") -> None:
+        """Write each command, and assert that it succeeds."""
+        for command in commands:
+            reply = builders.expect(Written, self.request(builders.write(command), token=token))
+            assert (code(reply), isinstance(reply.result, c.Failure)) == ("Written", False), reply
+
     def run_once(self) -> None:
         """Run one iteration of the event loop, without the disk and the peers."""
         self.clients.take_in(self.clock)
@@ -559,13 +578,6 @@ class RequestHarness(NodeHarness):
             self.run()
             self.clients.tick(self.now)
             self.run()
-
-    # Former names, until the tests of the agent and of permissions use the new ones.
-    world = property(lambda self: self)
-    told = property(lambda self: self.replies)
-    side = property(lambda self: self.clients)
-    put_in, ask, answer, turn, pass_time = enqueue, send, request, run_once, advance
-    lead, let_peers_answer = NodeHarness.become_leader, NodeHarness.deliver_peer_responses
 
 
 def run_until(server: RequestHarness, condition: Callable[[], bool], seconds: float = 10.0) -> None:

@@ -79,10 +79,7 @@ def test_request_without_a_path_is_counted(fixture: GatewayFixture) -> None:
     assert (
         datacenters.name,
         [(remote.name, remote.up, remote.refused, remote.fault) for remote in datacenters.joined],
-    ) == (
-        "test",
-        [("dc2", False, 1, "cut")],
-    )
+    ) == ("test", [("dc2", False, 1, "cut")])
     metrics = fixture.gateway.metrics()
     assert (metrics["datacenters_joined"], metrics["datacenters_cut"], metrics["datacenter_refused"]) == (1, 1, 1)
 

@@ -67,12 +67,7 @@ def keys_in(body: object) -> int:
 
 @pytest.mark.parametrize(
     "command",
-    [
-        DELETE,
-        KvDeleteTree("k"),
-        DestroySession(LEASE),
-        Transaction((Step(change=KvDeleteTree("k")),)),
-    ],
+    [DELETE, KvDeleteTree("k"), DestroySession(LEASE), Transaction((Step(change=KvDeleteTree("k")),))],
     ids=["range", "tree", "lease", "transaction"],
 )
 def test_deleting_many_keys_stays_within_the_budget_of_each_iteration(

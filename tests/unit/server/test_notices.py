@@ -36,7 +36,7 @@ class NoticesFixture:
     def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
         return frozenset(self.up.intersection(servers))
 
-    def warning(self, event: str, **facts: Any) -> None:
+    def warning(self, event: str, **fields: Any) -> None:
         self.warnings.append((round(self.harness.now - self.start), event))
 
     def wait(self, seconds: int) -> None:

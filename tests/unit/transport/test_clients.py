@@ -124,7 +124,7 @@ def test_unread_large_answers_are_bounded_in_bytes(clients: ClientSocket, outsid
         nonlocal taken
         tried = [clients.send(client_id, bytes(100_000)) for _ in range(10)]
         taken += sum(tried)
-        assert taken < 500, "of 100 KB each; the kernel's buffers hold some"
+        assert taken < 500, "of 100 KB opened; the kernel's buffers hold some"
         return not any(tried)
 
     wait_for(full)
@@ -213,8 +213,8 @@ def test_wrong_key_is_distinguished_from_an_absent_server(clients: ClientSocket,
     assert not right.rejected
     assert not absent.up
     assert not absent.rejected
-    for each in (right, wrong, absent):
-        each.close()
+    for opened in (right, wrong, absent):
+        opened.close()
 
 
 def test_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Context) -> None:
@@ -229,8 +229,8 @@ def test_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Conte
     fresh = connect(outside, again)
     assert stays_false(lambda: connection.up or connection.send(b"stale") or bool(again.receive(1, 1)), 0.8)
     assert connection.lost
-    for each in (connection, fresh, again):
-        each.close()
+    for opened in (connection, fresh, again):
+        opened.close()
 
 
 def test_loss_between_two_checks_is_detected(inside: tuple[Context, Gate], outside: Context) -> None:
@@ -244,8 +244,8 @@ def test_loss_between_two_checks_is_detected(inside: tuple[Context, Gate], outsi
     fresh = connect(outside, again)
     stays_false(lambda: False, 0.8)
     wait_for(lambda: not connection.up)  # detected at the first check, unless ZeroMQ was delayed
-    for each in (connection, fresh, again):
-        each.close()
+    for opened in (connection, fresh, again):
+        opened.close()
 
 
 def test_descriptor_signals_connect_message_and_loss(clients: ClientSocket, outside: Context) -> None:
@@ -281,8 +281,8 @@ def test_oversized_request_closes_only_its_connection(clients: ClientSocket, out
     wait_for(lambda: not greedy.up)
     assert modest.send(b"small")
     assert [data for _, data in take(clients)] == [b"small"]
-    for each in (greedy, modest):
-        each.close()
+    for opened in (greedy, modest):
+        opened.close()
 
 
 def test_unix_socket_is_private_to_its_owner(tmp_path: Path, outside: Context) -> None:

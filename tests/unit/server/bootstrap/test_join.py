@@ -40,8 +40,8 @@ class WarningLog:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def warning(self, event: str, **facts: object) -> None:
-        self.lines.append(" ".join([event, *map(str, facts.values())]))
+    def warning(self, event: str, **fields: object) -> None:
+        self.lines.append(" ".join([event, *map(str, fields.values())]))
 
 
 class JoiningServer:

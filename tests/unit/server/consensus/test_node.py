@@ -54,20 +54,20 @@ def test_append_is_acknowledged_only_when_durable(make_node: MakeNode) -> None:
     harness.settle()
     harness.links.sent.clear()
     last = harness.last_index
-    harness.node.receive(append(harness, 5, (last, 1), [put("a")], 0), harness.now)
-    assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    harness.receive(append(harness, 5, (last, 1), [put("a")], 0))
+    assert not harness.sent(AppendResponse)
     harness.persist()
-    (response,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    (response,) = harness.sent(AppendResponse)
     assert (response.index, response.rejected) == (last + 1, None)
 
 
 def test_vote_is_sent_only_when_durable(make_node: MakeNode) -> None:
     harness = make_node(3)
     harness.now += 10.0
-    harness.node.receive(RequestVote(9, harness.peers[1], harness.me, 100, 8), harness.now)
-    assert not [m for m in harness.links.sent if isinstance(m, VoteResponse)]
+    harness.receive(RequestVote(9, harness.peers[1], harness.me, 100, 8))
+    assert not harness.sent(VoteResponse)
     harness.persist()
-    (vote,) = [m for m in harness.links.sent if isinstance(m, VoteResponse)]
+    (vote,) = harness.sent(VoteResponse)
     assert vote.granted
 
 
@@ -76,9 +76,7 @@ def test_messages_that_wait_for_the_disk_keep_their_order(make_node: MakeNode) -
     harness.settle()
     last = harness.last_index
     for number in range(4):
-        harness.node.receive(
-            append(harness, 5, (last + number, 5 if number else 1), [put(f"k{number}")], 0), harness.now
-        )
+        harness.receive(append(harness, 5, (last + number, 5 if number else 1), [put(f"k{number}")], 0))
     harness.links.sent.clear()
     harness.persist(2)  # the write of the new term, and one more
     first = [m.index for m in harness.links.sent if isinstance(m, AppendResponse)]
@@ -95,7 +93,7 @@ def storing(make_node: MakeNode) -> tuple[NodeHarness, Index]:
     harness.settle()
     last = harness.last_index
     harness.links.sent.clear()
-    harness.node.receive(append(harness, 5, (last, 1), [put("a")], 0), harness.now)
+    harness.receive(append(harness, 5, (last, 1), [put("a")], 0))
     return harness, last
 
 
@@ -103,10 +101,10 @@ def test_duplicate_responses_are_queued_once(make_node: MakeNode) -> None:
     """A disk may be full for days. Responses that differ are all sent."""
     harness, last = storing(make_node)
     for _ in range(100):
-        harness.node.receive(append(harness, 5, (last + 1, 5), [], 0), harness.now)
-        harness.node.receive(append(harness, 5, (last + 7, 5), [], 0), harness.now)
-        harness.node.receive(RequestVote(4, harness.peers[1], harness.me, 100, 4), harness.now)
-    assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+        harness.receive(append(harness, 5, (last + 1, 5), [], 0))
+        harness.receive(append(harness, 5, (last + 7, 5), [], 0))
+        harness.receive(RequestVote(4, harness.peers[1], harness.me, 100, 4))
+    assert not harness.sent(AppendResponse)
     harness.persist()
     responses = [m for m in harness.links.sent if isinstance(m, AppendResponse | VoteResponse)]
     assert [(type(m), getattr(m, "rejected", None)) for m in responses] == [
@@ -132,14 +130,14 @@ def test_messages_caused_by_persisting_are_sent_after_those_that_waited(make_nod
     harness.node.raft.step = step  # type: ignore[method-assign,assignment]
     harness.links.sent.clear()
     harness.persist()
-    assert [m for m in harness.links.sent if isinstance(m, AppendResponse)] == [*messages, late]
+    assert harness.sent(AppendResponse) == [*messages, late]
 
 
 def test_messages_of_an_older_term_are_dropped_when_the_disk_is_done(make_node: MakeNode) -> None:
     harness, _ = storing(make_node)
-    harness.node.receive(Heartbeat(6, harness.peers[1], harness.me, 1, 0, 1), harness.now)
+    harness.receive(Heartbeat(6, harness.peers[1], harness.me, 1, 0, 1))
     harness.persist()
-    assert not [message for message in harness.links.sent if isinstance(message, AppendResponse)]
+    assert not harness.sent(AppendResponse)
     assert {message.term for message in harness.links.sent} == {6}
 
 
@@ -151,7 +149,7 @@ def test_entry_is_applied_only_when_durable_locally(make_node: MakeNode) -> None
     term = harness.node.raft.replica.term
     for peer in harness.peers:
         session = harness.node.raft.replica.leading.peers[peer].session  # type: ignore[union-attr]
-        harness.node.receive(AppendResponse(term, peer, harness.me, session, 1, last + 1), harness.now)
+        harness.receive(AppendResponse(term, peer, harness.me, session, 1, last + 1))
     assert harness.node.raft.replica.log.commit == last + 1
     assert harness.apply() is None
     harness.persist()
@@ -180,7 +178,7 @@ def test_leader_with_a_hung_disk_stops_sending_heartbeats(make_node: MakeNode) -
         harness.links.sent.clear()
         harness.node.tick(harness.now)
         if harness.now - harness.disk.pending_since > 0.15:
-            assert not [m for m in harness.links.sent if isinstance(m, Heartbeat)]
+            assert not harness.sent(Heartbeat)
         else:
             heartbeats += 1
             harness.deliver_peer_responses()
@@ -192,8 +190,7 @@ def test_core_is_notified_of_dropped_messages_and_of_recovery(make_node: MakeNod
     harness = make_node(3, lead=True)
     peer = harness.peers[0]
     harness.links.unreachable = {peer}
-    harness.node.propose([put("a")], harness.now)
-    harness.settle()
+    harness.commit(put("a"))
     assert harness.metrics.dropped
     leading = harness.node.raft.replica.leading
     assert leading is not None
@@ -236,8 +233,7 @@ def test_rule_101_apply_batch_is_bounded_in_time(harness: NodeHarness, monkeypat
 
 def test_restart_replays_the_entries_that_the_state_lacks(harness: NodeHarness) -> None:
     for n in range(30):
-        harness.node.propose([put(f"k{n}", b"%d" % n)], harness.now)
-        harness.settle()
+        harness.commit(put(f"k{n}", b"%d" % n))
     digest, applied = harness.node.machine.digest, harness.node.machine.applied
     harness.node.machine.close()
     harness.files.remove(harness.node.state_file)  # as if none of it had become durable
@@ -255,8 +251,7 @@ def test_restart_replays_the_entries_that_the_state_lacks(harness: NodeHarness) 
 
 def test_replay_reads_evicted_entries_from_disk(harness: NodeHarness) -> None:
     for n in range(30):
-        harness.node.propose([put(f"k{n}")], harness.now)
-        harness.settle()
+        harness.commit(put(f"k{n}"))
     harness.node.machine.close()
     replica = harness.node.raft.replica
     last = harness.node.committed
@@ -275,8 +270,7 @@ def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNo
     harness = make_node()
     for _ in range(2):  # entries of two terms
         harness.become_leader()
-        harness.node.propose([put(f"k{n}") for n in range(10)], harness.now)
-        harness.settle()
+        harness.commit(put(f"k{n}") for n in range(10))
         harness.restart()
     log = harness.node.raft.replica.log
     terms = [log.term(index) for index in range(1, log.last + 1)]
@@ -298,8 +292,7 @@ def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNo
 
 
 def test_state_ahead_of_the_log_is_refused(harness: NodeHarness) -> None:
-    harness.node.propose([put("a")], harness.now)
-    harness.settle()
+    harness.commit(put("a"))
     machine = harness.node.machine
     applied = machine.applied
     harness.close()
@@ -354,8 +347,7 @@ def test_full_log_disk_refuses_proposals_until_a_write_succeeds(harness: NodeHar
 
 
 def test_disk_full_flag_clears_when_the_compaction_completes(harness: NodeHarness) -> None:
-    harness.node.propose([put("a")], harness.now)
-    harness.settle()
+    harness.commit(put("a"))
     harness.node.machine.checkpoint()
     harness.node.compact(2, harness.now)
     harness.node.completed(DiskFull(DiskFullError("no space")), harness.now)
@@ -396,11 +388,11 @@ def heartbeat(harness: NodeHarness, *without_space: ServerId) -> None:
     harness.links.sent.clear()
     harness.now = harness.node.next_deadline
     harness.node.tick(harness.now)
-    for message in [m for m in harness.links.sent if isinstance(m, Heartbeat)]:
+    for message in harness.sent(Heartbeat):
         response = expect(HeartbeatResponse, agreeing_response(message))
         if message.receiver in without_space:
             response = msgspec.structs.replace(response, priority=-1)
-        harness.node.receive(response, harness.now)
+        harness.receive(response)
 
 
 def test_server_with_a_full_disk_notifies_its_leader(make_node: MakeNode) -> None:
@@ -458,7 +450,7 @@ def test_follower_age_counts_from_the_last_commit_index_that_it_has_applied(make
     heartbeat_at = harness.now
     harness.now += 1.0
     assert harness.node.age(harness.now) is None  # it lacks an entry that the leader has committed
-    harness.node.receive(append(harness, 5, (last, 1), [put("a")], last + 1), harness.now)
+    harness.receive(append(harness, 5, (last, 1), [put("a")], last + 1))
     harness.persist()
     assert harness.node.age(harness.now) is None  # not applied yet
     harness.settle()
@@ -477,11 +469,11 @@ def test_rule_63_buffered_heartbeat_does_not_reset_the_age(make_node: MakeNode) 
         Heartbeat(5, harness.peers[0], harness.me, 1, last, n, last, 0.0, n - 1, heard_in=1) for n in (1, 2, 3)
     ]
     for heartbeat in heartbeats[:2]:
-        harness.node.receive(heartbeat, harness.now)
+        harness.receive(heartbeat)
     harness.settle()
     assert harness.node.age(harness.now) == 0.0
     harness.now += 7.0
-    harness.node.receive(heartbeats[2], harness.now)
+    harness.receive(heartbeats[2])
     assert harness.node.age(harness.now) == 7.0
 
 
@@ -490,7 +482,7 @@ def test_age_stays_low_for_a_state_that_always_lags_slightly(make_node: MakeNode
     harness = make_node(3)
     last = harness.last_index
     for n in range(50):
-        harness.node.receive(append(harness, 5, (last + n, 5 if n else 1), [put(f"k{n}")], last + n + 1), harness.now)
+        harness.receive(append(harness, 5, (last + n, 5 if n else 1), [put(f"k{n}")], last + n + 1))
         harness.receive_heartbeats(last + n + 1)
         harness.persist()
         if n < 49:
@@ -514,9 +506,7 @@ def test_leader_under_its_lease_is_current(make_node: MakeNode) -> None:
 
 
 def test_compaction_names_configuration_and_state_file(harness: NodeHarness) -> None:
-    for n in range(20):
-        harness.node.propose([put(f"k{n}")], harness.now)
-    harness.settle()
+    harness.commit(*(put(f"k{n}") for n in range(20)))
     harness.node.machine.checkpoint()
     harness.node.compact(10, harness.now)
     (job,) = [job for job in harness.disk.jobs if isinstance(job, CompactLog)]
@@ -535,8 +525,7 @@ def test_compaction_names_configuration_and_state_file(harness: NodeHarness) -> 
 
 def test_one_log_compaction_at_a_time(harness: NodeHarness) -> None:
     """A compaction may take long on a full disk. A second one with a lower index would then crash the server."""
-    harness.node.propose([put(f"k{n}") for n in range(20)], harness.now)
-    harness.settle()
+    harness.commit(put(f"k{n}") for n in range(20))
     harness.node.machine.checkpoint()
     for up_to in (10, 8, 12):
         harness.node.compact(up_to, harness.now)
@@ -553,7 +542,7 @@ def test_heartbeats_are_answered_while_a_received_state_is_opened(make_node: Mak
     meta, content = snapshot_of(source)
     harness = make_node(3, bootstrapped=False)
     leader = sid("s2")
-    harness.node.receive(InstallSnapshot(5, leader, harness.me, 3, meta), harness.now)
+    harness.receive(InstallSnapshot(5, leader, harness.me, 3, meta))
     harness.persist()
     harness.snapshots.arrived, harness.snapshots.slow = harness.files.new_name(meta.index), True
     harness.files.path(harness.snapshots.arrived).write_bytes(content)
@@ -561,26 +550,24 @@ def test_heartbeats_are_answered_while_a_received_state_is_opened(make_node: Mak
     harness.persist()
     states = [harness.node.has_state]
     harness.links.sent.clear()
-    harness.node.receive(Heartbeat(5, leader, harness.me, 3, 0, 7), harness.now)
+    harness.receive(Heartbeat(5, leader, harness.me, 3, 0, 7))
     assert expect(HeartbeatResponse, *harness.links.sent).round == 7
     harness.snapshots.opening.pop()()
     assert [*states, harness.node.has_state] == [False, True]
-    (acknowledged,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    (acknowledged,) = harness.sent(AppendResponse)
     assert acknowledged.index == meta.index == harness.node.machine.applied
 
 
 def test_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) -> None:
     source = make_node(lead=True)
-    for n in range(20):
-        source.node.propose([put(f"k{n}")], source.now)
-    source.settle()
+    source.commit(*(put(f"k{n}") for n in range(20)))
     meta, content = snapshot_of(source)
 
     harness = make_node(3, bootstrapped=False)
     leader = sid("s2")
     callbacks: list[str] = []
     harness.node.on_machine = lambda: callbacks.append("machine")
-    harness.node.receive(InstallSnapshot(5, leader, harness.me, 3, meta), harness.now)
+    harness.receive(InstallSnapshot(5, leader, harness.me, 3, meta))
     harness.persist()
     assert harness.snapshots.orders == [("expect", leader, 3, 5, meta)]
     harness.snapshots.arrived = harness.files.new_name(meta.index)
@@ -592,19 +579,17 @@ def test_snapshot_is_installed_before_it_is_acknowledged(make_node: MakeNode) ->
     assert (job.base.index, job.base.chain, job.base.state_file) == (meta.index, meta.chain, harness.snapshots.arrived)
     assert [harness.node.has_state, harness.node.behind] == [False, False]
     assert harness.node.machine is before
-    assert not [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    assert not harness.sent(AppendResponse)
     harness.persist()
     assert harness.node.has_state
     assert callbacks == ["machine"]
     assert harness.node.machine.applied == meta.index == harness.node.committed
     assert value_of(harness.node.machine, "k19") == b"v"
-    (response,) = [m for m in harness.links.sent if isinstance(m, AppendResponse)]
+    (response,) = harness.sent(AppendResponse)
     assert (response.index, response.rejected) == (meta.index, None)
     assert harness.metrics.snapshots_installed == 1
     entries = LogSlice(meta.index + 1, [put("new")], ((meta.index + 1, 5),))
-    harness.node.receive(
-        AppendEntries(5, leader, harness.me, 3, meta.index, meta.term, entries.last, entries), harness.now
-    )
+    harness.receive(AppendEntries(5, leader, harness.me, 3, meta.index, meta.term, entries.last, entries))
     harness.settle()
     assert value_of(harness.node.machine, "new") == b"v"
     harness.restart()

@@ -11,10 +11,7 @@ from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
 from tests.unit.server.support import MakeServer, raise_level
 
 ROOT_CLUSTER = FirstCluster(
-    name="main",
-    cluster_id="c1",
-    token="s" * 64,
-    servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),),
+    name="main", cluster_id="c1", token="s" * 64, servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),)
 )
 SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowhere"), first_cluster=ROOT_CLUSTER)
 

@@ -175,8 +175,7 @@ class GroupsFixture:
 
     def begin(self) -> Groups:
         deps = replace(
-            self.server.deps,
-            watch=lambda pipe, begins: (self.watched.add if begins else self.watched.discard)(pipe),
+            self.server.deps, watch=lambda pipe, begins: (self.watched.add if begins else self.watched.discard)(pipe)
         )
         return Groups(
             self.server.node,

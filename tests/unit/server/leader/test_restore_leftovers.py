@@ -2,13 +2,7 @@
 
 import pytest
 
-from coordd.messages.archive import (
-    BeginRestore,
-    FinishRestore,
-    RestoreRows,
-    SaveRequest,
-    StateChunk,
-)
+from coordd.messages.archive import BeginRestore, FinishRestore, RestoreRows, SaveRequest, StateChunk
 from coordd.messages.client import Error, Renewed, RenewSession, Written
 from coordd.messages.command import CreateSession, Done, Failure, KvPut, LockAcquire
 from coordd.server.leader.expiry import ABANDONED_SECONDS

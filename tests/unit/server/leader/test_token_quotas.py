@@ -68,7 +68,7 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
     """The quota covers transactions and sessions on nodes. Destroyed sessions free it, and operators have a reserve."""
     upgraded.duties._session_shares = Shares(16, "sessions")
     sessions = '"session_prefix": {"": "write"}'
-    for command in (
+    upgraded.write_all(
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("sessions", f"{{{sessions}}}"),
         c.AclPutPolicy("operator", f'{{{sessions}, "operator": "write"}}'),
@@ -76,8 +76,8 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
         c.AclPutToken("modest", hashed(MODEST), ("sessions",)),
         c.AclPutToken("operator", hashed(OPERATOR), ("operator",)),
         c.Register("n1", "10.0.0.1"),
-    ):
-        assert isinstance(upgraded.request(write(command), token=ROOT), Written)
+        token=ROOT,
+    )
 
     def create(token: str, *names: str, node: str = "") -> bool:
         creations = [c.CreateSession(name, node, ttl_ms=10_000, node_checks=()) for name in names]
@@ -111,12 +111,12 @@ def test_new_leader_knows_the_owners_of_sessions(upgraded: RequestHarness) -> No
 
 def test_duplicate_write_gets_its_result_despite_a_full_quota(server: RequestHarness) -> None:
     server.duties._session_shares = Shares(16, "sessions")
-    for command in (
+    server.write_all(
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("sessions", '{"session_prefix": {"": "write"}}'),
         c.AclPutToken("greedy", hashed(GREEDY), ("sessions",)),
-    ):
-        server.request(write(command), token=ROOT)
+        token=ROOT,
+    )
     registered = expect(Written, server.request(write(c.RegisterClient()), token=GREEDY))
     client = registered.result.index
     for number in (1, 2, 3, 4, 1):
@@ -144,13 +144,13 @@ def test_node_cannot_hold_more_than_can_be_removed_with_it(
 ) -> None:
     """Such a node could never leave the catalog."""
     monkeypatch.setattr(server.node.machine._rows, "limits", Limits(rows_for_one_command=5))
-    for command in (
+    server.write_all(
         c.AclBootstrap("root", hashed(ROOT)),
         c.AclPutPolicy("web", '{"service": {"web": "write"}, "session": {"n1": "write"}}'),
         c.AclPutToken("greedy", hashed(GREEDY), ("web",)),
         c.Register("n1", "10.0.0.1"),
-    ):
-        assert isinstance(server.request(write(command), token=ROOT), Written)
+        token=ROOT,
+    )
 
     def register(*ids: str) -> str:
         services = tuple(c.ServiceDefinition(id, "web", port=len(ids)) for id in ids)

@@ -79,8 +79,7 @@ class SlowTransfer:
 
 @pytest.fixture
 def fixture(make_node: MakeNode) -> CompactionFixture:
-    harness = make_node()
-    harness.become_leader()
+    harness = make_node(lead=True)
     return CompactionFixture(harness)
 
 
@@ -403,8 +402,7 @@ def test_checkpoint_happens_before_the_wal_outgrows_the_reserve(
 ) -> None:
     """The file's growth must fit into the reserve. Small values need several times their own size."""
     monkeypatch.setattr(compaction, "_MIN_PENDING_GROWTH", 1000)
-    harness = make_node()
-    harness.become_leader()
+    harness = make_node(lead=True)
     for size, checkpoints in ((10_000_000, 0), (100_000, 1)):
         harness.node.reserve = Reserve(harness.directory, size)
         harness.node.reserve.renew(harness.now)
@@ -495,9 +493,7 @@ def test_rule_83_log_is_kept_for_a_lagging_follower_while_it_responds(
     assert fixture.compactions[-1] == harness.node.machine.applied - 5
 
 
-def test_rule_82_slow_transfer_retains_no_more_log_than_the_states_size(
-    harness: NodeHarness,
-) -> None:
+def test_rule_82_slow_transfer_retains_no_more_log_than_the_states_size(harness: NodeHarness) -> None:
     """The transfer continues, although the follower will need a newer snapshot afterwards."""
     fixture = CompactionFixture(harness, compact_after_bytes=64 * 1024)
     sent = SlowTransfer(fixture)

@@ -67,7 +67,7 @@ class ScrubFixture:
 def fixture(make_node: MakeNode) -> Iterator[ScrubFixture]:
     harness = following(make_node(3), 100)
     log = harness.node.raft.replica.log
-    harness.node.receive(_append(harness, log.last, log.last_term, [put("one", b"a value")]), harness.now)
+    harness.receive(_append(harness, log.last, log.last_term, [put("one", b"a value")]))
     harness.settle()
     harness.node.machine.checkpoint()
     fixture = ScrubFixture(harness)
@@ -94,11 +94,7 @@ def test_scrub_runs_in_slices_and_is_rescheduled(fixture: ScrubFixture) -> None:
 def test_scrub_detects_a_bit_flip(fixture: ScrubFixture) -> None:
     flip(fixture.harness)
     fixture.run_scrub()
-    assert (fixture.scrubbing.done, fixture.node.has_state, fixture.harness.metrics.states_lost) == (
-        0,
-        False,
-        1,
-    )
+    assert (fixture.scrubbing.done, fixture.node.has_state, fixture.harness.metrics.states_lost) == (0, False, 1)
     fixture.run_scrub()  # no state is left to scrub
 
 
@@ -109,9 +105,7 @@ def test_scrub_detects_a_damaged_index(fixture: ScrubFixture, monkeypatch: pytes
 
 
 def test_damage_on_a_single_server_is_fatal(harness: NodeHarness) -> None:
-    for n in range(20):
-        harness.node.propose([put(f"k{n}")], harness.now)
-    harness.settle()
+    harness.commit(*(put(f"k{n}") for n in range(20)))
     harness.node.machine.checkpoint()
     flip(harness, b"k17")
     with pytest.raises(DamagedError, match="damaged"):
@@ -309,9 +303,7 @@ class ComparisonFixture:
         """Receive entries from the leader, and apply them as the daemon does."""
         harness = self.harness
         log = harness.node.raft.replica.log
-        harness.node.receive(
-            _append(harness, log.last, log.last_term, [put(f"w{log.last + n}") for n in range(count)]), harness.now
-        )
+        harness.receive(_append(harness, log.last, log.last_term, [put(f"w{log.last + n}") for n in range(count)]))
         harness.persist()
         while (batch := harness.apply(self.maintenance.entries_at_once(512))) is not None:
             self.maintenance.applied(batch, harness.now)

@@ -20,12 +20,7 @@ def comparison_of(*voters: Iterable[object]) -> Comparison:
 
 @pytest.mark.parametrize(
     ("digests", "verdict"),
-    [
-        ((X, X, X), None),
-        ((X, Y, Y), Verdict.WRONG),
-        ((X, X, Y), Verdict.OTHERS_WRONG),
-        ((X, Y, Z), Verdict.UNDECIDED),
-    ],
+    [((X, X, X), None), ((X, Y, Y), Verdict.WRONG), ((X, X, Y), Verdict.OTHERS_WRONG), ((X, Y, Z), Verdict.UNDECIDED)],
 )
 def test_majority_decides_in_any_order_of_arrival(digests: tuple[bytes, ...], verdict: Verdict | None) -> None:
     for order in itertools.permutations(zip((ME, TWO, THREE), digests, strict=True)):

@@ -1,11 +1,13 @@
 """Tests when a server holds an upgrade."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordd.messages import levels
 from coordd.server.members.upgrade_hold import FILE, UpgradeHold
+from tests.unit.server.support import MakeNode
 
 OLD = levels.SUPPORTED - 1
 
@@ -46,3 +48,13 @@ def test_adopted_hold_is_durable_and_concerns_one_upgrade(tmp_path: Path, monkey
     assert (restart().applies(OLD), restart().applies(OLD + 1)) == (True, False)
     monkeypatch.setattr(levels, "SUPPORTED", levels.SUPPORTED + 1)
     assert (restart().applies(OLD), restart().applies(OLD + 1)) == (True, False)
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+def test_setting_holds_only_an_existing_cluster_at_the_first_level(make_node: MakeNode, is_member: bool) -> None:
+    harness = make_node(lead=is_member, bootstrapped=is_member)
+    harness.node.commit_state(harness.now)
+    harness.settings = replace(harness.settings, upgrade_hold=True)
+    harness.restart()
+    assert harness.node.machine.feature_level == levels.FIRST
+    assert harness.parts.levels.holds_upgrade is is_member

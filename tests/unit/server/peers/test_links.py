@@ -269,8 +269,7 @@ def test_each_message_is_dispatched_to_its_component(fixture: LinksFixture) -> N
 
 
 def test_rule_60_message_is_timed_on_arrival_not_at_the_start_of_the_poll(
-    fixture: LinksFixture,
-    monkeypatch: pytest.MonkeyPatch,
+    fixture: LinksFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process may be paused in between, and the sender's lease counts from its send time."""
     fixture.bootstrap(ONE, TWO, THREE)

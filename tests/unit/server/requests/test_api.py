@@ -35,17 +35,16 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_VALUE_BYTES, encode_request
+from coordd.messages.command import KvDelete, KvPut
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
-from coordd.messages.datacenter import (
-    DatacentersRequest,
-    Elsewhere,
-)
+from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
 from coordd.messages.timeline import NoteLeader, NoteLeaderMove
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
+from coordd.server.runtime.metrics import ServerMetrics
 from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
 from tests.unit.server import support
@@ -75,7 +74,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RequestHarness]
 
 
 @pytest.fixture
-def secured_server(make_server: MakeServer) -> RequestHarness:
+def guarded(make_server: MakeServer) -> RequestHarness:
     return secured(make_server)
 
 
@@ -133,8 +132,8 @@ def test_internal_command_is_denied_to_a_management_token(shared: RequestHarness
 
 
 @pytest.mark.parametrize("kind", sorted(set(COMMANDS) - INTERNAL, key=str))
-def test_management_token_may_send_every_other_command(secured_server: RequestHarness, kind: type) -> None:
-    assert code(secured_server.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
+def test_management_token_may_send_every_other_command(guarded: RequestHarness, kind: type) -> None:
+    assert code(guarded.request(write(COMMANDS[kind]), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale", "subscription"])
@@ -190,46 +189,46 @@ def test_unknown_token_is_denied_and_never_echoed(shared: RequestHarness, kind: 
     assert guess not in repr(shared.replies.bodies)
 
 
-def test_denied_write_names_the_missing_permission(secured_server: RequestHarness) -> None:
-    body = expect(Error, secured_server.request(write(c.KvPut("other/a", b"2")), token=USER))
+def test_denied_write_names_the_missing_permission(guarded: RequestHarness) -> None:
+    body = expect(Error, guarded.request(write(c.KvPut("other/a", b"2")), token=USER))
     assert body.text == "permission denied: token with AccessorID 'user' lacks permission 'key:write' on \"other/a\""
 
 
-def test_narrow_token_is_limited_to_its_rules(secured_server: RequestHarness) -> None:
-    assert code(secured_server.request(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
-    assert code(secured_server.request(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
-    assert code(secured_server.request(AgentBeat("n2"), token=USER)) == "denied"
-    assert code(secured_server.request(RenewSession("session1"), token=USER)) == "Renewed"
+def test_narrow_token_is_limited_to_its_rules(guarded: RequestHarness) -> None:
+    assert code(guarded.request(write(c.KvPut("mine/b", b"2")), token=USER)) == "Written"
+    assert code(guarded.request(AgentBeat("n1"), token=USER)) == "HeartbeatAck"
+    assert code(guarded.request(AgentBeat("n2"), token=USER)) == "denied"
+    assert code(guarded.request(RenewSession("session1"), token=USER)) == "Renewed"
 
 
-def test_operator_cannot_choose_the_secret_of_a_group(secured_server: RequestHarness) -> None:
-    for command in (c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",))):
-        secured_server.request(write(command), token=ROOT)
-    assert code(secured_server.request(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
-    (row,) = secured_server.node.machine.groups()
+def test_operator_cannot_choose_the_secret_of_a_group(guarded: RequestHarness) -> None:
+    guarded.write_all(
+        c.AclPutPolicy("o", '{"operator": "write"}'), c.AclPutToken("o", hashed("operator"), ("o",)), token=ROOT
+    )
+    assert code(guarded.request(write(groups.AddGroup("tmp", "dc1", "x" * 32)), token="operator")) == "Written"
+    (row,) = guarded.node.machine.groups()
     for secret in ("x" * 32, row.secret):
-        assert code(secured_server.request(Read(q.KvGet("other/a")), token=secret)) == "denied"
-        assert code(secured_server.request(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
-    assert code(secured_server.request(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
+        assert code(guarded.request(Read(q.KvGet("other/a")), token=secret)) == "denied"
+        assert code(guarded.request(write(c.KvPut("other/a", b"2")), token=secret)) == "denied"
+    assert code(guarded.request(Read(mirror.ReadCopy("other/", mirror.CopiedTo())), token="x" * 32)) == "denied"
 
 
-def test_server_status_for_etcd_needs_no_permission(secured_server: RequestHarness) -> None:
-    servers = expect(Servers, secured_server.request(ServersRequest(state=True)))
+def test_server_status_for_etcd_needs_no_permission(guarded: RequestHarness) -> None:
+    servers = expect(Servers, guarded.request(ServersRequest(state=True)))
     assert servers.state is not None
-    assert (servers.state.applied, servers.state.disk_full) == (secured_server.node.machine.applied, False)
+    assert (servers.state.applied, servers.state.disk_full) == (guarded.node.machine.applied, False)
 
 
-def test_transaction_names_its_denied_steps(secured_server: RequestHarness) -> None:
+def test_transaction_names_its_denied_steps(guarded: RequestHarness) -> None:
     steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
-    body = expect(Written, secured_server.request(write(c.Transaction(steps)), token=USER))
+    body = expect(Written, guarded.request(write(c.Transaction(steps)), token=USER))
     assert isinstance(body.result, q.Transacted)
     (error,) = body.result.errors
     assert (error.step, error.code) == (1, "denied")
     assert error.text.endswith("""lacks permission 'key:write' on "other/a\"""")
-    assert code(secured_server.request(write(c.Transaction(steps[:1])), token=USER)) == "Written"
+    assert code(guarded.request(write(c.Transaction(steps[:1])), token=USER)) == "Written"
     reply = expect(
-        Written,
-        secured_server.request(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER),
+        Written, guarded.request(write(c.Transaction((steps[0], c.Step(look=c.Look("key", "other/a"))))), token=USER)
     )
     assert isinstance(reply.result, q.Transacted)
     assert (reply.result.errors, reply.result.keys) == ((), ())
@@ -255,20 +254,20 @@ NEW = "new-secret-0004"
 
 
 @pytest.fixture
-def lagging(secured_server: RequestHarness) -> RequestHarness:
+def lagging(guarded: RequestHarness) -> RequestHarness:
     """Return a secured follower that lacks an entry which its leader has acknowledged."""
-    secured_server.depose()
-    secured_server.run()
-    return secured_server
+    guarded.depose()
+    guarded.run()
+    return guarded
 
 
 def answer_read_index(server: RequestHarness) -> None:
     """Answer the server's read index request with an index beyond its log."""
     server.run_once()
-    (request,) = [message for message in server.links.sent if isinstance(message, ReadIndexRequest)]
+    (request,) = server.sent(ReadIndexRequest)
     missing = server.last_index + 1
     response = ReadIndexResponse(request.term, server.peers[0], server.me, request.request, missing)
-    server.node.receive(response, server.now)
+    server.receive(response)
     server.run()
 
 
@@ -278,9 +277,7 @@ def catch_up(server: RequestHarness, entry: bytes) -> None:
     log, leader, term = server.node.raft.replica.log, server.peers[0], server.node.raft.replica.term
     missing = log.last + 1
     entries = LogSlice(missing, [entry], ((missing, term),))
-    server.node.receive(
-        AppendEntries(term, leader, server.me, 1, log.last, log.term(log.last) or 0, missing, entries), server.now
-    )
+    server.receive(AppendEntries(term, leader, server.me, 1, log.last, log.term(log.last) or 0, missing, entries))
     server.run()
 
 
@@ -374,31 +371,31 @@ def test_lagging_server_does_not_deny_a_heartbeat_with_a_new_token(lagging: Requ
 
 
 @pytest.mark.parametrize("body", [write(c.KvPut("mine/a", b"2")), RenewSession("session1"), Read(q.KvGet("mine/a"))])
-def test_leader_without_a_lease_denies_nothing(secured_server: RequestHarness, body: Body) -> None:
-    secured_server.peers_respond = False
-    secured_server.now += 0.25  # longer than the lease
-    number = secured_server.send(body, token=NEW)
-    assert secured_server.replies.to(number) == []
-    secured_server.depose()
-    secured_server.run()
-    assert secured_server.codes(number) == ["no-leader"]
+def test_leader_without_a_lease_denies_nothing(guarded: RequestHarness, body: Body) -> None:
+    guarded.peers_respond = False
+    guarded.now += 0.25  # longer than the lease
+    number = guarded.send(body, token=NEW)
+    assert guarded.replies.to(number) == []
+    guarded.depose()
+    guarded.run()
+    assert guarded.codes(number) == ["no-leader"]
 
 
-def test_denial_is_withheld_if_the_lease_expired_meanwhile(secured_server: RequestHarness) -> None:
-    machine = secured_server.node.machine
+def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarness) -> None:
+    machine = guarded.node.machine
     authorizer = machine.authorizer
 
     def slow(secret: str) -> object:
-        secured_server.now += 0.25  # the process was paused
+        guarded.now += 0.25  # the process was paused
         machine.authorizer = authorizer  # type: ignore[method-assign]
         return authorizer(secret)
 
     machine.authorizer = slow  # type: ignore[method-assign,assignment]
-    number = secured_server.enqueue(Read(q.KvGet("mine/a")), token=NEW)
-    secured_server.clients.take_in(secured_server.clock)
-    assert secured_server.replies.to(number) == []
-    secured_server.run()
-    assert secured_server.codes(number) == ["denied"]
+    number = guarded.enqueue(Read(q.KvGet("mine/a")), token=NEW)
+    guarded.clients.take_in(guarded.clock)
+    assert guarded.replies.to(number) == []
+    guarded.run()
+    assert guarded.codes(number) == ["denied"]
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
@@ -463,23 +460,19 @@ def test_unreadable_command_is_refused(make_server: MakeServer, command: bytes) 
     assert code(make_server().request(Write(msgspec.Raw(command)))) == "invalid"
 
 
-def test_unreadable_archive_rows_take_no_space_in_the_log(secured_server: RequestHarness) -> None:
+def test_unreadable_archive_rows_take_no_space_in_the_log(guarded: RequestHarness) -> None:
     assert (
-        code(
-            secured_server.request(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT)
-        )
+        code(guarded.request(write(archive.BeginRestore("r", archive.ArchiveInfo(1, 1, 0, 1, False))), token=ROOT))
         == "Written"
     )
-    before = secured_server.node.machine.applied
+    before = guarded.node.machine.applied
     node = ("n1", "", "10.0.0.1", "no map", "{}", 1, 1)
     body = expect(
         Error,
-        secured_server.request(
-            write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT
-        ),
+        guarded.request(write(archive.RestoreRows("r", 0, msgspec.msgpack.encode([["nodes", [node]]]))), token=ROOT),
     )
     assert body.text.startswith("table nodes, row ('n1',): column meta")
-    assert secured_server.node.machine.applied == before
+    assert guarded.node.machine.applied == before
 
 
 def test_oversized_command_is_refused_with_the_limit(make_server: MakeServer) -> None:
@@ -506,15 +499,15 @@ def test_error_text_is_bounded(server: RequestHarness) -> None:
     assert len(denied.text) < 5000
 
 
-def test_command_that_grows_when_reencoded_has_the_same_limit(secured_server: RequestHarness) -> None:
+def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHarness) -> None:
     numbers = [0] * 30_000
     raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
-    body = expect(Error, secured_server.request(Write(msgspec.Raw(raw)), token=ROOT))
+    body = expect(Error, guarded.request(Write(msgspec.Raw(raw)), token=ROOT))
     assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)
 
 
-def test_largest_command_may_grow_by_the_leaders_additions(secured_server: RequestHarness) -> None:
+def test_largest_command_may_grow_by_the_leaders_additions(guarded: RequestHarness) -> None:
     """The leader adds the session's owner."""
 
     def sized(last: int) -> Write:
@@ -524,19 +517,17 @@ def test_largest_command_may_grow_by_the_leaders_additions(secured_server: Reque
 
     longest = sized(500_000 + MAX_COMMAND_BYTES - len(sized(500_000).command))
     assert len(longest.command) == MAX_COMMAND_BYTES
-    answer = expect(Written, secured_server.request(longest, token=ROOT))
+    answer = expect(Written, guarded.request(longest, token=ROOT))
     assert isinstance(answer.result, q.Transacted)
     assert answer.result.errors == ()
 
 
-def test_login_command_has_the_size_limit_of_commands(
-    secured_server: RequestHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_login_command_has_the_size_limit_of_commands(guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     command = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
     monkeypatch.setattr("coordd.server.requests.writes.login_command", lambda *_: command)
-    applied = secured_server.node.machine.applied
-    assert code(secured_server.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
-    assert secured_server.node.machine.applied == applied
+    applied = guarded.node.machine.applied
+    assert code(guarded.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
+    assert guarded.node.machine.applied == applied
 
 
 SMALL = 400_000
@@ -579,14 +570,14 @@ def test_command_with_too_many_parts_is_refused_before_lookups(
     assert (answer.code, "more than 1024 services" in answer.text) == ("invalid", True)
 
 
-def test_largest_registration_of_an_agent_is_accepted(secured_server: RequestHarness) -> None:
+def test_largest_registration_of_an_agent_is_accepted(guarded: RequestHarness) -> None:
     """It has an agent's full batch of services, each with far more tags and metadata than usual."""
     meta = {f"key{number}": "value" for number in range(64)}
     services = tuple(
         c.ServiceDefinition(f"web{number}", "web", tuple(f"tag{tag}" for tag in range(256)), meta=meta)
         for number in range(64)
     )
-    answer = expect(Written, secured_server.request(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
+    answer = expect(Written, guarded.request(write(c.Register("n1", "10.0.0.1", services=services)), token=ROOT))
     assert isinstance(answer.result, c.Done), answer
 
 
@@ -645,42 +636,44 @@ def test_session_is_renewed_only_by_a_confirmed_leader(server: RequestHarness) -
     assert server.replies.to(number) == [], "no peer confirms the leadership"
 
 
-def test_renewal_reports_a_forced_release(secured_server: RequestHarness) -> None:
+def test_renewal_reports_a_forced_release(guarded: RequestHarness) -> None:
     for session in ("one", "two"):
         for command in (
             c.CreateSession(session, "", ttl_ms=20_000, node_checks=()),
             c.AcquireLocks(session, (WantedLock(session),)),
             c.ForceLockRelease(session, "it hangs"),
         ):
-            assert code(secured_server.request(write(command), token=ROOT)) == "Written"
-    token = secured_server.node.machine.applied
+            assert code(guarded.request(write(command), token=ROOT)) == "Written"
+    token = guarded.node.machine.applied
     lost = tuple(LostLock(session, session, token - at, "it hangs") for session, at in (("one", 4), ("two", 1)))
-    assert secured_server.request(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
-    assert secured_server.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
+    assert guarded.request(RenewSession("one"), token=ROOT) == Renewed(20_000, lost=lost[:1])
+    assert guarded.request(RenewSession("one", ("two",)), token=ROOT) == Renewed(20_000, (), lost)
 
 
-def test_renewal_is_busy_during_a_forced_release(secured_server: RequestHarness) -> None:
+def test_renewal_is_busy_during_a_forced_release(guarded: RequestHarness) -> None:
     """Waiters get the lock one TTL after the release was proposed, however long it takes to apply."""
-    for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        secured_server.request(write(command), token=ROOT)
-    forcing = secured_server.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    renewing = secured_server.enqueue(RenewSession("s"), token=ROOT)
-    secured_server.run()
-    assert secured_server.replies.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
-    renewed = expect(Renewed, secured_server.request(RenewSession("s"), token=ROOT))
+    guarded.write_all(
+        c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),)), token=ROOT
+    )
+    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
+    guarded.run()
+    assert guarded.replies.codes()[-2:] == [(renewing, "busy"), (forcing, "Written")]
+    renewed = expect(Renewed, guarded.request(RenewSession("s"), token=ROOT))
     assert [lock.name for lock in renewed.lost] == ["l"]
 
 
-def test_renewal_is_busy_during_a_second_forced_release(secured_server: RequestHarness) -> None:
+def test_renewal_is_busy_during_a_second_forced_release(guarded: RequestHarness) -> None:
     """The first release misses its deadline, and is answered before the second one is in the log."""
-    for command in (c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),))):
-        secured_server.request(write(command), token=ROOT)
-    late = secured_server.enqueue(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
-    forcing = secured_server.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
-    secured_server.run_once()
-    renewing = secured_server.enqueue(RenewSession("s"), token=ROOT)
-    secured_server.run()
-    assert secured_server.replies.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
+    guarded.write_all(
+        c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),)), token=ROOT
+    )
+    late = guarded.enqueue(write(c.ForceLockRelease("other", "it hangs")), token=ROOT, budget_ms=0)
+    forcing = guarded.enqueue(write(c.ForceLockRelease("l", "it hangs")), token=ROOT)
+    guarded.run_once()
+    renewing = guarded.enqueue(RenewSession("s"), token=ROOT)
+    guarded.run()
+    assert guarded.replies.codes()[-3:] == [(late, "timed-out"), (renewing, "busy"), (forcing, "Written")]
 
 
 def test_expired_session_is_destroyed_and_not_renewed(server: RequestHarness) -> None:
@@ -771,9 +764,9 @@ def test_subscription_is_refused_only_by_a_server_that_never_had_a_state(make_se
     assert code(partitioned.request(Subscribe(1, q.KvGet("a")))) == "View"
 
 
-def test_logged_ids_use_the_catalogs_spelling(secured_server: RequestHarness) -> None:
-    assert code(secured_server.request(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
-    reply = expect(ReadResult, secured_server.request(Read(q.ServiceHealth("web")), token=ROOT))
+def test_logged_ids_use_the_catalogs_spelling(guarded: RequestHarness) -> None:
+    assert code(guarded.request(write(c.Deregister("N1", "WEB1", external=True)), token=ROOT)) == "Written"
+    reply = expect(ReadResult, guarded.request(Read(q.ServiceHealth("web")), token=ROOT))
     assert reply.value == q.Health(())
 
 
@@ -929,9 +922,7 @@ def test_lock_timeouts_advance_without_other_commands(server: RequestHarness) ->
     run_until(server, lambda: holder() == "two", 4.0)
 
 
-def test_expired_lock_delays_are_all_granted_in_batches(
-    server: RequestHarness,
-) -> None:
+def test_expired_lock_delays_are_all_granted_in_batches(server: RequestHarness) -> None:
     rows = server.node.machine._rows
     rows.limits = msgspec.structs.replace(rows.limits, rows_for_one_command=1)
     for session in ("one", "two"):
@@ -968,25 +959,25 @@ def test_servers_and_info_requests_are_answered(server: RequestHarness) -> None:
 # --- token expiry and ACL reset ---
 
 
-def test_expired_token_is_deleted(secured_server: RequestHarness) -> None:
-    machine = secured_server.node.machine
+def test_expired_token_is_deleted(guarded: RequestHarness) -> None:
+    machine = guarded.node.machine
     for name, seconds in (("short", 5), ("long", 500)):
         expires = machine.state_time + seconds * 1_000_000_000
         command = acl.AclSetToken(name, hashed(name), expires=expires)
-        assert code(secured_server.request(write(command), token=ROOT)) == "Written"
-    run_until(secured_server, lambda: secured_server.node.machine.authorizer("short") is None)
+        assert code(guarded.request(write(command), token=ROOT)) == "Written"
+    run_until(guarded, lambda: guarded.node.machine.authorizer("short") is None)
     assert machine.state_time >= expires - 496 * 1_000_000_000
-    assert code(secured_server.request(InfoRequest(), token="short")) == "denied"
+    assert code(guarded.request(InfoRequest(), token="short")) == "denied"
     assert machine.authorizer("long") is not None
 
 
-def test_acl_reset_needs_the_index_in_a_file_on_the_leader(secured_server: RequestHarness) -> None:
-    file = secured_server.directory / RESET_FILE
-    index = secured_server.node.machine._rows.acl_enabled
+def test_acl_reset_needs_the_index_in_a_file_on_the_leader(guarded: RequestHarness) -> None:
+    file = guarded.directory / RESET_FILE
+    index = guarded.node.machine._rows.acl_enabled
     again = write(acl.AclStart("again", hashed("again"), reset=index))
 
     def start() -> object:
-        return expect(Written, secured_server.request(again)).result
+        return expect(Written, guarded.request(again)).result
 
     assert f"reset index: {index}" in expect(c.Failure, start()).text
     for content in ("x", str(index - 1), "9" * 40):
@@ -994,24 +985,24 @@ def test_acl_reset_needs_the_index_in_a_file_on_the_leader(secured_server: Reque
         assert isinstance(start(), c.Failure)
     file.write_text(f"{index}\n")
     assert isinstance(start(), c.Done)
-    assert code(secured_server.request(InfoRequest(), token="again")) == "Info"
+    assert code(guarded.request(InfoRequest(), token="again")) == "Info"
 
 
 # --- session ownership ---
 
 
-def test_session_without_a_node_belongs_to_its_token(secured_server: RequestHarness) -> None:
+def test_session_without_a_node_belongs_to_its_token(guarded: RequestHarness) -> None:
     """A token with permission for one lock must not be able to release all other locks."""
     locker = '{"lock_prefix": {"": "write"}, "session_prefix": {"": "write"}}'
-    for command in (
+    guarded.write_all(
         c.AclPutPolicy("locker", locker),
         c.AclPutToken("one", hashed("one"), ("locker",)),
         c.AclPutToken("two", hashed("two"), ("locker",)),
-    ):
-        assert code(secured_server.request(write(command), token=ROOT)) == "Written"
+        token=ROOT,
+    )
     create = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=(), owner="two")  # the leader overwrites the owner
-    assert code(secured_server.request(write(create), token="one")) == "Written"
-    assert code(secured_server.request(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
+    assert code(guarded.request(write(create), token="one")) == "Written"
+    assert code(guarded.request(write(c.LockAcquire("l", "mine")), token="one")) == "Written"
     for request in (
         write(c.DestroySession("mine")),
         write(c.Transaction((c.Step(change=c.DestroySession("mine")),))),
@@ -1019,51 +1010,61 @@ def test_session_without_a_node_belongs_to_its_token(secured_server: RequestHarn
         write(c.LockCancel("l", "mine")),
         RenewSession("mine"),
     ):
-        body = secured_server.request(request, token="two")
+        body = guarded.request(request, token="two")
         refused = isinstance(body, Written) and isinstance(body.result, q.Transacted) and bool(body.result.errors)
         assert refused or code(body) == "denied", request
-    assert code(secured_server.request(RenewSession("mine"), token="one")) == "Renewed"
+    assert code(guarded.request(RenewSession("mine"), token="one")) == "Renewed"
     look = RenewSession("mine", only_look=True)
-    assert [code(secured_server.request(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
+    assert [code(guarded.request(look, token=token)) for token in ("two", NOBODY)] == ["Renewed", "not-found"]
     create = c.CreateSession("other", "", ttl_ms=20_000, node_checks=())
-    assert code(secured_server.request(write(create), token="two")) == "Written"
-    assert secured_server.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
-    assert secured_server.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
-    assert code(secured_server.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
+    assert code(guarded.request(write(create), token="two")) == "Written"
+    assert guarded.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
+    assert guarded.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
+    assert code(guarded.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
 
 
 @pytest.mark.parametrize(
     "command",
     [c.AclBootstrap("again", bytes(32)), acl.AclStart("again", bytes(32)), acl.AclEnrol("a", bytes(32), "n9")],
 )
-def test_unauthenticated_clients_cannot_write_to_the_log(secured_server: RequestHarness, command: c.Command) -> None:
-    last = secured_server.last_index
+def test_unauthenticated_clients_cannot_write_to_the_log(guarded: RequestHarness, command: c.Command) -> None:
+    last = guarded.last_index
     for client in (0, 77):
         body = expect(
-            Written,
-            secured_server.request(write(command, client=client, number=1, lowest=1) if client else write(command)),
+            Written, guarded.request(write(command, client=client, number=1, lowest=1) if client else write(command))
         )
         assert isinstance(body.result, c.Failure)
         assert body.result.code == "denied"
-    assert secured_server.last_index == last
+    assert guarded.last_index == last
 
 
-def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(secured_server: RequestHarness) -> None:
+def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: RequestHarness) -> None:
     """As in Consul, it needs no permission. A token that may write might have just requested that session."""
-    last = secured_server.last_index
+    last = guarded.last_index
     for token, written in (("", 0), (ROOT, 1)):
-        body = expect(Written, secured_server.request(write(c.DestroySession("unknown")), token=token))
+        body = expect(Written, guarded.request(write(c.DestroySession("unknown")), token=token))
         assert isinstance(body.result, c.Done)
-        assert secured_server.last_index == last + written
-    secured_server.request(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
-    assert secured_server.last_index == last + 1
+        assert guarded.last_index == last + written
+    guarded.request(write(c.Transaction((c.Step(change=c.DestroySession("unknown")),))))
+    assert guarded.last_index == last + 1
 
 
-def test_log_tail_hides_client_ids(secured_server: RequestHarness) -> None:
+def test_log_tail_hides_client_ids(guarded: RequestHarness) -> None:
     client = 1_234_567_890_123
-    assert code(secured_server.request(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
+    assert code(guarded.request(write(c.RegisterClient("c", client)), token=ROOT)) == "Written"
     deduplicated = write(c.KvPut("mine/c", b"1"), client=client, number=1, lowest=1)
-    assert code(secured_server.request(deduplicated, token=ROOT)) == "Written"
-    tail = expect(LogTail, secured_server.request(LogRequest(), token=ROOT))
+    assert code(guarded.request(deduplicated, token=ROOT)) == "Written"
+    tail = expect(LogTail, guarded.request(LogRequest(), token=ROOT))
     assert "write=1" in repr(tail)
     assert str(client) not in repr(tail)
+
+
+def test_bytes_in_use_exclude_free_pages(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ServerMetrics, "values", lambda self: {"state_bytes": 1 << 30})
+    in_use = []
+    for command in (KvPut("large", bytes(500_000)), KvDelete("large")):
+        server.write(command)
+        state = expect(Servers, server.request(ServersRequest(state=True))).state
+        assert state is not None
+        in_use.append(state.bytes_in_use)
+    assert in_use[0] - 400_000 > in_use[1] > 0

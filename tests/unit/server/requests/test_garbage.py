@@ -68,10 +68,7 @@ def test_command_with_a_non_string_key_or_an_extra_field_is_invalid(server: Requ
 
 @pytest.mark.parametrize(
     "frame",
-    [
-        with_extra_field(REQUEST),
-        encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, Write(msgspec.Raw(NESTED)))),
-    ],
+    [with_extra_field(REQUEST), encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, Write(msgspec.Raw(NESTED))))],
     ids=["field too many", "command"],
 )
 def test_deeply_nested_request_does_not_crash_the_server(server: RequestHarness, frame: bytes) -> None:

@@ -226,7 +226,7 @@ def test_add_has_an_unknown_outcome_if_leadership_is_lost_after_the_proposal(ser
     term = server.node.raft.replica.term + 1
     entries = LogSlice(last + 1, [put("a"), put("b")], ((last + 1, term),))
     before = server.node.raft.replica.log.term(last) or 0
-    server.node.receive(AppendEntries(term, server.peers[0], server.me, 1, last, before, last + 2, entries), server.now)
+    server.receive(AppendEntries(term, server.peers[0], server.me, 1, last, before, last + 2, entries))
     server.run()
     server.clients.tick(server.now)
     assert server.node.machine.applied == last + 2
@@ -389,8 +389,8 @@ def test_membership_change_has_an_unknown_outcome_if_leadership_is_lost(server: 
 
 def test_transfer_names_the_new_leader(server: RequestHarness) -> None:
     number = server.send(TransferRequest("s2"))
-    assert [m for m in server.links.sent if isinstance(m, TimeoutNow)] or server.replies.to(number) == []
-    server.node.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1), server.now)
+    assert server.sent(TimeoutNow) or server.replies.to(number) == []
+    server.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1))
     server.run()
     server.clients.tick(server.now)
     (body,) = server.replies.to(number)
@@ -399,7 +399,7 @@ def test_transfer_names_the_new_leader(server: RequestHarness) -> None:
 
 def test_transfer_fails_if_another_server_wins(server: RequestHarness) -> None:
     number = server.send(TransferRequest("s3"))
-    server.node.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1), server.now)
+    server.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1))
     server.run()
     server.clients.tick(server.now)
     (body,) = server.replies.to(number)

@@ -62,7 +62,7 @@ def test_request_for_the_leader_waits_for_the_election(leaderless: RequestHarnes
     numbers = [leaderless.send(body) for body in (write(KvPut("a", b"1")), Read(KvGet("a")))]
     assert [leaderless.replies.to(number) for number in numbers] == [[], []]
     leader = leaderless.peers[1]
-    leaderless.node.receive(Heartbeat(99, leader, leaderless.me, 1, 0, 1), leaderless.now)
+    leaderless.receive(Heartbeat(99, leader, leaderless.me, 1, 0, 1))
     assert leaderless.clients.reads.unfinished
     leaderless.run()
     replies = [body for number in numbers for body in leaderless.replies.to(number)]
@@ -364,15 +364,15 @@ def test_waiting_read_fails_when_leadership_is_lost(server: RequestHarness) -> N
 def test_follower_read_waits_until_the_read_index_is_applied(make_server: MakeServer) -> None:
     server = make_server(lead=False)
     leader, last = server.peers[0], server.last_index
-    server.node.receive(Heartbeat(5, leader, server.me, 1, last, 1), server.now)
+    server.receive(Heartbeat(5, leader, server.me, 1, last, 1))
     number = server.enqueue(Read(KvGet("a"), "consistent"))
     server.run_once()
-    (request,) = [message for message in server.links.sent if isinstance(message, ReadIndexRequest)]
-    server.node.receive(ReadIndexResponse(5, leader, server.me, request.request, last + 1), server.now)
+    (request,) = server.sent(ReadIndexRequest)
+    server.receive(ReadIndexResponse(5, leader, server.me, request.request, last + 1))
     server.run()
     assert server.replies.to(number) == []
     entries = LogSlice(last + 1, [put("a", b"7")], ((last + 1, 5),))
-    server.node.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries), server.now)
+    server.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries))
     server.run()
     (body,) = server.replies.to(number)
     assert value(body) == b"7"
@@ -561,11 +561,11 @@ def test_consistent_blocking_read_learns_that_its_server_is_partitioned(make_ser
     server.peers_respond = False
     leader, last = server.peers[0], server.last_index
     entries = LogSlice(last + 1, [put("b")], ((last + 1, 5),))
-    server.node.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries), server.now)
+    server.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries))
     number = server.enqueue(Read(KvGet("a"), "consistent", index=last, wait_ms=60_000), budget_ms=60_000)
     server.clients.take_in(server.clock)
-    (request,) = [message for message in server.links.sent if isinstance(message, ReadIndexRequest)]
-    server.node.receive(ReadIndexResponse(5, leader, server.me, request.request, last + 1), server.now)
+    (request,) = server.sent(ReadIndexRequest)
+    server.receive(ReadIndexResponse(5, leader, server.me, request.request, last + 1))
     if asleep:
         server.run()
         assert len(server.clients.watches) == 1

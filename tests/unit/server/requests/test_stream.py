@@ -11,6 +11,8 @@ from coordd.errors import BusyError, InvalidError
 from coordd.messages import command as c
 from coordd.messages.client import Credit, Error, Keepalive, Read, ReadResult, Reply, Subscribe, View
 from coordd.messages.codec import decode_reply, encode_reply, encode_value
+from coordd.messages.command import KvPut
+from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KeyDelta, ListKvEvents
 from coordd.messages.query import Health, KvGet, KvList, ListNodes, ServiceHealth
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.server.requests import stream
@@ -392,3 +394,17 @@ def test_long_run_of_hidden_changes_sends_nothing(web: RequestHarness, monkeypat
     run(web, c.Register("n9", "10.0.0.1", services=tuple(c.ServiceDefinition(name, "web") for name in "abcdefg")))
     assert subscriber.read() == []
     assert [watch.dirty for watch in web.clients.watches.subscriptions_of(subscriber.connection)] == [False]
+
+
+def test_writes_to_a_long_key_are_pushed(upgraded: RequestHarness) -> None:
+    key = "k" * 2000
+    request = upgraded.send(Subscribe(1, ListKvEvents(key, None, after_index=AFTER_ALL_REVISIONS), 8, True))
+    run(upgraded, KvPut(key, b"1"))
+    deltas = [expect(KeyDelta, expect(Delta, body).value) for body in upgraded.replies.to(request)]
+    assert [change.pair.value for delta in deltas for change in delta.changes] == [b"1"]
+
+
+def test_long_service_name_gets_an_empty_snapshot(upgraded: RequestHarness) -> None:
+    request = upgraded.send(Subscribe(1, ServiceHealth("s" * 2000), 8, True))
+    assert [expect(Delta, body).value for body in upgraded.replies.to(request)] == [Health(())]
+    assert not upgraded.clients.watches.throttled

@@ -107,11 +107,7 @@ def test_prefixes_are_found_while_any_watch_of_their_length_is_left(watches: Wat
 
 @pytest.mark.parametrize(
     ("query", "topic"),
-    [
-        (ListTimeline(), ("timeline",)),
-        (ListTimeline(lock=""), ("locks",)),
-        (ListTimeline(key="a"), ("kv", "a")),
-    ],
+    [(ListTimeline(), ("timeline",)), (ListTimeline(lock=""), ("locks",)), (ListTimeline(key="a"), ("kv", "a"))],
     ids=str,
 )
 def test_timeline_watches_wake_at_most_once_a_second(watches: Watches, query: Query, topic: Topic) -> None:

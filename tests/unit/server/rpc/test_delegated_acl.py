@@ -1,18 +1,21 @@
 """Tests how a Raft group resolves and caches the root cluster's tokens."""
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
 
 from coordd.messages import command as c
-from coordd.messages.client import Read, ReadResult, Subscribe, Unsubscribe
+from coordd.messages.client import Read, ReadResult, Reply, Subscribe, Unsubscribe
+from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.datacenter import LeaveDatacenter
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS
+from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
+from coordd.transport.pipe import Pipe
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 from tests.unit.server.builders import expect, write
 from tests.unit.server.rpc.group_harness import GroupAndRoot
@@ -157,3 +160,24 @@ def test_group_secret_only_allows_mirroring_keys(host: GroupAndRoot) -> None:
     assert host.code(write(SetHistory(first_use=True)), ROOT) == "Written"
     assert host.code(PUT, row.secret) == "denied"
     assert host.code(Read(ReadCopy("mine/", CopiedTo())), row.secret) == "ReadResult"
+
+
+def test_many_tokens_stay_cached_and_keep_their_authorizer() -> None:
+    parent, child = map(Pipe, socket.socketpair())
+    acl = DelegatedAcl(child, lambda: 0.0)
+
+    def resolve(token: str) -> None:
+        acl.ask(token)
+        (frame,) = parent.receive()
+        rules = TokenRules(token, True, False, ('{"key": {"a": "read"}}',))
+        parent.send(encode_reply(Reply(decode_request(frame).id, ReadResult(1, rules))))
+        acl.take_in()
+
+    with closing(parent), closing(child):
+        resolve("0")
+        first = acl.of("0")
+        for number in range(1, 1_100):
+            resolve(str(number))
+        assert acl.of("0") == first
+        resolve("0")
+        assert acl.of("0") == first

@@ -29,7 +29,7 @@ def deliver(harness: NodeHarness, meta: SnapshotMeta, content: bytes) -> None:
     """Deliver the leader's snapshot, from its announcement to its last byte."""
     leader = harness.peers[0]
     harness.snapshots.orders.clear()
-    harness.node.receive(InstallSnapshot(TERM, leader, harness.me, 3, meta), harness.now)
+    harness.receive(InstallSnapshot(TERM, leader, harness.me, 3, meta))
     harness.persist()
     if harness.snapshots.orders != [("expect", leader, 3, TERM, meta)]:
         return
@@ -58,7 +58,7 @@ def test_lost_state_is_requested_and_adopted_on_top_of_the_existing_log(follower
     assert len(follower.links.wanted) == 2
     # Meanwhile entries are acknowledged, but not applied.
     follower.links.sent.clear()
-    follower.node.receive(append(follower, TERM, (last, TERM), [put("new")], last + 1), follower.now)
+    follower.receive(append(follower, TERM, (last, TERM), [put("new")], last + 1))
     follower.settle()
     assert [m.index for m in follower.links.sent if isinstance(m, AppendResponse)] in ([], [last + 1])
     assert (follower.node.raft.replica.log.commit, follower.node.machine.applied) == (last + 1, 0)
@@ -78,9 +78,7 @@ def test_lost_state_is_requested_and_adopted_on_top_of_the_existing_log(follower
 
 def test_snapshot_beyond_the_log_replaces_state_and_log(make_node: MakeNode) -> None:
     source = make_node(lead=True)
-    for n in range(30):
-        source.node.propose([put(f"k{n}")], source.now)
-    source.settle()
+    source.commit(*(put(f"k{n}") for n in range(30)))
     meta, content = snapshot_of(source)
     harness = following(make_node(3), 2)
     harness.node.lose_state("a flipped bit", harness.now)
@@ -135,9 +133,7 @@ def log_of(harness: NodeHarness) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in harness.directory.glob("raft.db*")}
 
 
-def test_rule_50_snapshot_older_than_the_state_applies_only_durable_entries(
-    make_node: MakeNode,
-) -> None:
+def test_rule_50_snapshot_older_than_the_state_applies_only_durable_entries(make_node: MakeNode) -> None:
     """Found by seed 2203: the log has lost its tail, the state has not, and the leader's snapshot lies between them."""
     harness = following(make_node(3), 2)
     early = log_of(harness)
@@ -153,7 +149,7 @@ def test_rule_50_snapshot_older_than_the_state_applies_only_durable_entries(
     harness.persist()
     assert (harness.node.machine.applied, harness.node.behind) == (meta.index, False)
     assert harness.node.age(harness.now) is None, "the state has moved backwards"
-    harness.node.receive(append(harness, TERM, (meta.index, meta.term), [put("next")], last), harness.now)
+    harness.receive(append(harness, TERM, (meta.index, meta.term), [put("next")], last))
     assert not harness.node.behind
     harness.settle()
     assert harness.node.machine.applied == meta.index + 1
@@ -174,7 +170,7 @@ def test_rule_50_adopted_state_applies_only_entries_in_the_log(make_node: MakeNo
     assert (harness.node.machine.applied, harness.node.committed) == (meta.index, last)
     assert harness.apply() is not None
     assert (harness.node.machine.applied, harness.node.behind) == (last, False)
-    harness.node.receive(append(harness, TERM, (last, TERM), [put("next")], last), harness.now)
+    harness.receive(append(harness, TERM, (last, TERM), [put("next")], last))
     assert not harness.node.behind
 
 
@@ -186,7 +182,7 @@ def test_state_older_than_the_log_base_counts_as_lost_at_startup(follower: NodeH
     follower.settle()
     follower.files.quarantine(follower.node.state_file)
     follower.restart()
-    follower.node.receive(append(follower, TERM, (meta.index, TERM), [put("new")], meta.index + 1), follower.now)
+    follower.receive(append(follower, TERM, (meta.index, TERM), [put("new")], meta.index + 1))
     follower.node.resync.turn(follower.now)
     assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
     old = SnapshotMeta(10, TERM, 0, meta.configuration, 1, meta.size, "0" * 64)
@@ -199,9 +195,7 @@ def test_state_older_than_the_log_base_counts_as_lost_at_startup(follower: NodeH
 
 
 def test_single_server_refuses_a_state_older_than_the_log_base(harness: NodeHarness) -> None:
-    for n in range(20):
-        harness.node.propose([put(f"k{n}")], harness.now)
-    harness.settle()
+    harness.commit(*(put(f"k{n}") for n in range(20)))
     with pytest.raises(DamagedError, match="restore"):
         harness.node.lose_state("a flipped bit", harness.now)
     harness.node.machine.checkpoint()
@@ -234,13 +228,13 @@ def test_server_without_state_votes_but_does_not_campaign(follower: NodeHarness)
     follower.now += 10.0
     follower.links.sent.clear()
     log = follower.node.raft.replica.log
-    follower.node.receive(RequestVote(TERM + 1, follower.peers[1], follower.me, log.last, log.last_term), follower.now)
+    follower.receive(RequestVote(TERM + 1, follower.peers[1], follower.me, log.last, log.last_term))
     follower.persist()
     assert [m.granted for m in follower.links.sent if isinstance(m, VoteResponse)] == [True]
     follower.peers_respond = False
     follower.links.sent.clear()
     follower.advance(2.0)  # it would campaign later: see `raft.election`
-    assert not [m for m in follower.links.sent if isinstance(m, RequestVote)]
+    assert not follower.sent(RequestVote)
 
 
 def test_leader_without_state_transfers_leadership_and_sends_no_snapshot(make_node: MakeNode) -> None:
@@ -254,7 +248,7 @@ def test_leader_without_state_transfers_leadership_and_sends_no_snapshot(make_no
     harness.node.lose_state("a flipped bit", harness.now)
     harness.node.lose_state("and another", harness.now)
     assert harness.metrics.states_lost == 1
-    assert [m for m in harness.links.sent if isinstance(m, TimeoutNow)]
+    assert harness.sent(TimeoutNow)
     assert not harness.node.ready
     harness.node.resync.wanted(StateWanted(peer, harness.me, 0), harness.now)
     harness.node.resync.turn(harness.now)
@@ -295,7 +289,7 @@ def test_subscription_does_not_go_back_with_the_state(tmp_path: Path) -> None:
     server.run()
     assert server.node.machine.applied == meta.index
     rest = [*(put("k") for _ in range(last - meta.index)), put("new")]
-    server.node.receive(append(server, TERM, (meta.index, meta.term), rest, last + 1), server.now)
+    server.receive(append(server, TERM, (meta.index, meta.term), rest, last + 1))
     server.run()
     views = [(view.index, view.previous) for view in server.replies.to(number) if isinstance(view, View)]
     assert views == [(last, 0), (last + 1, last)]

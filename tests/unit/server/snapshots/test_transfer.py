@@ -752,9 +752,7 @@ def test_rule_82_concurrent_transfers_are_limited(tmp_path: Path) -> None:
     pair.close()
 
 
-def test_rule_82_queued_follower_is_kept_and_takes_the_slot_of_a_stalled_one(
-    tmp_path: Path,
-) -> None:
+def test_rule_82_queued_follower_is_kept_and_takes_the_slot_of_a_stalled_one(tmp_path: Path) -> None:
     """Found by seed 2200, where a commit waited for the queued follower."""
     pair = TransferPair(tmp_path, receivers=1)
     pair.order(peer=OTHER)  # never responds
