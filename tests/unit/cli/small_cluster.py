@@ -1,47 +1,46 @@
-"""A cluster of one process without consensus: real sockets, the real replicated state, and a clock for sessions.
+"""A one-server cluster on a real socket, for the tests of coordctl.
 
-It stands in for a server (on the network) or an agent (on a path) where a test is about coordctl. Every write is applied
-at once. A subscription gets its first view alone. `hold_replies` makes it fall silent without ending a connection; `errors`
-and `replies` are what it answers to bodies or commands of a type.
+It replaces a server on the network, or an agent on a Unix socket.
 """
 
 import subprocess
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
-from typing import cast
 
-from coordd.errors import RequestError
+from coordd.messages import levels
 from coordd.messages.client import (
     Body,
     Error,
-    Read,
-    RenewSession,
     ReplyBody,
-    ServerInfo,
     ServersRequest,
     Write,
 )
-from coordd.messages.command import Command, ExpireSessions, command_decoder
-from coordd.messages.local import LocalBody, LocalRequest, decode_local_request
-from coordd.types import ServerId
+from coordd.messages.command import Command, command_decoder
+from coordd.messages.local import LocalBody, decode_local_request
 from tests.support import fork_server
 from tests.support.one_server import OneServer
+from tests.support.waiting import wait_for
 from tests.unit.client.fake_server import Listening
 
-TERM = 1
+TERM = 2
+"""The term of a new cluster's first leader."""
 PATIENT = """
 from coordd.client import request_types
 from coordd_cli import connect
 from coordd_cli.parsing import completion
 completion.SECONDS = connect.SERVER_TIMEOUT_SECONDS = request_types._LEAVE_SECONDS = 60.0
 """
-"""Python code that runs before coordctl: on a busy machine an answer may take longer than a person would wait for it."""
+"""Code that runs before coordctl and lengthens its timeouts, which are too short for a busy machine."""
 
 
 class SmallCluster(Listening):
-    """`seen`: bodies of all requests in order, but those for the list of servers."""
+    """Serves a `OneServer`, and injects faults.
+
+    `errors` and `replies` replace the reply to a request body or command of a type. `hold_replies` drops all
+    replies, but keeps the connections. `seen` and `tokens` record every request except those for the server list.
+    """
 
     POLL_TIMEOUT_S = 0.02
 
@@ -51,82 +50,62 @@ class SmallCluster(Listening):
         self.errors: dict[type, Error] = {}
         self.replies: dict[type, ReplyBody] = {}
         self.hold_replies = False
-        self.cluster_id = "c1"
-        self._waiting: list[tuple[bytes, LocalRequest, float]] = []
-        self._renewed: dict[str, float] = {}
+        self.cluster_id, self.feature_level = "c1", levels.SUPPORTED
+        """Both can be changed until the first request or seed."""
         self._seeds: list[Command] = []
         super().__init__(path=path)
 
     @property
     def option(self) -> list[str]:
-        """What tells coordctl to talk to this."""
+        """Return the arguments that connect coordctl to this cluster."""
         if self.address.startswith("ipc://"):
             return ["--agent", self.address.removeprefix("ipc://")]
         return ["--server", f"{self.address}@{self.pair.public}"]
 
+    @cached_property
+    def state(self) -> OneServer:
+        """Start the server at its first use. Only the listener's thread may use its database."""
+        return OneServer(self.cluster_id, self.address, self.pair.public, self.feature_level)
+
     def seed(self, command: Command) -> None:
-        """Have this applied before anything else is answered."""
+        """Apply a command without authorization, and wait until that is done."""
         self._seeds.append(command)
         self.wakeup.wake()
-        while self._seeds:
-            time.sleep(0.005)
+        wait_for(lambda: not self._seeds)
 
     def _run(self) -> None:
-        self.state = OneServer()  # its file belongs to this thread
-        self.state.cluster_name = "test"
-        address, key = self.address, self.pair.public
-        self.state.server = ServerInfo(ServerId("s1#0"), "127.0.0.1:1", address, key, voter=True, leader=True)
         super()._run()
-        self.state.world.close()
+        if "state" in vars(self):
+            self.state.close()
 
     def receive(self, connection: bytes, frame: bytes) -> None:
         request = decode_local_request(frame)
-        if not isinstance(request.body, ServersRequest):
-            self.seen.append(request.body)
+        body = request.body
+        if not isinstance(body, ServersRequest):
+            self.seen.append(body)
             self.tokens.append(request.token)
-        wait_ms = request.body.wait_ms if isinstance(request.body, Read) and request.body.index else 0
-        self._waiting.append((connection, request, time.monotonic() + wait_ms / 1000))
+        command = command_decoder.decode(body.command) if isinstance(body, Write) else body
+        for kind in (type(body), type(command)):
+            if injected := self.errors.get(kind) or self.replies.get(kind):
+                return self.send(connection, request.id, injected)
+        if not isinstance(body, Body):
+            return self.send(
+                connection, request.id, Error("invalid", f"the test has no reply to {type(body).__name__}")
+            )
+        return self.state.inbox.frames.append((connection, frame))
+
+    def send(self, connection: bytes, request: int, body: ReplyBody) -> None:
+        if not self.hold_replies:
+            super().send(connection, request, body)
 
     def run_once(self) -> None:
         while self._seeds:
-            self.state.run(self._seeds[0])
+            self.state.seed(self._seeds[0])
             self._seeds.pop(0)
-        self._reply()
-        self._expire()
-
-    def _reply(self) -> None:
-        """To those whose answer is here, or whose time is over."""
-        for item in list(self._waiting):
-            connection, request, until = item
-            if time.monotonic() >= until or self.state.is_due(cast(Body, request.body)):
-                self._waiting.remove(item)
-                reply = self._answer(request)
-                if not self.hold_replies:
-                    self.send(connection, request.id, reply)
-
-    def _answer(self, request: LocalRequest) -> ReplyBody:
-        body = cast(Body, request.body)
-        meant = command_decoder.decode(body.command) if isinstance(body, Write) else body
-        for kind in (type(body), type(meant)):
-            if planned := self.errors.get(kind) or self.replies.get(kind):
-                return planned
-        self.state.cluster_id = self.cluster_id
-        if isinstance(body, RenewSession):
-            self._renewed[body.session] = time.monotonic()
-        try:
-            return self.state.answer(body, request.token)
-        except RequestError as error:
-            return Error(error.code, error.text)
-
-    def _expire(self) -> None:
-        now = time.monotonic()
-        late = [
-            (one.id, one.create_index)
-            for one in self.state.world.machine.sessions_alive()
-            if now >= self._renewed.setdefault(one.id, now) + one.ttl_ms / 1000
-        ]
-        if late:
-            self.state.run(ExpireSessions(TERM, tuple(late)))
+        if "state" in vars(self):
+            self.state.poll()
+            for waiter, body in self.state.take_replies():
+                self.send(waiter.connection, waiter.request, body)
 
 
 @contextmanager
@@ -139,5 +118,5 @@ def small_cluster(path: Path | None = None) -> Iterator[SmallCluster]:
 
 
 def coordctl(*arguments: str, environment: Mapping[str, str], stdin: bytes = b"") -> "subprocess.CompletedProcess[str]":
-    """Run coordctl to its end. Output that is no UTF-8 keeps its bytes as surrogates."""
+    """Run coordctl until it exits. Output that is not valid UTF-8 keeps its bytes as surrogates."""
     return fork_server.run("coordctl", arguments, environment, stdin, first=PATIENT)

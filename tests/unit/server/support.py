@@ -268,6 +268,8 @@ def member(server: ServerId, voter: bool = True) -> Member:
 class NodeHarness:
     """The node of server s1, which starts as a follower."""
 
+    CLIENT_SETTINGS = ClientSettings(expiry_s=60, reap_after_s=100)
+
     def __init__(
         self,
         directory: Path,
@@ -293,9 +295,7 @@ class NodeHarness:
         self.watched: list[bool] = []
         """True for each registration with the poller, and False for each removal."""
         self.start_gateway: Callable[[], Any] = lambda: None
-        self.settings = builders.settings(
-            directory, clients=ClientSettings(expiry_s=60, reap_after_s=100), limits=limits or LimitSettings()
-        )
+        self.settings = builders.settings(directory, clients=self.CLIENT_SETTINGS, limits=limits or LimitSettings())
         listed = [Contact(f"s{n}", f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", KEY(f"s{n}")) for n in (1, 2, 3)]
         self.roster = Roster(KEY("s1"), listed)
         self.resolver = builders.literal()

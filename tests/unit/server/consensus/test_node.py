@@ -270,7 +270,7 @@ def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNo
     harness = make_node()
     for _ in range(2):  # entries of two terms
         harness.become_leader()
-        harness.commit(put(f"k{n}") for n in range(10))
+        harness.commit(*(put(f"k{n}") for n in range(10)))
         harness.restart()
     log = harness.node.raft.replica.log
     terms = [log.term(index) for index in range(1, log.last + 1)]
@@ -525,7 +525,7 @@ def test_compaction_names_configuration_and_state_file(harness: NodeHarness) -> 
 
 def test_one_log_compaction_at_a_time(harness: NodeHarness) -> None:
     """A compaction may take long on a full disk. A second one with a lower index would then crash the server."""
-    harness.commit(put(f"k{n}") for n in range(20))
+    harness.commit(*(put(f"k{n}") for n in range(20)))
     harness.node.machine.checkpoint()
     for up_to in (10, 8, 12):
         harness.node.compact(up_to, harness.now)
