@@ -17,6 +17,7 @@ from coordd.access.rules import parse_rules
 from coordd.messages.acl import AclSetRole
 from coordd.messages.client import (
     AddServerRequest,
+    BootstrapRequest,
     ChangeKeyRequest,
     ClusterHealth,
     Error,
@@ -49,6 +50,7 @@ from coordd.messages.local import (
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, NodeInfo, ServiceInfo
 from coordd.state.limits import Limits
 from coordd.types import ServerId
+from coordd.version import version
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -117,7 +119,7 @@ def test_json_output_escapes_control_characters(cli: Cli, server: SmallCluster, 
 def test_prefix_of_any_size_is_deleted(cli: Cli, server: SmallCluster) -> None:
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         server.seed(KvPut(key, b""))
-    server.state.world.machine._rows.limits = Limits(rows_for_one_command=2)
+    server.state.node.machine._rows.limits = Limits(rows_for_one_command=2)
     done = cli.run("kv", "delete", "a/", "--recurse")
     assert done.returncode == 0, done.stderr
     assert cli.run("kv", "list", "--keys").stdout.split() == ["KEY", "b"]
@@ -300,7 +302,7 @@ def test_members_are_listed_without_a_leader(server: SmallCluster, environment: 
     server.errors[Read] = Error("no-leader", "the cluster has no leader")
     done = with_short_timeout(*server.option, "members", environment=environment)
     assert done.returncode == 0
-    assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader"]
+    assert done.stdout.splitlines()[1].split() == ["s1", "server", server.address, "alive", "leader", version()]
     assert "no agents are listed" in done.stderr
 
 
@@ -347,6 +349,7 @@ def seed(server: SmallCluster) -> None:
 
 
 def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
+    server.feature_level = 1
     seed(server)
 
     run = cli.stdout
@@ -366,7 +369,7 @@ def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
     assert critical["since"].startswith("20")
     assert cells("checks", "list", "--status", "critical")[1][4] == critical["since"]
     assert cells("timeline", "--service", "web", "--last", "10m")[1][1:] == ["check", "c1", "critical", "h1", "web"]
-    assert [row["what"] for row in json.loads(run("timeline", "--output", "json"))] == ["critical"]
+    assert [row["what"] for row in json.loads(run("timeline", "--output", "json"))] == ["critical", "leads"]
     assert run("timeline", "--lock", "").splitlines()[1:] == []
     both = cli.run("timeline", "--service", "web", "--node", "h1")
     assert (both.returncode, "give one of" in both.stderr) == (2, True)
@@ -377,12 +380,12 @@ def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
     assert cells("nodes", "list") == cells("nodes")
     assert cells("members") == [
         ["NAME", "KIND", "ADDRESS", "STATE", "ROLE", "VERSION"],
-        ["s1", "server", server.address, "alive", "leader"],
+        ["s1", "server", server.address, "alive", "leader", version()],
         ["h1", "agent", "10.0.0.1", "alive"],
     ]
-    assert cells("info", "term") == [["1"]]
+    assert cells("info", "term") == [[str(TERM)]]
     assert ["role", "leader"] in cells("info")
-    assert (["ready", "yes"] in cells("info"), cells("info", "ready")) == (
+    assert (["lease", "yes"] in cells("info"), cells("info", "lease")) == (
         True,
         [["True"]],
     )  # scripts compare the bare value
@@ -401,12 +404,15 @@ def test_list_peers_reports_a_missing_leader(cli: Cli, server: SmallCluster) -> 
 def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     server.replies[LogRequest] = LogTail((LogRecord(3, 1, "KvPut", "key a"),))
     server.replies[AddServerRequest] = Ok(4)
+    server.replies[BootstrapRequest] = Ok(1)
 
     run = partial(cli.stdout, "operator", "raft")
 
     assert "bootstrapped" in run("bootstrap")
     peers = json.loads(run("list-peers", "--output", "json"))
-    assert [(item["name"], item["role"], item["match"]) for item in peers] == [("s1", "leader", 9)]
+    assert [(item["name"], item["role"], item["match"]) for item in peers] == [
+        ("s1", "leader", server.state.last_index)
+    ]
     assert run("log").splitlines()[1].split() == ["3", "1", "KvPut", "key", "a"]
     server.replies[TransferRequest] = Ok(0, "s2#0 leads now")
     assert run("transfer-leader") == "s2 leads\n"

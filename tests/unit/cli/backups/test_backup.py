@@ -36,7 +36,7 @@ def test_backup_save_check_show_and_restore(cli: Cli, tmp_path: Path) -> None:
     saved = json.loads(cli("backup", "save", file, "--output", "json"))
     assert stat.S_IMODE(Path(file).stat().st_mode) == 0o600
     assert list(tmp_path.glob(".a.snap*")) == []
-    assert saved["rows"] == {"kv": 1}
+    assert saved["rows"] == {"kv": 1, "password_salts": 1}
     assert json.loads(cli("snapshot", "inspect", file, "--output", "json")) == saved
     assert "rows of kv" in cli("backup", "check", file)
     assert cli("backup", "show", file, "a") == cli("backup", "show", file, "kv", "a") == "1"

@@ -38,7 +38,7 @@ def test_restart_neither_skips_nor_repeats_changes(
     server.seed(KvPut("orders/2", b"a"))
     assert keys_until("orders/2", environment, tmp_path, *watch, "--since", str(start)) == ["orders/2"]
     server.seed(KvPut("orders/3", b"a"))
-    later = server.state.world.machine.applied
+    later = server.state.node.machine.applied
     server.seed(KvPut("orders/4", b"a"))
     assert keys_until("orders/4", environment, tmp_path, *watch, "--since", str(later)) == ["orders/4"]
 
