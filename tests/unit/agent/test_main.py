@@ -14,13 +14,7 @@ import dns.rcode
 import pytest
 
 from coordd.messages.command import ServiceDefinition
-from coordd.messages.local import (
-    CheckSpec,
-    DeregisterService,
-    RegisterService,
-    SetMaintenance,
-    UpdateTtlCheck,
-)
+from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, SetMaintenance, UpdateTtlCheck
 from coordd_agent.main import main
 from tests.support.ports import own_ports
 from tests.support.unread import full_pipe

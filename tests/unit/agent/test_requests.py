@@ -247,8 +247,7 @@ async def test_local_actions_check_the_callers_permissions(cluster: UnitCluster)
 
 
 async def test_token_stays_valid_for_a_day_without_servers(
-    cluster: UnitCluster,
-    monkeypatch: pytest.MonkeyPatch,
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.state.done(AclBootstrap("management", secret_hash("root")))
     authorizers = Authorizers(cluster.agent_client)
@@ -263,8 +262,7 @@ async def test_token_stays_valid_for_a_day_without_servers(
 
 
 async def test_request_to_a_starting_agent_waits_for_its_connection(
-    cluster: UnitCluster,
-    monkeypatch: pytest.MonkeyPatch,
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.disconnect()
     lookup = asyncio.ensure_future(Authorizers(cluster.agent_client).of(""))

@@ -8,22 +8,10 @@ import pytest
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
-from coordd.errors import (
-    BusyError,
-    ConfigError,
-    ConflictError,
-    NotFoundError,
-    RequestError,
-)
+from coordd.errors import BusyError, ConfigError, ConflictError, NotFoundError, RequestError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.client import AgentBeat, Request
-from coordd.messages.command import (
-    AclDeleteToken,
-    AgentRun,
-    Deregister,
-    Register,
-    ServiceDefinition,
-)
+from coordd.messages.command import AclDeleteToken, AgentRun, Deregister, Register, ServiceDefinition
 from coordd.messages.local import CheckSpec
 from coordd.quotas import OverShareError
 from coordd_agent.access import local_permissions

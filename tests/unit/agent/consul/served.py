@@ -8,12 +8,7 @@ from typing import Any, cast
 from coordd.client.aio import AsyncClient
 from coordd.errors import InvalidError
 from coordd.messages.client import ServerInfo
-from coordd.messages.command import (
-    AgentRun,
-    NodeStatus,
-    Register,
-    SetNodeStatus,
-)
+from coordd.messages.command import AgentRun, NodeStatus, Register, SetNodeStatus
 from coordd.messages.coordinate import ORIGIN
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.catalog.anti_entropy import AntiEntropy, Pushed

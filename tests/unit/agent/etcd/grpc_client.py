@@ -7,12 +7,7 @@ from typing import Any, cast
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.events import (
-    DataReceived,
-    Event,
-    ResponseReceived,
-    TrailersReceived,
-)
+from h2.events import DataReceived, Event, ResponseReceived, TrailersReceived
 
 from coordd.errors import NotFoundError
 from coordd_agent.etcd.caller import Backend, Caller

@@ -43,9 +43,7 @@ async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, *
     return False
 
 
-async def test_interrupted_auth_enable_never_locks_out_root(
-    start_cluster: StartCluster,
-) -> None:
+async def test_interrupted_auth_enable_never_locks_out_root(start_cluster: StartCluster) -> None:
     for step in range(MAX_STEPS):
         etcd = Etcd(await start_cluster())
         await etcd.root()

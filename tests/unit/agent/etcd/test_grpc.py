@@ -7,13 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from h2.events import (
-    ConnectionTerminated,
-    ResponseReceived,
-    StreamEnded,
-    StreamReset,
-    TrailersReceived,
-)
+from h2.events import ConnectionTerminated, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 from h2.settings import SettingCodes
 
 from coordd_agent.etcd.connection import http2, wire

@@ -11,11 +11,7 @@ from typing import Any, cast
 from coordd.client import Client, request_types
 from coordd.messages.client import Body, InfoRequest, ReplyBody
 from coordd.messages.command import AclBootstrap
-from coordd.messages.local import (
-    ListLocalChecks,
-    ListLocalServices,
-    LocalBody,
-)
+from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody
 from coordd.transport.security import generate, write_key_file
 from tests.support import fork_server
 from tests.support.ports import own_ports

@@ -348,9 +348,7 @@ async def test_audit_log_records_http_writes_and_denials(acl_api: AclApi) -> Non
     ]
 
 
-async def test_audit_log_records_native_requests_and_their_outcomes(
-    acl_api: AclApi,
-) -> None:
+async def test_audit_log_records_native_requests_and_their_outcomes(acl_api: AclApi) -> None:
     authorizer_of, lines = acl_api.application._authorizer, audited(acl_api)
     narrow = await acl_api.create("/v1/acl/token")
     lines.clear()
