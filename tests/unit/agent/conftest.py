@@ -11,6 +11,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from tests.support.certificates import sign_itself
 from tests.unit.agent.consul.served import AclApi, Served
 from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.services.discovery_harness import DiscoveryHarness, started
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import *  # noqa: F403
 from tests.unit.agent.support.processes import ServerProcess
@@ -57,3 +58,9 @@ async def etcd(cluster: UnitCluster) -> Etcd:
 @pytest.fixture
 def server(tmp_path: Path) -> ServerProcess:
     return ServerProcess(tmp_path / "server")
+
+
+@pytest.fixture
+def host() -> Iterator[DiscoveryHarness]:
+    with started() as host:
+        yield host

@@ -128,9 +128,7 @@ async def test_denied_subscription_keeps_the_view_and_does_not_block_waiters(clu
     assert cache.peek(WEB) is not None
 
 
-async def test_denied_subscription_keeps_the_view_for_a_day(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_denied_view_expires_after_a_day(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache_module, "HELD_S", 0.0)
     await use_token(cluster)
     cache, changed = await caching(cluster, WEB)
@@ -185,9 +183,7 @@ async def test_coordinates_are_refreshed_periodically(cluster: UnitCluster) -> N
 # --- subscription quotas ---
 
 
-async def test_callers_leave_quota_for_the_agent_and_no_token_takes_all(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_subscription_quota_is_shared_fairly(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_FOR_CALLERS", 4)
     async with running() as group, contextlib.AsyncExitStack() as stack:
         authorizers = Authorizers(cluster.agent_client)

@@ -31,7 +31,7 @@ def resolve(agent: AgentProcess, name: str = "web.service.coord", qtype: str = "
 
 def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path, server: ServerProcess) -> None:
     h1, h2 = new_agent(tmp_path, "h1", server), new_agent(tmp_path, "h2", server)
-    with server.running() as process, h1.running() as first, h2.running():
+    with server.serving() as process, h1.running() as first, h2.running():
         wait_for(lambda: resolve(h2) == ["NXDOMAIN"])
         h1.ask(RegisterService(WEB, (CheckSpec(tcp=f"{HOST}:{h1.port}", interval_ms=100),)))
         wait_for(lambda: resolve(h2) == [HOST])
@@ -53,7 +53,7 @@ def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path
         assert h2.metrics()["cache.service.web"] > 0
 
         # The agents converge after the server restarts.
-        with server.running():
+        with server.serving():
             wait_for(lambda: resolve(h2, "late.service.coord") == [HOST])
             h1.ask(DeregisterService("late"))
             wait_for(lambda: resolve(h2, "late.service.coord") == ["NXDOMAIN"])
@@ -73,7 +73,7 @@ def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server:
         stdout=subprocess.DEVNULL,
     )
     try:
-        with server.running(), h1.running():
+        with server.serving(), h1.running():
             check = CheckSpec(http=f"http://{HOST}:{port}/", interval_ms=100)
             h1.ask(RegisterService(WEB, (check,)))
             wait_for(lambda: resolve(h1) == [HOST])
@@ -89,7 +89,7 @@ def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server:
 
 def test_requests_go_through_the_agent_with_the_callers_token(tmp_path: Path, server: ServerProcess) -> None:
     h1 = new_agent(tmp_path, "h1", server)
-    with server.running(), h1.running(), Client(agent=f"ipc://{h1.socket}", timeout=60) as client:
+    with server.serving(), h1.running(), Client(agent=f"ipc://{h1.socket}", timeout=60) as client:
         wait_for(lambda: h1.metrics()["unsynced"] == 0)  # its node is in the catalog
         client.kv_put("k", b"v")
         assert client.kv_get("k").value == b"v"
@@ -103,7 +103,7 @@ def test_agent_without_a_valid_token_warns_and_answers_from_its_cache(tmp_path: 
     token_file = tmp_path / "token"
     token_file.touch()
     h1 = new_agent(tmp_path, "h1", server, f'token_file = "{token_file}"')
-    with server.running(), h1.running() as process:
+    with server.serving(), h1.running() as process:
         h1.ask(RegisterService(WEB, ()))
         wait_for(lambda: resolve(h1) == [HOST] and h1.metrics().get("acl_enabled") is False)
         secret = bootstrap_acls(server)

@@ -83,17 +83,13 @@ async def test_stale_query_wakes_once_a_lagging_server_has_caught_up(cluster: Un
     assert nodes(await woken(blocked)) == ["web-1", "web-2"]
 
 
-async def test_index_does_not_go_back_at_a_server_that_has_a_lower_one(
-    cluster: UnitCluster, requests: Requests
-) -> None:
+async def test_index_does_not_regress_at_another_server(cluster: UnitCluster, requests: Requests) -> None:
     first = await read(requests)
     of_another_server = (await cluster.apply(c.KvPut("unrelated", b""))).index
     assert await read(requests, of_another_server) == replace(first, index=of_another_server)
 
 
-async def test_query_gets_the_servers_index_if_a_replica_has_a_lower_one(
-    cluster: UnitCluster, requests: Requests
-) -> None:
+async def test_server_index_wins_over_a_lower_replica_index(cluster: UnitCluster, requests: Requests) -> None:
     """The servers raise a list's index when its token's policy changes, and a replica does not."""
     rules, query, replicas = '{"key_prefix": {"app/": "read"}}', KvList("app/"), Replicas(cluster.agent_client)
     requests._reads._replicas = replicas

@@ -1,4 +1,4 @@
-"""The node that an agent registers: its metadata, address and network coordinate."""
+"""The node that an agent registers: its metadata, address, network coordinate and reporting rate."""
 
 import math
 import random
@@ -14,7 +14,7 @@ from coordd.server.leader.heartbeats import Position as ServerPosition
 from coordd.types import ServerId
 from coordd.version import version
 from coordd_agent.catalog import host as module
-from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Position
+from coordd_agent.catalog.heartbeats import MIN_REPORT_INTERVAL_S, Heartbeats, Position
 from coordd_agent.catalog.host import Host, describe_node
 from coordd_agent.settings import AgentSettings, HttpSettings
 from tests.support.waiting import eventually
@@ -202,3 +202,32 @@ async def test_server_without_coordinates_leaves_the_agent_at_the_origin(cluster
     position = Position("n1", cluster.agent_client)
     position.answered(HeartbeatAck(1000), 0.010)
     assert position.added_to(AgentBeat("n1")) == AgentBeat("n1", coordinate=ORIGIN)
+
+
+async def test_heartbeat_reply_sets_the_interval_and_the_slowdown(cluster: UnitCluster) -> None:
+    def ignore() -> None:
+        pass
+
+    cluster.proxy.on_request = lambda request: (
+        HeartbeatAck(5_000, agents=10_000) if type(request.body) is AgentBeat else None
+    )
+    callbacks = {"on_unknown": ignore, "on_denied": ignore, "on_conflict": ignore}
+    heartbeats = Heartbeats(AgentBeat("h1"), cluster.agent_client, on_accepted=lambda at: stop(), **callbacks)
+
+    def stop() -> None:
+        heartbeats.stop()
+        heartbeats.heartbeat_now()
+
+    await heartbeats.run()
+    assert (heartbeats.interval, heartbeats.slowdown) == (5.0, 4.0)
+
+
+@pytest.mark.parametrize(("agents", "writes"), [(0, 8), (9_000, 2)])
+async def test_coordinate_writes_of_a_fleet_are_rate_limited(cluster: UnitCluster, agents: int, writes: int) -> None:
+    now = [0.0]
+    position = Position("h1", cluster.agent_client, lambda: now[0])
+    for second in range(600):
+        now[0] = second
+        position.coordinate = Coordinate((2.0 ** (second / 50),) * 8)
+        await position.report(5.0, agents)
+    assert len(cluster.proxy.commands) == writes

@@ -104,8 +104,7 @@ async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCl
     assert list(map(type, replies)) == [DeniedError, DeniedError, InvalidError, InvalidError, Renewed]
 
 
-async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitCluster) -> None:
-    etcd = Etcd(cluster)
+async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitCluster, etcd: Etcd) -> None:
     create(cluster, "s")
     gate, calls = Gate(cluster), []
     for _ in range(5):
@@ -116,9 +115,7 @@ async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitClus
     assert len(gate.requests) == 3, "two were in flight, and the others waited together"
 
 
-async def test_token_with_many_renewals_does_not_crowd_out_another(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_busy_token_does_not_starve_another(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewals, "MAX_RENEWALS", 8_000)
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
     consul = await AclApi(cluster).begin()
@@ -137,9 +134,10 @@ async def test_token_with_many_renewals_does_not_crowd_out_another(
     assert max(sum(len(part.sessions) for part in request.batch) for request in gate.requests) <= MAX_SESSIONS
 
 
-async def test_lost_requests_do_not_block_the_lane(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_requests_do_not_block_the_lane(
+    cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 0.01)
-    etcd = Etcd(cluster)
     create(cluster, "s")
     gate = Gate(cluster)
     for _ in range(2):
@@ -151,8 +149,7 @@ async def test_lost_requests_do_not_block_the_lane(cluster: UnitCluster, monkeyp
     await outcome
 
 
-async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster: UnitCluster) -> None:
-    etcd = Etcd(cluster)
+async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster: UnitCluster, etcd: Etcd) -> None:
     gate = Gate(cluster)
     with pytest.raises(TimedOutError):
         await etcd.requests.ask(RenewSession("s"), "", 0.01)
@@ -162,9 +159,7 @@ async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster:
         await etcd.requests.ask(RenewSession("s"), "", 60)
 
 
-async def test_full_request_quota_blocks_no_renewal_or_ttl_update(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_renewals_bypass_the_request_quota(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
     consul = Served(cluster)
     session = await consul.session(TTL="10s")
@@ -215,10 +210,7 @@ async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster
 
 
 @pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
-async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
-    cluster: UnitCluster, reads_batches: bool
-) -> None:
-    etcd = Etcd(cluster)
+async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: Etcd, reads_batches: bool) -> None:
     cluster.proxy.on_request = None if reads_batches else ignore_batch
     create(cluster, session_of(1), 10)
     create(cluster, session_of(2), 20)
@@ -229,9 +221,8 @@ async def test_stream_answers_every_request_in_order_and_renews_each_lease_once(
     assert not etcd.backend.keepalive_memory
 
 
-async def test_stream_applies_backpressure(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_applies_backpressure(cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease, "MAX_PIPELINED", 10)
-    etcd = Etcd(cluster)
     gate, leases = Gate(cluster), iter(range(1, 101))
     stream = asyncio.create_task(responses(etcd, keepalives(leases)))
     await settle()
@@ -240,15 +231,13 @@ async def test_stream_applies_backpressure(cluster: UnitCluster, monkeypatch: py
     assert len(await stream) == 99
 
 
-async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster) -> None:
-    etcd = Etcd(cluster)
+async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster, etcd: Etcd) -> None:
     create(cluster, session_of(1))
     etcd.backend.keepalive_memory.maximum = 0
     assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
 
 
-async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster) -> None:
-    etcd = Etcd(cluster)
+async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster, etcd: Etcd) -> None:
     gate = Gate(cluster)
     stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
     await settle()
@@ -260,10 +249,9 @@ async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster) -> Non
 
 
 async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
-    etcd = Etcd(cluster)
     gate = Gate(cluster)
     large = asyncio.create_task(responses(etcd, keepalives(range(1, 4_000))))
     await settle()
@@ -274,9 +262,7 @@ async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
     assert session_of(5_000) in gate.requests[2].batch[0].sessions
 
 
-async def test_slow_probe_counts_replies_to_other_renewals(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_probe_counts_replies_to_other_renewals(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A false alarm would end the streams of an agent that is only overloaded."""
     etcd, timed_out = Etcd(cluster), asyncio.Event()
 

@@ -21,6 +21,7 @@ from coordd_agent.cluster.shared_reads import SharedReads
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.requests import dispatch as requests_module
 from coordd_agent.requests.blocking import LAG_S
+from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
@@ -28,12 +29,20 @@ from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.requests import new_requests
 
 
+def blocking_read(index: int) -> Read:
+    return Read(KvGet("k"), index=index, wait_ms=60_000)
+
+
+@pytest.fixture
+async def requests(cluster: UnitCluster) -> Requests:
+    return new_requests(cluster)[0]
+
+
 def reads(cluster: UnitCluster) -> int:
     return sum(isinstance(body, Read) for body in cluster.proxy.bodies)
 
 
-async def test_concurrent_identical_reads_share_one_request(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_concurrent_identical_reads_share_one_request(cluster: UnitCluster, requests: Requests) -> None:
     cluster.state.done(KvPut("k", b"1"))
     answers = await asyncio.gather(*(requests.ask(Read(KvGet("k")), "", 5) for _ in range(100)))
     assert all(answer == answers[0] for answer in answers)
@@ -59,8 +68,7 @@ async def test_posted_write_releases_its_quota(cluster: UnitCluster, monkeypatch
             await requests.write(body, "", 5)
 
 
-async def test_read_does_not_join_an_earlier_one_in_flight(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_read_does_not_join_an_earlier_one_in_flight(cluster: UnitCluster, requests: Requests) -> None:
     first = asyncio.ensure_future(requests.ask(Read(KvGet("k")), "", 5))
     await eventually(lambda: reads(cluster) == 1)
     cluster.state.done(KvPut("k", b"new"))
@@ -72,10 +80,7 @@ async def test_tokens_share_no_reads_or_subscriptions(cluster: UnitCluster) -> N
     requests, subscriptions = new_requests(cluster)
     await asyncio.gather(*(requests.ask(Read(KvGet("k")), token, 5) for token in ("a", "b")))
     assert reads(cluster) == 2
-    waits = [
-        asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), token, 99))
-        for token in "ab"
-    ]
+    waits = [asyncio.ensure_future(requests.ask(blocking_read(cluster.state.index), token, 99)) for token in "ab"]
     await eventually(lambda: len(cluster.proxy.subscriptions) == 2)
     assert len(subscriptions) == 2
     for wait in waits:
@@ -89,7 +94,7 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
     requests, subscriptions = new_requests(cluster)
     cluster.state.done(KvPut("k", b"1"))
     index = cluster.state.index
-    body = Read(KvGet("k"), index=index, wait_ms=60_000)
+    body = blocking_read(index)
     waits = [asyncio.ensure_future(requests.ask(body, "", 99)) for _ in range(50)]
     await eventually(lambda: requests.waiting == 50)
     await cluster.apply(KvPut("neighbour", b"1"))
@@ -103,13 +108,12 @@ async def test_waiters_share_one_subscription_that_closes_after_them(
     await eventually(lambda: not len(subscriptions) and not cluster.proxy.subscriptions)
 
 
-async def test_older_server_is_not_polled(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_older_server_is_not_polled(cluster: UnitCluster, requests: Requests) -> None:
     cluster.proxy.on_reply = lambda request, reply: replace(reply, changed=0) if isinstance(reply, View) else reply
     cluster.state.done(KvPut("k", b"1"))
     index = cluster.state.index
     cluster.state.done(KvPut("neighbour", b"1"))
-    wait = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=index, wait_ms=60_000), "", 99))
+    wait = asyncio.ensure_future(requests.ask(blocking_read(index), "", 99))
     await eventually(lambda: reads(cluster) == 1)
     await asyncio.sleep(3 * LAG_S)
     assert reads(cluster) == 1
@@ -117,8 +121,7 @@ async def test_older_server_is_not_polled(cluster: UnitCluster) -> None:
     assert (await asyncio.wait_for(wait, 30)).index == cluster.state.index
 
 
-async def test_blocking_query_times_out_with_the_current_state(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_blocking_query_times_out_with_the_current_state(cluster: UnitCluster, requests: Requests) -> None:
     cluster.state.done(KvPut("k", b"1"))
     answer = await requests.ask(Read(KvGet("k"), index=99, wait_ms=20), "", 5)
     assert answer.index == cluster.state.index
@@ -127,14 +130,13 @@ async def test_blocking_query_times_out_with_the_current_state(cluster: UnitClus
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
 @pytest.mark.parametrize("known", [False, True])
 async def test_index_of_a_lost_cluster_is_answered_at_once(
-    cluster: UnitCluster, consistency: Consistency, known: bool
+    cluster: UnitCluster, requests: Requests, consistency: Consistency, known: bool
 ) -> None:
     """With `known`, another caller already blocks on the same query with a valid index."""
-    requests, _ = new_requests(cluster)
     cluster.state.done(KvPut("k", b"1"))
     index = cluster.state.index
     if known:
-        other = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=index, wait_ms=60_000), "", 99))
+        other = asyncio.ensure_future(requests.ask(blocking_read(index), "", 99))
         await eventually(lambda: len(cluster.proxy.subscriptions) == 1)
     for ahead in (index + 1, 999_999):
         body = Read(KvGet("k"), consistency, index=ahead, wait_ms=60_000)
@@ -145,23 +147,23 @@ async def test_index_of_a_lost_cluster_is_answered_at_once(
 
 
 async def test_blocking_queries_with_an_index_of_a_lost_cluster_share_subscriptions(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, requests: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests, _ = new_requests(cluster)
     begun = Mock(side_effect=cluster.agent_client.subscribe)
     monkeypatch.setattr(cluster.agent_client, "subscribe", begun)
-    body = Read(KvGet("k"), index=999_999, wait_ms=60_000)
+    body = blocking_read(999_999)
     await asyncio.wait_for(asyncio.gather(*(requests.ask(body, "", 99) for _ in range(200))), 30)
     assert begun.call_count < 200, "the queries did not share subscriptions"
 
 
-async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_view(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_view(
+    cluster: UnitCluster, requests: Requests
+) -> None:
     cluster.state.done(KvPut("k", b"1"))
-    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
+    first = asyncio.ensure_future(requests.ask(blocking_read(cluster.state.index), "", 99))
     await eventually(lambda: len(cluster.proxy.subscriptions) == 1)
     await cluster.apply(KvPut("other", b"1"))
-    second = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
+    second = asyncio.ensure_future(requests.ask(blocking_read(cluster.state.index), "", 99))
     await asyncio.sleep(10 * LAG_S)
     assert not first.done()
     assert not second.done()
@@ -171,28 +173,25 @@ async def test_blocking_query_with_a_local_index_is_not_answered_by_an_older_vie
         assert (await asyncio.wait_for(wait, 30)).index == cluster.state.index
 
 
-async def test_blocking_query_with_an_unknown_token_is_denied(cluster: UnitCluster) -> None:
-    requests, _ = new_requests(cluster)
+async def test_blocking_query_with_an_unknown_token_is_denied(cluster: UnitCluster, requests: Requests) -> None:
     cluster.state.done(AclBootstrap("management", bytes(32)))
     with pytest.raises(DeniedError):
-        await requests.ask(Read(KvGet("k"), index=9, wait_ms=60_000), "unknown", 99)
+        await requests.ask(blocking_read(9), "unknown", 99)
 
 
 async def test_waits_are_bounded(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests_module, "MAX_WAITING", 1)
     requests, _ = new_requests(cluster)
-    first = asyncio.ensure_future(requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99))
+    first = asyncio.ensure_future(requests.ask(blocking_read(cluster.state.index), "", 99))
     await eventually(lambda: requests.waiting == 1)
     with pytest.raises(BusyError):
-        await requests.ask(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "", 99)
+        await requests.ask(blocking_read(cluster.state.index), "", 99)
     first.cancel()
 
 
 async def test_reads_that_block_at_a_server_hold_quota_meanwhile(cluster: UnitCluster) -> None:
     requests, subscriptions = new_requests(cluster)
-    waiting = asyncio.ensure_future(
-        requests.wait_at_server(Read(KvGet("k"), index=cluster.state.index, wait_ms=60_000), "t", 99)
-    )
+    waiting = asyncio.ensure_future(requests.wait_at_server(blocking_read(cluster.state.index), "t", 99))
     await eventually(lambda: len(subscriptions.quota) == 1)
     waiting.cancel()
     await eventually(lambda: len(subscriptions.quota) == 0)

@@ -57,9 +57,7 @@ async def test_blocking_query_is_answered_from_the_subscription(cluster: UnitClu
     assert (reply.index, port_of(reply), whole_reads(cluster)) == (index, 2, 0)
 
 
-async def test_blocking_query_sees_a_write_that_the_subscription_lacks(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_blocking_query_sees_an_unpushed_write(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking, "STREAM_LAG_S", 0.01)
     requests, subscriptions = new_requests(cluster)
     cluster.state.done(register(0))

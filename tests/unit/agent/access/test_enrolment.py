@@ -37,14 +37,14 @@ def test_join_token_enrols_only_one_agent(tmp_path: Path, server: ServerProcess)
     join, management = tmp_path / "join", tmp_path / "management"
     line = f'join_token_file = "{join}"'
     first, second = new_agent(tmp_path, "h1", server, line), new_agent(tmp_path, "h2", server, line)
-    with server.running():
+    with server.serving():
         root = bootstrap_acls(server)
         management.touch(0o600)
         management.write_text(root)
-        option = ["--server", f"{HOST}:{server.client_port}@{server.public_key}", "--token-file", str(management)]
+        option = ["--server", server.address, "--token-file", str(management)]
         command = [sys.executable, "-m", "coordd_cli.main", *option]
         subprocess.run([*command, "acl", "join-token", "--out", str(join)], check=True, timeout=60)
-        with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
+        with server.client(root) as client:
             with first.running():
                 first.ask(RegisterService(ServiceDefinition("web", "web", port=80), ()))
                 wait_for(lambda: first.metrics()["unsynced"] == 0 and "h1" in nodes(client))
@@ -67,18 +67,15 @@ NO_HEARTBEATS = (
 
 
 @pytest.mark.parametrize("first", ["", NO_HEARTBEATS], ids=["as usual", "killed before its first heartbeat"])
-def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
-    tmp_path: Path, server: ServerProcess, first: str
-) -> None:
+def test_agent_enrols_again_after_losing_its_data_dir(tmp_path: Path, server: ServerProcess, first: str) -> None:
     join, settings = tmp_path / "join", server.directory / "server.toml"
     agent = new_agent(tmp_path, "h1", server, f'join_token_file = "{join}"')
     agent.first = first
     timeout = settings.read_text() + "[clients]\nheartbeat_interval_ms = 100\nheartbeat_timeout_ms = "
     settings.write_text(f"{timeout}600000")
-    with server.running() as process:
+    with server.serving() as process:
         root = bootstrap_acls(server)
-        seeds = [(f"{HOST}:{server.client_port}", server.public_key)]
-        with Client(seeds, token=root, timeout=60) as client:
+        with server.client(root) as client:
             client.write(AclSetToken("join", secret_hash("secret-of-join"), method=JOIN))
             join.touch(0o600)
             join.write_text("secret-of-join")
@@ -98,16 +95,13 @@ def test_agent_that_lost_its_data_dir_enrols_again_and_logs_why_it_waits(
 def test_existing_agent_enrols_after_acls_are_enabled(tmp_path: Path, server: ServerProcess) -> None:
     join = tmp_path / "join"
     agent = new_agent(tmp_path, "h1", server)
-    address = f"{HOST}:{server.client_port}"
-    with server.running():
-        with Client(
-            [(address, server.public_key)], timeout=60
-        ) as client:  # hosts present proofs from feature level 9 on
-            wait_for(lambda: client.info(address).figures["feature_level"] == levels.SUPPORTED)
+    with server.serving():
+        with server.client() as client:  # hosts present proofs from feature level 9 on
+            wait_for(lambda: client.info(server.client_address).figures["feature_level"] == levels.SUPPORTED)
         with agent.running():
             wait_for(lambda: agent.metrics()["unsynced"] == 0)
             root = bootstrap_acls(server)
-        with Client([(f"{HOST}:{server.client_port}", server.public_key)], token=root, timeout=60) as client:
+        with server.client(root) as client:
             client.write(AclSetToken("join", secret_hash("secret-of-join"), method=JOIN))
         join.touch(0o600)
         join.write_text("secret-of-join")
@@ -145,19 +139,16 @@ def get(port: int, path: str, method: str = "GET") -> int:
         connection.close()
 
 
-def test_revoked_token_stops_working_everywhere_once_the_agent_is_notified(
-    tmp_path: Path, server: ServerProcess
-) -> None:
+def test_revoked_token_stops_working_everywhere(tmp_path: Path, server: ServerProcess) -> None:
     port = own_ports(1)[0]
     agent = new_agent(tmp_path, "h1", server)
     agent.first = KEPT_FOR_AN_HOUR
     agent.config.write_text(agent.config.read_text().replace('address = ""', f'address = "{HOST}:{port}"'))
-    direct = [(f"{HOST}:{server.client_port}", server.public_key)]
-    with server.running(), agent.running(), concurrent.futures.ThreadPoolExecutor() as pool:
+    with server.serving(), agent.running(), concurrent.futures.ThreadPoolExecutor() as pool:
         root = bootstrap_acls(server)
         with (
-            Client(direct, token=root, timeout=60) as management,
-            Client(direct, token=SECRET, timeout=60) as own,
+            server.client(root) as management,
+            server.client(SECRET) as own,
             Client(agent=f"ipc://{agent.socket}", token=SECRET, timeout=60) as through_agent,
         ):
             management.write(AclPutPolicy("most", RULES))

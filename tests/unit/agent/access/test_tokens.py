@@ -59,9 +59,7 @@ async def test_each_token_state_is_logged_once(cluster: UnitCluster, caplog: pyt
 
 
 @pytest.mark.parametrize("first", ["anonymous", "no-acls", "valid"])
-async def test_agent_started_without_a_token_trusts_the_permissions_it_receives(
-    cluster: UnitCluster, first: str
-) -> None:
+async def test_anonymous_permissions_are_trusted_only_from_the_start(cluster: UnitCluster, first: str) -> None:
     if first != "no-acls":
         await cluster.enable_acls()
     cluster.agent_client.token = cluster.token if first == "valid" else ""
@@ -128,9 +126,7 @@ def new_heartbeats(cluster: UnitCluster, events: list[str]) -> Heartbeats:
     return Heartbeats(AgentBeat("h1", "id-1", "run1"), cluster.agent_client, on_accepted=lambda at: None, **callbacks)
 
 
-async def test_heartbeat_rejections_are_reported_and_logged_once(
-    cluster: UnitCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_heartbeat_rejections_are_reported_once(cluster: UnitCluster, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     cluster.state.done(CLAIM)
     events: list[str] = []

@@ -72,9 +72,7 @@ async def test_http_status_sets_the_check_status(answer: str, status: str) -> No
         ),
     ],
 )
-async def test_status_200_passes_despite_a_malformed_response(
-    answer: bytes, output: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_malformed_200_response_passes(answer: bytes, output: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.checks.http.BODY_S", 60.0)
     seen: list[str] = []
     async with listening(saying(answer, seen)) as port:

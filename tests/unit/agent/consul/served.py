@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Mapping
-from types import SimpleNamespace
 from typing import Any, cast
 
 from coordd.client.aio import AsyncClient
@@ -118,7 +117,6 @@ class About:
         syncer.was_claimed = True
         self.anti_entropy = syncer
         self.control: Any = _RecordingControl()
-        self.told = SimpleNamespace(told=self.control.calls)  # old names
         self.local = LocalRequests(self.registry, self.registrar, runner, syncer, cast(Resolver, None), self.control)
 
 

@@ -221,7 +221,7 @@ async def settle() -> None:
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_every_change_of_a_response_raises_the_index_and_wakes_the_waiter(
+async def test_every_change_raises_the_index_and_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._COALESCE_S", 0.0001)

@@ -5,12 +5,17 @@ import asyncio
 import pytest
 
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.messages.acl import AclStart
 from coordd.messages.client import ReadResult
+from coordd.messages.command import AclPutPolicy, AclPutToken, Register, ServiceDefinition
 from coordd.messages.query import ListNodes, ListServices, Nodes
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.parameters import cache_control
 from coordd_agent.requests.dispatch import Cached
 from tests.unit.agent.consul.served import Served
+from tests.unit.agent.support.cluster import secret_hash
+from tests.unit.agent.support.fixtures import StartCluster
+from tests.unit.agent.support.gateway import Gateway
 
 CACHED, FETCHED = 1, 2
 """The indexes of the two results."""
@@ -95,3 +100,26 @@ async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(consul: Ser
 @pytest.mark.parametrize("target", ["/v1/coordd/keys?cached", "/v1/coordd/timeline?cached"])
 async def test_key_names_and_the_timeline_are_cached(consul: Served, target: str) -> None:
     assert [(await consul.get(target)).headers.get("x-cache") for _ in range(2)] == ["MISS", "HIT"]
+
+
+async def test_cached_failover_result_follows_token_permissions(consul: Served, start_cluster: StartCluster) -> None:
+    cluster = consul.cluster
+    remote = Gateway(cluster).remotes["dc2"] = await start_cluster()
+    remote.state.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web"),)))
+    cluster.state.done(AclStart("root", secret_hash("root")))
+    consul.agent.acl_enabled = True
+    query = {"Name": "q", "Service": {"Service": "web", "Failover": {"NearestN": 1}}}
+    assert (await consul.ask("POST", "/v1/query", query, {"X-Consul-Token": "root"})).status == 200
+    await cluster.apply(AclPutPolicy("p", '{"service": {"web": "read"}, "node": {"far": "read"}}'))
+    await cluster.apply(AclPutToken("id", secret_hash("reader"), ("p",)))
+
+    async def execute() -> tuple[str, list[str]]:
+        await asyncio.sleep(1)
+        response = await consul.get("/v1/query/q/execute?cached&token=reader")
+        return response.headers["x-cache"], [entry["Node"]["Node"] for entry in response.json["Nodes"]]
+
+    assert await execute() == ("MISS", ["far"])
+    await cluster.apply(AclPutPolicy("other", "{}"))
+    assert await execute() == ("HIT", ["far"])
+    await cluster.apply(AclPutPolicy("p", '{"node": {"far": "read"}}'))
+    assert (await execute())[1] == []

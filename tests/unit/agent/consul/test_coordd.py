@@ -62,9 +62,7 @@ async def test_servers_endpoint_has_health_and_metric_history(consul: Served) ->
     assert "Healthy" not in server, "a new leader does not know yet"
 
 
-async def test_each_server_is_queried_directly_without_a_leader(
-    consul: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_servers_are_queried_directly_without_a_leader(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = [
         ServerInfo(make_server_id(name, "0" * 32), "", name, "", True, False) for name in ("alpha", "beta", "gamma")
     ]
@@ -137,9 +135,7 @@ async def test_key_search_stops_after_a_page_limit(consul: Served, monkeypatch: 
     assert result == {"Keys": [], "More": False, "Unsearched": True}
 
 
-async def test_prefix_is_counted_and_deleted_except_for_later_writes(
-    consul: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_prefix_deletion_spares_writes_after_the_count(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
     for number in range(7):

@@ -191,9 +191,7 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
-async def test_remote_datacenter_authorizes_nothing_on_this_host(
-    dc2: UnitCluster, consul: Served, has_access_control: bool
-) -> None:
+async def test_remote_acls_grant_no_local_access(dc2: UnitCluster, consul: Served, has_access_control: bool) -> None:
     """Neither its tokens nor its disabled ACLs give access to this agent."""
     if has_access_control:
         dc2.state.done(AclBootstrap("root", secret_hash("theirs")))

@@ -149,9 +149,7 @@ def test_any_string_is_compiled_or_refused(expression: str) -> None:
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/agent/services", "/v1/catalog/services"])
 @pytest.mark.usefixtures("real_io")
-async def test_slow_filter_does_not_block_other_requests(
-    consul: Served, path: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_filter_runs_in_a_thread(consul: Served, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A long filter runs in a thread, with a limit on its CPU time."""
     threads = set[int]()
     await consul.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))

@@ -11,7 +11,6 @@ from typing import TypeVar
 
 import msgspec
 import pytest
-import pytest_asyncio
 
 from coordd.client import Fence, request_types
 from coordd.client.http_client import HttpClient, Tls
@@ -34,22 +33,20 @@ from tests.unit.agent.support.cluster import UnitCluster
 T = TypeVar("T")
 
 
-@pytest_asyncio.fixture
-async def consul(real_io: None, cluster: UnitCluster) -> AsyncIterator[tuple[Served, HttpClient]]:
-    consul, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
+@pytest.fixture
+async def client(real_io: None, consul: Served) -> AsyncIterator[HttpClient]:
+    listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     async with HttpServer(consul.application, HttpSettings(), listener) as server:
         with HttpClient(server.address, timeout=30) as client:
-            yield consul, client
+            yield client
 
 
 async def on_thread(work: Callable[[], T]) -> T:
     return await asyncio.wait_for(asyncio.to_thread(work), 60)
 
 
-async def test_keys_and_locks(consul: tuple[Served, HttpClient]) -> None:
-    _, client = consul
-
+async def test_keys_and_locks(client: HttpClient) -> None:
     def work() -> None:
         assert client.kv_put("a", b"1").ok
         with client.lock("job") as lock:
@@ -63,9 +60,7 @@ async def test_keys_and_locks(consul: tuple[Served, HttpClient]) -> None:
     await on_thread(work)
 
 
-async def test_refused_fenced_write_marks_the_lock_as_lost(consul: tuple[Served, HttpClient]) -> None:
-    _, client = consul
-
+async def test_refused_fenced_write_marks_the_lock_as_lost(client: HttpClient) -> None:
     def work() -> None:
         lock = client.lock("job", ttl=600)
         lock.acquire()
@@ -79,8 +74,7 @@ async def test_refused_fenced_write_marks_the_lock_as_lost(consul: tuple[Served,
     await on_thread(work)
 
 
-async def test_subscription_delivers_views_despite_callback_errors(consul: tuple[Served, HttpClient]) -> None:
-    _, client = consul
+async def test_subscription_delivers_views_despite_callback_errors(client: HttpClient) -> None:
     seen: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
 
     def show(view: View | CoorddError) -> None:
@@ -101,9 +95,8 @@ async def test_subscription_delivers_views_despite_callback_errors(consul: tuple
     await on_thread(work)
 
 
-async def test_requests_are_authorized_with_the_clients_token(consul: tuple[Served, HttpClient]) -> None:
-    consul, client = consul
-    consul.cluster.state.done(AclBootstrap("root", bytes(32)))
+async def test_requests_are_authorized_with_the_clients_token(cluster: UnitCluster, client: HttpClient) -> None:
+    cluster.state.done(AclBootstrap("root", bytes(32)))
     for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
         with pytest.raises(DeniedError):
             await on_thread(work)
@@ -148,8 +141,7 @@ async def test_check_kind_must_declare_about_host() -> None:
         Kind("new", KINDS[0].target, "", "")  # type: ignore[call-arg]
 
 
-async def test_subscribe_request_is_refused_over_http(consul: tuple[Served, HttpClient]) -> None:
-    _, client = consul
+async def test_subscribe_request_is_refused_over_http(client: HttpClient) -> None:
     with pytest.raises(TransportError, match="Subscribe"):
         await on_thread(lambda: client.ask(request_types.request(Subscribe(1, KvGet("a")))))
 

@@ -40,9 +40,7 @@ async def test_responses_match_their_declared_schemas(agents: Reused[Served]) ->
         assert json.loads(msgspec.json.encode(known)) == response.json, f"{endpoint.path} answers more than it declares"
 
 
-async def test_request_bodies_match_their_declared_schemas(
-    agents: Reused[Served], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_request_bodies_match_their_schemas(agents: Reused[Served], monkeypatch: pytest.MonkeyPatch) -> None:
     convert, shapes = consul_json.convert, list[Any]()
 
     def noted(given: Any, shape: Any, **options: Any) -> Any:

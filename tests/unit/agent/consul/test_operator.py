@@ -103,7 +103,7 @@ async def test_usage_counts_nodes_services_and_instances(consul: Served) -> None
         ("PUT", SETTINGS, b'{"Foo": 1}', 400, 'Error parsing autopilot config: json: unknown field "Foo"'),
         ("PUT", SETTINGS, b'{"MaxTrailingLogs": -1}', 400, "Error parsing autopilot config: json: cannot unmarshal"),
         ("PUT", f"{SETTINGS}?cas=0", b'{"ModifyIndex": -1}', 400, "parsing autopilot config: json: cannot unmarshal"),
-        ("PUT", SETTINGS, b'{"MaxTrailingLogs": 18446744073709551615}', 400, "config: the numbers"),
+        ("PUT", SETTINGS, b'{"MaxTrailingLogs": 18446744073709551615}', 400, "config: autopilot settings"),
         ("PUT", SETTINGS, b'{"ServerStabilizationTime": ["x"]}', 400, r"""ParseFloat: parsing "[\"x\"]": invalid"""),
         ("GET", "/v1/operator/keyring", b"", 500, "there is no keyring"),
         ("GET", "/v1/operator/keyring?relay-factor=x", b"", 400, "Error parsing relay factor"),

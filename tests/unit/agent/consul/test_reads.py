@@ -103,9 +103,7 @@ async def test_index_is_never_0(consul: Served, target: str) -> None:
     ("parameters", "consistency", "shown"),
     [("", "default", "leader"), ("stale", "stale", "stale"), ("consistent", "consistent", "consistent")],
 )
-async def test_consistency_mode_is_forwarded_and_reported(
-    consul: Served, parameters: str, consistency: str, shown: str
-) -> None:
+async def test_consistency_mode_is_forwarded(consul: Served, parameters: str, consistency: str, shown: str) -> None:
     response = await consul.get(f"/v1/kv/a?{parameters}")
     assert response.headers["x-consul-effective-consistency"] == shown
     assert [body.consistency for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]

@@ -33,25 +33,11 @@ def catalog() -> HandmadeCatalog:
     result.add(h1, ServiceDefinition("outside", "outside", port=5, address="db.example.com"), "passing")
     result.add(h1, ServiceDefinition("inside", "inside", port=5, address="h2.node.coord"), "passing")
     result.add(h1, ServiceDefinition("self", "self", port=5, address="self.service.coord"), "passing")
-    result.add(
-        h1,
-        ServiceDefinition(
-            "dual",
-            "dual",
-            port=9,
-            address="10.1.1.1",
-            tagged_addresses={"lan_ipv4": ("10.1.1.1", 9), "lan_ipv6": ("fd00::9", 9)},
-        ),
-        "passing",
-    )
+    both = {"lan_ipv4": ("10.1.1.1", 9), "lan_ipv6": ("fd00::9", 9)}
+    result.add(h1, ServiceDefinition("dual", "dual", port=9, address="10.1.1.1", tagged_addresses=both), "passing")
     result.add_node(node("rack.h9", "10.0.0.9"))
     result.add_node(node("alias", "h1.node.coord"))
-    result.server_list = (
-        server("s1", "10.7.0.1"),
-        server("s2", "10.7.0.2"),
-        server("s3", "10.7.0.3"),
-        server("s4", "10.7.0.4"),
-    )
+    result.server_list = tuple(server(f"s{number}", f"10.7.0.{number}") for number in range(1, 5))
     return result
 
 

@@ -120,9 +120,7 @@ def test_unknown_datacenter_needs_only_the_list_of_datacenters(catalog: Handmade
         ((), ""),
     ],
 )
-def test_service_fails_over_only_while_it_is_down(
-    catalog: HandmadeCatalog, failover: tuple[str, ...], answer: str
-) -> None:
+def test_service_fails_over_only_while_down(catalog: HandmadeCatalog, failover: tuple[str, ...], answer: str) -> None:
     catalog.remove("web")
     catalog.add(node("h1", "10.0.0.1"), service(), "critical", failover=failover)
     reply = DnsClient(catalog).query("web.service.coord")

@@ -18,6 +18,7 @@ from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.method import Method
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
+from tests.support.waiting import TIMEOUT_S
 
 
 class NoAuthorizers:
@@ -46,6 +47,11 @@ async def count(caller: Caller, requests: AsyncIterator[Any]) -> AsyncIterator[A
             yield wire.PutRequest(lease=number, value=request.value)
 
 
+TEST_METHODS = [
+    Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
+]
+
+
 class EchoGateway:
     """Echoes the requests that are not gRPC."""
 
@@ -68,10 +74,7 @@ class GrpcClient:
         self.user = user
         self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
         self.client.initiate_connection()
-        methods = [
-            Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
-        ]
-        methods += [method._replace(name=f"t/{method.name.partition('/')[2]}") for method in more]
+        methods = [*TEST_METHODS, *(method._replace(name=f"t/{method.name.partition('/')[2]}") for method in more)]
         self.backend = Backend(
             cast(Any, None),
             cast(Any, NoAuthorizers()),
@@ -147,10 +150,15 @@ class GrpcClient:
 
     async def wait(self, done: Callable[[], object]) -> None:
         """Exchange frames until `done` returns a true value."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_S):
             while not done():
                 await asyncio.sleep(0.001)
                 self.flush()
+
+    async def grpc_status(self, number: int) -> str:
+        """Wait for the end of a call, and return its status code."""
+        await self.wait(lambda: self.status(number))
+        return self.status(number)["grpc-status"]
 
     def data(self, number: int) -> bytes:
         return b"".join(

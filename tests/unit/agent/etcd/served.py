@@ -43,7 +43,6 @@ class Etcd:
 
     def __init__(self, cluster: UnitCluster, replicas: Replicas | None = None) -> None:
         self.cluster, self.state, self.proxy = cluster, cluster.state, cluster.proxy
-        self.simulated, self.world = cluster, self.state  # old names
         self.apply = cluster.apply
         self.state.done(SetHistory(first_use=True))
         client, spawn = cluster.agent_client, cluster.spawn

@@ -24,6 +24,13 @@ from tests.unit.state.backups.exported import export_of, restore
 MAX_STEPS = 12
 
 
+async def add_user(etcd: Etcd, user: str, role: str, permission: dict[str, Any]) -> None:
+    await etcd.call("RoleAdd", name=role)
+    await etcd.call("RoleGrantPermission", name=role, perm=permission)
+    await etcd.call("UserAdd", name=user, password="a")
+    await etcd.call("UserGrantRole", user=user, role=role)
+
+
 async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
     """Call a method, and cancel it before the reply to its write number `step`. Return False if it has fewer writes."""
     call, writes = asyncio.ensure_future(etcd.call(name, token, **fields)), itertools.count()
@@ -91,10 +98,7 @@ async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd
 
 async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_keys(etcd: Etcd) -> None:
     await etcd.root()
-    await etcd.call("RoleAdd", name="web")
-    await etcd.call("RoleGrantPermission", name="web", perm={"key": b"app", "permType": 2})
-    await etcd.call("UserAdd", name="ann", password="a")
-    await etcd.call("UserGrantRole", user="ann", role="web")
+    await add_user(etcd, "ann", "web", {"key": b"app", "permType": 2})
     of_all, hers = [(await etcd.call("LeaseGrant", TTL=60)).ID for _ in range(2)]
     await etcd.call("Put", key=b"other", lease=of_all)
     await etcd.call("Put", key=b"app", lease=hers)
@@ -164,10 +168,7 @@ async def test_root_role_grants_management_until_revoked_or_deleted(etcd: Etcd) 
 async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: Etcd) -> None:
     await etcd.call("UserAdd", name="root", password="r")
     await etcd.call("UserGrantRole", user="root", role="root")
-    await etcd.call("RoleAdd", name="web")
-    await etcd.call("RoleGrantPermission", name="web", perm={"range_end": b"b"})
-    await etcd.call("UserAdd", name="ann", password="a")
-    await etcd.call("UserGrantRole", user="ann", role="web")
+    await add_user(etcd, "ann", "web", {"range_end": b"b"})
     await etcd.call("AuthEnable")
     await etcd.call("Range", await etcd.login("ann", "a"), key=b"a")
     assert list((await etcd.call("RoleList", await etcd.login("root", "r"))).roles) == ["root", "web"]
@@ -187,10 +188,7 @@ async def test_older_servers_support_all_but_password_changes(start_cluster: Sta
     """Agents may be upgraded first."""
     etcd = Etcd(await start_cluster(level))
     await etcd.root()
-    await etcd.call("RoleAdd", name="web")
-    await etcd.call("RoleGrantPermission", name="web", perm={"key": b"a"})
-    await etcd.call("UserAdd", name="ann", password="a")
-    await etcd.call("UserGrantRole", user="ann", role="web")
+    await add_user(etcd, "ann", "web", {"key": b"a"})
     with pytest.raises(EtcdError, match="user name already exists"):
         await etcd.call("UserAdd", name="ann", password="b")
     with pytest.raises(EtcdError, match="once all servers have been upgraded"):
@@ -201,10 +199,7 @@ async def test_older_servers_support_all_but_password_changes(start_cluster: Sta
 
 @pytest.mark.parametrize("role", ["web", "team/web", "team_2Fweb", "a b", "ünï", "-", "_", "etcd_", "%2F", "\n"])
 async def test_roles_may_have_any_name(etcd: Etcd, role: str) -> None:
-    await etcd.call("RoleAdd", name=role)
-    await etcd.call("RoleGrantPermission", name=role, perm={"key": b"a"})
-    await etcd.call("UserAdd", name=role, password="a")
-    await etcd.call("UserGrantRole", user=role, role=role)
+    await add_user(etcd, role, role, {"key": b"a"})
     assert list((await etcd.call("UserGet", name=role)).roles) == [role]
     assert list((await etcd.call("RoleList")).roles) == [role]
 

@@ -15,7 +15,7 @@ from coordd_agent.etcd import history
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.server import METHODS
-from coordd_agent.etcd.endpoints import MAX_ENDPOINTS
+from coordd_agent.etcd.endpoints import MAX_ENDPOINTS, Peer, usable_peers
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
 from tests.support.waiting import eventually
@@ -172,3 +172,14 @@ async def test_readiness_after_a_refusal(
     etcd.proxy.error = None
     await task
     assert (etcd.backend.health.is_starting, etcd.backend.prepared.is_set()) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("host", "is_listed"),
+    [("127.0.0.2", True), ("::1", True), ("localhost", True), ("169.254.7.7", False), ("fe80::7", False)],
+)
+def test_link_local_address_is_not_trusted_as_this_host(host: str, is_listed: bool) -> None:
+    peer = Peer("other", f"http://[{host}]:2379" if ":" in host else f"http://{host}:2379", host)
+    assert bool(usable_peers([peer], (), is_local_client=True, has_access_control=True)) == is_listed
+    assert usable_peers([peer], (), is_local_client=True, has_access_control=False) == [peer]
+    assert usable_peers([peer], (), is_local_client=False, has_access_control=False) == []

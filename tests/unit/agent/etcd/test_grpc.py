@@ -114,8 +114,7 @@ async def test_clients_with_a_smaller_header_table_are_answered(client: GrpcClie
     client.client.update_settings({SettingCodes.HEADER_TABLE_SIZE: 0})
     client.flush()
     number = client.call("echo", wire.PutRequest(value=b"1"))
-    await client.wait(lambda: client.status(number))
-    assert client.status(number)["grpc-status"] == "0"
+    assert await client.grpc_status(number) == "0"
 
 
 @pytest.mark.parametrize(
@@ -131,8 +130,7 @@ async def test_clients_with_a_smaller_header_table_are_answered(client: GrpcClie
 async def test_unreadable_message_is_refused(client: GrpcClient, begin: bytes, code: str) -> None:
     number = client.begin("echo")
     client.send(number, begin)
-    await client.wait(lambda: client.status(number))
-    assert client.status(number)["grpc-status"] == code
+    assert await client.grpc_status(number) == code
 
 
 async def test_stream_continues_until_the_client_closes_it(client: GrpcClient) -> None:
@@ -208,8 +206,7 @@ async def test_partial_requests_count_against_the_memory_quota(client: GrpcClien
     for number, size in zip(numbers, (len(begun), len(begun), 16_000), strict=True):
         client.send(number, begun[:size], end=False)
     assert 0 < len(client.backend.memory) - 2 * len(begun) < 3 * http2.STREAM_BYTES
-    await client.wait(lambda: client.status(numbers[2]))
-    assert client.status(numbers[2])["grpc-status"] == "8"
+    assert await client.grpc_status(numbers[2]) == "8"
     client.client.reset_stream(numbers[0])
     client.flush()
     client.server.connection_lost(None)
@@ -222,8 +219,7 @@ async def test_unread_replies_are_bounded(client: GrpcClient) -> None:
     await client.wait(lambda: len(client.backend.memory) > 700_000)
     refused = client.call("echo", wire.PutRequest(value=bytes(300_000)))
     client.backend.memory.maximum = 1_000_000
-    await client.wait(lambda: client.status(refused))
-    assert client.status(refused)["grpc-status"] == "8"
+    assert await client.grpc_status(refused) == "8"
     check_timeouts_after(client, WRITE_S + 1)
     await client.wait(lambda: not client.server._streams)
     assert not len(client.backend.memory)
@@ -295,8 +291,7 @@ async def test_require_leader_fails_without_a_leader(client: GrpcClient) -> None
     client.backend.health = cast(Any, SimpleNamespace(has_leader=answers, wait_for_leader_loss=lost.wait))
     watching, other = client.begin("count", hasleader="true"), client.begin("count")
     called = client.call("echo", wire.PutRequest(), hasleader="true")
-    await client.wait(lambda: client.status(called))
-    assert client.status(called)["grpc-status"] == "0"
+    assert await client.grpc_status(called) == "0"
     leads = False
     lost.set()
     await client.wait(lambda: client.status(watching))

@@ -1,4 +1,4 @@
-"""Requests and responses of the JSON gateway."""
+"""etcd's JSON gateway, and the JSON form of its requests and responses."""
 
 import asyncio
 import json
@@ -16,6 +16,7 @@ from coordd_agent.etcd.connection.json_form import (
     to_json,
     to_json_async,
 )
+from tests.unit.agent.etcd.served import Etcd, ask
 
 
 def read(kind: str, document: Any) -> Any:
@@ -98,3 +99,16 @@ def test_async_encoding_equals_sync_encoding() -> None:
     pairs = wire.RangeResponse(header=wire.ResponseHeader(revision=5), kvs=[wire.KeyValue(key=b"a")] * 1000, count=1000)
     for response in (pairs, wire.TxnResponse(succeeded=True, responses=[wire.ResponseOp(response_range=pairs)])):
         assert asyncio.run(to_json_async(response)) == to_json(response)
+
+
+async def test_rate_limit_applies_before_parsing(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (await ask(etcd, "kv/txn", b"unreadable")).status == 400
+    monkeypatch.setattr(etcd.backend.rates, "allow", lambda *_: False)
+    assert (await ask(etcd, "kv/txn", b"unreadable")).status == 429
+
+
+async def test_nested_transactions_are_answered_up_to_the_depth_limit(etcd: Etcd) -> None:
+    nested = {"success": [{"request_put": {"key": "YQ=="}}]}
+    for depth in range(1, 120):
+        nested = {"success": [{"request_txn": nested}]}
+        assert (await ask(etcd, "kv/txn", json.dumps(nested).encode())).status == (200 if depth < 49 else 400)

@@ -100,9 +100,7 @@ async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cl
     assert ([pair.key for pair in response.kvs], response.more, response.count) == ([b"c", b"b"], True, 4)
 
 
-async def test_transaction_with_too_many_operations_is_refused_before_conversion(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_oversized_transaction_is_refused_before_conversion(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each list is short, but a megabyte can hold half a million operations in total."""
     monkeypatch.setattr(kv, "_operation", None)
     inner = wire.RequestOp(request_txn=wire.TxnRequest(success=[wire.RequestOp()] * 100))

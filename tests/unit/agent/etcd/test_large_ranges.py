@@ -41,8 +41,7 @@ def pages_read(etcd: Etcd) -> int:
 
 
 async def responses(client: GrpcClient, stream: int, kind: str = "RangeResponse") -> list[wire.Message]:
-    await client.wait(lambda: client.status(stream))
-    assert client.status(stream)["grpc-status"] == "0", client.status(stream)
+    assert await client.grpc_status(stream) == "0", client.status(stream)
     data, decoded = client.data(stream), []
     while data:
         end = 5 + int.from_bytes(data[1:5], "big")
@@ -65,9 +64,7 @@ def resume(client: GrpcClient, stream: int) -> None:
     client.client.acknowledge_received_data(len(client.data(stream)), stream)
 
 
-async def test_range_above_memory_quota_is_sent_at_one_revision_with_backpressure(
-    client: GrpcClient, etcd: Etcd
-) -> None:
+async def test_large_range_is_sent_at_one_revision_with_backpressure(client: GrpcClient, etcd: Etcd) -> None:
     revision, stream = etcd.state.index, await stall(client)
     assert pages_read(etcd) == len(KEYS) // 2
     assert client.backend.memory.taken < QUOTA // 2
@@ -90,8 +87,7 @@ async def test_compaction_during_a_large_range_fails_the_call(client: GrpcClient
     stream = await stall(client)
     await etcd.call("Compact", revision=(await etcd.call("Put", key=b"a")).header.revision)
     resume(client, stream)
-    await client.wait(lambda: client.status(stream))
-    assert (client.status(stream)["grpc-status"], client.backend.memory.taken) == (str(OUT_OF_RANGE), 0)
+    assert (await client.grpc_status(stream), client.backend.memory.taken) == (str(OUT_OF_RANGE), 0)
 
 
 async def test_cancelled_large_range_frees_its_memory(client: GrpcClient) -> None:
@@ -104,8 +100,7 @@ async def test_cancelled_large_range_frees_its_memory(client: GrpcClient) -> Non
 async def test_range_above_grpc_limit_is_refused(client: GrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "MAX_RESPONSE_BYTES", 2_000_000)
     stream = client.call("Range", wire.RangeRequest(**PREFIX))
-    await client.wait(lambda: client.status(stream))
-    assert (client.status(stream)["grpc-status"], client.data(stream)) == (str(EXHAUSTED), b"")
+    assert (await client.grpc_status(stream), client.data(stream)) == (str(EXHAUSTED), b"")
 
 
 async def test_each_page_has_its_own_deadline(client: GrpcClient, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,9 +135,7 @@ async def test_large_transaction_response_is_sent_in_slices(client: GrpcClient) 
 
 
 @pytest.mark.parametrize("options", [{"limit": 5, "sort_order": 1}, {"count_only": True}, {"keys_only": True}])
-async def test_range_stream_merges_to_the_range_response(
-    client: GrpcClient, etcd: Etcd, options: dict[str, Any]
-) -> None:
+async def test_range_stream_merges_to_a_range(client: GrpcClient, etcd: Etcd, options: dict[str, Any]) -> None:
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))
     parts = [response.range_response for response in await responses(client, stream, "RangeStreamResponse")]
     assert len(parts) == (3 if "limit" in options else 1)
@@ -155,5 +148,4 @@ async def test_range_stream_merges_to_the_range_response(
 async def test_range_stream_refuses_sorting_and_filters(options: dict[str, Any]) -> None:
     client = GrpcClient(more=kv.METHODS)
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))
-    await client.wait(lambda: client.status(stream))
-    assert client.status(stream)["grpc-status"] == str(UNIMPLEMENTED)
+    assert await client.grpc_status(stream) == str(UNIMPLEMENTED)

@@ -29,9 +29,7 @@ async def test_hash_changes_only_with_the_keys(etcd: Etcd) -> None:
 
 
 @pytest.mark.parametrize(("reported", "expected"), [(1024, 1024), (0, 4096)])
-async def test_status_has_the_bytes_in_use_unless_the_server_is_too_old(
-    etcd: Etcd, reported: int, expected: int
-) -> None:
+async def test_status_reports_bytes_in_use_if_known(etcd: Etcd, reported: int, expected: int) -> None:
     state = ServerState(1, 1, 4096, disk_full=False, bytes_in_use=reported)
     etcd.proxy.on_reply = lambda request, reply: replace(reply, state=state) if isinstance(reply, Servers) else reply
     status = await etcd.call("Status")

@@ -55,9 +55,7 @@ async def test_leader_loss_wakes_its_waiters(etcd: Etcd, monkeypatch: pytest.Mon
     await asyncio.wait_for(waiting[1], 60)
 
 
-async def test_waiter_that_arrives_as_the_last_one_leaves_is_notified(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_waiter_that_replaces_a_cancelled_one_is_notified(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     first = asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss())
     await asyncio.sleep(0.01)

@@ -214,9 +214,7 @@ async def test_large_response_comes_from_the_servers(etcd: EtcdWithFeeds, monkey
 
 
 @pytest.mark.parametrize(("reads", "writes", "is_kept"), [(0, 0, False), (10, 0, True), (10, 100, False)])
-async def test_only_a_replica_that_pays_off_is_kept(
-    etcd: EtcdWithFeeds, reads: int, writes: int, is_kept: bool
-) -> None:
+async def test_rarely_read_replica_is_dropped(etcd: EtcdWithFeeds, reads: int, writes: int, is_kept: bool) -> None:
     await load(etcd)
     etcd.replicas.sweep()
     for _ in range(reads):

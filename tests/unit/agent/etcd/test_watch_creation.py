@@ -26,12 +26,16 @@ def _feeds_stay_recent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "LINGER_S", 3600.0)
 
 
+@pytest.fixture
+async def etcd(cluster: UnitCluster) -> EtcdWithFeeds:
+    return EtcdWithFeeds(cluster)
+
+
 async def never(read: Read) -> None:
     await asyncio.Event().wait()
 
 
-async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revision(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revision(etcd: EtcdWithFeeds) -> None:
     async with WatchStream(etcd) as stream:
         await stream.create(**PREFIX)
         etcd.is_pushing = False
@@ -40,8 +44,7 @@ async def test_watch_on_a_feed_needs_no_server_and_starts_at_the_reported_revisi
         assert (await stream.create(key=b"w/1")).header.revision == reported
 
 
-async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(etcd: EtcdWithFeeds) -> None:
     async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
         etcd.is_pushing = False
@@ -52,10 +55,7 @@ async def test_watch_gets_no_event_of_a_write_that_was_acknowledged_before(clust
         assert await stream.values(1) == [b"after"]
 
 
-async def test_revision_of_a_raft_group_does_not_make_a_watch_skip_events(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_raft_group_revision_skips_no_watch_events(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
     async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(**PREFIX)
         monkeypatch.setattr(AsyncClient, "has_used_groups", True)
@@ -65,8 +65,7 @@ async def test_revision_of_a_raft_group_does_not_make_a_watch_skip_events(
         assert await stream.values(1) == [b"1"]
 
 
-async def test_short_watches_on_new_keys_come_to_share_a_feed(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_short_watches_on_new_keys_come_to_share_a_feed(etcd: EtcdWithFeeds) -> None:
     async with WatchStream(etcd) as stream:
         for number in range(200):
             if number == 2 * feeds.WIDEN_FROM:
@@ -75,8 +74,7 @@ async def test_short_watches_on_new_keys_come_to_share_a_feed(cluster: UnitClust
             assert (await stream.next()).canceled
 
 
-async def test_watch_is_created_and_replays_the_history_without_a_quorum(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_watch_is_created_and_replays_the_history_without_a_quorum(etcd: EtcdWithFeeds) -> None:
     revision = await put(etcd, b"a", b"1")
     before_reads(etcd, require_stale)
     async with WatchStream(etcd) as stream:
@@ -84,9 +82,8 @@ async def test_watch_is_created_and_replays_the_history_without_a_quorum(cluster
         assert await stream.values(1) == [b"1"]
 
 
-async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(cluster: UnitCluster) -> None:
+async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(etcd: EtcdWithFeeds) -> None:
     """The client has its start revision from another agent."""
-    etcd = EtcdWithFeeds(cluster)
     await etcd.apply(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
     await etcd.apply(FinishRestore("r", 0))
     async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
@@ -99,8 +96,7 @@ async def test_lagging_revision_does_not_cancel_a_watch_in_a_restored_cluster(cl
         assert await stream.values(1) == [b"1"]
 
 
-async def test_buffered_events_do_not_hide_a_compaction(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_buffered_events_do_not_hide_a_compaction(etcd: EtcdWithFeeds) -> None:
     async with WatchStream(etcd) as other, WatchStream(etcd) as stream:
         await other.create(key=b"a")
         first, last = await put(etcd, b"a"), await put(etcd, b"a")
@@ -110,8 +106,9 @@ async def test_buffered_events_do_not_hide_a_compaction(cluster: UnitCluster) ->
 
 
 async def test_creations_run_concurrently_and_are_answered_in_order(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    etcd = Etcd(cluster)
     monkeypatch.setattr(watch, "MAX_PENDING_REQUESTS", 4)
     monkeypatch.setattr("coordd_agent.etcd.watch_start.LEADER_WAIT_S", 3600.0)
     held: list[asyncio.Event] = []
@@ -145,7 +142,9 @@ async def test_creations_run_concurrently_and_are_answered_in_order(
     ]
 
 
-async def test_progress_request_without_watches_does_not_delay_a_creation(etcd: Etcd) -> None:
+async def test_progress_request_without_watches_does_not_delay_a_creation(cluster: UnitCluster) -> None:
+    etcd = Etcd(cluster)
+
     async def hold_others(read: Read) -> None:
         if not isinstance(read.query, ListKvEvents):
             await never(read)
@@ -157,8 +156,7 @@ async def test_progress_request_without_watches_does_not_delay_a_creation(etcd: 
         assert (await stream.create(key=b"a")).created
 
 
-async def test_closed_stream_releases_the_buffers_of_pending_creations(cluster: UnitCluster) -> None:
-    etcd = EtcdWithFeeds(cluster)
+async def test_closed_stream_releases_the_buffers_of_pending_creations(etcd: EtcdWithFeeds) -> None:
     await etcd.backend.refresh()
     before_reads(etcd, never)
     async with WatchStream(etcd) as stream:

@@ -57,9 +57,7 @@ async def test_go_client_gets_the_reason_when_it_resumes(cluster: UnitCluster, r
 
 
 @pytest.mark.parametrize("user_agent", ["", GO])
-async def test_deleted_token_ends_the_stream_so_that_the_client_logs_in_again(
-    cluster: UnitCluster, user_agent: str
-) -> None:
+async def test_deleted_token_forces_a_reconnect(cluster: UnitCluster, user_agent: str) -> None:
     etcd = EtcdWithFeeds(cluster)
     async with WatchStream(etcd, await add_reader(etcd, "app/"), user_agent) as stream:
         await stream.create(**APP)

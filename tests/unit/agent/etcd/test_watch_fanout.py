@@ -102,9 +102,7 @@ async def test_closed_feed_wakes_watches_in_slices(
     assert max(reads.values()) <= 2 * MAX_PER_ITERATION  # a watch also reads after each response
 
 
-async def test_shared_history_page_wakes_watches_in_slices(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_history_page_wakes_watches_in_slices(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = Etcd(cluster)
     async with WatchStream(etcd) as stream:
         for _ in range(WATCHES):

@@ -248,5 +248,4 @@ async def test_stream_without_memory_for_a_response_ends_with_a_retryable_code()
     await client.wait(lambda: client.data(number))
     client.send(number, framed(wire.PutRequest(lease=1, value=bytes(100_000))), end=False)
     client.backend.memory.maximum = 100_000
-    await client.wait(lambda: client.status(number))
-    assert client.status(number)["grpc-status"] == "14"
+    assert await client.grpc_status(number) == "14"

@@ -1,4 +1,4 @@
-"""Protection against cross-origin requests, DNS rebinding and malformed input."""
+"""Protection against cross-origin requests, DNS rebinding, header injection and malformed input."""
 
 import re
 
@@ -8,6 +8,7 @@ from coordd.messages.command import KvPut
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.names import names_of_node
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.reply import REASON, Reply
 from tests.unit.agent.consul.served import Served
 
 NAMES = ("agent.example.com", "*.consul")
@@ -146,3 +147,19 @@ async def test_unsupported_consul_endpoint_gives_the_reason(consul: Served) -> N
     assert response.status == 404
     assert "service mesh" in response.text
     assert (await consul.get("/v1/nonsense")).text == ""
+
+
+@pytest.mark.parametrize(
+    ("value", "sent"),
+    [
+        ('on "a\x1b[2J\x07"', b'on "a\\x1b[2J\\x07"'),
+        ("a\rb", b"a b"),
+        ("a\r\nSet-Cookie: b", b"a Set-Cookie: b"),
+        ("\0\x7f\x9b", b"\\x00\\x7f\\x9b"),
+        ("caf\xe9  au lait", b"caf\xe9  au lait"),
+    ],
+)
+def test_control_characters_in_header_values_are_escaped(value: str, sent: bytes) -> None:
+    reply = Reply(403, b"", {REASON: value})
+    for head in (reply.packed(), reply.head(close=False, chunked=True)):
+        assert head.split(b"\r\n")[2] == REASON.encode() + b": " + sent

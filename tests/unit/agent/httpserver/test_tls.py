@@ -159,9 +159,7 @@ async def test_reload_may_change_the_key_type(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("more", [0, 2])
-async def test_silent_connection_counts_towards_the_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int
-) -> None:
+async def test_silent_connections_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: int) -> None:
     """`more` is the number of extra connections for management tokens."""
     monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", more)
     monkeypatch.setattr(server_module, "DEADLINE_CHECK_S", 0.01)

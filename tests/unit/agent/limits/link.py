@@ -13,7 +13,7 @@ from coordd_agent.etcd.connection.http2 import PREFACE, Http2
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.etcd.method import Method
 from coordd_agent.internal_errors import INTERNAL_ERRORS
-from tests.unit.agent.etcd.grpc_client import EchoGateway, NoAuthorizers, count, echo, fail
+from tests.unit.agent.etcd.grpc_client import TEST_METHODS, EchoGateway, NoAuthorizers
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 END_STREAM, END_HEADERS, PADDED, HAS_PRIORITY = 0x1, 0x4, 0x8, 0x20
@@ -58,12 +58,9 @@ class Http2Link:
     """The transport of one connection, whose server has the methods `echo`, `fail` and `count`."""
 
     def __init__(self, more: Iterable[Method] = ()) -> None:
-        methods = [
-            Method(f"t/{run.__name__}", "", "PutRequest", run, is_stream=run is count) for run in (echo, fail, count)
-        ]
         self.backend = Backend(cast(Any, None), cast(Any, NoAuthorizers()))
         self.gateway = EchoGateway()
-        self.calls = Calls(self.backend, {method.name: method for method in (*methods, *more)}, self.gateway)
+        self.calls = Calls(self.backend, {method.name: method for method in (*TEST_METHODS, *more)}, self.gateway)
         self.server = Http2(self.calls.begin, idle_s=60)
         self.to_server, self.to_client = bytearray(), bytearray()
         self.is_reading, self.closed = True, False

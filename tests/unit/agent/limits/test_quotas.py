@@ -81,9 +81,7 @@ def pending(tasks: Iterable[asyncio.Task[Any]]) -> int:
 
 
 @pytest.mark.parametrize("tokens", [("", "anonymous"), ("invented", "other")])
-async def test_unauthenticated_callers_share_one_quota(
-    monkeypatch: pytest.MonkeyPatch, tokens: tuple[str, str]
-) -> None:
+async def test_unauthenticated_callers_share_a_quota(monkeypatch: pytest.MonkeyPatch, tokens: tuple[str, str]) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 32)
     async with started() as agent:
         await asyncio.gather(*await agent.start(agent.requests.ask(Read(ListNodes()), token, 9) for token in tokens))

@@ -23,14 +23,19 @@ def enable_acls(cluster: UnitCluster) -> None:
     cluster.state.done(AclBootstrap("management", secret_hash("root")))
 
 
-@pytest.mark.parametrize(("acl", "token"), [(True, "root"), (False, "root"), (False, "never seen")])
-async def test_hanging_server_does_not_block_known_permissions(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, acl: bool, token: str
-) -> None:
+async def knowing_root(cluster: UnitCluster, *, acl: bool = True) -> Authorizers:
     if acl:
         enable_acls(cluster)
     authorizers = Authorizers(cluster.agent_client)
     await authorizers.of("root")
+    return authorizers
+
+
+@pytest.mark.parametrize(("acl", "token"), [(True, "root"), (False, "root"), (False, "never seen")])
+async def test_hanging_server_does_not_block_known_permissions(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, acl: bool, token: str
+) -> None:
+    authorizers = await knowing_root(cluster, acl=acl)
     monkeypatch.setattr(authorizers_module, "CACHE_TTL_S", -1.0)
     cluster.proxy.pause()
     async with asyncio.timeout(10):
@@ -41,9 +46,7 @@ async def test_hanging_server_does_not_block_known_permissions(
 
 async def test_lookup_completes_in_the_background(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorizers_module, "CHANGED_WAIT_S", 0.0)
-    enable_acls(cluster)
-    authorizers = Authorizers(cluster.agent_client)
-    await authorizers.of("root")
+    authorizers = await knowing_root(cluster)
     authorizers.forget()
     cluster.proxy.pause()
     assert (await asyncio.wait_for(authorizers.of("root"), 10)).unrestricted
@@ -60,10 +63,7 @@ async def test_lookup_after_a_change_waits_longer(
 ) -> None:
     monkeypatch.setattr(authorizers_module, "REFRESH_WAIT_S", 0.0)
     monkeypatch.setattr(authorizers_module, "CHANGED_WAIT_S", 3600.0)
-    if acl:
-        enable_acls(cluster)
-    authorizers = Authorizers(cluster.agent_client)
-    await authorizers.of("root")
+    authorizers = await knowing_root(cluster, acl=acl)
     cluster.proxy.error = DeniedError("ACL token not found")
     authorizers.forget()
     with pytest.raises(DeniedError):
@@ -71,9 +71,7 @@ async def test_lookup_after_a_change_waits_longer(
 
 
 async def test_invented_tokens_do_not_evict_valid_ones(cluster: UnitCluster) -> None:
-    enable_acls(cluster)
-    authorizers = Authorizers(cluster.agent_client)
-    await authorizers.of("root")
+    authorizers = await knowing_root(cluster)
     for number in range(1100):
         with contextlib.suppress(DeniedError):
             await authorizers.of(f"invented {number}")
@@ -96,9 +94,7 @@ async def test_token_seen_without_acl_is_not_management_afterwards(cluster: Unit
 
 async def test_lookups_of_unknown_tokens_are_bounded(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorizers_module, "MAX_LOOKUPS", 2)
-    enable_acls(cluster)
-    authorizers = Authorizers(cluster.agent_client)
-    await authorizers.of("root")
+    authorizers = await knowing_root(cluster)
     cluster.proxy.pause()
     lookups = [asyncio.ensure_future(authorizers.of(token)) for token in ("a", "b", "c")]
     with pytest.raises(BusyError):
@@ -112,9 +108,7 @@ async def test_lookups_of_unknown_tokens_are_bounded(cluster: UnitCluster, monke
 
 @pytest.mark.parametrize("length", [2000, 16_000])
 async def test_long_tokens_are_not_kept(cluster: UnitCluster, length: int) -> None:
-    enable_acls(cluster)
-    authorizers, rates = Authorizers(cluster.agent_client), RateLimiter(10, lambda token: False)
-    await authorizers.of("root")
+    authorizers, rates = await knowing_root(cluster), RateLimiter(10, lambda token: False)
     tracemalloc.start()
     try:
         for number in range(200):
@@ -140,9 +134,7 @@ async def test_deleted_token_is_refused_while_the_leader_hangs(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(authorizers_module, "CHANGED_WAIT_S", 0.0)
-    enable_acls(cluster)
-    authorizers = Authorizers(cluster.agent_client)
-    await authorizers.of("root")
+    authorizers = await knowing_root(cluster)
     cluster.proxy.requests.clear()
 
     def answer(request: Request, reply: ReplyBody) -> DeniedError | None:

@@ -33,12 +33,6 @@ LOOP_S = 10 * ITERATION_S
 TCP = CheckSpec(id="tcp", tcp="h:1", interval_ms=2_000, deregister_critical_service_after_ms=60_000)
 
 
-@pytest.fixture
-def host() -> Iterator[DiscoveryHarness]:
-    with started() as host:
-        yield host
-
-
 def reload(host: DiscoveryHarness, *services: ServiceWithChecks, checks: tuple[LocalCheck, ...] = ()) -> None:
     host.files["file"] = FileContent("file", services, checks)
     host.run(host.registrar.reload())

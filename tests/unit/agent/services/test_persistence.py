@@ -74,9 +74,7 @@ def test_servers_learned_by_an_older_version_are_a_fallback(tmp_path: Path) -> N
     assert started(tmp_path).learned_servers({"10.0.0.9:1": "a"}) == ({"10.0.0.1:1": "a"}, {})
 
 
-async def test_first_results_are_saved_at_once_and_later_ones_together(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_urgent_and_first_results_are_saved_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A service whose check has no result after a crash would be missing from DNS."""
     monkeypatch.setattr(module, "RESULTS_INTERVAL_S", 3600.0)
     persistence = started(tmp_path)
@@ -113,9 +111,7 @@ def test_failed_write_leaves_the_file_unchanged(
     assert path.read_bytes() == b"old"
 
 
-def test_cancellation_that_coincides_with_an_urgent_result_is_not_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cancellation_during_an_urgent_save_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent's shutdown would wait forever for the task that saves results."""
     monkeypatch.setattr(module, "URGENT_RESULTS_INTERVAL_S", 0)
 

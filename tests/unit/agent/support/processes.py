@@ -12,7 +12,8 @@ from coordd.client import Client, request_types
 from coordd.messages.client import Body, InfoRequest, ReplyBody
 from coordd.messages.command import AclBootstrap
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody
-from coordd.transport.security import generate, write_key_file
+from coordd.testing.programs import LocalServer
+from coordd.transport.security import generate
 from tests.support import fork_server
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -87,32 +88,26 @@ class AgentProcess:
         return self.ask(InfoRequest()).figures
 
 
-class ServerProcess:
-    """A single-server cluster."""
+class ServerProcess(LocalServer):
+    """A single-server cluster, started by the fork server."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        directory.mkdir()
-        pair = generate()
-        raft_port, self.client_port = own_ports(2)
-        self.public_key = pair.public
-        addresses = f'raft_address = "{HOST}:{raft_port}"\nclient_address = "{HOST}:{self.client_port}"\n'
-        write_key_file(directory / "server.key", pair)
-        (directory / "server.toml").write_text(
-            f'name = "s1"\ncluster_name = "test"\ndata_dir = "data"\nkey_file = "server.key"\nbootstrap = true\n'
-            f"bootstrap_wait_ms = 0\n{addresses}"
-            f"[[servers]]\nname = \"s1\"\n{addresses}public_key = '''{pair.public}'''\n"
-        )
+        super().__init__(directory, "s1", tuple(own_ports(2)))
+        self.configure("test", {"bootstrap": True, "bootstrap_wait_ms": 0, "servers": [self.entry]})
+
+    def client(self, token: str = "") -> Client:
+        return Client([self.address], token=token, timeout=TIMEOUT_S)
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[fork_server.Program]:
-        with (self.directory / "log").open("ab") as log:
-            options = ["--config", str(self.directory / "server.toml")]
-            process = fork_server.start("coordd", options, stdout=log.fileno(), stderr=log.fileno())
+    def serving(self) -> Iterator[fork_server.Program]:
+        with self.log_file.open("ab") as log:
+            process = fork_server.start(
+                "coordd", ["--config", str(self.config)], stdout=log.fileno(), stderr=log.fileno()
+            )
         try:
-            with Client([(f"{HOST}:{self.client_port}", self.public_key)], timeout=30) as client:
+            with self.client() as client:
                 client.servers()
-            assert process.poll() is None, (self.directory / "log").read_text()
+            assert process.poll() is None, self.log
             yield process
         finally:
             process.kill()
@@ -122,7 +117,7 @@ class ServerProcess:
 def new_agent(tmp_path: Path, name: str, server: ServerProcess, extra: str = "") -> AgentProcess:
     directory = tmp_path / name
     directory.mkdir()
-    agent = AgentProcess(directory, own_ports(1)[0], server.client_port, extra)
+    agent = AgentProcess(directory, own_ports(1)[0], server.ports[1], extra)
     lines = agent.config.read_text().replace('"h1"', f'"{name}"').splitlines()
     lines = [f"public_key = '''{server.public_key}'''" if line.startswith("public_key") else line for line in lines]
     agent.config.write_text("\n".join(lines) + "\n")
@@ -132,6 +127,6 @@ def new_agent(tmp_path: Path, name: str, server: ServerProcess, extra: str = "")
 def bootstrap_acls(server: ServerProcess) -> str:
     """Bootstrap ACLs, and return the management token."""
     secret = "the-management-tokens-secret"
-    with Client([(f"{HOST}:{server.client_port}", server.public_key)], timeout=60) as client:
+    with server.client() as client:
         client.write(AclBootstrap("accessor", secret_hash(secret)))
     return secret

@@ -42,6 +42,7 @@ async def metrics(host: Host) -> dict[str, str | int | float | bool]:
 
 async def resolves_to(host: Host, address: str, within_s: float) -> None:
     async def has_address() -> bool:
+        await asyncio.sleep(0.02)  # a DNS query costs more CPU time than other conditions
         return await host.resolve(NAME) == [address]
 
     await eventually(has_address, timeout_s=within_s)
@@ -250,9 +251,7 @@ async def test_cached_blocking_query_wakes_without_a_read(cluster: Cluster) -> N
     assert time.monotonic() - began < 2
 
 
-async def test_watchdog_restarts_a_subscription_that_a_server_does_not_serve(
-    cluster_of_three: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_watchdog_restarts_a_stalled_view(cluster_of_three: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_of_three
     await register(cluster, OLD)
     host = await cluster.start_agent()

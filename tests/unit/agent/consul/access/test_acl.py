@@ -297,9 +297,7 @@ async def test_unknown_secret_gets_acl_not_found_from_the_leader(acl_api: AclApi
     ],
 )
 @pytest.mark.usefixtures("real_io")
-async def test_known_leader_header_on_denials_matches_consul(
-    acl_api: AclApi, path: str, status: int, leader: str | None
-) -> None:
+async def test_denials_have_consuls_leader_header(acl_api: AclApi, path: str, status: int, leader: str | None) -> None:
     response = await acl_api.ask("GET", f"/v1/{path}", headers={"X-Consul-Token": "unknown"})
     assert (response.status, response.headers.get("x-consul-knownleader")) == (status, leader)
 

@@ -101,9 +101,7 @@ async def test_login_without_a_matching_rule_gets_no_token(sso: AclApi, token: s
 
 @pytest.mark.parametrize("bound", [{}, {"BoundAudiences": []}, {"BoundAudiences": None}], ids=["unset", "none", "null"])
 @pytest.mark.parametrize("audience", ["other", ["other", "coordd"]])
-async def test_jwt_with_an_audience_requires_bound_audiences(
-    sso: AclApi, bound: dict[str, Any], audience: object
-) -> None:
+async def test_jwt_audience_requires_bound_audiences(sso: AclApi, bound: dict[str, Any], audience: object) -> None:
     """Otherwise a JWT that was issued for another system would log in to this cluster too."""
     config = {"JWTValidationPubKeys": [pem(OTHER), pem(KEY)], **bound}
     await sso.create("/v1/acl/auth-method", Name="open", Type="jwt", Config=config)
@@ -189,9 +187,7 @@ async def test_unknown_auth_method_and_logout_without_login_are_denied(sso: AclA
         ),
     ],
 )
-async def test_invalid_auth_methods_and_binding_rules_are_refused(
-    sso: AclApi, path: str, body: dict[str, Any], text: str
-) -> None:
+async def test_invalid_auth_method_or_rule_is_refused(sso: AclApi, path: str, body: dict[str, Any], text: str) -> None:
     response = await sso.as_root("PUT", f"/v1/acl/{path}", body)
     assert response.status == 400
     assert response.text.startswith(text)

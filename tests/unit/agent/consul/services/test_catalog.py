@@ -36,10 +36,14 @@ EXTERNAL = {
 SECOND = {"Node": "ext-2", "Address": "10.9.0.2", "Service": {"Service": "web", "Tags": ["v2"]}}
 
 
+async def register_node(consul: Served, body: object) -> None:
+    assert (await consul.put("/v1/catalog/register", body)).json is True
+
+
 @pytest.fixture
 async def catalog(consul: Served) -> Served:
     for body in (EXTERNAL, SECOND):
-        assert (await consul.put("/v1/catalog/register", body)).json is True
+        await register_node(consul, body)
     return consul
 
 
@@ -84,17 +88,14 @@ async def test_catalog_service_has_consuls_fields(catalog: Served) -> None:
 async def test_invalid_weights_and_ports_of_an_external_service_are_ignored(
     consul: Served, given: dict[str, object], shown: dict[str, int]
 ) -> None:
-    body = {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}}
-    assert (await consul.put("/v1/catalog/register", body)).json is True
+    await register_node(consul, {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}})
     (instance,) = (await consul.get("/v1/catalog/service/a")).json
     assert (instance["ServiceWeights"], instance["ServicePort"]) == (shown, 0)
 
 
 async def test_invalid_port_of_a_tagged_address_is_ignored(consul: Served) -> None:
     service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
-    assert (
-        await consul.put("/v1/catalog/register", {"Node": "ext", "Address": "10.0.0.9", "Service": service})
-    ).json is True
+    await register_node(consul, {"Node": "ext", "Address": "10.0.0.9", "Service": service})
     (instance,) = (await consul.get("/v1/catalog/service/a")).json
     assert instance["ServiceTaggedAddresses"] == {"x": {"Address": "here", "Port": 0}}
 
@@ -119,16 +120,14 @@ async def test_health_results_are_sorted_by_locality(consul: Served, here: Locat
     }
     for name, locality in localities.items():
         body = {"Node": name, "Address": "10.0.0.1", "Service": {"Service": "web", "Locality": locality}}
-        assert (await consul.put("/v1/catalog/register", body)).json is True
+        await register_node(consul, body)
     entries = (await consul.get(f"/v1/health/service/web{query}")).json
     assert "".join(entry["Node"]["Node"] for entry in entries) == order
 
 
 async def test_node_locality_is_stored(consul: Served) -> None:
     locality = {"Region": "eu", "Zone": "a"}
-    assert (
-        await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
-    ).json is True
+    await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
     (node,) = (await consul.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
     assert node["Locality"] == locality
     change = [{"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.9", "Locality": {"Region": "us"}}}}]
@@ -142,7 +141,7 @@ async def test_service_socket_path_and_locality_are_stored(consul: Served) -> No
         "Address": "10.0.0.9",
         "Service": {"Service": "a", "SocketPath": "/run/a", "Locality": locality},
     }
-    assert (await consul.put("/v1/catalog/register", body)).json is True
+    await register_node(consul, body)
     (service,) = (await consul.get("/v1/catalog/service/a?filter=ServiceSocketPath+!=+``")).json
     assert (service["ServiceSocketPath"], service["ServiceLocality"]) == ("/run/a", locality)
     service = (await consul.get("/v1/catalog/node/x")).json["Services"]["a"]
@@ -167,15 +166,13 @@ async def test_check_type_is_derived_from_its_definition(
 ) -> None:
     for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
         check = {"Name": name, "Type": given, "Definition": definition}
-        assert (
-            await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})
-        ).json is True
+        await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Check": check})
         assert (await consul.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
 
 
 async def test_check_definition_may_have_unknown_fields(consul: Served) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
-    assert (await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
+    await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Check": check})
     (stored,) = (await consul.get("/v1/health/node/x")).json
     assert stored["Definition"] == {"TCP": "x:1"}
 
@@ -189,7 +186,7 @@ async def test_last_duplicate_check_wins(consul: Served) -> None:
 
 async def test_long_output_is_truncated(consul: Served) -> None:
     check = {"CheckID": "c", "Output": "x" * 20_000}
-    assert (await consul.put("/v1/catalog/register", {"Node": "x", "Address": "10.0.0.9", "Check": check})).json is True
+    await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Check": check})
     assert len((await consul.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
 
 
@@ -268,7 +265,7 @@ async def test_node_is_found_by_name_id_or_id_prefix(catalog: Served) -> None:
 
 
 async def test_node_without_services_has_null_services_unless_filtered(consul: Served) -> None:
-    assert (await consul.put("/v1/catalog/register", {"Node": "bare", "Address": "10.0.0.9"})).json is True
+    await register_node(consul, {"Node": "bare", "Address": "10.0.0.9"})
     for query, services in (("", None), ("?filter=Port+==+1", [])):
         entry = (await consul.get(f"/v1/catalog/node-services/bare{query}")).json
         assert (entry["Node"]["Node"], entry["Services"]) == ("bare", services)
@@ -277,9 +274,7 @@ async def test_node_without_services_has_null_services_unless_filtered(consul: S
 async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> None:
 
     async def register(**body: object) -> None:
-        assert (
-            await catalog.put("/v1/catalog/register", {"Node": "EXT-1", "Address": "10.9.0.1", **body})
-        ).json is True
+        await register_node(catalog, {"Node": "EXT-1", "Address": "10.9.0.1", **body})
 
     async def ids(kind: str) -> list[str]:
         path, name = {"service": ("catalog/node-services", "ID"), "check": ("health/node", "CheckID")}[kind]
@@ -304,8 +299,7 @@ async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> No
 
 async def test_instances_of_a_node_are_sorted_by_lowercase_id(consul: Served) -> None:
     for name in ("B", "c", "a"):
-        body = {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}}
-        assert (await consul.put("/v1/catalog/register", body)).json is True
+        await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}})
     ids = ["a", "B", "c"]
     assert list((await consul.get("/v1/catalog/node/x")).json["Services"]) == ids
     assert [row["ServiceID"] for row in (await consul.get("/v1/catalog/service/web")).json] == ids
@@ -355,7 +349,7 @@ async def test_blocking_query_wakes_for_a_new_node(catalog: Served, path: str) -
     waiting = asyncio.create_task(catalog.get(f"{target}&index={before.index}&wait=1m"))
     await eventually(lambda: len(catalog.cluster.proxy.subscriptions) == 2)
     new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
-    assert (await catalog.put("/v1/catalog/register", new)).json is True
+    await register_node(catalog, new)
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
 
 
@@ -468,7 +462,7 @@ async def test_invalid_proxies_are_refused(consul: Served, service: dict[str, An
 
 async def test_node_without_an_agent_may_get_another_id(catalog: Served) -> None:
     other = {**EXTERNAL, "ID": ID.replace("1", "2")}
-    assert (await catalog.put("/v1/catalog/register", other)).json is True
+    await register_node(catalog, other)
     assert (await catalog.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
     state = catalog.cluster.state
     state.done(Register("here", "10.0.0.1", "id-1"))

@@ -70,9 +70,7 @@ async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consu
         ({"Ports": None, "Port": 70}, 70),
     ],
 )
-async def test_default_of_the_named_ports_becomes_the_port(
-    consul: Served, fields: dict[str, object], port: int
-) -> None:
+async def test_default_named_port_becomes_the_port(consul: Served, fields: dict[str, object], port: int) -> None:
     await register(consul, Service={"Service": "web", **fields})
     assert (await consul.get("/v1/catalog/service/web")).json[0]["ServicePort"] == port
     assert (await consul.put("/v1/agent/service/register", {"Name": "web", **fields})).status == 200
@@ -105,9 +103,7 @@ async def test_filtered_services_include_consul_and_respect_node_meta(consul: Se
 @pytest.mark.parametrize(
     "target", ["catalog/nodes?near=_agent", "health/state/any?node-meta=a:b", "catalog/services?filter=ServicePort==1"]
 )
-async def test_reads_after_a_long_wait_get_a_new_deadline(
-    consul: Served, target: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_deadline_restarts_after_a_wait(consul: Served, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await register(consul, Service={"Service": "web"})
     index = consul.cluster.state.index
     waiter = asyncio.create_task(consul.get(f"/v1/{target}&index={index}"))

@@ -20,7 +20,7 @@ from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import Served
-from tests.unit.agent.support.cluster import secret_hash
+from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 
 def reads(consul: Served) -> int:
@@ -207,3 +207,17 @@ async def test_each_unread_reply_counts_against_the_memory_quota(consul: Served)
         assert len(memory) == size
         second.read()
         assert not len(memory)
+
+
+@pytest.mark.parametrize("options", ["", "&index=1"], ids=["plain", "blocking"])
+async def test_variants_of_a_request_do_not_each_keep_a_large_reply(
+    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch, options: str
+) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 3600.0)
+    monkeypatch.setattr(plans, "MAX_BYTES", 300_000)
+    consul = Served(cluster)
+    consul.cluster.state.done(KvPut("k", bytes(100_000)))
+    for number in range(10):
+        assert (await consul.get(f"/v1/kv/k?raw&unused={number}{options}")).body == bytes(100_000)
+    kept = consul.application._plans
+    assert len(kept._plans) + len(kept._written) == 3

@@ -91,9 +91,7 @@ async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
     assert await services(consul) == {"a": ("critical", 0, 1), "b": ("critical", 0, 0)}
 
 
-async def test_waiters_share_one_read_even_after_a_long_wait(
-    cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_waiters_share_one_read_after_a_long_wait(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
     consul = Served(cluster)
     await consul.cluster.apply(on("n1", "web", check("critical", "web")))
