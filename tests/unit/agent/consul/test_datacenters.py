@@ -199,7 +199,7 @@ async def test_remote_acls_grant_no_local_access(dc2: UnitCluster, consul: Serve
     consul.cluster.state.done(AclBootstrap("root", secret_hash("ours")))
     consul.agent.acl_enabled = True
     before = consul.agent.registry.registered
-    for body in (*permission_matrix.OF_AGENT, RegisterService(ServiceDefinition("db", "db")), SetMaintenance("")):
+    for body in (*permission_matrix.AGENT_REQUESTS, RegisterService(ServiceDefinition("db", "db")), SetMaintenance("")):
         frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 1_000, body))
         response = await consul.ask("POST", "/v1/coordd/request?dc=dc2", frame, {"X-Consul-Token": "theirs"})
         assert isinstance(reply := decode_reply(response.body).body, Error), body
