@@ -97,7 +97,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
             f"these processes can't be killed: {survivors}; lock {held.name!r} is not released, and expires after its TTL"
         )
     if outcome.lock_lost:
-        raise LockLostError(f"lock {held.name!r} was lost or about to expire, so the command was terminated: {why}")
+        raise LockLostError(f"lock {held.name!r} was lost or about to expire, so the command was ended: {why}")
     if outcome.status - 128 in outcome.interrupts:
         raise _CommandKilled(outcome.status - 128)
     return outcome.status
