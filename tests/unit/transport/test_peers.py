@@ -88,7 +88,7 @@ def test_bulk_traffic_uses_its_own_connection(servers: list[PeerEndpoint]) -> No
     first, second = servers
     wait_for(lambda: first.peers.send(TWO, b"x" * 300_000, bulk=True))
     # The receiver does not read, so the bulk connection fills up. Other messages still pass.
-    wait_for(lambda: not first.peers.send(TWO, b"x" * 300_000, bulk=True))
+    wait_for(lambda: not all(first.peers.send(TWO, b"x" * 300_000, bulk=True) for _ in range(100)))
     assert first.peers.send(TWO, b"heartbeat")
 
     def heard() -> bool:
@@ -136,7 +136,7 @@ def test_queued_messages_are_dropped_with_their_connection(servers: list[PeerEnd
     first, second = servers
     address, pair = second.peers.address, second.pair
     # The receiver does not read, so the network's buffers fill, and then the queue.
-    wait_for(lambda: not first.peers.send(TWO, b"s" * 500_000))
+    wait_for(lambda: not all(first.peers.send(TWO, b"s" * 500_000) for _ in range(100)))
     second.close()
     wait_for(lambda: TWO not in first.peers.connected_peers())
     assert not first.peers.send(TWO, b"stale")
