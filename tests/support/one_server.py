@@ -28,7 +28,6 @@ class OneServer(RequestHarness):
         self.wall = time.time()
         member = Member(self.me, "127.0.0.1:1", client_address, public_key, voter=True)
         self.node.bootstrap(Bootstrapped(Configuration(cluster_id, "test", (member,))), self.now)
-        self.links.cluster_id = cluster_id
         self.levels.root_level = feature_level  # keeps the leader from raising it further
         self.become_leader()
         upgrade(self, feature_level)
@@ -36,6 +35,7 @@ class OneServer(RequestHarness):
 
     def seed(self, command: Command) -> None:
         """Apply a command without authorization."""
+        self.poll()  # so that the command gets the current time
         self.clients.writes.propose(command, self.now)
         self.poll()
 

@@ -373,7 +373,7 @@ class NodeHarness:
         return self.now
 
     def _configured(self) -> None:
-        self.links.cluster_id = "c1" if self.node.configuration else ""
+        self.links.cluster_id = self.node.configuration.cluster_id if self.node.configuration else ""
 
     def close(self) -> None:
         self.node.cancel_tasks()
