@@ -137,7 +137,7 @@ def test_two_clusters_in_one_directory_keep_separate_backups(
             now = datetime.now(UTC).isoformat()
             for cluster in clusters:
                 cluster.seed(KvPut("a", b"later"))
-                wait_for(lambda own=cluster.cluster_id: logged(tmp_path, own) == 2, "the entry")  # type: ignore[misc]
+                wait_for(lambda own=cluster: logged(tmp_path, own.cluster_id) == own.state.last_index, "the entry")  # type: ignore[misc]
         assert sorted(map(owner, tmp_path.glob("state-*.snap"))) == ["c1", "c2"]
 
         def show(cluster: SmallCluster, *options: str, status: int = 0) -> str:
