@@ -12,6 +12,8 @@ import re
 from collections.abc import Sequence
 from functools import cache
 
+import msgspec
+
 from coordd.messages import levels
 from coordd.messages.command import Failure
 from coordd.messages.refusals import Reason, Refused
@@ -20,6 +22,8 @@ from coordd.types import Index
 
 _SEPARATOR = "\x1f"
 _MAX_STORED_BYTES = MAX_FAILURE_TEXT + 50
+_MAX_JSON_BYTES = 950
+"""Keeps a client's row below 1 MiB. That row is JSON, where a control character takes six bytes."""
 _TEXTS = {reason.name: str(reason.value) for kind in Reason.__subclasses__() for reason in kind}
 
 
@@ -34,7 +38,11 @@ def stored(refusal: Refused, level: int, max_text: int | None = MAX_FAILURE_TEXT
     if level < levels.REFUSAL_CODES:
         return FORMER_TEXTS.get(name, _TEXTS[name]).format(*refusal.arguments)[:max_text]
     arguments = (str(argument).replace(_SEPARATOR, "?") for argument in refusal.arguments)
-    return _SEPARATOR.join(("", name, *arguments)).encode()[:_MAX_STORED_BYTES].decode(errors="ignore")
+    encoded = _SEPARATOR.join(("", name, *arguments)).encode(errors="replace")
+    string = encoded[:_MAX_STORED_BYTES].decode(errors="ignore")
+    while (excess := len(msgspec.json.encode(string)) - _MAX_JSON_BYTES) > 0:
+        string = string[: -1 - excess // 6]
+    return string
 
 
 def wording(string: str) -> str:

@@ -10,13 +10,23 @@ import pytest
 from coordd.errors import RequestError
 from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
-from coordd.messages.command import DecideTransaction, Failure, Fence, KvPut, RaiseFeatureLevel, RegisterClient, Step
+from coordd.messages.command import (
+    DecideTransaction,
+    Failure,
+    Fence,
+    KvPut,
+    RaiseFeatureLevel,
+    Register,
+    RegisterClient,
+    ServiceDefinition,
+    Step,
+)
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.keyspace import READ_FROM_HISTORY
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Reason, Refused
 from coordd.state import refusals
-from coordd.state.limits import MAX_FAILURE_TEXT
+from coordd.state.limits import MAX_FAILURE_TEXT, Limits
 from tests.unit.state.harness import StateHarness
 
 OLD, NEW = levels.REFUSAL_CODES - 1, int(levels.REFUSAL_CODES)
@@ -174,3 +184,17 @@ def test_fenced_write_across_groups_stores_its_refusal(level: int, own: str, rel
     ]
     assert stored_results(state) == [own, relayed]
     assert [state.run(command, client, number, 1) for number, command in enumerate(commands, 1)] == results
+
+
+@pytest.mark.parametrize("level", [OLD, NEW])
+def test_refused_control_characters_keep_a_client_row_below_one_mib(level: int) -> None:
+    state, client = with_client(level)
+    command = Register("node", "10.0.0.1", services=(ServiceDefinition("\x01" * 512, "web"),))
+    first = state.run(command, client, 1)
+    assert state.run(command, client, 1) == first
+    ((size,),) = state.machine._connection.execute("SELECT length(CAST(replies AS BLOB)) FROM clients")
+    assert size * Limits().replies_for_one_client < 1 << 20
+
+
+def test_lone_surrogate_in_an_argument_can_be_stored() -> None:
+    assert refusals.stored(Refused(Invalid.UNKNOWN_ROLE, "\ud800"), NEW) == "\x1fUNKNOWN_ROLE\x1f?"
