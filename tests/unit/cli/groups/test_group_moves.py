@@ -19,8 +19,8 @@ from coordd.messages.two_phase import ResolveIntent
 from coordd.types import ServerId
 from coordd_cli.commands.groups import moves
 from coordd_cli.commands.groups.moves import Clusters, wait
-from tests.unit.state.datacenters.test_mirror import info, pairs, part
-from tests.unit.state.test_groups import cluster, member
+from tests.unit.state.datacenters.mirroring import info, pairs, part
+from tests.unit.state.raft_groups import cluster, member
 
 P, SECRET = "m/", "a secret of the group"
 GROUPS = ("metrics", "logs")
