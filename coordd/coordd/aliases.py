@@ -77,6 +77,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
         "pause_after": "retry_delay",
     },
     "coordd.client.calls:Call": {"doubt": "uncertainty", "patience": "attempt_timeout"},
+    "coordd.client.core": {"PATIENCE_SECONDS": "ATTEMPT_TIMEOUT_S"},
     "coordd.client.core:ClientCore": {"begin_anew": "reset", "complaints": "warnings"},
     "coordd.client.core:ClientCore.new_call()": {"patience": "attempt_timeout"},
     "coordd.client.elections": {"place": "leader_query"},

@@ -108,7 +108,7 @@ class SteppedServer:
     def leads(self) -> bool:
         return self.daemon._node.ready
 
-    def turn(self, wait: float, *, time_passed: bool = False) -> None:
+    def run_once(self, wait: float, *, time_passed: bool = False) -> None:
         """Wait up to `wait` seconds for input, and run the loop until it is idle."""
         ready = self._poller.poll(wait)
         if not ready and not time_passed:
@@ -116,9 +116,9 @@ class SteppedServer:
         if self.cost is not None:
             sys.setprofile(self.cost.record)
         turns = 1
-        self.daemon._turn(ready)
+        self.daemon._run_once(ready)
         while not self.daemon._sleep():
-            self.daemon._turn(self._poller.poll(0.0))
+            self.daemon._run_once(self._poller.poll(0.0))
             turns += 1
         sys.setprofile(None)
         if self.cost is not None:
@@ -150,7 +150,7 @@ class Cluster:
     def pass_time(self) -> None:
         self._clock.advance(TICK)
         for server in self.servers:
-            server.turn(0.001, time_passed=True)
+            server.run_once(0.001, time_passed=True)
         first = self.servers[0].daemon
         for server in self.servers[1:]:
             if server.leads:  # on a busy machine the clock outruns the sockets, which causes elections
@@ -171,10 +171,10 @@ class Cluster:
             time.sleep(0.02)  # let all requests arrive, so that they form one batch
         leader, *followers = self.servers
         for _ in range(MAX_ITERATIONS):
-            leader.turn(0.05)
+            leader.run_once(0.05)
             for follower in followers:  # the leader sees the acknowledgements one at a time
-                follower.turn(0.05)
-                leader.turn(0.05)
+                follower.run_once(0.05)
+                leader.run_once(0.05)
             for writer in list(waiting):
                 for frame in writer.connection.receive(1):
                     writer.take(frame)

@@ -266,7 +266,7 @@ class ServerCluster:
                     is_retry = True
                     return None
                 except ConflictError as error:
-                    if "healthy voters" in str(error) or "has not said hello" in str(error):
+                    if "healthy voters" in str(error) or "has not completed a handshake" in str(error):
                         return None  # the leader or the server has only just started
                     if is_retry:
                         return Ok(0, str(error))

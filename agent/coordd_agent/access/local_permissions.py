@@ -94,7 +94,9 @@ def require_registration(
     """Raises: DeniedError, BusyError."""
     authorizer.require("service", service.name, "write")
     if (before := known.services.get(service.id or service.name)) is not None:
-        authorizer.require("service", before.definition.name, "write", told=("service", service.id or service.name))
+        authorizer.require(
+            "service", before.definition.name, "write", reported_as=("service", service.id or service.name)
+        )
     else:
         _require_quota(authorizer, known, node, known.services, MAX_SERVICES, "services")
     require_check_ids(authorizer, known, node, check_ids)
@@ -105,7 +107,7 @@ def require_check_ids(authorizer: Authorizer, known: Registrations, node: str, c
     is_new = False
     for check_id in check_ids:
         if (check := known.checks.get(check_id)) is not None:
-            authorizer.require(*owner_of(check.service_id, known, node), "write", told=("service", check_id))
+            authorizer.require(*owner_of(check.service_id, known, node), "write", reported_as=("service", check_id))
         else:
             is_new = True
     if is_new:

@@ -52,7 +52,7 @@ class LogFollower:
         self._cluster = self._await_origin()
         self._log = self._resumed() or self._begun()
 
-    def turn(self) -> bool:
+    def run_once(self) -> bool:
         """Write new log entries. Returns False if there are no more. Raises: DeniedError,
         InvalidError, OSError."""
         log, asked_at = self._log, time.time_ns()
@@ -182,14 +182,14 @@ class Followers:
         self._look_at = 0.0
         self._trouble = ""
 
-    def turn(self) -> bool:
-        """Poll each cluster once for new entries. Returns and raises like `LogFollower.turn`."""
+    def run_once(self) -> bool:
+        """Poll each cluster once for new entries. Returns and raises like `LogFollower.run_once`."""
         if time.monotonic() >= self._look_at:
             self._look_at = time.monotonic() + self._look()
-        news = self._first.turn()
+        news = self._first.run_once()
         for group in self._groups.values():
             if time.monotonic() >= group.again_at:
-                news = group.follower.turn() or news
+                news = group.follower.run_once() or news
                 if group.follower.trouble:  # it must not hold up the others
                     group.again_at = time.monotonic() + _RETRY_SECONDS
         return news

@@ -167,7 +167,7 @@ def follow(
     try:
         follower = Followers(call.link, folder, call.render)
         while True:
-            if not follower.turn():
+            if not follower.run_once():
                 time.sleep(_PAUSE_SECONDS)
     except OSError as error:
         raise CoorddError(f"the log can't be written to {folder}: {error.strerror or error}") from error

@@ -148,17 +148,17 @@ class Authorizer:
         return all(_grants(level, access) for level in levels)
 
     def require(
-        self, resource: str, name: str, access: Access, *, prefix: bool = False, told: tuple[str, ...] = ()
+        self, resource: str, name: str, access: Access, *, prefix: bool = False, reported_as: tuple[str, ...] = ()
     ) -> None:
         """Check a permission. If the token may not even know that the object exists, the error
-        names the resource and name in `told` instead.
+        names the resource and name in `reported_as` instead.
 
         Raises: DeniedError, which names the token and the missing permission in Consul's wording.
         """
         if (self.allows_prefix if prefix else self.allows)(resource, name, access):
             return
-        if told and not self.allows(resource, name, "read"):
-            resource, name = told
+        if reported_as and not self.allows(resource, name, "read"):
+            resource, name = reported_as
         anonymous = self.accessor == ANONYMOUS
         token = "permission denied: " + ("anonymous token" if anonymous else f"token with AccessorID '{self.accessor}'")
         if resource == _ANYTHING:

@@ -66,7 +66,7 @@ def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, 
     deciding = authorizer.deciding(resource, name)
     if not deciding.part:
         default = "deny" if resource == "acl" else explained.default
-        return Reason(allowed, f"none of its rules speaks of it, and the default is {default}")
+        return Reason(allowed, f"no rule of the token matches, and the default is {default}")
     speaking = [
         source.source for source in token.sources if _has_rule(source, deciding.part, deciding.name, deciding.level)
     ]

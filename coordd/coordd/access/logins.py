@@ -205,7 +205,7 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
     return Bound(Grants(tuple(dict.fromkeys(policies)), tuple(services), tuple(nodes)), tuple(dict.fromkeys(roles)))
 
 
-def can_be_filled(bind_type: str, template: str, config: str) -> bool:
+def is_satisfiable(bind_type: str, template: str, config: str) -> bool:
     """Return whether a binding rule can ever produce a valid name with this method's configuration."""
     mapped = (check_config(config).get("ClaimMappings") or {}).values()
     if not set(_VARIABLE.findall(template)) <= set(mapped):

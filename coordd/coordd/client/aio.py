@@ -20,7 +20,7 @@ from typing import Self, TypeVar
 from coordd.client import forks, request_types, settings
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
-from coordd.client.core import PATIENCE_SECONDS, ClientCore
+from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks, Connector
@@ -196,7 +196,7 @@ class AsyncClient(AsyncRequests):
             ask.body,
             now,
             timeout=timeout,
-            attempt_timeout=PATIENCE_SECONDS + ask.wait,
+            attempt_timeout=ATTEMPT_TIMEOUT_S + ask.wait,
             numbered=ask.numbered,
             token=ask.token,
             server=ask.server,

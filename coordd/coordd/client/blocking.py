@@ -21,7 +21,7 @@ from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.calls import Call
-from coordd.client.core import PATIENCE_SECONDS, ClientCore
+from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
@@ -170,7 +170,7 @@ class Client(AnyClient):
                     ask.body,
                     now,
                     timeout=timeout,
-                    attempt_timeout=PATIENCE_SECONDS + ask.wait,
+                    attempt_timeout=ATTEMPT_TIMEOUT_S + ask.wait,
                     numbered=ask.numbered,
                     token=ask.token,
                     server=ask.server,

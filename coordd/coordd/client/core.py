@@ -67,7 +67,7 @@ OWN_CALLS = 1_024
 """Of `MAX_CALLS`, how many are reserved for calls with the client's own token. However many
 requests an agent forwards with the tokens of their senders, its own heartbeats get through."""
 MAX_SUBSCRIPTIONS = 16_384
-PATIENCE_SECONDS = 1.0
+ATTEMPT_TIMEOUT_S = 1.0
 
 _REGISTER_SECONDS = 5.0
 _REGISTER_BACKOFF_SECONDS = 600.0
@@ -157,7 +157,7 @@ class ClientCore:
         now: float,
         *,
         timeout: float,
-        attempt_timeout: float = PATIENCE_SECONDS,
+        attempt_timeout: float = ATTEMPT_TIMEOUT_S,
         numbered: bool = False,
         or_once: bool = False,
         token: str | None = None,
@@ -312,7 +312,7 @@ class ClientCore:
                 self._exchange.list_wanted = False
                 self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_RETRY_SECONDS))
             if self._list_at <= now:
-                self._ask_for_list(now)
+                self._request_list(now)
             if self._keepalive_at <= now:
                 self._keep_alive(now)
         self._prober.tick(now)
@@ -378,7 +378,7 @@ class ClientCore:
         server: str = "",
     ) -> None:
         """Send an internal request; with `server`, only to that server."""
-        attempt_timeout = timeout if server else PATIENCE_SECONDS
+        attempt_timeout = timeout if server else ATTEMPT_TIMEOUT_S
         datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
         self.start(Call(body, Policy.REPEAT, self.token, now + timeout, attempt_timeout, server, datacenter), now, done)
 
@@ -448,7 +448,7 @@ class ClientCore:
                 "and are not retried if the leader fails"
             )
 
-    def _ask_for_list(self, now: float) -> None:
+    def _request_list(self, now: float) -> None:
         self._listed_at, self._list_at = now, now + _LIST_SECONDS * self.fleet.slowdown
         self._start_internal(ServersRequest(), now, self._on_list, timeout=_LIST_SECONDS / 2)
 

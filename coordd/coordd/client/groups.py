@@ -34,7 +34,7 @@ from typing import NamedTuple
 
 from coordd.client import request_types
 from coordd.client.calls import Call, Policy, retry_delay
-from coordd.client.core import MAX_CALLS, OWN_CALLS, PATIENCE_SECONDS, ClientCore, Result
+from coordd.client.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS, ClientCore, Result
 from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.client.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
@@ -235,7 +235,7 @@ class CoreWithGroups:
     def _send(self, call: Call, routed: _RoutedCall, route: Route, now: float) -> None:
         core = self.root if route.group is None else self._core_of(route.group, now)
         body = route.body
-        attempt_timeout = PATIENCE_SECONDS + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        attempt_timeout = ATTEMPT_TIMEOUT_S + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
         attempt = Call(body, call.policy, call.token, call.deadline, attempt_timeout, datacenter=core.datacenter)
         attempt.or_once = call.or_once
         routed.core, routed.attempt = core, attempt
@@ -365,7 +365,7 @@ class CoreWithGroups:
         self._is_refreshing = True
         deadline = now + max(0.0, min([_LOOKUP_SECONDS, *left]))
         # Without a token, because one that does not exist would be refused, although this needs no permission.
-        self.root.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, PATIENCE_SECONDS), now, done)
+        self.root.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, ATTEMPT_TIMEOUT_S), now, done)
 
     def _update_shard_map(self, groups: Groups, index: Index, now: float) -> None:
         self._refreshed_at = now

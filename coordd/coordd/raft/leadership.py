@@ -32,7 +32,7 @@ def become_leader(r: Replica, now: float) -> None:
     leading = Leadership(term_start=r.log.last + 1, housekeeping_due=now + r.settings.heartbeat_interval)
     leading.uncommitted_bytes = r.log.size_between(r.log.commit + 1, r.log.last)
     r.leading = leading
-    r.timing.took_office()
+    r.timing.became_leader()
     replication.track_members(r, leading, now)
     replication.track_departed(r, leading, now)
     replication.append(r, leading, [NOOP_ENTRY])

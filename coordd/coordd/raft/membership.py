@@ -189,7 +189,7 @@ def bootstrap(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal
     r.push_configuration(first, event.configuration)
     if event.campaigns:
         r.election_due = now
-    r.log_event("founded", cluster=event.configuration.cluster_id)
+    r.log_event("bootstrapped", cluster=event.configuration.cluster_id)
     return Accepted(first, 1, r.term)
 
 

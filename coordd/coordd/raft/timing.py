@@ -89,7 +89,7 @@ class Timing:
 
     # --- the network --------------------------------------------------------------------------------------------------
 
-    def took_office(self) -> None:
+    def became_leader(self) -> None:
         self._trips.clear()
         self._lower_since = None
 

@@ -33,7 +33,7 @@ class Parts:
         self.snapshots = Snapshots(
             deps,
             state=lambda: self._state_to_copy(deps.clock()),
-            on_corrupt=lambda: self.care.scrubbing.now(),
+            on_corrupt=lambda: self.maintenance.scrubbing.now(),
         )
         self.node = node = Node(deps, machine, snapshots or self.snapshots)
         is_new = machine.configuration is None and not deps.links.cluster_id  # the core has not started yet
@@ -52,7 +52,7 @@ class Parts:
         self.operator = Operator(node, deps, self.levels, self.duties, self.log_reader, self._propose)
         self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
         self.clients.gateway.colocated_servers = self.operator.colocated_servers
-        self.care = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
+        self.maintenance = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
 
     def _propose(self, command: Command, now: float) -> None:
         self.clients.writes.propose(command, now)

@@ -38,7 +38,7 @@ from coordd.server.bootstrap.driver import BootstrapDriver
 from coordd.server.consensus.apply_schedule import ApplySchedule
 from coordd.server.deps import Deps
 from coordd.server.gateway import start_process
-from coordd.server.groups.root_link import Belonging, ParentLink
+from coordd.server.groups.root_link import ParentLink, RootRegistration
 from coordd.server.groups.settings import GroupSettings
 from coordd.server.groups.supervisor import Groups, start_server
 from coordd.server.listeners import Listeners
@@ -50,11 +50,11 @@ from coordd.server.peer_handler import PeerHandler
 from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Roster, contacts_in, moved_in, new_keys_in
 from coordd.server.reload import Reload
-from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.runtime.heap import HeapTrimmer
-from coordd.server.runtime.metrics import ServerMetrics, TurnTimer, log_event
+from coordd.server.runtime.metrics import IterationTimer, ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.tasks import Budget
 from coordd.server.runtime.worker_thread import WorkerThread
@@ -201,7 +201,7 @@ class Daemon:
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._polling_clients = True
         self._admitted = 0
-        self._often_at = 0.0
+        self._tick_at = 0.0
         self._logged_disk_full = False
         """Whether the full disk has already been logged."""
         self._stopping_since: float | None = None
@@ -211,7 +211,7 @@ class Daemon:
         self._node, self._clients = parts.node, parts.clients
         self._observed.durations["fsync_duration_seconds"] = self._writer.latency
         self._observed.durations["commit_duration_seconds"] = self._clients.proposals.latency
-        self._snapshots, self._care, self._log_reader = parts.snapshots, parts.care, parts.log_reader
+        self._snapshots, self._maintenance, self._log_reader = parts.snapshots, parts.maintenance, parts.log_reader
         self._gateway = parts.clients.gateway
         self._apply_schedule = ApplySchedule(parts.node, self._is_state_awaited)
         self._sources_without_requests = frozenset((self._peer_sockets, self._wakeup))
@@ -237,9 +237,11 @@ class Daemon:
             send_permissions=parts.clients.send_permissions,
         )
         operator.reports.local_groups, operator.placer.transfer_group = self._groups.statuses, self._groups.transfer
-        self._root_registration: Belonging | None = None
+        self._root_registration: RootRegistration | None = None
         if isinstance(settings, GroupSettings) and delegated_acl is not None:
-            self._root_registration = Belonging(parts.node, settings, parts.clients.writes.propose_for, delegated_acl)
+            self._root_registration = RootRegistration(
+                parts.node, settings, parts.clients.writes.propose_for, delegated_acl
+            )
             delegated_acl.on_report = ParentLink(parts.node, delegated_acl, operator.exchange_with_parent).receive
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
@@ -285,7 +287,7 @@ class Daemon:
             roster=roster,
             resolver=resolver,
             requests=self._client_socket,
-            answers=ClientAnswers(self._client_socket, self._observed, answer_cache),
+            replies=SocketReplies(self._client_socket, self._observed, answer_cache),
             answer_cache=answer_cache,
             files=self._files,
             reserve=self._reserve,
@@ -340,14 +342,14 @@ class Daemon:
             pid=os.getpid(),
         )
         self._manager.ready()
-        timer = TurnTimer(self._observed, lambda: time.thread_time() + self._budget.waited)
+        timer = IterationTimer(self._observed, lambda: time.thread_time() + self._budget.waited)
         while self._stopping_since is None or not self._finished(self._stopping_since):
             # Under backpressure, queued requests must not wake the loop.
             if self._polling_clients is not self._clients.accepts_input:
                 self._polling_clients = not self._polling_clients
                 (poller.register if self._polling_clients else poller.unregister)(self._client_socket)
-            self._turn(poller.poll(self._sleep()))
-            timer.turn_ended(clock())
+            self._run_once(poller.poll(self._sleep()))
+            timer.iteration_ended(clock())
 
     def reload(self) -> None:
         """Make the loop reload the configuration file. Safe to call from a signal handler."""
@@ -367,7 +369,7 @@ class Daemon:
         self._discovery.close()
         self._bootstrap.close()
         self._clients.api.saving.close()
-        self._care.scrubbing.close()
+        self._maintenance.scrubbing.close()
         self._node.cancel_tasks()
         self._files.pace.stop()
         self._helper.close()
@@ -395,7 +397,7 @@ class Daemon:
             return 0.0
         if self._clients.has_backlog:
             return 0.0
-        due = min(self._node.next_deadline, self._often_at, self._care.scrubbing.next_at, now + _LONGEST_SLEEP)
+        due = min(self._node.next_deadline, self._tick_at, self._maintenance.scrubbing.next_at, now + _LONGEST_SLEEP)
         if behind:
             due = min(due, self._apply_schedule.due_at)
         if self._gateway.unsent:
@@ -405,7 +407,7 @@ class Daemon:
             due = min(due, now + max(_PUSH_SECONDS, self._snapshots.quota.pause(now)))
         return max(0.0, due - now)
 
-    def _turn(self, ready: Collection[object]) -> None:
+    def _run_once(self, ready: Collection[object]) -> None:
         """Run one loop iteration.
 
         `ready` holds the readable sockets, and the wake-up if it fired. Other sockets are not read,
@@ -416,24 +418,24 @@ class Daemon:
         if late > 0:
             self._observed.tick_late_ms_max = max(self._observed.tick_late_ms_max, late * 1000)
         if self._peer_sockets in ready:
-            self._peers.take_in(clock)
+            self._peers.receive(clock)
         if self._wakeup in ready:
             self._handle_thread_results()
         has_backlog = self._clients.has_backlog
         if (has_backlog or not self._sources_without_requests.issuperset(ready)) and self._apply_schedule.end_delay():
             self._apply(clock())
         if has_backlog or self._client_socket in ready:
-            self._clients.take_in(clock)
+            self._clients.receive(clock)
             if self._client_socket.unsent:
                 self._client_socket.flush()
         elif self._polling_clients:
             self._clients.caught_up = True
         if self._gateway in ready:
-            self._gateway.take_in(clock())
+            self._gateway.receive(clock())
         if self._groups.servers:
-            self._groups.take_in(ready, clock())
+            self._groups.receive(ready, clock())
         if self._delegated_acl is not None and self._delegated_acl.pipe in ready:
-            self._delegated_acl.take_in()
+            self._delegated_acl.receive()
             self._clients.awake = True
             if self._delegated_acl.pipe.ended:  # the parent has exited, so this process exits too
                 self._poller.unregister(self._delegated_acl.pipe)
@@ -450,11 +452,11 @@ class Daemon:
         if self._clients.awake:
             self._clients.publish(clock)
         if self._snapshots.active:
-            self._peers.pass_snapshots(now)
-        if now >= self._care.scrubbing.next_at:
-            self._care.turn(now)
-        if now >= self._often_at:
-            self._often_at = now + _TICK_SECONDS
+            self._peers.advance_snapshots(now)
+        if now >= self._maintenance.scrubbing.next_at:
+            self._maintenance.run_once(now)
+        if now >= self._tick_at:
+            self._tick_at = now + _TICK_SECONDS
             self._tick(now)
         if self._client_socket.unsent:
             self._client_socket.flush()
@@ -462,10 +464,10 @@ class Daemon:
     def _handle_thread_results(self) -> None:
         """Handle the results of other threads, and a request to reload."""
         self._wakeup.clear()
-        self._reload.turn()
-        self._groups.turn()
-        self._helper.turn()
-        self._flusher.turn()
+        self._reload.run_once()
+        self._groups.run_once()
+        self._helper.run_once()
+        self._flusher.run_once()
         self._take_completions()
 
     def _tick(self, now: float) -> None:
@@ -482,12 +484,12 @@ class Daemon:
                 self._root_registration.tick(now)
         if self._delegated_acl is not None:
             self._delegated_acl.tick()
-        self._peers.pass_snapshots(now)
+        self._peers.advance_snapshots(now)
         self._peers.tick(now)
-        self._notices.turn(now)
+        self._notices.run_once(now)
         if self._listeners.health is not None:
-            self._listeners.health.turn(self._node, now)
-        self._care.tick(now)
+            self._listeners.health.run_once(self._node, now)
+        self._maintenance.tick(now)
         self._heap.tick(now)
         self._log_disk_space()
 
@@ -499,13 +501,13 @@ class Daemon:
                 self._node.completed(completion, clock())
 
     def _apply(self, now: float) -> None:
-        batch = self._node.apply_some(self._care.entries_at_once(_APPLY_ENTRIES), now)
+        batch = self._node.apply_some(self._maintenance.max_batch_entries(_APPLY_ENTRIES), now)
         if batch is not None:
             self._observed.commands_applied += len(batch.applied)
             self._clients.applied(batch, clock)
             if self._client_socket.unsent:
                 self._client_socket.flush()
-            self._care.applied(batch, now)
+            self._maintenance.applied(batch, now)
             self._apply_schedule.applied(now)
 
     def _is_state_awaited(self) -> bool:
@@ -564,7 +566,7 @@ class Daemon:
             "replies_dropped": self._client_socket.undelivered,
             "watches": len(self._clients.watches),
             **self._gateway.metrics(),
-            "checkpoints": self._care.compaction.checkpoints,
+            "checkpoints": self._maintenance.compaction.checkpoints,
             "snapshots_built": self._snapshots.builder.made,
             "snapshot_send_seconds": self._snapshots.send_seconds,
             "snapshot_receive_seconds": self._snapshots.receive_seconds,

@@ -14,7 +14,7 @@ from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
 from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.rpc.replies import Answers
+from coordd.server.rpc.replies import Replies
 from coordd.server.runtime.child_process import Process
 from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
@@ -43,7 +43,7 @@ class Deps:
     roster: Roster
     resolver: Resolver
     requests: ClientSocket
-    answers: Answers
+    replies: Replies
     files: SnapshotStore
     reserve: Reserve
     worker: WorkerThread
@@ -61,7 +61,7 @@ class Deps:
     watch: Callable[[Any, bool], None]
     """Called with a pollable object to register it with the loop, and again before it is closed."""
     answer_cache: AnswerCache = field(default_factory=AnswerCache)
-    """Shared with `answers`, which sends the cached encodings."""
+    """Shared with `replies`, which sends the cached encodings."""
     delegated_acl: DelegatedAcl | None = None
     """In a Raft group, the token permissions obtained from the root cluster."""
     on_event: Callable[[LogEvent], None] = lambda fact: None

@@ -91,7 +91,7 @@ class GatewayProcess:
         """Initialize without starting the process. `propose` proposes a command on the leader's own
         behalf."""
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._propose = propose
         self._log = deps.log
         self._servers = servers
@@ -164,7 +164,7 @@ class GatewayProcess:
         if waiter.connection and (earlier := self.waiting.add(waiter, pending)) is not None:
             self._forget(earlier)
 
-    def ask_itself(
+    def forward_own(
         self, datacenter: str, body: Read | Write, then: Callable[[ReplyBody], None], deadline: float, now: float
     ) -> None:
         """Send a request to a remote datacenter with this cluster's own token. Raises: as `ask`."""
@@ -265,7 +265,7 @@ class GatewayProcess:
         if self._pipe is not None:
             self._pipe.flush()
 
-    def take_in(self, now: float) -> None:
+    def receive(self, now: float) -> None:
         """Handle messages from the gateway. Call this when `poll_target` is readable."""
         if self._pipe is None:
             return
@@ -431,7 +431,7 @@ class GatewayProcess:
             pending.release()
             self.waiting.remove(pending.waiter.connection, pending.waiter.request)
             # The remote's reply is forwarded unchanged; only the gateway has decoded it.
-            (pending.waiter.then or partial(self._answers.answer, pending.waiter))(body)  # type: ignore[arg-type]
+            (pending.waiter.then or partial(self._replies.send_to, pending.waiter))(body)  # type: ignore[arg-type]
 
 
 def start_process(directory: Path) -> tuple[Pipe, Process]:

@@ -72,7 +72,7 @@ class HealthPort:
         number: int = self._socket.getsockname()[1]
         return number
 
-    def turn(self, node: Role, now: float) -> None:
+    def run_once(self, node: Role, now: float) -> None:
         """Accept new connections and answer requests that are complete."""
         for _ in range(_CONNECTIONS):
             try:

@@ -26,7 +26,7 @@ def log_config_differences(
     for entry in settings.moved:
         how = "move-peer and change-key" if entry.public_key else "move-peer"
         advice = f"{how}, then remove it from [[moved]]"
-        log.warning("reached elsewhere", server=entry.name, raft=entry.raft_address, advice=advice)
+        log.warning("peer address overridden", server=entry.name, raft=entry.raft_address, advice=advice)
     member = configuration.member(me) if configuration else None
     if member is not None and public_key not in keys_of(member):
         log.warning("server key differs from the stored key; requesting a key change", key=public_key)
@@ -51,7 +51,7 @@ class Notices:
         self._lost_names: list[str] = []
         self._check_names_at = 0.0
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         if self._has_tokens and self._node.machine.acl_enabled != self._access_on:
             self._warn_if_acl_disabled()
         if now >= self._check_names_at:

@@ -45,7 +45,7 @@ class PeerHandler:
         self._handshake = handshake
         self._bootstrap = bootstrap
         self._snapshots = parts.snapshots
-        self._care = parts.care
+        self._maintenance = parts.maintenance
         self._heartbeats = parts.heartbeats
         self._reports = parts.operator.reports
         self._observed = deps.server_metrics
@@ -57,7 +57,7 @@ class PeerHandler:
         servers with accepted keys get this far."""
         self._logged_removal = False
 
-    def take_in(self, clock: Callable[[], float]) -> None:
+    def receive(self, clock: Callable[[], float]) -> None:
         """Handle received messages.
 
         The clock is read after receiving them. Otherwise, if the process were suspended in between,
@@ -97,7 +97,7 @@ class PeerHandler:
             case StateWanted():
                 self._node.resync.wanted(message, now)
             case StateDigest():
-                self._care.heard(message, now)
+                self._maintenance.heard(message, now)
             case ServerReport():
                 self._reports.receive(message, now)
             case _:
@@ -108,11 +108,13 @@ class PeerHandler:
         if key in self._logged_foreign:
             return
         self._logged_foreign.add(key)
-        self._log.warning("message of another cluster or life", server=self._roster.name_of(key), cluster=cluster)
+        self._log.warning(
+            "dropped message: cluster id or incarnation differs", server=self._roster.name_of(key), cluster=cluster
+        )
 
-    def pass_snapshots(self, now: float) -> None:
+    def advance_snapshots(self, now: float) -> None:
         """Advance snapshot transfers, and report the outcome of finished ones to the Raft core."""
-        self._snapshots.turn(now)
+        self._snapshots.run_once(now)
         for outcome in self._snapshots.take_outcomes():
             if isinstance(outcome, SnapshotReceived):
                 self._node.snapshot_received(outcome, now)
@@ -122,13 +124,13 @@ class PeerHandler:
 
     def tick(self, now: float) -> None:
         """Run periodic work: bootstrap, handshakes and connections."""
-        self._bootstrap.turn(now)
-        self._handshake.turn(now)
-        self._links.turn(now)
+        self._bootstrap.run_once(now)
+        self._handshake.run_once(now)
+        self._links.run_once(now)
         others = [member.id for member in self._node.members if member.id != self._me]
         self._node.check_links(self._links.connected(others), now)
-        self._node.resync.turn(now)
-        self._heartbeats.turn()
+        self._node.resync.run_once(now)
+        self._heartbeats.run_once()
 
     def configuration_changed(self) -> None:
         """Connect to the members of a new configuration, and accept only them. The node calls this

@@ -58,7 +58,7 @@ class Reload:
         self._log = deps.log
         self._manager = manager
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         if not self.is_requested:
             return
         self.is_requested = False

@@ -33,7 +33,7 @@ def await_bind_address(
             pause(_RETRY_SECONDS)
             continue
         if resolved != address and _is_loopback(resolved) and not address.startswith("localhost"):
-            log.warning("listens for this host alone", name=address, address=resolved, advice="listen on 0.0.0.0")
+            log.warning("listening on loopback only", name=address, address=resolved, advice="listen on 0.0.0.0")
         return resolved
 
 

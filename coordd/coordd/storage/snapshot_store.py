@@ -195,7 +195,7 @@ class SnapshotStore:
                     raise DamagedError(f"{source} is damaged, or {target} can't be read ({error})") from error
                 if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
                     raise
-                why = "the server ends" if self.pace.stopped else "its log of changes grew too large"
+                why = "the server is shutting down" if self.pace.stopped else "its log of changes grew too large"
                 raise StorageError(f"the snapshot of {source} was given up: {why}") from error
 
     def _finished(self, target: Path) -> SnapshotFile:
@@ -370,5 +370,5 @@ def digest_of(path: Path, pace: Throttle) -> str:
             hashed.update(chunk)
             done += len(chunk)
             if not work.reached(done):
-                raise StorageError(f"{path} was not read to its end: the server ends")
+                raise StorageError(f"{path} was not read to its end: the server is shutting down")
     return hashed.hexdigest()

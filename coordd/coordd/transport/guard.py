@@ -278,7 +278,7 @@ class Guard:
         return listener
 
     def due_at(self, clients_wait: bool) -> float:
-        """Return when `turn` must be called, even without an event."""
+        """Return when `run_once` must be called, even without an event."""
         due_at = self._handshakes_due_at() if clients_wait else math.inf
         if any(listener.connections for listener in self._listeners):
             due_at = min(due_at, self._ticked_at + _TICK_S)
@@ -288,7 +288,7 @@ class Guard:
         handshakes = sum(len(listener.handshaking) for listener in self._listeners)
         return self._handshakes_at + _HANDSHAKE_SCAN_S * max(0, handshakes - 16)
 
-    def turn(self, poller: Poller, now: float, clients_wait: bool) -> bool:
+    def run_once(self, poller: Poller, now: float, clients_wait: bool) -> bool:
         """Read the monitors' events, and run the checks that are due. Return whether all handshakes
         so far were checked."""
         self._now = now

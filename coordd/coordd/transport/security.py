@@ -261,7 +261,7 @@ class Gate:
             # No handshake may kill this thread, because no server could connect after that.
             try:
                 self._answer_some()
-                if self.guard.turn(poller, time.monotonic(), clients_wait=len(self._waiting) > self._checked):
+                if self.guard.run_once(poller, time.monotonic(), clients_wait=len(self._waiting) > self._checked):
                     self._checked = len(self._waiting)
                 self._admit(time.monotonic())
             except Exception:  # noqa: S112

@@ -80,7 +80,7 @@ class Loop:
         del self._handlers[descriptor]
         self._epoll.unregister(descriptor)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         now = self.now()
         for _ in range(_BATCH):
             if not self._timers or self._timers[0][0] > now:
@@ -180,7 +180,7 @@ class SimulatedAgent:
         for seconds, body in requests:
             self._loop.call_at(now + random.uniform(0, seconds), partial(self._repeat, seconds, body))
         self._core._keep_alive(now)
-        self._core._ask_for_list(now)
+        self._core._request_list(now)
         self._core._keepalive_at = random.uniform(now, self._core._keepalive_at)
         self._core._list_at = random.uniform(now, self._core._list_at)
         self._turn()

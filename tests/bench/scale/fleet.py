@@ -39,7 +39,7 @@ class Worker:
         self._loop.watch(pipe.fileno(), handle)
         with contextlib.suppress(EOFError):
             while True:
-                self._loop.turn()
+                self._loop.run_once()
 
     def connect(self, numbers: range, seeds: Mapping[str, str], has_tokens: bool, fleet_size: int) -> None:
         def connect_agent(number: int) -> None:

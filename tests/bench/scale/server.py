@@ -71,7 +71,7 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
         if seconds := counters[Counter.REQUEST_DELAY]:
             time.sleep(seconds)
 
-    turn = Daemon._turn
+    turn = Daemon._run_once
 
     def timed_turn(daemon: Daemon, ready: Collection[object]) -> None:
         started = time.thread_time()
@@ -82,11 +82,11 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
             counters[Counter.LONGEST_TURN] = spent
 
     _observe(ClientSocket, "send", sent)
-    _observe(LeaderDuties, "_take_office", elected)
+    _observe(LeaderDuties, "_start_term", elected)
     _observe(HeartbeatTimers, "_flip", flipped)
     _observe(Stream, "_delta", streamed)
     _observe(Api, "handle", delay)
-    Daemon._turn = timed_turn
+    Daemon._run_once = timed_turn
 
 
 def _use_clock(clock: SharedClock) -> None:

@@ -53,7 +53,7 @@ class Bootstrap:
         if not server.up and not server.refused:
             server.start()
         elif server.up and misses_leader(server.node.raft.replica, server.now()):
-            self._run_step(server, lambda participant: participant.turn())
+            self._run_step(server, lambda participant: participant.run_once())
         self._env.schedule.after(TICK_S * self._rng.uniform(0.8, 1.2), self._tick, name)
 
     def deliver(self, name: str, message: object) -> bool:

@@ -142,7 +142,7 @@ def test_restore_at_the_source_deletes_mirrored_keys_only_after_confirmation(
 def test_prefix_is_followed_only_if_it_can_be_mirrored(tmp_path: Path) -> None:
     with datacenter("dc1") as dc1, datacenter("dc2") as dc2:
         join(dc1, dc2, tmp_path / "file")
-        assert "It says: the cluster keeps no history" in coordctl_output(
+        assert "nothing was changed: the cluster keeps no history" in coordctl_output(
             dc2, "kv", "follow", "app/", "--from", "dc1", status=1
         )
         coordctl_output(dc2, "kv", "put", "app/a", "of dc2")  # the prefix is still writable

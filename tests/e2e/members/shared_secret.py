@@ -19,7 +19,7 @@ def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], Cl
 
 def bootstrapped_ids(cluster: ServerCluster) -> set[str]:
     """Return the ids of all clusters that the servers have bootstrapped."""
-    lines = [line for server in cluster.servers for line in server.log.splitlines() if "event=founded" in line]
+    lines = [line for server in cluster.servers for line in server.log.splitlines() if "event=bootstrapped" in line]
     return {word for line in lines for word in line.split() if word.startswith("cluster=")}
 
 

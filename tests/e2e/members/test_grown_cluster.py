@@ -46,8 +46,8 @@ def restart_empty(server: ServerProcess) -> int:
 
 
 def wait_for_advice(server: ServerProcess, position: int, advice: str) -> str:
-    wait_for(lambda: re.search(f"event=founded|{advice}", server.log[position:]), "advice or a bootstrap")
-    assert "event=founded" not in server.log[position:]
+    wait_for(lambda: re.search(f"event=bootstrapped|{advice}", server.log[position:]), "advice or a bootstrap")
+    assert "event=bootstrapped" not in server.log[position:]
     return server.log[position:]
 
 

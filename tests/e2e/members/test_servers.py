@@ -190,7 +190,7 @@ def test_server_that_sends_no_hello_is_not_added(cluster: ServerCluster) -> None
     keys = generate()
     unreachable = AddServerRequest("s9", "127.0.0.1:1", "127.0.0.1:2", keys.public)
     with cluster.client() as client:
-        with pytest.raises(ConflictError, match="s9 has not said hello"):
+        with pytest.raises(ConflictError, match="s9 has not completed a handshake"):
             retried(client, request_types.request(unreachable, timeout=2.0))
         assert "s9" not in cluster.members()
         put(client, "a", b"1")
@@ -253,7 +253,10 @@ def test_wiped_server_is_a_new_incarnation(cluster: ServerCluster) -> None:
         wiped.kill()
         shutil.rmtree(wiped.data)
         wiped.start()
-        wait_for(lambda: "message of another cluster or life" in wiped.log, "the wiped server to be addressed")
+        wait_for(
+            lambda: "dropped message: cluster id or incarnation differs" in wiped.log,
+            "the wiped server to be addressed",
+        )
         advice = f"add-peer {wiped.name} --replaces {wiped.name}"
         wait_for(lambda: advice in wiped.log, "advice in its log")
         metrics = cluster.metrics(wiped)

@@ -108,7 +108,7 @@ def test_server_killed_during_a_snapshot_transfer_starts_again(small: ServerClus
         absent.start()
 
         def has_begun(before: int = before) -> bool:
-            return "snapshot coming" in absent.log[before:] or small.metrics(absent)["base_index"] > last
+            return "receiving snapshot" in absent.log[before:] or small.metrics(absent)["base_index"] > last
 
         wait_for(has_begun, "a snapshot on its way")
         absent.kill()

@@ -26,10 +26,10 @@ def explained(*tokens: ExplainedToken) -> ExplainedTokens:
         ("key:app/secret/x", "read", False, 'key_prefix "app/secret/" = deny, by policy web'),
         ("key:app/c", "write", True, 'key_prefix "app/" = write, by policy web'),
         ("key:x/1", "read", True, "key_range has this key for read, by role etcd"),
-        ("key:x/1", "write", False, "none of its rules speaks of it, and the default is deny"),
+        ("key:x/1", "write", False, "no rule of the token matches, and the default is deny"),
         ("operator", "read", True, "operator = read, by policy web"),
         ("service:Web", "read", True, 'service_prefix "" = read, by policy team of role ops'),
-        ("node:n1", "read", False, "none of its rules speaks of it, and the default is deny"),
+        ("node:n1", "read", False, "no rule of the token matches, and the default is deny"),
     ],
 )
 def test_deciding_rule_is_named(resource: str, access: Access, allowed: bool, why: str) -> None:

@@ -60,7 +60,7 @@ class BusyLeader:
         self.cost_s[type(body)] = cost_s
         self._load |= {self.server.enqueue(body): body for _ in range(clients)}
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         server = self.server
         await asyncio.sleep(0.001)
         server.run_once()
@@ -78,7 +78,7 @@ class BusyLeader:
         for _ in range(turns):
             if condition():
                 return
-            await self.turn()
+            await self.run_once()
         raise AssertionError("the condition was not met")
 
 

@@ -107,7 +107,7 @@ def test_client_refuses_a_second_live_event_loop() -> None:
 @both_loops
 def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A send may swallow the socket's edge trigger, leaving a reply unread until a retry. Retries are disabled here."""
-    monkeypatch.setattr(aio, "PATIENCE_SECONDS", 2 * DEADLINE_SECONDS)
+    monkeypatch.setattr(aio, "ATTEMPT_TIMEOUT_S", 2 * DEADLINE_SECONDS)
     sizes = [1, 2, 1, 50, 1, 300] * 10
 
     async def work() -> None:

@@ -326,7 +326,7 @@ def test_closing_notifies_subscribers() -> None:
 def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     views: list[View | CoorddError] = []
     with fake_server(pair_reader) as server, Client([server.target], timeout=60) as client:
-        turn = client._links.turn
+        turn = client._links.run_once
 
         def fail(now: float, woken: Any) -> bool:
             more = turn(now, woken)
@@ -335,7 +335,7 @@ def test_client_failure_reaches_all_callers(monkeypatch: pytest.MonkeyPatch) -> 
             return more
 
         client.subscribe(KvGet("k"), views.append)
-        monkeypatch.setattr(client._links, "turn", fail)
+        monkeypatch.setattr(client._links, "run_once", fail)
         answered = client.start(request_types.kv_get("k", "default"))
         wait_for(lambda: bool(views))
         assert "planted" in str(views)

@@ -743,7 +743,7 @@ def test_next_page_of_a_list_is_requested_at_once(
     servers: tuple[ModelCluster, ModelCluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group's page is empty, and no timer would wake the client in time."""
-    monkeypatch.setattr(groups, "PATIENCE_SECONDS", 1000.0)
+    monkeypatch.setattr(groups, "ATTEMPT_TIMEOUT_S", 1000.0)
     monkeypatch.setattr("coordd.client.core._KEEPALIVE_SECONDS", 1000.0)
     main, group = servers
     move(main, group)

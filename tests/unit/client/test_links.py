@@ -45,11 +45,11 @@ def links(core: ClientCore) -> Iterator[Links]:
     """Yield links that have connected, driven only by the one edge that their descriptor signals."""
     context, poll = open_context(), select.poll()
     links = Links(core, context, generate(), lambda connection: poll.register(connection.poll_target), lambda _: None)
-    links.turn(NOW)
+    links.run_once(NOW)
 
     def is_connected() -> bool:
         if poll.poll(100):
-            links.turn(NOW, woken=())
+            links.run_once(NOW, woken=())
         return bool(core.servers.up)
 
     wait_for(is_connected)
@@ -87,7 +87,7 @@ class ResolvingLinks:
 
     def targets(self, seconds: float = 0.0) -> dict[str, str]:
         self.now += seconds
-        self.links.turn(self.now)
+        self.links.run_once(self.now)
         return dict(self.core.targets)
 
 
@@ -114,10 +114,10 @@ def test_name_resolves_to_all_its_addresses_until_a_server_is_up(monkeypatch: py
 def test_received_reply_counts_even_after_the_deadline(server: ClientSocket, core: ClientCore, links: Links) -> None:
     """The process or its host may have been paused."""
     call = begin_heartbeat(core)
-    links.turn(NOW)
+    links.run_once(NOW)
     ((client, frame),) = collect(lambda: server.receive(10, 1000))
     assert server.send(client, encode_reply(Reply(decode_request(frame).id, HeartbeatAck(100))))
     (connection,) = (link.connection for link in links._links.values())
     wait_for(lambda: readable(connection._dealer))
-    links.turn(NOW + 60)
+    links.run_once(NOW + 60)
     assert core.take_completed() == [(call, HeartbeatAck(100))]

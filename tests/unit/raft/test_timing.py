@@ -57,7 +57,7 @@ def test_timeout_stays_within_its_bounds(slow: float) -> None:
     assert FLOOR <= subject.election_timeout <= CEILING
     subject.heard_leader(slow)
     assert FLOOR <= subject.election_timeout <= CEILING
-    subject.took_office()
+    subject.became_leader()
     assert FLOOR <= subject.announce(0.0) <= CEILING
     subject.heard_leader(0.000_001)
     assert subject.election_timeout == FLOOR
@@ -135,7 +135,7 @@ def test_timeout_falls_only_to_the_recent_maximum() -> None:
 def test_new_leader_continues_from_the_timeout_that_it_received() -> None:
     subject = timing()
     subject.heard_leader(1.5)
-    subject.took_office()
+    subject.became_leader()
     assert subject.announce(1.0) == 1.5
     now = trips(subject, 0.001, int(29 / HEARTBEAT), 1.0)
     assert subject.election_timeout == 1.5

@@ -52,7 +52,7 @@ class GatewayFixture:
 
     def tick(self, seconds: float = 0.0) -> None:
         self.server.now += seconds
-        self.gateway.take_in(self.server.now)
+        self.gateway.receive(self.server.now)
         self.gateway.tick(self.server.now)
         self.server.run()
 

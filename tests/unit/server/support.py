@@ -104,7 +104,7 @@ class RecordedReplies:
         self.bodies: list[tuple[Waiter, ReplyBody]] = []
         self.blocked: set[bytes] = set()
 
-    def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
+    def send_to(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
             waiter.then(body)
             return True
@@ -337,7 +337,7 @@ class NodeHarness:
             roster=self.roster,
             resolver=self.resolver,
             requests=self.inbox,
-            answers=self.replies,
+            replies=self.replies,
             files=self.files,
             reserve=Reserve(self.directory, 0),
             worker=cast(Any, None),  # no component that uses them is run
@@ -547,7 +547,7 @@ class RequestHarness(NodeHarness):
 
     def run_once(self) -> None:
         """Run one iteration of the event loop, without the disk and the peers."""
-        self.clients.take_in(self.clock)
+        self.clients.receive(self.clock)
         if self.node.next_deadline <= self.now:
             self.node.tick(self.now)
         batch = self.apply()

@@ -46,7 +46,7 @@ class FollowerClient:
 
     def _run_once(self) -> list[bytes]:
         for server in self.cluster.servers:
-            server.turn(0.0)
+            server.run_once(0.0)
         return []
 
 
@@ -65,7 +65,7 @@ def client() -> Iterator[FollowerClient]:
 def test_follower_applies_after_a_delay_or_when_many_entries_wait(client: FollowerClient) -> None:
     assert client.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
     client.cluster._clock.advance(DELAY_SECONDS)
-    client.follower.turn(0.0, time_passed=True)
+    client.follower.run_once(0.0, time_passed=True)
     assert client.delayed == 0
     applied = client.node.machine.applied
     client.write(MAX_DELAYED_ENTRIES + 2)

@@ -41,7 +41,7 @@ def probe(port: HealthPort, harness: NodeHarness, request: bytes) -> bytes:
     reader = threading.Thread(target=read)
     reader.start()
     while reader.is_alive():
-        port.turn(harness.node, harness.now)
+        port.run_once(harness.node, harness.now)
         reader.join(0.01)
     return b"".join(parts)
 
@@ -99,7 +99,7 @@ def test_idle_connections_are_closed_and_block_no_probe(port: HealthPort, tmp_pa
     silent = [connect(port) for _ in range(40)]
     assert probe(port, harness, b"GET /alive HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 200 ")
     harness.now += 3
-    port.turn(harness.node, harness.now)
+    port.run_once(harness.node, harness.now)
     for connection in silent:
         assert connection.recv(1) == b""
         connection.close()

@@ -42,7 +42,7 @@ class NoticesFixture:
     def wait(self, seconds: int) -> None:
         for _ in range(seconds * 10):
             self.harness.now += 0.1
-            self.notices.turn(self.harness.now)
+            self.notices.run_once(self.harness.now)
 
 
 def test_leaderless_server_periodically_logs_unreachable_servers(make_node: MakeNode) -> None:
@@ -59,7 +59,7 @@ def test_election_alone_logs_no_notice(make_node: MakeNode) -> None:
     for _ in range(10):
         fixture.wait(4)
         fixture.harness.receive_heartbeats(1, 1)
-        fixture.notices.turn(fixture.harness.now)
+        fixture.notices.run_once(fixture.harness.now)
     assert fixture.warnings == []
 
 
@@ -90,7 +90,7 @@ def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
         server.clients.writes.propose(command, server.now)
         server.run()
         for _ in range(3):
-            fixture.notices.turn(server.now)
+            fixture.notices.run_once(server.now)
         assert len(fixture.warnings) == count, command
     assert all("everything is allowed" in event for _, event in fixture.warnings)
 

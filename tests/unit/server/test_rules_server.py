@@ -43,20 +43,20 @@ def test_rule_64_reads_append_no_entries(server: RequestHarness, consistency: st
 
 def test_rule_101_stalled_loop_is_detected_although_a_heartbeat_was_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     """The heartbeat is received first, and postpones the next deadline."""
-    loop, never = MagicMock(_observed=ServerMetrics(), _often_at=float("inf")), float("inf")
+    loop, never = MagicMock(_observed=ServerMetrics(), _tick_at=float("inf")), float("inf")
     loop._clients.awake = loop._snapshots.active = loop._small_writes.waiting = False
     loop._node.machine.applied = loop._node.committed = 0
-    loop._care.scrubbing.next_at, loop._node.next_deadline = never, 90.0
-    loop._peers.take_in.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
+    loop._maintenance.scrubbing.next_at, loop._node.next_deadline = never, 90.0
+    loop._peers.receive.side_effect = lambda clock: setattr(loop._node, "next_deadline", never)
     monkeypatch.setattr(daemon, "clock", lambda: 100.0)
-    daemon.Daemon._turn(loop, {loop._peer_sockets})
+    daemon.Daemon._run_once(loop, {loop._peer_sockets})
     assert not loop._node.tick.called
     assert loop._observed.tick_late_ms_max == 10_000
 
 
 def test_rule_101_clock_is_read_again_after_a_slow_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """The core has seen the write's completion time, and its time must never go back."""
-    loop, time_now = MagicMock(_observed=ServerMetrics(), _often_at=0.0), [100.0]
+    loop, time_now = MagicMock(_observed=ServerMetrics(), _tick_at=0.0), [100.0]
 
     def write() -> bool:
         time_now[0] += 5.0
@@ -65,9 +65,9 @@ def test_rule_101_clock_is_read_again_after_a_slow_write(monkeypatch: pytest.Mon
     loop._small_writes.write.side_effect = write
     loop._clients.awake = loop._clients.has_backlog = loop._snapshots.active = False
     loop._node.machine.applied, loop._node.committed = 0, 1
-    loop._care.scrubbing.next_at = loop._node.next_deadline = float("inf")
+    loop._maintenance.scrubbing.next_at = loop._node.next_deadline = float("inf")
     monkeypatch.setattr(daemon, "clock", lambda: time_now[0])
-    daemon.Daemon._turn(loop, set())
+    daemon.Daemon._run_once(loop, set())
     loop._apply.assert_called_once_with(105.0)
     loop._tick.assert_called_once_with(105.0)
 

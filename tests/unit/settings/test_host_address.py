@@ -121,4 +121,4 @@ def test_name_usable_only_on_this_host_is_reported() -> None:
     host = FakeResolver(("127.0.1.1:1",))
     assert host.address() == "127.0.1.1:1"
     assert host.address("localhost:1") == "127.0.1.1:1"
-    assert [warning["event"] for warning in host.warnings] == ["listens for this host alone"]
+    assert [warning["event"] for warning in host.warnings] == ["listening on loopback only"]

@@ -344,9 +344,9 @@ def test_throttled_work_is_cancelled_at_shutdown(tmp_path: Path, live: LiveFile,
     whole = store.path(store.build(live[0]).name)
     throttle = Throttle(1.0)
     throttle.stop()
-    with pytest.raises(StorageError, match="given up: the server ends"):
+    with pytest.raises(StorageError, match="given up: the server is shutting down"):
         SnapshotStore(tmp_path, throttle).build(live[0])
-    with pytest.raises(StorageError, match="the server ends"):
+    with pytest.raises(StorageError, match="the server is shutting down"):
         digest_of(whole, throttle)
     assert list(tmp_path.glob("snapshot-*")) == [whole]
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.builtin import AGENT
-from coordd.access.logins import KIND, SELECTOR_SHAPE, can_be_filled, check_config, public_key
+from coordd.access.logins import KIND, SELECTOR_SHAPE, check_config, is_satisfiable, public_key
 from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError, InvalidError
 from coordd.expressions.filters import compile_expression, load_parser
@@ -238,7 +238,7 @@ async def _set_rule(request: Request, rule: str, given: _Rule) -> Answer:
     kind: Any = given.bind_type
     if kind not in _BIND_TYPES:
         raise HttpError(400, f'Invalid Binding Rule: unknown BindType "{kind}"; known are {", ".join(_BIND_TYPES)}')
-    if not can_be_filled(kind, given.bind_name, method.config):
+    if not is_satisfiable(kind, given.bind_name, method.config):
         raise HttpError(400, "Invalid Binding Rule: invalid BindName")
     await request.cluster.write(
         AclSetBindingRule(rule, given.auth_method, kind, given.bind_name, given.selector, given.description)

@@ -110,7 +110,7 @@ class BootstrapDriver:
                 absent=self._absent if is_root else list,
             )
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:
         StorageError, ConfigError."""
         self._now = now
@@ -118,10 +118,10 @@ class BootstrapDriver:
             self._await_existing_cluster(now)
         alone = misses_leader(self._node.raft.replica, now)
         if self._join_port is not None:
-            self._join_port.turn(now, alone=alone)
+            self._join_port.run_once(now, alone=alone)
         elif alone and now >= self._resend_at:
             self._resend_at = now + _RESEND_SECONDS
-            self._send(self._participant.turn())
+            self._send(self._participant.run_once())
         self._advance()
 
     def heard(self, key: str, envelope: BootstrapEnvelope, now: float) -> None:
@@ -220,4 +220,4 @@ class BootstrapDriver:
             Accepted,
         ):
             names = [member.name for member in configuration.members]
-            self._log.info("founded", cluster=configuration.cluster_id, servers=names)
+            self._log.info("bootstrapped", cluster=configuration.cluster_id, servers=names)

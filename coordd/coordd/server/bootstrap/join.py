@@ -125,7 +125,7 @@ class JoinPort:
         self._warned_at = 0.0
         self._last_warning = ""
 
-    def turn(self, now: float, *, alone: bool) -> None:
+    def run_once(self, now: float, *, alone: bool) -> None:
         """Serve the join port, and contact the other servers if this one has no leader (`alone`).
         Raises: StorageError, ConfigError."""
         self._answer(now)
@@ -223,7 +223,7 @@ class JoinPort:
         for call in self._connections.values():
             call.unsent = []
         if alone:
-            self._enqueue(self._participant.turn())
+            self._enqueue(self._participant.run_once())
             self._enqueue([("", self._join_request())])
         if absent:
             host = self._join_request().member.raft_address.rpartition(":")[0]

@@ -1,7 +1,7 @@
 """One participant in the bootstrap protocol. It applies the rules of `protocol.py` and returns the
 messages to send.
 
-The caller transports them, and calls `turn` about once a second while there is no leader. `turn`
+The caller transports them, and calls `run_once` about once a second while there is no leader. `run_once`
 retransmits whatever is still needed, because any message may be lost.
 """
 
@@ -102,7 +102,7 @@ class BootstrapParticipant:
 
     # --- --- proposer -----------------------------------------------------------------------------------------------------
 
-    def turn(self) -> Outgoing:
+    def run_once(self) -> Outgoing:
         """Return the messages to send now. Raises: StorageError."""
         try:
             return self._due_messages()
@@ -162,7 +162,7 @@ class BootstrapParticipant:
         elif self._preparing and answer.ballot == self._record.promised:
             self._answers[name] = answer
             if self._commit_message is None:
-                with suppress(DiskFullError):  # `turn` tries again, and reports the full disk
+                with suppress(DiskFullError):  # `run_once` tries again, and reports the full disk
                     self._conclude()
                 return self._commits()
         return []

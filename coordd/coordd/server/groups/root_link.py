@@ -57,7 +57,7 @@ class ParentLink:
             self._node.transfer(None, now)
 
 
-class Belonging:
+class RootRegistration:
     """Registers the root cluster in the group's state, by proposing `BelongTo` until it is applied.
     After that, the gateway keeps the root cluster's server list up to date."""
 

@@ -235,7 +235,7 @@ class Groups:
     ) -> None:
         """Create the supervisor. No process is started yet.
 
-        - `wake` makes the loop call `turn`.
+        - `wake` makes the loop call `run_once`.
         - `send_permissions` resolves a token for a group's server.
         """
         self._node = node
@@ -257,11 +257,11 @@ class Groups:
         self._stopping = False
         self._report_at = 0.0
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Handle results from the worker thread."""
-        self._helper.turn()
+        self._helper.run_once()
 
-    def take_in(self, ready: Collection[object], now: float) -> None:
+    def receive(self, ready: Collection[object], now: float) -> None:
         """Serve the group servers whose pipes are in `ready`."""
         for server in self.servers.values():
             if server.child is None or (pipe := server.child.pipe) not in ready:

@@ -160,7 +160,7 @@ class Admissions:
         self._greeted: dict[str, tuple[JoinRequest, float]] = {}
         """The last greeting under each name, and its time."""
         self._unheard: dict[str, JoinRequest] = {}
-        """Greetings since the last call of `turn`."""
+        """Greetings since the last call of `run_once`."""
         self._reasons: dict[str, str] = {}
         """Why each server is not admitted, by name."""
         self._logged: dict[str, float] = {}
@@ -183,7 +183,7 @@ class Admissions:
         """Return why each waiting server is not admitted."""
         return sorted(set(self._reasons.values()))
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Process the greetings received since the last call."""
         new, self._unheard = self._unheard, {}
         self._greeted |= {name: (here, now) for name, here in new.items()}

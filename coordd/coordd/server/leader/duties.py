@@ -131,14 +131,14 @@ class LeaderDuties:
 
     # --- following the node -------------------------------------------------------------------------------------------
 
-    def turn(self, changes: set[Topic], now: float, wall: float) -> None:
+    def run_once(self, changes: set[Topic], now: float, wall: float) -> None:
         """Process the topics that changed in this loop iteration."""
         if not self._node.ready:
             self._term = 0
             self._time = None
             return
         if self._term != self._node.raft.replica.term:
-            self._take_office(now, wall)
+            self._start_term(now, wall)
             if announcement := self._announcement(now, wall):  # first, because it corrects the times of later writes
                 self._propose(announcement, now)
             return
@@ -188,7 +188,7 @@ class LeaderDuties:
         self._timeout.granted(interval, node_time)
         self._heartbeats.timeout = self._timeout.seconds(self._settings)
 
-    def _take_office(self, now: float, wall: float) -> None:
+    def _start_term(self, now: float, wall: float) -> None:
         term = self._node.raft.replica.term
         machine = self._node.machine
         self._time = StateTime(machine.state_time, now, wall)
@@ -370,7 +370,7 @@ class LeaderDuties:
     def state_time(self, now: float, wall: float) -> int:
         """Return the replicated time for a new command, in nanoseconds. Only for a ready leader."""
         if self._time is None or self._term != self._node.raft.replica.term:
-            self._take_office(now, wall)
+            self._start_term(now, wall)
         return self._time.at(now, wall) if self._time is not None else 0
 
     def date(self, now: float, wall: float) -> int:
@@ -443,7 +443,7 @@ class LeaderDuties:
         return self._sessions.left_ms(session, self._clock.read(now))
 
     def _require_timer(self, session: str) -> None:
-        """Start the session's timer if it is unread. Raises: BusyError before the term's first `turn`,
+        """Start the session's timer if it is unread. Raises: BusyError before the term's first `run_once`,
         when a missing timer does not mean that the session is gone."""
         if self._term != self._node.raft.replica.term:
             raise BusyError("this leader is starting its session timers: try again")

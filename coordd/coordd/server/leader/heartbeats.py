@@ -67,7 +67,7 @@ class HeartbeatRelay:
         """Handle heartbeats that another server has passed on to this leader."""
         self._duties.relayed(heartbeats, now)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Send the collected heartbeats to the leader. To be called about ten times a second."""
         now, interval_ms = self._clock(), self._duties.heartbeat_interval_ms
         if now >= self._count_at:

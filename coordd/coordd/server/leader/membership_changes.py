@@ -52,7 +52,7 @@ class MembershipChanges:
         self._advance_time(now, _PRECISION_SECONDS)
         return self._node.change(ChangeRequested(change, force), now)
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Prepare for the promotions that the core makes by itself, and remove departing servers."""
         self._follow_groups()
         leading = self._node.raft.replica.leading

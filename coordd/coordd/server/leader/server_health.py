@@ -44,7 +44,7 @@ class HealthWatch:
         """In a Raft group, the parent's last report."""
         self._term: Term = 0
         self._ticked_at, self._awake_since = math.inf, -math.inf
-        """When `turn` was last called, and since when it has run without a long gap."""
+        """When `run_once` was last called, and since when it has run without a long gap."""
         self._since: dict[ServerId, tuple[bool, float]] = {}
         """Whether each server is healthy, and since when."""
         self._full: dict[ServerId, float] = {}
@@ -53,7 +53,7 @@ class HealthWatch:
         """Since when each voter has been one, or `-inf` if it was one at the beginning of this
         term. A replacement takes over the time of the voter that it replaces."""
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Update the health of all servers. To be called about ten times a second."""
         if now - self._ticked_at >= MIN_SILENCE:
             self._awake_since = now

@@ -108,7 +108,7 @@ class Compaction:
         """Bytes of all entries that were applied since the start."""
         self._flushed_at = self._pass_at = self._ticked_at = self._position()
         """Positions (`_position`) of the last WAL writeback, the last pass, and the last call of
-        `turn`."""
+        `run_once`."""
         self._committed_at = self._last_at
         self._deferred: Index = 0
         """The index of a compaction that was deferred for a follower, or 0."""
@@ -133,9 +133,9 @@ class Compaction:
         if self._long_entries != self._node.observed.long_entries:
             # The next entry may be long too, and then no periodic tick would fall between them.
             self._long_entries = self._node.observed.long_entries
-            self.turn(self._written_at)
+            self.run_once(self._written_at)
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         if self._node.holding or self._node.is_applying_long_entry:
             return
         self._follow_state()

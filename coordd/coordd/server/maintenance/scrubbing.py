@@ -48,7 +48,7 @@ class Scrubbing:
         self._suspect = ""
         """Name of a state file whose snapshot was corrupt, until it has been fully scrubbed."""
         self.next_at = self._clock() + self._interval
-        """When `turn` has to be called next."""
+        """When `run_once` has to be called next."""
         self.done = 0
 
     def now(self) -> None:
@@ -57,7 +57,7 @@ class Scrubbing:
         if not self._state_file:
             self.next_at = 0.0
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Continue the current scrub, or start one that is due. Call in every loop iteration.
         Raises: DamagedError if the state is corrupt and no other server can replace it."""
         if now < self.next_at:
@@ -115,7 +115,7 @@ class Scrubbing:
             self.next_at = 0.0
 
     def _abort(self) -> None:
-        self._report("scrub given up", "it blocked checkpoints for too long: the state is too large")
+        self._report("scrub aborted", "it blocked checkpoints for too long: the state is too large")
         self._finish("its snapshot was damaged" if self._suspect == self._state_file else "")
 
     def _advance(self, scrub: Scrub) -> None:

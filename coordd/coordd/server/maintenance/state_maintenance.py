@@ -112,7 +112,7 @@ class StateMaintenance:
         self.compaction = Compaction(node, deps, snapshots)
         self.scrubbing = Scrubbing(node, deps)
 
-    def entries_at_once(self, maximum: int) -> int:
+    def max_batch_entries(self, maximum: int) -> int:
         """Return how many entries to apply in one batch, stopping at the next digest comparison."""
         return min(maximum, self._every - self._node.machine.applied % self._every)
 
@@ -122,15 +122,15 @@ class StateMaintenance:
         if index % self._every == 0:
             self._compare(index, now)
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Continue scrubbing. Call in every loop iteration. Raises: DamagedError if the state is
         corrupt and no other server can replace it."""
         if not self._node.is_applying_long_entry:  # the file may already be ahead of the known digests
-            self.scrubbing.turn(now)
+            self.scrubbing.run_once(now)
         self._deps.server_metrics.scrubs = self.scrubbing.done
 
     def tick(self, now: float) -> None:
-        self.compaction.turn(now)
+        self.compaction.run_once(now)
         self._node.renew_reserve(now)
 
     # --- comparison ---------------------------------------------------------------------------------------------------

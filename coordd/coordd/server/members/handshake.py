@@ -71,14 +71,14 @@ class Handshake:
         self._logged_foreign: set[str] = set()
         """Keys of servers of another cluster, each logged once. Only accepted keys get this far."""
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Send the hellos that are due."""
         self._now = now
         if now >= self._greet_at:
             self._greet_at = now + _EVERY_SECONDS
             for key in self._to_greet(now):
                 self._links.send_to_key(key, self._hello(key, answer=False))
-        self._discovery.turn(now)
+        self._discovery.run_once(now)
 
     def _to_greet(self, now: float) -> list[str]:
         known = list(self._roster.contacts())
@@ -105,7 +105,7 @@ class Handshake:
 
     def heard(self, key: str, hello: Hello) -> None:
         if self._roster.greeted(hello.sender, key, hello.raft_address):
-            self._log.info("reached elsewhere", server=hello.name, raft=hello.raft_address)
+            self._log.info("peer address overridden", server=hello.name, raft=hello.raft_address)
             self._links.follow_roster()
         self._levels.heard(key, hello)
         if not hello.answer:

@@ -101,7 +101,7 @@ class ServerDiscovery:
         if self._join is not None:
             deps.resolver.addresses(self._join.address)  # start resolving the name for the first round
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Send due queries and handle the replies. Raises: ConfigError if the cluster has another
         name, or has another key for this server."""
         for query in self._queries:
@@ -121,7 +121,7 @@ class ServerDiscovery:
             try:
                 connection = Connection.to_server(self._context, numeric, key, generate())
             except CoorddError as error:
-                self._log.warning("can't be asked", server=self._roster.name_of(key), reason=str(error))
+                self._log.warning("member list request failed", server=self._roster.name_of(key), reason=str(error))
             else:
                 self._queries.append(_Query(address, numeric, key, connection))
         self._rounds += 1
@@ -189,7 +189,7 @@ class ServerDiscovery:
         self._links.follow_roster()
         if new := self._roster.contacts().keys() - before.keys():
             self._log.info(
-                "told of servers",
+                "learned the member list",
                 by=self._roster.name_of(key) or "join",
                 servers=sorted(map(self._roster.name_of, new)),
             )

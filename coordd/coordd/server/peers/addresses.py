@@ -102,7 +102,7 @@ class PeerAddresses:
         if host:
             self._seen_at[key] = host
 
-    def turn(self, connected: Collection[str], refused: Collection[str], now: float) -> bool:
+    def run_once(self, connected: Collection[str], refused: Collection[str], now: float) -> bool:
         """Advance each unreachable peer to its next candidate. Return whether `find` must be called
         again. `refused` has the keys of peers that just closed a connection."""
         moved = False

@@ -90,7 +90,7 @@ class PeerLinks:
         earlier_names, self._listed_otherwise = self._listed_otherwise, self._roster.listed_with_stale_key()
         for name in sorted(self._listed_otherwise - earlier_names):
             self._log.warning(
-                "another key in [[servers]] than the cluster has", server=name, advice="update the key in [[servers]]"
+                "key in [[servers]] differs from the cluster's", server=name, advice="update the key in [[servers]]"
             )
 
     def _in_file(self, contacts: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
@@ -104,16 +104,19 @@ class PeerLinks:
             addresses[key] = (*([listed[key]] if key in listed else []), *seeds)
         return addresses
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Try other addresses of unreachable peers, and log those that stay unreachable."""
-        if self._addresses.turn(self._sockets.connected_peers(), self._sockets.refused_peers(), now) or self._missing:
+        if (
+            self._addresses.run_once(self._sockets.connected_peers(), self._sockets.refused_peers(), now)
+            or self._missing
+        ):
             self.follow_roster()
         # Members reject connections from a server that is in no configuration, so those failures
         # are not worth logging.
         is_unlisted = not self._roster.configured and not self._roster.listed()
         for peer in self._addresses.unreachable(now) if not is_unlisted else ():
             self._log.warning(
-                "not reached",
+                "peer unreachable",
                 server=self._roster.name_of(peer.key),
                 address=peer.address,
                 reason=peer.reason,

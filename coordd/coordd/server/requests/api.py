@@ -92,7 +92,7 @@ class Api:
     ) -> None:
         self._node = node
         self._authority = barrier.authority
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._writes = writes
         self._barrier = barrier
         self._reads = reads
@@ -137,7 +137,7 @@ class Api:
         dropped."""
         try:
             if has_too_many_values(frame):
-                self._answers.answer(Waiter(connection, request_id(frame), now), error_body(_TOO_MANY_VALUES))
+                self._replies.send_to(Waiter(connection, request_id(frame), now), error_body(_TOO_MANY_VALUES))
                 return
             request = decode_request(frame)
         except TransportError:
@@ -148,7 +148,7 @@ class Api:
         try:
             _check_lengths(request, size)
         except InvalidError as error:
-            self._answers.answer(self._with_audit(waiter, request, source), error_body(error))
+            self._replies.send_to(self._with_audit(waiter, request, source), error_body(error))
             return
         if self._authority.delegated_acl is not None and type(request.body) in _AUTHORIZED:
             self._await_permissions(self._authority.delegated_acl, request, waiter, size, source)
@@ -167,7 +167,7 @@ class Api:
             if delegated.knows(request.token, waiter.connection, known, waiter.size):
                 known()
         except BusyError as error:
-            self._answers.answer(waiter, error_body(error))
+            self._replies.send_to(waiter, error_body(error))
 
     def _begin(self, request: wire.Request, waiter: Waiter, size: int, source: str, now: float) -> None:
         if self._audit:
@@ -180,7 +180,7 @@ class Api:
         except Exception as error:
             body = error_body(self._node.to_request_error(error))
         if body is not None:
-            self._answers.answer(waiter, body)
+            self._replies.send_to(waiter, body)
 
     def send_permissions(self, request: wire.Request, then: Callable[[wire.ReplyBody], None], now: float) -> None:
         """Resolve a token for a Raft group's server on this host, and call `then` with the

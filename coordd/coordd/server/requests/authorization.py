@@ -20,7 +20,7 @@ from coordd.messages.two_phase import ListIntents, ResolveIntent
 from coordd.quotas import Caller
 from coordd.server.consensus.node import Node
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.rpc.quotas import RequestQuota, Standing, caller_of
+from coordd.server.rpc.quotas import RequestQuota, TrustLevel, caller_of
 from coordd.server.rpc.replies import Waiter
 from coordd.state.access.authorizers import GROUP_AUTHORIZER
 from coordd.state.access.permissions import refused_steps
@@ -116,21 +116,23 @@ class Authority:
         if self._node.resync.lost:
             raise NoLeaderError("this server's state is damaged and is being replaced: try another server")
 
-    def standing(self, token: str) -> Standing:
+    def trust_level(self, token: str) -> TrustLevel:
         """Return the token's trust level, which determines its quotas. Without ACLs it is always
         "management"."""
         try:
             identity = self.find(token)
         except NoLeaderError:
-            return "stranger"
+            return "unauthenticated"
         if identity is not None and identity[1].unrestricted:
             return "management"
-        return "known" if identity is not None and identity[0] else "stranger"
+        return "known" if identity is not None and identity[0] else "unauthenticated"
 
     def admit(self, quota: RequestQuota, waiter: Waiter) -> Caller:
         """Acquire a quota slot for a request, and return the caller that holds it. Raises: BusyError."""
-        standing = self.standing(waiter.token)
-        quota.admit(caller := caller_of(waiter, waiter.token, standing), waiter.size, trusted=standing == "management")
+        trust_level = self.trust_level(waiter.token)
+        quota.admit(
+            caller := caller_of(waiter, waiter.token, trust_level), waiter.size, trusted=trust_level == "management"
+        )
         return caller
 
     def require(self, token: str, item: Command | Query | Body) -> tuple[str, Authorizer]:

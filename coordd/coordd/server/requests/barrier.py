@@ -50,7 +50,7 @@ class ReadBarrier:
 
     def __init__(self, node: Node, deps: Deps) -> None:
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self.authority = Authority(node, deps.delegated_acl, deps.wall)
         self.intents = IntentWaits(node, deps, self.authority)
         self.quota = RequestQuota(deps.settings.limits.pending_reads, "waiting reads")
@@ -94,7 +94,7 @@ class ReadBarrier:
             if delegated.is_denial_final:
                 self.resume(waiting, delegated.clock())
             else:
-                self._answers.answer(waiter, error_body(unresolved_token_error()))
+                self._replies.send_to(waiter, error_body(unresolved_token_error()))
 
         delegated.ask(token, waiter.connection, known, waiter.size)
 
@@ -132,10 +132,13 @@ class ReadBarrier:
     def admit(self, waiting: HeldRequest) -> HeldRequest:
         """Acquire a quota slot for the request, and return the request. Raises: BusyError."""
         waiter = waiting.waiter
-        standing = self.authority.standing(waiter.token)
-        caller = caller_of(waiter, waiter.token, standing)
-        self.quota.admit(caller, waiter.size, trusted=standing == "management")
-        waiting.caller, waiting.owner = caller, ("" if standing == "stranger" else waiter.token, waiter.connection)
+        trust_level = self.authority.trust_level(waiter.token)
+        caller = caller_of(waiter, waiter.token, trust_level)
+        self.quota.admit(caller, waiter.size, trusted=trust_level == "management")
+        waiting.caller, waiting.owner = (
+            caller,
+            ("" if trust_level == "unauthenticated" else waiter.token, waiter.connection),
+        )
         return waiting
 
     def await_read_index(self, waiting: HeldRequest) -> None:
@@ -228,8 +231,8 @@ class ReadBarrier:
         except Exception as error:
             body = error_body(self._node.to_request_error(error))
         if body is not None:
-            self._answers.answer(waiting.waiter, body)
+            self._replies.send_to(waiting.waiter, body)
 
     def _refuse(self, waiting: HeldRequest, error: RequestError) -> None:
         self.quota.finish(waiting.caller, waiting.waiter.size)
-        self._answers.answer(waiting.waiter, error_body(error))
+        self._replies.send_to(waiting.waiter, error_body(error))

@@ -43,8 +43,8 @@ class BlockingQueries:
 
     def block(self, pending: PendingRead) -> BlockedRead:
         self._require_leader(pending.read)
-        standing = self._authority.standing(pending.token)
-        return self._watches.block(pending.waiter, pending.token, pending.read, pending.until, standing)
+        trust_level = self._authority.trust_level(pending.token)
+        return self._watches.block(pending.waiter, pending.token, pending.read, pending.until, trust_level)
 
     def _require_leader(self, read: Read) -> None:
         """Raise NotLeaderError or NoLeaderError if no change could wake this read, because

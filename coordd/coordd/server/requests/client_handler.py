@@ -1,6 +1,6 @@
 """The part of a server that serves clients. In each loop iteration the daemon calls
 
-1. `take_in`: handle requests, propose their writes as one batch, and start their reads. Under a
+1. `receive`: handle requests, propose their writes as one batch, and start their reads. Under a
    backlog, renewals and heartbeats come first (`inbox.py`),
 2. `applied`: reply to the writes whose entries were applied,
 3. `publish`: run the leader's duties, wake the watches of changed data, and reply to reads.
@@ -56,7 +56,7 @@ this multiple of that time."""
 _CONNECTION_CHECK_SECONDS, _CHECKS_PER_TICK = 2.0, 256
 
 
-class ClientAnswers:
+class SocketReplies:
     """Sends answers through the client socket. Types are compared with `is`, because `isinstance`
     takes ten times as long for a Struct of another type."""
 
@@ -65,7 +65,7 @@ class ClientAnswers:
         self._observed = observed
         self._cache = cache or AnswerCache()
 
-    def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
+    def send_to(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
             waiter.then(body)
             return True
@@ -126,7 +126,7 @@ class ClientHandler:
         """Connections to check for disconnection. The last batch was selected at `_checked_at`."""
         self._checked_at = 0.0
         limits = deps.settings.limits
-        self.proposals = Proposals(deps.answers, limits.pending_writes)
+        self.proposals = Proposals(deps.replies, limits.pending_writes)
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
         self.barrier = ReadBarrier(node, deps)
         self.reads = Reads(node, deps, self.barrier, self.watches)
@@ -160,15 +160,15 @@ class ClientHandler:
 
     @property
     def accepts_input(self) -> bool:
-        """Return whether `take_in` would read the socket or make room for that."""
+        """Return whether `receive` would read the socket or make room for that."""
         return not (self.full and self._inbox.is_full)
 
     @property
     def has_backlog(self) -> bool:
-        """Return whether `take_in` has work even if the socket is empty."""
+        """Return whether `receive` has work even if the socket is empty."""
         return bool(self._inbox.urgent or (self._inbox.ordinary and not self.full))
 
-    def take_in(self, clock: Callable[[], float]) -> None:
+    def receive(self, clock: Callable[[], float]) -> None:
         """Handle received requests, propose their writes as one batch, and start their reads."""
         inbox = self._inbox
         end = clock() + SLICE_SECONDS
@@ -190,7 +190,7 @@ class ClientHandler:
         if self.reads.unfinished:
             self.awake = True
             if now < end:
-                self.reads.turn(clock)
+                self.reads.run_once(clock)
 
     def _handle_urgent(self, clock: Callable[[], float]) -> None:
         self.caught_up |= self._inbox.read_ahead(clock())
@@ -242,16 +242,16 @@ class ClientHandler:
         """Do the leader's duties, wake the watches of changed data, and answer reads."""
         self.awake = False
         now = clock()
-        self._run_duty(self._duties.turn, self._changes, now, self._wall())
+        self._run_duty(self._duties.run_once, self._changes, now, self._wall())
         self._changes = set()
         if self._renewals.unfinished:
-            self._renewals.turn(clock)
+            self._renewals.run_once(clock)
             self.awake |= self._renewals.unfinished
-        if self.barrier.intents.waiting and self.barrier.intents.turn():
+        if self.barrier.intents.waiting and self.barrier.intents.run_once():
             self.awake = True
         if self.coordinator.admitted:
-            self._run_duty(self.coordinator.turn, clock())
-        if self.reads.turn(clock):
+            self._run_duty(self.coordinator.run_once, clock())
+        if self.reads.run_once(clock):
             self.awake = True
         if self.proposals.batch:  # writes that were denied at first, and allowed once the state had caught up
             self._propose(clock())
@@ -270,7 +270,7 @@ class ClientHandler:
         self._run_duty(self.coordinator.tick, now)
         self.barrier.intents.expire(now)
         self._propose(now)
-        self._operator.turn(now)
+        self._operator.run_once(now)
         self.proposals.expire(now)
         self.reads.expire(now)
         self.watches.tick(now)

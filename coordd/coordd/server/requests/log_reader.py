@@ -30,7 +30,7 @@ _CHECK_SECONDS = 1.0
 class LogReader:
     def __init__(self, node: Node, deps: Deps, duties: LeaderDuties) -> None:
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._submit = deps.writer.submit
         self._clock = deps.clock
         self._wall = deps.wall
@@ -54,7 +54,7 @@ class LogReader:
         count = max(1, min(request.count, _MAX_ENTRIES))
         first: Index = request.first or max(log.base_index + 1, log.durable - count + 1)
         if first > log.durable:
-            self._answers.answer(waiter, LogTail(()))
+            self._replies.send_to(waiter, LogTail(()))
             return
         self._number += 1
         self._waiting[self._number] = (waiter, count, None)
@@ -72,11 +72,11 @@ class LogReader:
         if request.after == applied:
             at = int(self._wall() * 1e9)
             is_current = applied >= log.commit and self._node.lease_still_valid()
-            self._answers.answer(waiter, replace(reply, complete_at=at if is_current else 0))
+            self._replies.send_to(waiter, replace(reply, complete_at=at if is_current else 0))
             return
         if request.after + 1 in log:  # still in memory, so no read from the disk is needed
             log_slice = log.slice(request.after + 1, _MAX_ENTRIES, _MAX_BYTES, applied)
-            self._answers.answer(waiter, _with_entries(reply, log_slice, _MAX_ENTRIES))
+            self._replies.send_to(waiter, _with_entries(reply, log_slice, _MAX_ENTRIES))
             return
         self._number += 1
         self._waiting[self._number] = (waiter, applied - request.after, reply)
@@ -89,21 +89,21 @@ class LogReader:
         elif read.peer == _OPERATOR:
             waiter, count, _ = self._waiting.pop(read.session, (None, 0, None))
             if waiter is not None:
-                self._answers.answer(waiter, LogTail(_records(read.slice, count)))
+                self._replies.send_to(waiter, LogTail(_records(read.slice, count)))
         elif read.peer == _FOLLOWER:
             waiter, count, reply = self._waiting.pop(read.session, (None, 0, None))
             if waiter is not None and reply is not None:
-                self._answers.answer(waiter, _with_entries(reply, read.slice, count))
+                self._replies.send_to(waiter, _with_entries(reply, read.slice, count))
         else:
             return False
         return True
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Time out pending requests, and look up the oldest entry."""
         for number, (waiter, _, _) in list(self._waiting.items()):
             if waiter.deadline <= now:
                 del self._waiting[number]
-                self._answers.answer(waiter, error_body(TimedOutError("timed out reading the log from disk")))
+                self._replies.send_to(waiter, error_body(TimedOutError("timed out reading the log from disk")))
         log = self._node.raft.replica.log
         known = self._looked_behind == log.base_index and self._written_at is not None
         if not known and now >= self._check_at and log.durable > log.base_index:

@@ -27,7 +27,7 @@ Forward = Callable[[str, Read, Callable[[Reply], None]], None]
 """Sends a request to a remote datacenter with this cluster's token. Raises: RequestError."""
 
 
-def ask_source(command: FollowKeys, forward: Forward, done: Callable[[RequestError | None], None]) -> None:
+def check_source(command: FollowKeys, forward: Forward, done: Callable[[RequestError | None], None]) -> None:
     """Request the mirror's first chunk, and call back with the error that prevents mirroring, or
     None. Raises: RequestError."""
     request = Read(ReadCopy(command.prefix, CopiedTo()))
@@ -46,4 +46,4 @@ def _error_of(source: str, reply: Reply) -> RequestError | None:
         return NoPathError(f"{source} can't be reached, so nothing was changed: {body.text}")
     if refusal.retryable:
         return BusyError(f"{source} is temporarily unavailable: {body.text}")
-    return ConflictError(f"{source} can't be followed, so nothing was changed. It says: {body.text}")
+    return ConflictError(f"{source} can't be mirrored, so nothing was changed: {body.text}")

@@ -4,7 +4,7 @@ The reply is sent after the last of several steps. For `add-peer`, for example:
 
   1. `_add` validates the request and allows the new server to connect.
   2. After that server's handshake, `_continue_adding` proposes the new configuration.
-  3. Once the configuration is committed, `turn` sends the reply.
+  3. Once the configuration is committed, `run_once` sends the reply.
 
 Every wait ends at the request's deadline. A membership change also fails when this server steps
 down. The reply is then *outcome unknown*, unless nothing was proposed yet.
@@ -106,7 +106,7 @@ class Operator:
         """When this server discovered the cluster and requested admission."""
         self._node = node
         self._deps = deps
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._roster = deps.roster
         self._resolver = deps.resolver
         self._links = deps.links
@@ -245,7 +245,7 @@ class Operator:
 
     def _end_bootstrap(self, body: wire.ReplyBody) -> None:
         for waiter in self._bootstrap_waiters:
-            self._answers.answer(waiter, body)
+            self._replies.send_to(waiter, body)
         self._bootstrap_waiters = []
 
     def require_leader(self) -> None:
@@ -312,7 +312,7 @@ class Operator:
     def _remove(self, request: wire.RemoveServersRequest, waiter: Waiter, now: float) -> None:
         self.require_leader()
         if self._has_followed_removal(request.servers):
-            self._answers.answer(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
+            self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         servers = tuple(map(self._find, request.servers))
         self._require_accepted(self.changes.request(RemoveServers(servers), now, force=request.force))
@@ -451,17 +451,17 @@ class Operator:
 
     # --- progress -----------------------------------------------------------------------------------------------------
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Continue requests that wait, and make changes that are due."""
-        self._health.turn(now)
-        self.overview.turn(now)
-        self.changes.turn(now)
+        self._health.run_once(now)
+        self.overview.run_once(now)
+        self.changes.run_once(now)
         self._change_automatically(now)
         # The root cluster also places the leaders of its groups, once its servers exchange reports.
         if self._deps.delegated_acl is None or self._node.machine.feature_level < features.LEADER_REPORTS:
             self.reports.tick(now)
             self.placer.tick(now)
-        self.admissions.turn(now)
+        self.admissions.run_once(now)
         if self._roster.vouched:
             self._admission_requested_at = min(self._admission_requested_at, now)
             if self._refusal is None and now - self._admission_requested_at >= _ANSWER_SECONDS:
@@ -470,7 +470,7 @@ class Operator:
             try:
                 settled = self._continue_adding(adding, now)
             except Exception as error:
-                self._answers.answer(adding.waiter, error_body(self._node.to_request_error(error)))
+                self._replies.send_to(adding.waiter, error_body(self._node.to_request_error(error)))
                 settled = True
             if settled:
                 self._adding.remove(adding)
@@ -479,13 +479,13 @@ class Operator:
         still = []
         for pending in self._pending_replies:
             if pending.done():
-                self._answers.answer(pending.waiter, pending.answer())
+                self._replies.send_to(pending.waiter, pending.answer())
             elif pending.lost():
                 text = "leadership was lost before the change was known to be committed: check the list of servers"
-                self._answers.answer(pending.waiter, error_body(OutcomeUnknownError(text)))
+                self._replies.send_to(pending.waiter, error_body(OutcomeUnknownError(text)))
             elif pending.waiter.deadline <= now:
                 text = f"not finished in time: {pending.progress() or 'the change is still in progress'}"
-                self._answers.answer(pending.waiter, error_body(OutcomeUnknownError(text)))
+                self._replies.send_to(pending.waiter, error_body(OutcomeUnknownError(text)))
             else:
                 still.append(pending)
         self._pending_replies = still
@@ -493,9 +493,9 @@ class Operator:
         for waiter in late:
             missing = ", ".join(self.awaited()) or "the other servers"
             text = f"still waiting for a handshake from {missing}; bootstrap completes when it arrives"
-            self._answers.answer(waiter, error_body(OutcomeUnknownError(text)))
+            self._replies.send_to(waiter, error_body(OutcomeUnknownError(text)))
             self._bootstrap_waiters.remove(waiter)
-        self._log.turn(now)
+        self._log.run_once(now)
 
     def _change_automatically(self, now: float) -> None:
         """Make the next automatic membership change. A rejected change is retried in the next
@@ -557,7 +557,7 @@ class Operator:
         if adding.waiter.deadline <= now:
             error = self._resolver.error(adding.contact.raft_address)
             raise ConflictError(
-                f"server {adding.contact.name} has not said hello from {adding.contact.raft_address} under that key;"
+                f"server {adding.contact.name} has not completed a handshake from {adding.contact.raft_address} with that key;"
                 f" nothing was changed{f' ({error})' if error else ''}"
             )
         server = self._roster.identity_under(adding.contact.public_key)

@@ -23,7 +23,7 @@ from coordd.messages.client import Error, ReplyBody, Written
 from coordd.messages.query import Transacted
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
 from coordd.server.deps import AppliedBatch
-from coordd.server.rpc.replies import Answers, Waiter, error_body
+from coordd.server.rpc.replies import Replies, Waiter, error_body
 from coordd.state.commands import Result
 from coordd.state.keys import transactions
 from coordd.storage.latency import Latency
@@ -46,8 +46,8 @@ Concerned: TypeAlias = Waiter | Callable[[], None]
 class Proposals:
     """One server's pending writes, at most `limit`."""
 
-    def __init__(self, answers: Answers, limit: int) -> None:
-        self._answers = answers
+    def __init__(self, replies: Replies, limit: int) -> None:
+        self._replies = replies
         self.limit = limit
         self.batch: list[bytes] = []
         """Entries for the next proposal."""
@@ -80,12 +80,12 @@ class Proposals:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
         if isinstance(body, Error):
-            self._answers.answer(waiter, body)
+            self._replies.send_to(waiter, body)
             return
         try:
             self.add(entry, waiter, before)
         except BusyError as error:
-            self._answers.answer(waiter, error_body(error))
+            self._replies.send_to(waiter, error_body(error))
 
     def add_own(self, entry: bytes, refused: Callable[[], None]) -> None:
         """Add one of the server's own entries. `refused` is called if the Raft core rejects it."""
@@ -113,7 +113,7 @@ class Proposals:
         body = error_body(refusal_error(answer, hint))
         for owner in concerned:
             if isinstance(owner, Waiter):
-                self._answers.answer(owner, body)
+                self._replies.send_to(owner, body)
             else:
                 owner()
 
@@ -128,7 +128,7 @@ class Proposals:
         for done, term in zip(batch.applied, batch.terms, strict=True):
             pending = waiting.pop(done.index, None)
             if pending is not None:
-                self._answers.answer(pending[1], _outcome(pending[0] == term, done.result, pending[1].authorizer))
+                self._replies.send_to(pending[1], _outcome(pending[0] == term, done.result, pending[1].authorizer))
 
     def leadership_lost(self) -> None:
         self._timed = None
@@ -144,14 +144,14 @@ class Proposals:
     def _fail_unknown_outcome(self, indexes: Iterable[Index], reason: str) -> None:
         body = error_body(OutcomeUnknownError(reason))
         for index in indexes:
-            self._answers.answer(self._waiting.pop(index)[1], body)
+            self._replies.send_to(self._waiting.pop(index)[1], body)
 
     def _drop_expired(self, now: float) -> None:
         body = error_body(TimedOutError("the deadline passed before the write was proposed"))
         kept: list[tuple[bytes, Concerned]] = []
         for entry, owner in zip(self.batch, self._concerned, strict=True):
             if isinstance(owner, Waiter) and owner.deadline <= now:
-                self._answers.answer(owner, body)
+                self._replies.send_to(owner, body)
             else:
                 kept.append((entry, owner))
         self.batch = [entry for entry, _ in kept]

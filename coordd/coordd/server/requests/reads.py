@@ -54,7 +54,7 @@ class Reads:
         self._blocking = BlockingQueries(node, barrier, watches, self._results)
         self.views = Views(node, deps, barrier, watches, self._blocking, self._results)
         self._steps: deque[Callable[[Callable[[], float]], None]] = deque(
-            (barrier.serve, self.serve_watches, lambda clock: node.queries.turn())
+            (barrier.serve, self.serve_watches, lambda clock: node.queries.run_once())
         )
 
     def handle_read(self, waiter: Waiter, token: str, read: Read, now: float) -> ReplyBody | None:
@@ -78,7 +78,7 @@ class Reads:
         """Return whether the next loop iteration has work that it can do without waiting."""
         return self._barrier.unfinished or bool(self._watches.due.owners) or self._node.queries.is_busy
 
-    def turn(self, clock: Callable[[], float]) -> bool:
+    def run_once(self, clock: Callable[[], float]) -> bool:
         """Begin new reads, and answer what can be answered within a time slice. Returns whether
         there is more to do."""
         if not (self._barrier.applying or self._barrier.awaiting_leader or self.unfinished):

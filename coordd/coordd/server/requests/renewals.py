@@ -57,7 +57,7 @@ class Renewals:
     ) -> None:
         """`require_leader` raises the error for a client unless this server is a ready leader."""
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._authority = barrier.authority
         self._is_current = barrier.is_current
         self._duties = duties
@@ -158,12 +158,12 @@ class Renewals:
         return None
 
     def reads_ready(self, ready: list[ReadReady]) -> None:
-        """Queue read indexes for `turn`. The node calls this in the middle of a step."""
+        """Queue read indexes for `run_once`. The node calls this in the middle of a step."""
         self._ready += (read for read in ready if read.read < 0)
 
     @property
     def unfinished(self) -> bool:
-        """Return whether `turn` has work that it can do without waiting."""
+        """Return whether `run_once` has work that it can do without waiting."""
         return bool(self._next or self._ready or self._confirmed)
 
     @property
@@ -172,7 +172,7 @@ class Renewals:
         queued = chain(self._next, *self._confirming.values(), self._confirmed)
         return min((waiting.since for waiting in queued), default=math.inf)
 
-    def turn(self, clock: Callable[[], float]) -> None:
+    def run_once(self, clock: Callable[[], float]) -> None:
         """Request a read index for new renewals, and answer confirmed ones within a time slice."""
         if self._next:
             self._number -= 1
@@ -206,4 +206,4 @@ class Renewals:
 
     def _finish(self, waiting: _Waiting, outcome: Renewed | RequestError) -> None:
         self._quota.finish(waiting.caller, waiting.waiter.size)
-        self._answers.answer(waiting.waiter, outcome if isinstance(outcome, Renewed) else error_body(outcome))
+        self._replies.send_to(waiting.waiter, outcome if isinstance(outcome, Renewed) else error_body(outcome))

@@ -29,7 +29,7 @@ class History:
         self._metrics = metrics
         self._samples: deque[tuple[float, Sample]] = deque(maxlen=MAX_SAMPLES)
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         if self._samples and now - self._samples[-1][0] < SAMPLE_SECONDS:
             return
         if not self._up_to_date(now):
@@ -69,10 +69,10 @@ class Overview:
         self._log = log
         self._history = History(node, deps.metrics)
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Take a sample for the history if one is due. To be called about ten times a second."""
         self._now = now
-        self._history.turn(now)
+        self._history.run_once(now)
 
     def leader_address(self) -> str:
         """Return the client address of another server that seems to lead, or ""."""
@@ -106,7 +106,7 @@ class Overview:
         """Return a message for each member whose client address doesn't resolve."""
         configuration = self._node.configuration
         return [
-            f"{member.name}: {error}; clients are told {self._addresses(member)[1]}"
+            f"{member.name}: {error}; clients get {self._addresses(member)[1]}"
             for member in (configuration.members if configuration else ())
             if (error := self._resolve_error(self._roster.addresses(member)[1]))
         ]

@@ -99,7 +99,7 @@ class Stream:
         self, node: Node, deps: Deps, watches: Watches, authority: Authority, restricted: RestrictedIndexes
     ) -> None:
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._clock = deps.clock
         self._cache = deps.answer_cache
         self._watches = watches
@@ -236,8 +236,8 @@ class Stream:
         chunk, applied, version = following
         step = self._step(reader, state, following)
         if isinstance(chunk, Page) or state.more or step.changed > state.changed:  # else the token may see nothing
-            if not self._answers.answer(watch.waiter, self._delta(watch, state, reader, following, step)):
-                self._watches.found_no_room(watch.waiter.connection)
+            if not self._replies.send_to(watch.waiter, self._delta(watch, state, reader, following, step)):
+                self._watches.mark_send_buffer_full(watch.waiter.connection)
                 return
             state.sequence, state.more, state.changed = state.sequence + 1, step.more, step.changed
             state.index = applied

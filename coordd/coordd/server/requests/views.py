@@ -34,7 +34,7 @@ class Views:
         results: Results,
     ) -> None:
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._links = deps.links
         self._barrier = barrier
         self._authority = barrier.authority
@@ -50,7 +50,7 @@ class Views:
             self._authority.require(token, body.query)
         except DeniedError:
             denied = True
-        watch = self._watches.subscribe(waiter, token, body, now, self._authority.standing(token))
+        watch = self._watches.subscribe(waiter, token, body, now, self._authority.trust_level(token))
         if denied:
             self._schedule_reauthorization(watch, now)
 
@@ -142,14 +142,14 @@ class Views:
             # last one.
             return
         view = View(watch.request.subscription, index, watch.sent, answer.value, answer.filtered, answer.index)
-        if self._answers.answer(watch.waiter, view):
+        if self._replies.send_to(watch.waiter, view):
             watch.dirty = False
             watch.credit -= 1
             watch.sent, watch.shown = index, shown
         else:
             # The client is gone or reads too slowly. The view is resent when the buffer drains, or
             # on the next keepalive.
-            self._watches.found_no_room(watch.waiter.connection)
+            self._watches.mark_send_buffer_full(watch.waiter.connection)
 
     def _schedule_reauthorization(self, watch: Subscription, now: float) -> None:
         """Authorize a denied subscription again once the state has all acknowledged writes."""
@@ -174,7 +174,7 @@ class Views:
             return
         # If the send buffer is full, the error is resent like a view, on the next keepalive or
         # credit.
-        if self._answers.answer(watch.waiter, error):
+        if self._replies.send_to(watch.waiter, error):
             self._watches.end(watch)
 
 

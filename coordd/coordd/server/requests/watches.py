@@ -28,7 +28,7 @@ from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
-from coordd.server.rpc.quotas import RequestQuota, Standing, caller_of
+from coordd.server.rpc.quotas import RequestQuota, TrustLevel, caller_of
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.server.runtime.fair_queue import FairQueue, Owner
 from coordd.state.stream.changelog import Position
@@ -57,7 +57,7 @@ class BlockedRead:
     topics: tuple[Topic, ...]
     until: float
     """Monotonic time at which the read times out and returns the current state."""
-    standing: Standing
+    trust_level: TrustLevel
     is_timeline: bool
     """Whether the query reads the timeline."""
 
@@ -130,7 +130,7 @@ class Subscription:
     token: str
     request: Subscribe
     topics: tuple[Topic, ...]
-    standing: Standing
+    trust_level: TrustLevel
     is_timeline: bool
     credit: int
     sent: Index = 0
@@ -202,17 +202,19 @@ class Watches:
 
     # --- add and remove -- ---------------------------------------------------------------------------------------------
 
-    def block(self, waiter: Waiter, token: str, read: Read, until: float, standing: Standing) -> BlockedRead:
+    def block(self, waiter: Waiter, token: str, read: Read, until: float, trust_level: TrustLevel) -> BlockedRead:
         """Add a blocking read. Raises: BusyError."""
         topics = (*self._topics_of(read.query), token_topic(token))
-        blocked = BlockedRead(waiter, token, read, topics, until, standing, _reads_timeline(read))
+        blocked = BlockedRead(waiter, token, read, topics, until, trust_level, _reads_timeline(read))
         self._add(blocked)
         self._timeouts.setdefault(int(until), {})[blocked] = None
         if (earlier := self._blocked.add(waiter, blocked)) is not None:
             self._remove(earlier)
         return blocked
 
-    def subscribe(self, waiter: Waiter, token: str, request: Subscribe, now: float, standing: Standing) -> Subscription:
+    def subscribe(
+        self, waiter: Waiter, token: str, request: Subscribe, now: float, trust_level: TrustLevel
+    ) -> Subscription:
         """Add a subscription. It replaces an earlier one with the same number. Raises: BusyError."""
         client = self._clients.setdefault(waiter.connection, _Client(now))
         client.heard = now
@@ -223,7 +225,7 @@ class Watches:
             self._remove(old)
         credit = max(0, min(request.credit, _MAX_CREDIT))
         topics = (*self._topics_of(request.query), token_topic(token))
-        subscription = Subscription(waiter, token, request, topics, standing, _reads_timeline(request), credit)
+        subscription = Subscription(waiter, token, request, topics, trust_level, _reads_timeline(request), credit)
         if request.deltas and has_feed(request.query):
             subscription.stream = StreamState()
         self._add(subscription)
@@ -286,7 +288,7 @@ class Watches:
             if subscription.dirty and subscription.credit > 0:
                 self.make_due(subscription)
 
-    def found_no_room(self, connection: bytes) -> None:
+    def mark_send_buffer_full(self, connection: bytes) -> None:
         if client := self._clients.get(connection):
             client.full = True
 
@@ -324,7 +326,7 @@ class Watches:
             self._remove(subscription)
 
     def _add(self, watch: Watch) -> None:
-        self.quota.admit(_caller(watch), watch.waiter.size, trusted=watch.standing == "management")
+        self.quota.admit(_caller(watch), watch.waiter.size, trusted=watch.trust_level == "management")
         self._all[watch] = None
         for topic in watch.topics:
             self._table_of(watch, topic).setdefault(topic, {})[watch] = None
@@ -478,8 +480,8 @@ def _reads_timeline(request: Read | Subscribe) -> bool:
 
 
 def owner_of(watch: Watch) -> Owner:
-    return "" if watch.standing == "stranger" else watch.token, watch.waiter.connection
+    return "" if watch.trust_level == "unauthenticated" else watch.token, watch.waiter.connection
 
 
 def _caller(watch: Watch) -> Caller:
-    return caller_of(watch.waiter, watch.token, watch.standing)
+    return caller_of(watch.waiter, watch.token, watch.trust_level)

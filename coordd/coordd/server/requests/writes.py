@@ -59,7 +59,7 @@ from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.logins import login_command
-from coordd.server.requests.mirror_check import ask_source
+from coordd.server.requests.mirror_check import check_source
 from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.rpc import validation
@@ -110,7 +110,7 @@ class Writes:
         self._node = node
         self._directory = deps.settings.data_dir
         self._wall = deps.wall
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._authority = barrier.authority
         self._proposals = proposals
         self._barrier = barrier
@@ -224,8 +224,8 @@ class Writes:
         """Propose `FollowKeys`. For a new mirror, first check that its source can be read."""
         body, command, raw, waiter, now, _ = write
         if isinstance(command, FollowKeys) and self._node.machine.begins_to_follow(command):
-            forward = partial(self._gateway.ask_itself, deadline=waiter.deadline, now=now)
-            ask_source(command, forward, partial(self._propose_checked_mirror, body, raw, waiter, now))
+            forward = partial(self._gateway.forward_own, deadline=waiter.deadline, now=now)
+            check_source(command, forward, partial(self._propose_checked_mirror, body, raw, waiter, now))
         else:
             self._propose_plain(write)
 
@@ -246,12 +246,12 @@ class Writes:
                 raise failure
             self._add(body, command, waiter, now)
         except RequestError as error:
-            self._answers.answer(waiter, error_body(error))
+            self._replies.send_to(waiter, error_body(error))
 
     def _after_revocation(self, waiter: Waiter) -> Callable[[wire.ReplyBody], None]:
         def answered(body: wire.ReplyBody) -> None:
             self._duties.end_revocation()
-            self._answers.answer(waiter, body)
+            self._replies.send_to(waiter, body)
 
         return answered
 

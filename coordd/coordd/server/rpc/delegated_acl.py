@@ -145,7 +145,7 @@ class DelegatedAcl:
             lookup.waiting.append((caller, size, then))
         self._send()
 
-    def take_in(self) -> None:
+    def receive(self) -> None:
         """Handle the parent's replies. Call this when the pipe is readable."""
         for frame in self.pipe.receive():
             if frame.startswith(REPORT_MARKER):

@@ -25,8 +25,8 @@ _MAX_STRING_BYTES = Limits().key_bytes
 _SMALL_FRAME_BYTES = 96
 """A frame up to this size is not measured: decoded, it takes about `FREE_BYTES` at most."""
 
-Standing: TypeAlias = Literal["stranger", "known", "management"]
-"""A client's trust level. With ACLs enabled, "stranger" means an unauthenticated client."""
+TrustLevel: TypeAlias = Literal["unauthenticated", "known", "management"]
+"""A client's trust level. With ACLs enabled, "unauthenticated" means an unauthenticated client."""
 
 
 class RequestQuota(Quota):
@@ -52,13 +52,13 @@ class RequestQuota(Quota):
             self._bytes.release(caller, size - FREE_BYTES)
 
 
-def caller_of(waiter: Waiter, token: str, standing: Standing) -> Caller:
+def caller_of(waiter: Waiter, token: str, trust_level: TrustLevel) -> Caller:
     """Return the caller whose quotas a request counts against. Unauthenticated clients share one
     quota."""
     connection = OF_CONNECTION, waiter.connection
-    if standing == "management":
+    if trust_level == "management":
         return (connection,)
-    return connection, ((OF_TOKEN, token) if standing == "known" else (UNAUTHENTICATED, ""))
+    return connection, ((OF_TOKEN, token) if trust_level == "known" else (UNAUTHENTICATED, ""))
 
 
 def memory_of(request: wire.Request, frame_bytes: int) -> int:
@@ -79,7 +79,7 @@ def check_lengths(token: str, body: wire.Body, frame_bytes: int) -> None:
     fields = (token, msgspec.structs.astuple(body), msgspec.structs.astuple(query) if query is not None else ())
     for text in _flat(fields):
         if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
-            raise InvalidError(f"no name, key or token may have {size} bytes: {_MAX_STRING_BYTES} are allowed")
+            raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
 
 
 def _flat(values: Iterable[Any]) -> Iterator[Any]:

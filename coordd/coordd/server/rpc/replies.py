@@ -70,10 +70,10 @@ class Waits(Generic[T]):
         return self._of.pop(connection, {}).values()
 
 
-class Answers(Protocol):
+class Replies(Protocol):
     """Sends replies to clients: through the client socket, or to a list in tests."""
 
-    def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
+    def send_to(self, waiter: Waiter, body: ReplyBody) -> bool:
         """Send an answer. Returns False if the client is gone or reads too slowly."""
         ...
 

@@ -89,7 +89,7 @@ class ServerMetrics:
             self.entries_forgotten = int(str(event.values["missing"]))
 
 
-class TurnTimer:
+class IterationTimer:
     """Measures the CPU time of loop iterations. `cpu_clock` returns the seconds used so far."""
 
     def __init__(self, metrics: ServerMetrics, cpu_clock: Callable[[], float]) -> None:
@@ -99,7 +99,7 @@ class TurnTimer:
         self._used = cpu_clock()
         self._longest = self._window_ends = 0.0
 
-    def turn_ended(self, now: float) -> None:
+    def iteration_ended(self, now: float) -> None:
         if now >= self._window_ends:
             self._metrics.turn_cpu_recent_ms, self._longest = self._longest, 0.0
             self._window_ends = now + _WINDOW_SECONDS
@@ -123,12 +123,12 @@ _LEVELS = {
     "disk is slow": "warning",
     "lost contact with the quorum": "warning",
     "scrub failed": "warning",
-    "scrub given up": "warning",
+    "scrub aborted": "warning",
     "server not admitted": "warning",
     "snapshot failed": "warning",
     "time of the cluster is wrong": "warning",
     "transfer failed": "warning",
-    "founded": "debug",  # `bootstrap/driver.py` logs it with more details
+    "bootstrapped": "debug",  # `bootstrap/driver.py` logs it with more details
     "pre-candidate": "debug",
     "rejected": "debug",
 }

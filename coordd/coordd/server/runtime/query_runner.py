@@ -125,10 +125,10 @@ class QueryRunner:
 
     @property
     def is_busy(self) -> bool:
-        """Return whether `turn` has work."""
+        """Return whether `run_once` has work."""
         return bool(self._runs) or (bool(self._waiting) and not self._is_paused(self._clock()))
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         """Start a run, or give one a slice."""
         if not self.is_busy:
             return

@@ -11,7 +11,7 @@ from typing import Any
 
 class WorkerThread:
     """A thread that runs jobs sequentially. Call `run` on the loop's thread. When a result is
-    ready, the thread calls `wake`, and the loop must then call `turn`."""
+    ready, the thread calls `wake`, and the loop must then call `run_once`."""
 
     def __init__(self, name: str, wake: Callable[[], None]) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=name)
@@ -28,7 +28,7 @@ class WorkerThread:
 
         self._executor.submit(work).add_done_callback(finished)
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         while self._done:
             deliver, future = self._done.popleft()
             deliver(future)

@@ -93,7 +93,7 @@ class SnapshotBuilder:
 
     @property
     def checking(self) -> bool:
-        """Return whether a snapshot is being checked, so that `turn` must be called soon."""
+        """Return whether a snapshot is being checked, so that `run_once` must be called soon."""
         return self._draft is not None and self._draft.chain is not None
 
     def usable(self, peer: ServerId, at_least: Index) -> BuiltSnapshot | None:
@@ -133,7 +133,7 @@ class SnapshotBuilder:
         else:
             self._draft.chain = result.chain
 
-    def turn(self, now: float, sent: Collection[BuiltSnapshot]) -> None:
+    def run_once(self, now: float, sent: Collection[BuiltSnapshot]) -> None:
         """Verify part of a new snapshot, and delete snapshots that are no longer needed."""
         draft = self._draft
         if draft is not None and draft.chain is not None and now >= draft.check_at:

@@ -36,7 +36,7 @@ class Resync:
         self.adopting: SnapshotMeta | None = None
         """The snapshot that is replacing the lost state while the log is kept, or None."""
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Request a snapshot from the leader while the state is lost. Call about ten times a
         second."""
         leader, me = self._replica.leader, self._replica.me

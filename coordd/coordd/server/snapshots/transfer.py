@@ -103,7 +103,7 @@ class Snapshots:
         self._open_state = deps.open_state
         self._idle_seconds = deps.snapshot_idle_seconds
         self.builder = SnapshotBuilder(deps, state, on_corrupt, failed=self._not_built)
-        # Whether `turn` must be called in every loop iteration. Otherwise ten times a second is
+        # Whether `run_once` must be called in every loop iteration. Otherwise ten times a second is
         # enough.
         self.active = True
         self._transfers: dict[ServerId, _Transfer] = {}
@@ -172,7 +172,7 @@ class Snapshots:
         del self._transfers[peer]
         self._add_outcome(SnapshotFailed(peer, transfer.order.session))
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Verify new snapshots, and send as much as the credits allow. Call in every loop iteration
         while `active`."""
         if self._opening_again is not None and now >= self._opening_again[0]:
@@ -180,7 +180,9 @@ class Snapshots:
             attempt()
         if now - self._arrived_at > _KEEP_PART_SECONDS:
             self._forget_part()
-        self.builder.turn(now, [transfer.built for transfer in self._transfers.values() if transfer.built is not None])
+        self.builder.run_once(
+            now, [transfer.built for transfer in self._transfers.values() if transfer.built is not None]
+        )
         if not self._transfers:
             return
         others_wait = len(self._unsent()) > self._receivers
@@ -271,7 +273,7 @@ class Snapshots:
             self._expected, self._refusing_until = None, now + _REFUSE_SECONDS
             self._report("snapshot failed", str(error))
             return
-        self._report("snapshot coming", f"index {snapshot.index}, {snapshot.size} bytes")
+        self._report("receiving snapshot", f"index {snapshot.index}, {snapshot.size} bytes")
         self._answer(self._expected)
 
     def _answer(self, expected: _Expected) -> None:

@@ -64,7 +64,7 @@ class _Indirect(Permission):
 
     def require(self, authorizer: Authorizer) -> None:
         if not self.granted(authorizer):
-            authorizer.require(self.resource, self.name, self.access, told=self.told)
+            authorizer.require(self.resource, self.name, self.access, reported_as=self.told)
 
 
 class _HeldKeys(Permission):
@@ -79,7 +79,7 @@ class _HeldKeys(Permission):
 
     def require(self, authorizer: Authorizer) -> None:
         if (key := self._first_denied(authorizer)) is not None:
-            authorizer.require("key", key, self.access, told=("session", self.name))
+            authorizer.require("key", key, self.access, reported_as=("session", self.name))
 
     def _first_denied(self, authorizer: Authorizer) -> str | None:
         tail, start = "WHERE session <> '' AND session = ? AND key >= ? ORDER BY key LIMIT ?", ""

@@ -12,7 +12,7 @@ from coordd.messages.client import ReplyBody
 from coordd.messages.command import Command
 from coordd.messages.peer import AgentHeartbeats, PeerMessage
 from coordd.server.deps import Deps
-from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings, ServerSettings
@@ -81,8 +81,8 @@ class SocketServer(VirtualServer):
 
     def _deps(self) -> Deps:
         deps, socket = super()._deps(), cast(ClientSocket, self.socket)
-        answers = ClientAnswers(socket, deps.server_metrics, deps.answer_cache)
-        return dataclasses.replace(deps, requests=socket, answers=answers)
+        answers = SocketReplies(socket, deps.server_metrics, deps.answer_cache)
+        return dataclasses.replace(deps, requests=socket, replies=answers)
 
     def _budget(self) -> Budget:
         return dataclasses.replace(self.options.budget)
@@ -118,7 +118,7 @@ class SocketServer(VirtualServer):
         for action, arguments in inbox:
             action(*arguments)
         if self.socket.buffered or clients.has_backlog:
-            clients.take_in(self.now)
+            clients.receive(self.now)
         elif clients.accepts_input:
             clients.caught_up = True
         if now >= node.next_deadline:
@@ -129,8 +129,8 @@ class SocketServer(VirtualServer):
             clients.publish(self.now)
         if self.snapshots.active:
             self._pass_snapshots(now)
-        if now >= self.care.scrubbing.next_at:
-            self.care.turn(now)
+        if now >= self.maintenance.scrubbing.next_at:
+            self.maintenance.run_once(now)
         if now >= self._next_tick_at:
             self._tick(now)
         is_behind = node.machine.applied < node.committed and node.behind
@@ -139,11 +139,11 @@ class SocketServer(VirtualServer):
         self._set_timer()
 
     def _apply(self, now: float) -> None:
-        batch = self.node.apply_some(self.care.entries_at_once(self.env.tuning.apply_entries), now)
+        batch = self.node.apply_some(self.maintenance.max_batch_entries(self.env.tuning.apply_entries), now)
         if batch is not None:
             self.on_applied(self.machine)
             self.parts.clients.applied(batch, self.now)
-            self.care.applied(batch, now)
+            self.maintenance.applied(batch, now)
 
     def _tick(self, now: float) -> None:
         self._next_tick_at = now + self.options.tick_s
@@ -151,9 +151,9 @@ class SocketServer(VirtualServer):
         self._pass_snapshots(now)
         peers = [member.id for member in self.node.members if member.id != self.id]
         self.node.check_links(frozenset(filter(self.reaches, peers)), now)
-        self.node.resync.turn(now)
-        self.parts.heartbeats.turn()
-        self.care.tick(now)
+        self.node.resync.run_once(now)
+        self.parts.heartbeats.run_once()
+        self.maintenance.tick(now)
 
     def _completed(self, completion: Completion) -> None:
         if not (isinstance(completion, LogRead) and self.parts.log_reader.taken(completion)):

@@ -285,7 +285,12 @@ class VirtualServer:
         self._continues = False
         """Whether an iteration is scheduled for unfinished reads."""
         parts = self.parts = Parts(self._deps(), machine)
-        self.node, self.snapshots, self.care, self._duties = parts.node, parts.snapshots, parts.care, parts.duties
+        self.node, self.snapshots, self.maintenance, self._duties = (
+            parts.node,
+            parts.snapshots,
+            parts.maintenance,
+            parts.duties,
+        )
         # Simulated servers exchange no Hello, and all run this version.
         parts.levels.supported_by = lambda member: levels.SUPPORTED  # type: ignore[method-assign]
         clients, self._operator, self._levels = parts.clients, parts.operator, parts.levels
@@ -315,7 +320,7 @@ class VirtualServer:
             roster=Roster("", ()),
             resolver=Resolver(look_up=lambda address: (address,), start=lambda work: work()),
             requests=_NoSocket(),
-            answers=self,
+            replies=self,
             files=self._files,
             reserve=Reserve(self.disk.directory, 0),
             worker=cast(WorkerThread, self.worker),
@@ -439,7 +444,7 @@ class VirtualServer:
 
     def _close(self) -> None:
         counts, observed = self.env.counts, self.node.observed
-        counts["checkpoints"] += self.care.compaction.checkpoints
+        counts["checkpoints"] += self.maintenance.compaction.checkpoints
         counts["scrubs"] += observed.scrubs
         counts["digests compared"] += observed.digests_compared
         counts["digests differed"] += observed.digests_differed
@@ -448,7 +453,7 @@ class VirtualServer:
             counts["long entries"] += observed.long_entries
             counts["long queries"] += observed.long_queries
         self.node.cancel_tasks()
-        self.care.scrubbing.close()
+        self.maintenance.scrubbing.close()
         self.snapshots.close()
         self.node.machine.close()
         self._files.close()
@@ -538,18 +543,18 @@ class VirtualServer:
         for action, arguments in inbox:
             action(*arguments)
         self._propose(now)
-        self._reads.turn(self.now)
+        self._reads.run_once(self.now)
         if now >= self.node.next_deadline:
             self.node.tick(now)
         if self.node.committed > self.node.machine.applied:
             self._apply(now)
-        self._duties.turn(self._changes, now, self.clock.wall())
+        self._duties.run_once(self._changes, now, self.clock.wall())
         if self._changes:
             self._watches.changed(sorted(self._changes))
             self._changes = set()
-        self._reads.turn(self.now)
+        self._reads.run_once(self.now)
         self._pass_snapshots(now)
-        self.care.turn(now)
+        self.maintenance.run_once(now)
         if now >= self._next_tick_at:
             self._tick(now)
         if self.env.options.budgets and self._reads.unfinished and not self._continues:
@@ -572,12 +577,12 @@ class VirtualServer:
             return
         is_long = self.node.is_applying_long_entry
         with self.disk.health.writing() if is_long else nullcontext():
-            batch = self.node.apply_some(self.care.entries_at_once(tuning.apply_entries), now)
+            batch = self.node.apply_some(self.maintenance.max_batch_entries(tuning.apply_entries), now)
         if is_long and isinstance(self.node.machine, WatchedMachine):  # the disk may have changed meanwhile
             self.node.machine.space_changed()
         if batch is not None:
             self._changes |= self.node.machine.changes
-            self.care.applied(batch, now)
+            self.maintenance.applied(batch, now)
             self._proposals.applied(batch, now)
         if self.node.behind:
             delay = self._rng.expovariate(1.0) * tuning.apply_latency
@@ -592,7 +597,7 @@ class VirtualServer:
 
     def _pass_snapshots(self, now: float) -> None:
         """Drive snapshot transfers, as `PeerHandler` does."""
-        self.snapshots.turn(now)
+        self.snapshots.run_once(now)
         for outcome in self.snapshots.take_outcomes():
             if isinstance(outcome, SnapshotReceived):
                 self.node.snapshot_received(outcome, now)
@@ -612,10 +617,10 @@ class VirtualServer:
         members = [m for m in configuration.members if m.id != self.id] if configuration else []
         connected = self.env.network.connected
         self.node.check_links(frozenset(m.id for m in members if connected(self.name, m.name)), now)
-        self.node.resync.turn(now)
-        self.care.tick(now)
+        self.node.resync.run_once(now)
+        self.maintenance.tick(now)
         if self.env.options.admit:
-            self._operator.turn(now)
+            self._operator.run_once(now)
         else:
             self._operator.reports.tick(now)
             self._operator.placer.tick(now)
@@ -659,7 +664,7 @@ class VirtualServer:
         elif isinstance(message, SnapshotCredit):
             self.snapshots.credited(message, self.now())
         elif isinstance(message, StateDigest):
-            self.care.heard(message, self.now())
+            self.maintenance.heard(message, self.now())
             self.env.invariants.compared(message, self.node.configuration)
         elif isinstance(message, StateWanted):
             self.node.resync.wanted(message, self.now())
@@ -720,7 +725,7 @@ class VirtualServer:
     def address_of(self, member: Member, now: float) -> str:
         return ""
 
-    def answer(self, waiter: Waiter, body: ReplyBody) -> bool:
+    def send_to(self, waiter: Waiter, body: ReplyBody) -> bool:
         if waiter.then is not None:
             waiter.then(body)
             return True

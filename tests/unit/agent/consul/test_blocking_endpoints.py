@@ -165,7 +165,7 @@ class BlockingReaders(Served):
         server.machine.close()
         server.node.machine = machine
         server.parts.clients.machine_replaced()
-        server.parts.duties.turn = server.parts.duties.tick = lambda *arguments, **options: None
+        server.parts.duties.run_once = server.parts.duties.tick = lambda *arguments, **options: None
         server.parts.clients.api._authority.of = lambda token: (OBJECT_ID, ALLOW_ALL)
         return machine
 

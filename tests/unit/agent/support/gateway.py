@@ -51,9 +51,9 @@ class Gateway:
 
         def answer(reply: ReplyBody | CoorddError) -> None:
             if isinstance(reply, RequestError):
-                self._cluster.server.parts.clients.api._answers.answer(waiter, error_body(reply))
+                self._cluster.server.parts.clients.api._replies.send_to(waiter, error_body(reply))
             elif not isinstance(reply, CoorddError):
-                self._cluster.server.parts.clients.api._answers.answer(waiter, reply)
+                self._cluster.server.parts.clients.api._replies.send_to(waiter, reply)
 
         def post() -> None:
             client.post(body, answer, token=client.token if request.service else token, timeout=waiter.deadline - now)

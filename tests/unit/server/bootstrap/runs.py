@@ -86,12 +86,12 @@ class Run:
         }
         return list(filter(self.has_quorum, configurations.values()))
 
-    def turn(self, server: Incarnation) -> None:
+    def run_once(self, server: Incarnation) -> None:
         if server.participant is None:
             if self.healed or self.rng.random() < 0.3:
                 self.start(server)
         elif server.adopted is None or not self.has_quorum(server.adopted):
-            self.net += [(server.member.id, to, message) for to, message in server.participant.turn()]
+            self.net += [(server.member.id, to, message) for to, message in server.participant.run_once()]
 
     def deliver(self, sender: ServerId, server: Incarnation, message: BootstrapMessage | BootstrapReply) -> None:
         if server.participant is None:
@@ -128,7 +128,7 @@ class Run:
 
     def round(self) -> None:
         for server in list(self.servers.values()):
-            self.guarded(server, lambda server=server: self.turn(server))  # type: ignore[misc]
+            self.guarded(server, lambda server=server: self.run_once(server))  # type: ignore[misc]
         for _ in range(8):
             waiting, self.net = self.net, []
             self.rng.shuffle(waiting)

@@ -123,8 +123,8 @@ def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(tmp_path:
     listeners = Mock(meeting=None, has_refused_peer=evidence == "refused peer")
     bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), Mock())
     for now in (10.0, 11.0, 12.0):
-        bootstrap.turn(now)
+        bootstrap.run_once(now)
     assert not parts.node.bootstrap.called
     for now in (13.0, 14.0, 100.0):
-        bootstrap.turn(now)
+        bootstrap.run_once(now)
     assert parts.node.bootstrap.called is (not evidence)

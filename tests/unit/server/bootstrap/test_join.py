@@ -115,7 +115,7 @@ def run_until(condition: Callable[[], object], servers: list[JoiningServer], spe
 
     def step() -> object:
         for server in servers:
-            server.port.turn(began + (time.monotonic() - began) * speed, alone=True)
+            server.port.run_once(began + (time.monotonic() - began) * speed, alone=True)
         return condition()
 
     wait_for(step)

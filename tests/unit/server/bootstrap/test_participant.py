@@ -75,7 +75,7 @@ def test_rule_77_promise_is_durable_before_it_is_sent() -> None:
 def test_proposer_repeats_prepare_until_all_answer_and_then_commits() -> None:
     s1 = Participant(ONE)
     prepare = Prepare(FIRST, "test", NAMES)
-    assert s1.protocol.turn() == s1.protocol.turn() == [("s2", prepare), ("s3", prepare)]
+    assert s1.protocol.run_once() == s1.protocol.run_once() == [("s2", prepare), ("s3", prepare)]
     assert s1.receive_replies(s2=Promise(FIRST, TWO)) == []
     assert s1.protocol.missing == ["s3"]
     assert s1.receive_replies(s3=Promise(FIRST, THREE)) == ["s2", "s3"]
@@ -84,7 +84,7 @@ def test_proposer_repeats_prepare_until_all_answer_and_then_commits() -> None:
     assert configuration.members == (ONE, TWO, THREE)
     assert s1.disk == BootstrapRecord(FIRST, configuration, FIRST)
     commit = Commit(FIRST, configuration)
-    assert s1.protocol.turn() == [("s2", commit), ("s3", commit)]
+    assert s1.protocol.run_once() == [("s2", commit), ("s3", commit)]
     assert s1.protocol.configuration is None, "no other server has adopted it yet"
     s1.receive_replies(s2=AlreadyMember(FIRST, TWO.id, configuration.cluster_id, configuration))
     assert s1.protocol.configuration == configuration
@@ -96,8 +96,8 @@ def test_server_acts_on_a_commit_and_forwards_it() -> None:
     answer = AlreadyMember(FIRST, TWO.id, "c1", configuration)
     assert s2.protocol.heard(Commit(FIRST, configuration)) == s2.protocol.heard(Commit(FIRST, configuration)) == answer
     assert s2.protocol.configuration == configuration
-    assert s2.protocol.turn() == [("s1", Commit(FIRST, configuration)), ("s3", Commit(FIRST, configuration))]
-    assert Participant(TWO, s2.disk).protocol.turn() == s2.protocol.turn()
+    assert s2.protocol.run_once() == [("s1", Commit(FIRST, configuration)), ("s3", Commit(FIRST, configuration))]
+    assert Participant(TWO, s2.disk).protocol.run_once() == s2.protocol.run_once()
 
 
 def test_commit_of_a_superseded_ballot_is_rejected() -> None:
@@ -107,20 +107,20 @@ def test_commit_of_a_superseded_ballot_is_rejected() -> None:
     assert s2.protocol.configuration is None
     s1 = Participant(ONE, BootstrapRecord(FIRST, configuration, FIRST))
     s1.receive_replies(s2=BallotRejected((5, ONE.id), TWO.id))
-    assert ("s2", Prepare((6, ONE.id), "test", NAMES)) in s1.protocol.turn()
+    assert ("s2", Prepare((6, ONE.id), "test", NAMES)) in s1.protocol.run_once()
 
 
 def test_only_the_proposer_prepares_and_only_if_bootstrap_is_wanted() -> None:
     s1, s2 = Participant(ONE), Participant(TWO)
     s1.protocol.wanted = False
-    assert s1.protocol.turn() == []
-    assert s2.protocol.turn() == [("s1", BootstrapRequested(TWO.id))]
+    assert s1.protocol.run_once() == []
+    assert s2.protocol.run_once() == [("s1", BootstrapRequested(TWO.id))]
     assert s1.protocol.heard(BootstrapRequested(TWO.id)) is None
-    assert s1.protocol.turn() == [("s2", Prepare(FIRST, "test", NAMES)), ("s3", Prepare(FIRST, "test", NAMES))]
+    assert s1.protocol.run_once() == [("s2", Prepare(FIRST, "test", NAMES)), ("s3", Prepare(FIRST, "test", NAMES))]
     s1.receive_replies(s3=Refused(THREE.id, "a reason"))
     assert s1.protocol.heard(BootstrapRequested(TWO.id)) == Refused(ONE.id, "a reason")
     s1.cluster_id = "c9"
-    assert s1.protocol.turn() == []
+    assert s1.protocol.run_once() == []
     belongs = expect(AlreadyMember, s1.protocol.heard(BootstrapRequested(TWO.id)))
     s2.receive_replies(s1=belongs)
     assert "belongs to a cluster already, c9" in s2.protocol.obstacles["s1"]
@@ -130,7 +130,7 @@ def test_only_the_proposer_prepares_and_only_if_bootstrap_is_wanted() -> None:
 
 def test_single_server_bootstraps_without_messages() -> None:
     s1 = Participant(ONE, names=["s1"])
-    assert s1.protocol.turn() == []
+    assert s1.protocol.run_once() == []
     assert s1.protocol.configuration is not None
     assert s1.protocol.configuration.members == (ONE,)
 
@@ -138,17 +138,17 @@ def test_single_server_bootstraps_without_messages() -> None:
 def test_cluster_without_the_proposer_is_announced_until_it_is_gone() -> None:
     remote = Configuration("c1", "test", (TWO, THREE))
     s1 = Participant(ONE)
-    s1.protocol.turn()
+    s1.protocol.run_once()
     assert s1.receive_replies(s2=AlreadyMember(FIRST, TWO.id, "c1", remote)) == ["s2", "s3"]
-    assert ("s3", Commit(FIRST, remote)) in s1.protocol.turn()
+    assert ("s3", Commit(FIRST, remote)) in s1.protocol.run_once()
     assert s1.protocol.configuration is None
     s1.receive_replies(s2=Promise(FIRST, TWO))
-    assert ("s3", Prepare((2, ONE.id), "test", NAMES)) in s1.protocol.turn()
+    assert ("s3", Prepare((2, ONE.id), "test", NAMES)) in s1.protocol.run_once()
 
 
 def test_obstacles_name_the_operators_remedy() -> None:
     s1, s2 = Participant(ONE), Participant(TWO)
-    s1.protocol.turn()
+    s1.protocol.run_once()
     remote = Configuration("c9", "test", (TWO, THREE))
     for _ in range(2):
         s1.receive_replies(s2=AlreadyMember(FIRST, TWO.id, "c9", remote))

@@ -5,7 +5,7 @@ from typing import Any, cast
 
 from coordd.messages.client import Read
 from coordd.messages.query import KvGet
-from coordd.server.groups.root_link import Belonging
+from coordd.server.groups.root_link import RootRegistration
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
 from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
 from tests.unit.server.support import MakeServer, raise_level
@@ -19,7 +19,7 @@ SETTINGS = GroupSettings(name="s1", cluster_name="metrics", data_dir=Path("/nowh
 def test_leader_registers_the_root_cluster_once_the_level_allows(make_server: MakeServer) -> None:
     server = make_server(3)
     machine = server.node.machine
-    registration = Belonging(
+    registration = RootRegistration(
         server.node, SETTINGS, server.clients.writes.propose_for, DelegatedAcl(cast(Any, None), lambda: 0.0)
     )
     registration.tick(server.now)
@@ -43,7 +43,7 @@ def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: 
     server = make_server(3)
     raise_level(server)
     delegated_acl = DelegatedAcl(cast(Any, None), server.clock)
-    registration = Belonging(server.node, SETTINGS, server.clients.writes.propose_for, delegated_acl)
+    registration = RootRegistration(server.node, SETTINGS, server.clients.writes.propose_for, delegated_acl)
     registration.tick(server.now)
     leading = server.node.raft.replica.leading
     assert leading is not None

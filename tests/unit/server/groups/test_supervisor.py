@@ -135,7 +135,7 @@ class InlineWorker:
         else:
             self._done.append(lambda: then(result))
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         while self._done:
             self._done.pop(0)()
 
@@ -196,7 +196,7 @@ class GroupsFixture:
         self.server.settle()
         for _ in range(3):
             self.groups.tick(self.server.now)
-            self.groups.turn()
+            self.groups.run_once()
 
     def run(self, command: Any) -> None:
         assert isinstance(self.server.request(write(command)), Written)
@@ -245,14 +245,14 @@ def test_group_server_receives_the_permissions_of_a_token(fixture: GroupsFixture
     (process,) = fixture.processes
     assert fixture.watched == {process.pipe}
     process.theirs.send(encode_request(Request(PROTOCOL_VERSION, 7, "", 1_000, Read(ResolveToken(), "stale"))))
-    fixture.groups.take_in({process.pipe}, fixture.server.now)
+    fixture.groups.receive({process.pipe}, fixture.server.now)
     fixture.tick()
     (reply,) = map(decode_reply, process.theirs.receive())
     assert isinstance(reply.body, ReadResult)
     assert isinstance(reply.body.value, TokenRules)
     assert (reply.id, reply.body.value.enabled) == (7, False)
     process.theirs.close()
-    fixture.groups.take_in({process.pipe}, fixture.server.now)
+    fixture.groups.receive({process.pipe}, fixture.server.now)
     assert fixture.watched == set()
 
 
@@ -323,7 +323,7 @@ def test_initial_members_that_change_during_startup_count_too(fixture: GroupsFix
     (process,), (server,) = fixture.processes, fixture.groups.servers.values()
     assert server.starting
     server.plan = server.plan._replace(members=MEMBERS)
-    fixture.groups.turn()
+    fixture.groups.run_once()
     assert process.was_asked_to_exit
 
 

@@ -31,7 +31,7 @@ class HealthFixture(NodeHarness):
         self.links.unreachable = set(silent)
         for _ in range(int(seconds * 10)):
             self.advance(0.1)
-            self.watch.turn(self.now)
+            self.watch.run_once(self.now)
 
     def silent_since(self, server: ServerId, seconds: float) -> None:
         """Move one server's last contact into the past."""

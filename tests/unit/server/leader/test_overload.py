@@ -74,11 +74,11 @@ def test_permanent_overload_still_detects_dead_nodes_and_holders(
 def test_follower_reports_its_backlog(server: RequestHarness) -> None:
     server.advance(0.1)
     server.depose()
-    server.relay.turn()
+    server.relay.run_once()
     assert server.links.heartbeats == []
     server.now += 0.6
     server.duties.tick(server.now, server.wall, caught_up=False)
-    server.relay.turn()
+    server.relay.run_once()
     assert [(report.nodes, report.behind) for report in server.links.heartbeats] == [((), True)]
 
 
@@ -134,7 +134,7 @@ def test_follower_gives_the_interval_of_the_fleet(server: RequestHarness, monkey
     server.depose()
     server.clients.tick(server.now)
     assert expect(HeartbeatAck, server.request(AgentBeat("n1"))).interval_ms == 5_000
-    server.relay.turn()
+    server.relay.run_once()
     assert server.links.heartbeats[-1].interval_ms == 5_000
 
 
@@ -206,9 +206,9 @@ def test_new_leader_reads_sessions_in_pages_and_renews_unread_ones(
 def test_nodes_are_read_again_when_topics_were_lost_as_in_a_restore(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    turn = server.duties.turn
+    turn = server.duties.run_once
     with monkeypatch.context() as patch:
-        patch.setattr(server.duties, "turn", lambda changes, now, wall: turn(set(), now, wall))
+        patch.setattr(server.duties, "run_once", lambda changes, now, wall: turn(set(), now, wall))
         server.write(c.Register("n1", "10.1.1.1", checks=(c.CheckDefinition("serfHealth", "", "passing"),)))
     monkeypatch.setattr(Machine, "topic_floor", server.node.machine.applied)
     turn({("nodes",)}, server.now, server.wall)

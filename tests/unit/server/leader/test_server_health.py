@@ -138,7 +138,7 @@ def test_no_server_is_removed_for_the_time_that_the_leader_was_stalled(tmp_path:
     fixture.now += DEAD_SECONDS
     for peer in fixture.peers[:2]:
         fixture.silent_since(peer, -DEAD_SECONDS)
-    fixture.watch.turn(fixture.now)
+    fixture.watch.run_once(fixture.now)
     assert fixture.dead() is None
     fixture.run_for(REPLACED_SECONDS + 5, fixture.peers[2])
     assert fixture.dead() == fixture.peers[2]

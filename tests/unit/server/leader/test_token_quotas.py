@@ -105,7 +105,7 @@ def test_no_token_takes_all_sessions(upgraded: RequestHarness) -> None:
 def test_new_leader_knows_the_owners_of_sessions(upgraded: RequestHarness) -> None:
     upgraded.request(write(c.AclBootstrap("root", hashed(ROOT))))
     upgraded.request(write(c.CreateSession("s1", "", ttl_ms=10_000, node_checks=())), token=ROOT)
-    upgraded.duties._take_office(upgraded.now, upgraded.wall)
+    upgraded.duties._start_term(upgraded.now, upgraded.wall)
     assert list(upgraded.duties._session_shares._owners.values()) == ["root"]
 
 

@@ -75,11 +75,11 @@ def test_slow_disk_is_reported() -> None:
     [
         ("snapshot failed", "warning"),
         ("damaged state deleted", "warning"),
-        ("scrub given up", "warning"),
+        ("scrub aborted", "warning"),
         ("disk is slow", "warning"),
         ("time of the cluster is wrong", "warning"),
         ("disk full", "error"),
-        ("snapshot coming", "info"),
+        ("receiving snapshot", "info"),
     ],
 )
 def test_failures_are_logged_above_info_level(event: str, level: str) -> None:

@@ -39,14 +39,14 @@ class CompactionFixture:
         for batch in self.harness.batches[before:]:
             self.compaction.applied(batch.size)
 
-    def turn(self) -> None:
-        self.compaction.turn(self.harness.now)
+    def run_once(self) -> None:
+        self.compaction.run_once(self.harness.now)
 
     def round(self) -> None:
         """Run a whole checkpoint, if one is due."""
-        self.turn()
+        self.run_once()
         self.worker.run_jobs()
-        self.turn()
+        self.run_once()
         self.flusher.run_jobs()
 
     def idle(self, seconds: float) -> None:

@@ -23,13 +23,13 @@ def begin_slow_checkpoint(server: RequestHarness) -> tuple[CompactionFixture, in
     server.run_once()
     fixture.write(60, size=101)
     fixture.node.commit_state(server.now)
-    fixture.turn()
+    fixture.run_once()
     fixture.worker.run_jobs()
     assert server.node.checkpoint_blocked
     server.clients.tick(server.now)
     server.run()
     server.clients.tick(server.now)
-    fixture.turn()
+    fixture.run_once()
     second = server.send(Read(KvList("")), budget_ms=60_000)
     server.advance(2 * CHECKPOINT_SECONDS)
     return fixture, second

@@ -66,7 +66,7 @@ class SlowTransfer:
         harness = self.fixture.harness
         for _ in range(5):
             harness.now += 4.0
-            self.snapshots.turn(harness.now)
+            self.snapshots.run_once(harness.now)
             self.fixture.worker.run_jobs()
             chains, self.chains = self.chains, []
             for index in chains:
@@ -85,7 +85,7 @@ def fixture(make_node: MakeNode) -> CompactionFixture:
 
 def test_idle_state_needs_no_checkpoint(fixture: CompactionFixture) -> None:
     fixture.harness.now += 1000.0
-    fixture.turn()
+    fixture.run_once()
     assert fixture.worker.jobs == []
 
 
@@ -95,7 +95,7 @@ def test_start_does_not_trigger_a_checkpoint(harness: NodeHarness) -> None:
     name, harness.node.state_file = harness.node.state_file, ""
     fixture = CompactionFixture(harness)
     harness.node.state_file = name
-    fixture.turn()
+    fixture.run_once()
     assert fixture.worker.jobs == fixture.flusher.jobs == []
 
 
@@ -176,7 +176,7 @@ def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture) ->
 def test_one_checkpoint_at_a_time(fixture: CompactionFixture) -> None:
     fixture.write(60)
     for _ in range(3):
-        fixture.turn()
+        fixture.run_once()
     assert len(fixture.worker.jobs) == 1
 
 
@@ -187,14 +187,14 @@ def test_loop_never_syncs_and_applying_pauses_during_the_final_pass(
     node = fixture.node
     monkeypatch.setattr(node.machine, "checkpoint", None)
     fixture.write(60)
-    fixture.turn()
+    fixture.run_once()
     fixture.write(1)
     applied = node.machine.applied
     fixture.worker.run_jobs()
-    fixture.turn()
+    fixture.run_once()
     fixture.write(1)
     assert (node.committed, node.machine.applied, node.behind) == (applied + 1, applied, False)
-    fixture.turn()
+    fixture.run_once()
     fixture.flusher.run_jobs()
     assert node.behind
     fixture.harness.settle()
@@ -207,9 +207,9 @@ def test_loop_never_syncs_and_applying_pauses_during_the_final_pass(
 
 def test_applying_resumes_if_the_state_is_replaced_during_the_final_pass(fixture: CompactionFixture) -> None:
     fixture.write(60)
-    fixture.turn()
+    fixture.run_once()
     fixture.worker.run_jobs()
-    fixture.turn()
+    fixture.run_once()
     assert fixture.node.holding
     fixture.node.state_file = "another"
     fixture.flusher.run_jobs()
@@ -225,11 +225,11 @@ def test_state_is_committed_once_a_second_under_load_and_at_once_when_idle(fixtu
         harness.node.propose([put(f"k{number}")], harness.now)
         harness.persist()
         assert harness.apply() is not None
-        fixture.turn()
+        fixture.run_once()
         held.append(len(harness.node.machine.held))
     assert held == [0, *range(1, 10), 0, 1], "the first entry is committed at once"
     harness.now += 0.1
-    fixture.turn()
+    fixture.run_once()
     assert not harness.node.machine.held
 
 
@@ -243,7 +243,7 @@ def test_writeback_starts_before_much_data_is_dirty(harness: NodeHarness, monkey
     for count, size, times in [(400, 100, 0), (100, 100, 1), (400, 100, 1), (90, 50_000, 2), (1, 100, 2)]:
         fixture.write(count, size)
         for _ in range(2):
-            fixture.turn()
+            fixture.run_once()
             fixture.flusher.run_jobs()
         assert len(written) == times, (count, size)
     assert (set(written), len(fixture.worker.jobs)) == ({harness.node.state_file}, 1)
@@ -285,7 +285,7 @@ def test_log_size_is_bounded_in_bytes(harness: NodeHarness, restarts: bool) -> N
         longest.append(log.memory_bytes)
         if restarts:
             fixture = CompactionFixture(harness, **limits)
-            fixture.turn()
+            fixture.run_once()
     assert log.first == log.base_index + 1, "all of it is in memory"
     assert 300_000 < max(longest[20:]) <= 1 << 20
     assert min(longest[20:]) > 300_000, "some entries are kept for followers"
@@ -459,7 +459,7 @@ def test_retained_entries_are_compacted_when_no_longer_needed(fixture: Compactio
     assert fixture.compactions == before
     fixture.snapshots = []
     for _ in range(3):
-        fixture.turn()
+        fixture.run_once()
         assert not fixture.worker.jobs, "a second connection must not checkpoint an empty WAL during writes"
         assert fixture.node.holding == bool(fixture.flusher.jobs)
         fixture.flusher.run_jobs()
@@ -524,7 +524,7 @@ def test_checkpoint_is_postponed_while_a_reader_uses_the_wal(fixture: Compaction
     with reading(fixture):
         fixture.write(60)
         for _ in range(3):
-            fixture.turn()
+            fixture.run_once()
             fixture.worker.run_jobs()
             assert not fixture.node.holding
         assert (fixture.compaction.checkpoints, fixture.compactions) == (0, [])
@@ -535,11 +535,11 @@ def test_checkpoint_is_postponed_while_a_reader_uses_the_wal(fixture: Compaction
 
 def test_checkpoint_is_postponed_if_a_reader_arrives_before_the_final_pass(fixture: CompactionFixture) -> None:
     fixture.write(60)
-    fixture.turn()
+    fixture.run_once()
     fixture.worker.run_jobs()
     with reading(fixture):
         fixture.write(1)
-        fixture.turn()
+        fixture.run_once()
         fixture.flusher.run_jobs()
         assert (fixture.compaction.checkpoints, fixture.compactions, fixture.node.holding) == (0, [], False)
     fixture.round()
@@ -563,9 +563,9 @@ def test_compacted_entries_are_in_the_state_file_without_its_wal(fixture: Compac
 
 def test_no_compaction_while_the_state_is_being_replaced(fixture: CompactionFixture) -> None:
     fixture.write(60)
-    fixture.turn()
+    fixture.run_once()
     fixture.worker.run_jobs()
-    fixture.turn()
+    fixture.run_once()
     fixture.node._installing = cast(Any, "a snapshot")
     fixture.flusher.run_jobs()
     assert (fixture.compaction.checkpoints, fixture.compactions) == (0, [])
@@ -595,8 +595,8 @@ def test_lost_state_is_closed(fixture: CompactionFixture, monkeypatch: pytest.Mo
     fixture.round()
     assert not closed
     fixture.node.resync.lost = True
-    fixture.turn()
-    fixture.turn()
+    fixture.run_once()
+    fixture.run_once()
     assert len(closed) == 1
 
 
@@ -606,7 +606,7 @@ def test_transient_error_is_logged_and_retried_with_backoff(fixture: CompactionF
 
     def fail(times: int) -> None:
         for _ in range(times):
-            fixture.turn()
+            fixture.run_once()
             jobs, fixture.worker.jobs = fixture.worker.jobs, []
             for _, _, failed in jobs:
                 failed(error)
@@ -647,9 +647,9 @@ def test_error_of_a_replaced_file_is_ignored(fixture: CompactionFixture) -> None
 
 def test_full_disk_in_the_final_pass_is_retried(fixture: CompactionFixture) -> None:
     fixture.write(60)
-    fixture.turn()
+    fixture.run_once()
     fixture.worker.run_jobs()
-    fixture.turn()
+    fixture.run_once()
     [(_, _, failed)], fixture.flusher.jobs = fixture.flusher.jobs, []
     failed(DiskFullError("no space"))
     assert fixture.reports == ["checkpoint failed: no space"]
@@ -668,7 +668,7 @@ def test_checkpoint_repeats_a_bounded_number_of_concurrent_passes(
     monkeypatch.setattr(fixture.harness.files, "sync_state", synced.append)
     fixture.write(60)
     for count, size, passes in [(10, 100, 1), (10, 100, 2), (1, 10_000, 3), (5, 100, 4), (1, 100, 4)]:
-        fixture.turn()
+        fixture.run_once()
         fixture.worker.run_jobs()
         fixture.write(count, size)
         assert len(synced) == passes
@@ -677,11 +677,11 @@ def test_checkpoint_repeats_a_bounded_number_of_concurrent_passes(
     assert fixture.compaction.checkpoints == 1
     fixture.write(60)
     for _ in range(compaction._MAX_PASSES):
-        fixture.turn()
+        fixture.run_once()
         fixture.worker.run_jobs()
         fixture.write(10)
     assert not fixture.node.holding
-    fixture.turn()
+    fixture.run_once()
     assert fixture.node.holding
 
 
@@ -698,14 +698,14 @@ def test_wal_is_checkpointed_while_there_is_no_space_to_commit(
     """That lets the WAL reuse its space. Otherwise the disk would stay full until something is deleted."""
     fixture.write(60)
     full_at_commit(fixture, monkeypatch)
-    fixture.turn()
+    fixture.run_once()
     assert fixture.node.holding
     assert not fixture.node.commit_state(fixture.harness.now), "writes pause during the checkpoint"
     shrunk: list[tuple[int, bool]] = []
     monkeypatch.setattr(compaction, "shrink_wal", lambda machine, kept, at_once: shrunk.append((kept, at_once)))
     fixture.flusher.run_jobs()
     assert shrunk == [(0, True)], "its space is needed now"
-    fixture.turn()
+    fixture.run_once()
     assert not fixture.flusher.jobs, "nothing new is committed"
     monkeypatch.undo()
     fixture.harness.now += 10.0
@@ -724,7 +724,7 @@ def test_unneeded_log_is_compacted_while_there_is_no_space_for_the_state(
     assert cut == 10
     fixture.snapshots = []
     full_at_commit(fixture, monkeypatch)
-    fixture.turn()
+    fixture.run_once()
     assert fixture.compactions[1:] == [fixture.compaction._last_index - 5]
 
 
@@ -739,7 +739,7 @@ def test_retained_entries_are_not_compacted_for_another_state(
     fixture.snapshots = []
     full_at_commit(fixture, monkeypatch)
     fixture.node.state_file = "another"
-    fixture.turn()
+    fixture.run_once()
     assert fixture.compactions == [10]
 
 
@@ -764,7 +764,7 @@ def test_worker_delivers_results_and_errors_on_the_loop() -> None:
         worker.run(job, results.append, results.append)
         wait()
         assert len(results) == jobs.index(job)  # nothing is called outside `turn`
-        worker.turn()
+        worker.run_once()
     assert str(results[0]).startswith("test")
     assert isinstance(results[1], StorageError)
     worker.close()

@@ -47,19 +47,19 @@ class ScrubFixture:
         self.ticks += 0.0001
         return self.harness.now + self.ticks
 
-    def turn(self, seconds: float = 0.02) -> None:
+    def run_once(self, seconds: float = 0.02) -> None:
         self.harness.now += seconds
-        self.scrubbing.turn(self.clock())
+        self.scrubbing.run_once(self.clock())
         self.worker.run_jobs()
 
     def run_scrub(self) -> int:
         """Run a whole scrub, and return the number of iterations."""
         self.scrubbing.now()
-        self.turn()
+        self.run_once()
         for turns in range(1, 10_000):
             if not self.scrubbing._state_file:
                 return turns
-            self.turn()
+            self.run_once()
         raise AssertionError("the scrub never finishes")
 
 
@@ -84,7 +84,7 @@ def flip(harness: NodeHarness, text: bytes = b"a value") -> None:
 
 
 def test_scrub_runs_in_slices_and_is_rescheduled(fixture: ScrubFixture) -> None:
-    fixture.turn()
+    fixture.run_once()
     assert not fixture.worker.jobs
     assert fixture.run_scrub() > 3
     assert (fixture.scrubbing.done, fixture.reports, fixture.node.has_state) == (1, [], True)
@@ -115,22 +115,22 @@ def test_damage_on_a_single_server_is_fatal(harness: NodeHarness) -> None:
 def test_replaced_state_is_not_checked_against_the_old_file(fixture: ScrubFixture) -> None:
     flip(fixture.harness)
     fixture.scrubbing.now()
-    fixture.turn()
+    fixture.run_once()
     fixture.scrubbing.now()  # a scrub is already running
     fixture.node.state_file = "state-1-00000000000000000000000000000000.db"
     for _ in range(3):
-        fixture.turn()
+        fixture.run_once()
     assert not fixture.scrubbing._state_file
     assert fixture.node.has_state
 
 
 def test_scrub_stops_if_the_state_is_lost(fixture: ScrubFixture) -> None:
     fixture.scrubbing.now()
-    fixture.turn()
-    fixture.turn()
+    fixture.run_once()
+    fixture.run_once()
     assert fixture.scrubbing._scrub is not None
     fixture.node.resync.lost = True
-    fixture.turn()
+    fixture.run_once()
     assert (fixture.scrubbing._state_file, fixture.scrubbing.done) == ("", 0)
 
 
@@ -171,10 +171,10 @@ def test_unexpected_exception_is_not_swallowed(fixture: ScrubFixture) -> None:
 
 def test_slow_scrub_is_abandoned_and_followed_by_a_long_delay(fixture: ScrubFixture) -> None:
     """A scrub blocks checkpoints, which must be possible most of the time."""
-    fixture.turn(INTERVAL)
-    fixture.turn()
-    fixture.turn(1000.0)
-    assert fixture.reports[0].startswith("scrub given up")
+    fixture.run_once(INTERVAL)
+    fixture.run_once()
+    fixture.run_once(1000.0)
+    assert fixture.reports[0].startswith("scrub aborted")
     assert fixture.node.machine.checkpoint()
     assert fixture.scrubbing.next_at == pytest.approx(fixture.harness.now + 9000.0, abs=10)
     fixture.run_scrub()
@@ -186,7 +186,7 @@ def test_damage_seen_in_a_copy_is_searched_for_without_a_time_limit(fixture: Scr
     flip(fixture.harness)
     fixture.scrubbing.now()
     for _ in range(1000):
-        fixture.turn(10.0)
+        fixture.run_once(10.0)
         if not fixture.node.has_state:
             break
     assert not fixture.node.has_state
@@ -197,18 +197,18 @@ def test_state_counts_as_damaged_if_too_many_writes_prevent_the_search(
     fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fixture.scrubbing.now()
-    fixture.turn()
+    fixture.run_once()
     monkeypatch.setattr(module, "wal_bytes", lambda path: 2 * SOURCE_WAL_LIMIT_BYTES)
-    fixture.turn()
+    fixture.run_once()
     assert not fixture.node.has_state
 
 
 def test_time_limit_applies_again_after_a_clean_scrub(fixture: ScrubFixture) -> None:
     fixture.run_scrub()
-    fixture.turn(INTERVAL)
-    fixture.turn()
-    fixture.turn(1000.0)
-    assert fixture.reports[0].startswith("scrub given up")
+    fixture.run_once(INTERVAL)
+    fixture.run_once()
+    fixture.run_once(1000.0)
+    assert fixture.reports[0].startswith("scrub aborted")
     assert fixture.node.has_state
 
 
@@ -218,7 +218,7 @@ class SlowDisk:
     def __init__(self, fixture: ScrubFixture, patch: pytest.MonkeyPatch) -> None:
         self._fixture = fixture
         self.seconds = 0
-        self.meanwhile: Callable[[], None] = lambda: fixture.scrubbing.turn(fixture.clock())
+        self.meanwhile: Callable[[], None] = lambda: fixture.scrubbing.run_once(fixture.clock())
         connect = sqlite3.connect
 
         def connecting(*where: Any, **options: Any) -> sqlite3.Connection:
@@ -238,23 +238,23 @@ class SlowDisk:
 def test_sqlite_integrity_check_is_abandoned_too(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check blocks the worker's checkpoints and snapshots, and so log compaction."""
     disk = SlowDisk(fixture, monkeypatch)
-    fixture.turn(INTERVAL)
+    fixture.run_once(INTERVAL)
     assert disk.seconds == pytest.approx(60, abs=3)
-    assert fixture.reports[0].startswith("scrub given up")
+    assert fixture.reports[0].startswith("scrub aborted")
     assert fixture.node.has_state
 
 
 def test_integrity_check_stops_sooner_if_the_wal_grows(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SlowDisk(fixture, monkeypatch)
     monkeypatch.setattr(module, "wal_bytes", lambda path: 10**9 + disk.seconds * SOURCE_WAL_LIMIT_BYTES // 10)
-    fixture.turn(INTERVAL)
+    fixture.run_once(INTERVAL)
     assert disk.seconds == pytest.approx(11, abs=3)
 
 
 def test_integrity_check_stops_if_the_state_is_lost(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SlowDisk(fixture, monkeypatch)
     fixture.harness.now += INTERVAL
-    fixture.scrubbing.turn(fixture.clock())
+    fixture.scrubbing.run_once(fixture.clock())
     fixture.node.resync.lost = True
     fixture.worker.run_jobs()
     assert disk.seconds < 30
@@ -264,7 +264,7 @@ def test_integrity_check_stops_if_the_state_is_lost(fixture: ScrubFixture, monke
 def test_integrity_check_stops_at_shutdown(fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SlowDisk(fixture, monkeypatch)
     disk.meanwhile = fixture.scrubbing.close
-    fixture.turn(INTERVAL)
+    fixture.run_once(INTERVAL)
     assert disk.seconds < 30
 
 
@@ -305,7 +305,7 @@ class ComparisonFixture:
         log = harness.node.raft.replica.log
         harness.receive(_append(harness, log.last, log.last_term, [put(f"w{log.last + n}") for n in range(count)]))
         harness.persist()
-        while (batch := harness.apply(self.maintenance.entries_at_once(512))) is not None:
+        while (batch := harness.apply(self.maintenance.max_batch_entries(512))) is not None:
             self.maintenance.applied(batch, harness.now)
 
 
@@ -324,7 +324,7 @@ def test_digests_are_sent_at_agreed_indexes_whatever_the_batch_size(comparison: 
     assert sent == [(peer, index) for index in range(16, 100, 16) for peer in comparison.harness.peers]
     assert comparison.harness.metrics.digests_compared == 6
     comparison.maintenance.tick(comparison.harness.now)
-    comparison.maintenance.turn(comparison.harness.now)
+    comparison.maintenance.run_once(comparison.harness.now)
     assert comparison.maintenance.scrubbing.next_at > comparison.harness.now
     assert comparison.maintenance.compaction.checkpoints == 0
     comparison.maintenance.scrubbing.close()

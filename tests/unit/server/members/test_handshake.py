@@ -44,7 +44,7 @@ class HandshakeFixture:
     def follow_roster(self) -> None:
         self.reached = self.roster.contacts()
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Do nothing: discovery has its own tests."""
 
 
@@ -87,11 +87,11 @@ def greeted(fixture: HandshakeFixture) -> list[str]:
 
 
 def test_all_listed_servers_are_greeted_periodically(fixture: HandshakeFixture) -> None:
-    fixture.handshake.turn(10.0)
+    fixture.handshake.run_once(10.0)
     assert greeted(fixture) == [key("s2"), key("s3")]
-    fixture.handshake.turn(10.1)
+    fixture.handshake.run_once(10.1)
     assert greeted(fixture) == []
-    fixture.handshake.turn(10.3)
+    fixture.handshake.run_once(10.3)
     assert greeted(fixture) == [key("s2"), key("s3")]
 
 
@@ -103,14 +103,14 @@ def bootstrap(fixture: HandshakeFixture, *servers: ServerId) -> None:
 def test_with_a_configuration_only_servers_being_added_are_greeted(fixture: HandshakeFixture) -> None:
     bootstrap(fixture, ONE, TWO)
     fixture.roster.expect(Contact("s4", "s4:1", "s4:2", key("s4")))
-    fixture.handshake.turn(10.0)
+    fixture.handshake.run_once(10.0)
     assert greeted(fixture) == [key("s4")]
 
 
 def test_members_of_unknown_feature_level_are_greeted(fixture: HandshakeFixture) -> None:
     bootstrap(fixture, ONE, TWO)
     fixture.levels.unknown = [key("s2"), key("s9")]
-    fixture.handshake.turn(10.0)
+    fixture.handshake.run_once(10.0)
     assert greeted(fixture) == [key("s2")]
     fixture.handshake.heard(key("s2"), hello(TWO))
     assert fixture.levels.announced == [key("s2")]
@@ -118,9 +118,9 @@ def test_members_of_unknown_feature_level_are_greeted(fixture: HandshakeFixture)
 
 def test_rule_78_server_announces_its_address_while_there_is_no_leader(fixture: HandshakeFixture) -> None:
     bootstrap(fixture, ONE, TWO, THREE)
-    fixture.handshake.turn(10.5)
+    fixture.handshake.run_once(10.5)
     assert greeted(fixture) == []
-    fixture.handshake.turn(11.0)
+    fixture.handshake.run_once(11.0)
     assert greeted(fixture) == [key("s2"), key("s3")]
 
 
@@ -128,7 +128,7 @@ def test_rule_78_leader_announces_its_address_to_silent_servers(fixture: Handsha
     """A restarted follower's log may not have the leader's move yet."""
     bootstrap(fixture, ONE, TWO, THREE)
     fixture.node.leading = Namespace(peers={TWO: Namespace(contact=11.0), THREE: Namespace(contact=10.5)})
-    fixture.handshake.turn(11.0)
+    fixture.handshake.run_once(11.0)
     assert greeted(fixture) == [key("s3")]
 
 
@@ -137,12 +137,12 @@ def test_rule_78_member_is_reached_at_its_announced_address(fixture: HandshakeFi
     for _ in range(2):
         fixture.handshake.heard(key("s2"), msgspec.structs.replace(hello(TWO), raft_address="10.9.9.2:1"))
     assert fixture.reached == {key("s2"): "10.9.9.2:1", key("s3"): "s3:1"}
-    assert fixture.log.lines == [("info", "reached elsewhere")]
+    assert fixture.log.lines == [("info", "peer address overridden")]
 
 
 def test_hello_reports_the_receivers_observed_address(fixture: HandshakeFixture) -> None:
     fixture.addresses = {key("s2"): "10.9.9.2:1"}
-    fixture.handshake.turn(10.0)
+    fixture.handshake.run_once(10.0)
     assert {to: cast(Hello, sent).reached_at for to, sent in fixture.sent} == {key("s2"): "10.9.9.2:1", key("s3"): ""}
 
 
@@ -170,5 +170,5 @@ def test_hold_of_a_begun_upgrade_is_repeated_to_all_members(fixture: HandshakeFi
     fixture.levels.holds_upgrade = fixture.levels.holds_current_upgrade = True
     for now in (10.0, 10.3, 11.4):
         fixture.node.leader_contact = now
-        fixture.handshake.turn(now)
+        fixture.handshake.run_once(now)
         assert greeted(fixture) == [key("s2"), key("s3")]

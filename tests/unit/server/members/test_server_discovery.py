@@ -85,31 +85,31 @@ class DiscoveryFixture:
         self.connections.append(FakeConnection(address, key))
         return self.connections[-1]
 
-    def turn(self, seconds: float = 0.1) -> None:
+    def run_once(self, seconds: float = 0.1) -> None:
         self.harness.now += seconds
-        self.discovery.turn(self.harness.now)
+        self.discovery.run_once(self.harness.now)
 
     def receive_heartbeats(self, leader_commit: int, commit: int = 0) -> None:
         """Deliver heartbeats with the leader's commit index, and the index up to which this log matches."""
         self.harness.now += 0.1
         self.harness.receive_heartbeats(leader_commit, commit)
-        self.turn()
+        self.run_once()
 
     def round(self) -> list[str]:
         """Run the next round, and return the addresses that it asks."""
         before = len(self.connections)
-        self.turn(4.1)
+        self.run_once(4.1)
         return sorted(connection.address for connection in self.connections[before:])
 
     def respond(self, body: ReplyBody, by: str = "s2") -> None:
         """Respond to the last round's request."""
-        self.turn()
+        self.run_once()
         [connection] = [
             connection for connection in self.connections if connection.key == key(by) and not connection.closed
         ]
         assert connection.requests == [ServersRequest()]
         connection.replies.append(encode_reply(Reply(1, body)))
-        self.turn()
+        self.run_once()
 
 
 MakeFixture = Callable[..., DiscoveryFixture]
@@ -137,7 +137,7 @@ def test_server_without_a_leader_asks_at_once_and_then_periodically(fixture: Dis
     starts = []
     for _ in range(300):
         before = len(fixture.connections)
-        fixture.turn()
+        fixture.run_once()
         if len(fixture.connections) > before:
             starts.append(fixture.harness.now)
             assert all(connection.closed for connection in fixture.connections[:before])
@@ -151,9 +151,9 @@ def test_server_with_a_leader_asks_only_after_missing_it_for_a_while(fixture: Di
     fixture.receive_heartbeats(1)
     assert fixture.connections == []
     timeout = fixture.harness.node.raft.replica.election_timeout
-    fixture.turn(2 * timeout)
+    fixture.run_once(2 * timeout)
     assert fixture.connections == []
-    fixture.turn(timeout)
+    fixture.run_once(timeout)
     assert len(fixture.connections) == 2
 
 
@@ -191,7 +191,7 @@ def test_vouched_server_is_accepted_until_the_log_is_current(fixture: DiscoveryF
     fixture.respond(servers(1, 3, 4))
     assert fixture.roster.accepts(FOUR, key("s4"))
     assert fixture.roster.contacts()[key("s4")] == "10.0.0.4:8310"
-    assert fixture.logged == [("told of servers", {"by": "s2", "servers": ["s4"]})]
+    assert fixture.logged == [("learned the member list", {"by": "s2", "servers": ["s4"]})]
     assert fixture.followed == 1
     fixture.receive_heartbeats(leader_commit=1)  # which this log may lack
     assert fixture.roster.accepts(FOUR, key("s4"))
@@ -238,7 +238,7 @@ def test_unreachable_server_blocks_no_other(fixture: DiscoveryFixture, monkeypat
 
     monkeypatch.setattr(Connection, "to_server", call)
     assert fixture.round() == ["10.0.0.3:8311"]
-    assert fixture.logged == [("can't be asked", {"server": "s2", "reason": "no such interface"})]
+    assert fixture.logged == [("member list request failed", {"server": "s2", "reason": "no such interface"})]
 
 
 def test_member_with_an_invalid_address_is_accepted(fixture: DiscoveryFixture) -> None:
@@ -252,7 +252,7 @@ def test_answer_that_is_not_a_server_list_changes_nothing(fixture: DiscoveryFixt
     fixture.round()
     fixture.respond(Error("busy", "later"))
     fixture.connections[0].replies.append(b"garbage")
-    fixture.turn()
+    fixture.run_once()
     assert [event for event, _ in fixture.logged] == ["unreadable list of servers"]
     assert not fixture.roster.vouched
 

@@ -31,7 +31,7 @@ class AddressFixture:
         self.up = set(up.split())
         for _ in range(round(10 * seconds)):
             self.now += 0.1
-            if self.addresses.turn(self.up, self.refused, self.now):
+            if self.addresses.run_once(self.up, self.refused, self.now):
                 self.current = self.addresses.find(self.contacts, self.up, self.listed)
             self.reports += [(peer.key, peer.reason, peer.advice) for peer in self.addresses.unreachable(self.now)]
 

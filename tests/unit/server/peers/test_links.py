@@ -136,11 +136,11 @@ def test_failed_connection_is_logged_once_and_retried(fixture: LinksFixture) -> 
     fixture.bootstrap(ONE, TWO, THREE)
     for refused in (fixture.sockets.refused, {}):
         fixture.sockets.refused, fixture.sockets.peers = refused, {}
-        fixture.links.turn(0.0)
+        fixture.links.run_once(0.0)
         assert ServerId(key("s2")) in fixture.sockets.peers
     assert fixture.log.calls == [("warning", "no connection")]
     fixture.sockets.peers = {}
-    fixture.links.turn(0.0)
+    fixture.links.run_once(0.0)
     assert fixture.sockets.peers == {}
 
 
@@ -152,11 +152,11 @@ def test_server_is_tried_at_its_observed_address_and_logged_if_unreachable(fixtu
     fixture.enqueue("s2", hello(TWO), "")
     fixture.receive_all()
     for tenth in range(15):
-        fixture.links.turn(tenth / 10)
+        fixture.links.run_once(tenth / 10)
     assert fixture.sockets.peers[ServerId(key("s2"))][0] == "10.0.0.9:1"
     for tenth in range(15, 300):
-        fixture.links.turn(tenth / 10)
-    assert fixture.log.calls == [("warning", "not reached")]
+        fixture.links.run_once(tenth / 10)
+    assert fixture.log.calls == [("warning", "peer unreachable")]
 
 
 def test_moved_servers_are_tried_by_the_names_in_join(fixture: LinksFixture) -> None:
@@ -165,7 +165,7 @@ def test_moved_servers_are_tried_by_the_names_in_join(fixture: LinksFixture) -> 
     fixture.sockets.up = frozenset()
     tried: dict[str, set[str]] = {"s2": set(), "s3": set()}
     for tenth in range(100):
-        fixture.links.turn(tenth / 10)
+        fixture.links.run_once(tenth / 10)
         for name, addresses in tried.items():
             addresses.add(fixture.sockets.peers[ServerId(key(name))][0])
     assert tried == {"s2": {"s2:1", "s2.example:1", "all.example:1"}, "s3": {"s3:1", "all.example:1"}}
@@ -258,13 +258,13 @@ def test_each_message_is_dispatched_to_its_component(fixture: LinksFixture) -> N
     }
     for message in messages.values():
         fixture.enqueue("s2", message)
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert recorder.calls == list(messages.items())
     fixture.enqueue("s2", hello(TWO))
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert recorder.calls[-1] == ("heard", key("s2"))
     fixture.enqueue("s3", BootstrapEnvelope(THREE, BootstrapRequested(THREE)))
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert recorder.calls[-1] == ("heard", key("s3"))
 
 
@@ -284,7 +284,7 @@ def test_rule_60_message_is_timed_on_arrival_not_at_the_start_of_the_poll(
     monkeypatch.setattr(fixture.sockets, "receive", late)
     monkeypatch.setattr(peers, "_take", lambda key, cluster, message, now: times.append(now))
     fixture.enqueue("s2", heartbeat(TWO))
-    peers.take_in(lambda: clock[0])
+    peers.receive(lambda: clock[0])
     assert times == [9.0]
 
 
@@ -298,7 +298,7 @@ def test_messages_for_another_incarnation_or_cluster_are_dropped_and_logged_once
     peers, recorder = make_handler(fixture)
     for _ in range(3):
         fixture.enqueue("s2", message, cluster)
-        peers.take_in(lambda: 1.0)
+        peers.receive(lambda: 1.0)
     assert [name for name, _ in recorder.calls] == ["warning"]
     assert fixture.metrics.dropped == 3
 
@@ -306,10 +306,10 @@ def test_messages_for_another_incarnation_or_cluster_are_dropped_and_logged_once
 def test_empty_server_adopts_the_cluster_id_of_a_message_for_its_incarnation(fixture: LinksFixture) -> None:
     peers, recorder = make_handler(fixture)
     fixture.enqueue("s2", heartbeat(TWO, sid("s1", 9)), "old")  # addressed to the incarnation before the disk was wiped
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert fixture.links.cluster_id == ""
     fixture.enqueue("s2", heartbeat(TWO), "c1")
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert fixture.links.cluster_id == "c1"
     assert recorder.calls[-1] == ("receive", heartbeat(TWO))
 
@@ -319,13 +319,13 @@ def test_rule_77_empty_server_does_not_vote_before_it_hears_a_leader(fixture: Li
     peers, recorder = make_handler(fixture)
     for message in (RequestVote(2, TWO, ONE, 1, 1), heartbeat(TWO), RequestVote(2, TWO, ONE, 1, 1)):
         fixture.enqueue("s2", message)
-        peers.take_in(lambda: 1.0)
+        peers.receive(lambda: 1.0)
     assert recorder.calls == [("receive", heartbeat(TWO))]
     assert fixture.metrics.dropped == 2
     # After its log was emptied, a server still knows from its high-water mark what it has acknowledged.
     recorder.identity = Identity("s1", "1", cluster_id="c1")
     fixture.enqueue("s2", RequestVote(2, TWO, ONE, 1, 1))
-    peers.take_in(lambda: 1.0)
+    peers.receive(lambda: 1.0)
     assert len(recorder.calls) == 2
 
 

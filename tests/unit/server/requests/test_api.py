@@ -392,7 +392,7 @@ def test_denial_is_withheld_if_the_lease_expired_meanwhile(guarded: RequestHarne
 
     machine.authorizer = slow  # type: ignore[method-assign,assignment]
     number = guarded.enqueue(Read(q.KvGet("mine/a")), token=NEW)
-    guarded.clients.take_in(guarded.clock)
+    guarded.clients.receive(guarded.clock)
     assert guarded.replies.to(number) == []
     guarded.run()
     assert guarded.codes(number) == ["denied"]
@@ -486,7 +486,7 @@ def test_oversized_command_is_refused_with_the_limit(make_server: MakeServer) ->
 def test_overlong_name_is_refused(server: RequestHarness, kind: type, make_body: Callable[[q.Query], Body]) -> None:
     """A blocking query for such a name would hold as much memory as the largest request."""
     refused = expect(Error, server.request(make_body(kind("é" * 1025))))
-    assert (refused.code, refused.text) == ("invalid", "no name, key or token may have 2050 bytes: 2048 are allowed")
+    assert (refused.code, refused.text) == ("invalid", "a name, key or token has 2050 bytes; the limit is 2048")
     assert len(server.clients.watches) == 0
     assert code(server.request(make_body(kind("é" * 1024)))) in ("ReadResult", "View")
 
@@ -847,12 +847,12 @@ def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(ser
         server.write(c.Register(node, "10.1.1.1"))
     server.depose(5)
     server.run()
-    server.relay.turn()
+    server.relay.run_once()
     assert server.links.heartbeats == []
     for node in ("n2", "n1", "n2"):
         assert isinstance(server.request(AgentBeat(node)), HeartbeatAck)
-    server.relay.turn()
-    server.relay.turn()
+    server.relay.run_once()
+    server.relay.run_once()
     assert [(heartbeats.receiver, heartbeats.nodes) for heartbeats in server.links.heartbeats] == [
         (server.peers[0], ("n1", "n2"))
     ]
@@ -865,10 +865,10 @@ def test_heartbeats_that_reach_no_leader_are_refused(server: RequestHarness, mon
     server.run()
     monkeypatch.setattr(server.relay, "_send", lambda beats: False)
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
-    server.relay.turn()
+    server.relay.run_once()
     assert code(server.request(AgentBeat("n1"))) == "no-leader", "accepted although it can't be forwarded"
     monkeypatch.setattr(server.relay, "_send", lambda beats: True)
-    server.relay.turn()
+    server.relay.run_once()
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
     monkeypatch.setattr(server.node.raft.replica, "leader", None)
     assert code(server.request(AgentBeat("n1"))) == "no-leader"

@@ -43,9 +43,9 @@ class BatchingClient:
         return [results[call] for call in started]
 
     def _run_once(self) -> list[Any]:
-        self._links.turn(self._now(), self._connections)
+        self._links.run_once(self._now(), self._connections)
         for server in self._cluster.servers:
-            server.turn(0.0)
+            server.run_once(0.0)
         return self._core.take_completed()
 
     def close(self) -> None:

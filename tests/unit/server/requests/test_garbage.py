@@ -34,7 +34,7 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.local import decode_local_request
 from coordd.messages.peer import StateWanted
 from coordd.messages.query import Keys
-from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from tests.unit.server.builders import expect, sid
@@ -109,8 +109,8 @@ def test_decoders_raise_only_transport_errors(junk: bytes, at: int, flip: int) -
 
 def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
     socket = RecordingSocket()
-    answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
-    assert answers.answer(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
+    answers = SocketReplies(socket, ServerMetrics())  # type: ignore[arg-type]
+    assert answers.send_to(Waiter(b"c", 7, 1.0), Info({"text": "x" * (MAX_FRAME_BYTES + 1)}))
     reply = decode_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
     assert (reply.id, reply.body.code) == (7, "invalid")
@@ -119,11 +119,11 @@ def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
 def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
     """The client would otherwise wait until its deadline. A view waits for buffer space, since an error ends a subscription."""
     socket = RecordingSocket(capacity=1000)
-    answers = ClientAnswers(socket, ServerMetrics())  # type: ignore[arg-type]
+    answers = SocketReplies(socket, ServerMetrics())  # type: ignore[arg-type]
     keys = Keys(("k" * 1001,))
-    assert not answers.answer(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
+    assert not answers.send_to(Waiter(b"c", 7, 1.0), View(1, 1, 0, keys))
     assert socket.frames == []
-    assert not answers.answer(Waiter(b"c", 8, 1.0), ReadResult(1, keys))
+    assert not answers.send_to(Waiter(b"c", 8, 1.0), ReadResult(1, keys))
     reply = decode_reply(socket.frames[0])
     assert isinstance(reply.body, Error)
     assert (reply.id, reply.body.code) == (8, "busy")

@@ -6,7 +6,7 @@ import pytest
 from coordd.errors import BusyError, ConflictError, NoPathError, RequestError
 from coordd.messages.client import Error, Ok, Read, ReplyBody
 from coordd.messages.mirror import FollowKeys, ReadCopy
-from coordd.server.requests.mirror_check import Reply, ask_source
+from coordd.server.requests.mirror_check import Reply, check_source
 
 FOLLOW = FollowKeys("app/", "dc1")
 
@@ -19,7 +19,7 @@ def error_for(reply: Reply) -> RequestError | None:
         assert isinstance(question.query, ReadCopy)
         then(reply)  # type: ignore[operator]
 
-    ask_source(FOLLOW, ask, errors.append)
+    check_source(FOLLOW, ask, errors.append)
     return errors[0]
 
 

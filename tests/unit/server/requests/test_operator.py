@@ -348,7 +348,7 @@ def test_unresolvable_name_falls_back_to_the_observed_address(server: RequestHar
     server.links.address_of = lambda member, now: member.raft_address
     assert advertised() == "10.0.0.2:2"
     health = expect(ClusterHealth, server.request(HealthRequest()))
-    assert "s2: the name s2 can't be resolved; clients are told 10.0.0.2:2" in health.advice
+    assert "s2: the name s2 can't be resolved; clients get 10.0.0.2:2" in health.advice
 
 
 def test_leader_records_the_new_address_of_a_moved_server(server: RequestHarness) -> None:
@@ -420,7 +420,7 @@ def test_transfer_to_a_silent_server_is_refused_without_pausing_writes(
     leading = server.node.raft.replica.leading
     assert leading is not None
     leading.peers[server.peers[0]].contact = server.now - silence
-    server.operator.turn(server.now)
+    server.operator.run_once(server.now)
     answer = server.request(TransferRequest("s2"))
     assert (code(answer), leading.transfer) == (expected, None)
     assert "s2" in text(answer)
@@ -452,7 +452,7 @@ def test_follower_names_the_leader_and_a_new_leader_reports_busy(server: Request
         server.deliver_peer_responses()
     assert not server.node.ready
     number = server.enqueue(body)
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     assert server.replies.to(number) == []  # the wait is usually no longer than an election
     server.now += 0.6
     server.clients.publish(server.clock)
@@ -497,7 +497,7 @@ def test_log_tail_times_out_if_the_disk_hangs(server: RequestHarness) -> None:
     server.run_once()
     (job,) = [job for job in server.disk.jobs if isinstance(job, ReadLog)]
     server.now += 0.1
-    server.operator.turn(server.now)
+    server.operator.run_once(server.now)
     assert server.codes(number) == ["timed-out"]
     server.run()  # the read completes late
     assert len(server.replies.to(number)) == 1
@@ -505,7 +505,7 @@ def test_log_tail_times_out_if_the_disk_hangs(server: RequestHarness) -> None:
 
 
 def oldest(server: RequestHarness) -> tuple[Any, Any]:
-    server.operator.turn(server.now)
+    server.operator.run_once(server.now)
     server.run()
     body = expect(Info, server.request(InfoRequest()))
     return body.figures["oldest_index"], body.figures["oldest_entry_age_s"]

@@ -103,7 +103,7 @@ def test_server_without_a_cluster_explains_how_to_bootstrap(
 def test_number_of_reads_waiting_for_a_leader_is_bounded(leaderless: RequestHarness) -> None:
     numbers = [leaderless.enqueue(Read(KvGet("a"))) for _ in range(4097)]
     while leaderless.inbox.frames or leaderless.clients.has_backlog:
-        leaderless.clients.take_in(leaderless.clock)
+        leaderless.clients.receive(leaderless.clock)
     assert [len(leaderless.replies.to(number)) for number in (numbers[0], numbers[4095], numbers[4096])] == [0, 0, 1]
 
 
@@ -221,7 +221,7 @@ def test_reauthorized_write_is_proposed_in_the_same_iteration(make_server: MakeS
 def test_lease_read_is_answered_at_once(server: RequestHarness) -> None:
     server.write(KvPut("a", b"1"))
     number = server.enqueue(Read(KvGet("a")))
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     (body,) = server.replies.to(number)
     assert value(body) == b"1"
     assert isinstance(body, ReadResult)
@@ -241,7 +241,7 @@ def test_lease_is_checked_again_after_the_query(server: RequestHarness, query: Q
 
     setattr(machine, method, slow)
     number = server.enqueue(Read(query))
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     assert server.replies.to(number) == []
     setattr(machine, method, evaluate)
     server.run()
@@ -260,7 +260,7 @@ def test_rule_60_expired_lease_confirms_no_renewal(server: RequestHarness, monke
 
     monkeypatch.setattr(server.inbox, "iter_messages", late)
     number = server.enqueue(RenewSession("s"))
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     assert server.replies.to(number) == []
     monkeypatch.undo()
     server.run()
@@ -276,7 +276,7 @@ def test_lease_read_waits_for_committed_entries(server: RequestHarness) -> None:
         server.deliver_peer_responses()
     assert node.raft.replica.log.commit > node.machine.applied
     number = server.enqueue(Read(KvGet("a")))
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     server.clients.publish(server.clock)
     assert server.replies.to(number) == []
     server.run()
@@ -548,7 +548,7 @@ def test_blocking_read_that_awaits_apply_is_redirected_when_leadership_is_lost(s
     server.persist()
     server.deliver_peer_responses()  # committed, and not yet applied
     number = server.enqueue(Read(KvGet("a"), index=index, wait_ms=60_000), budget_ms=60_000)
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     server.depose()
     server.run()
     assert server.codes(number) == ["not-leader"]
@@ -563,7 +563,7 @@ def test_consistent_blocking_read_learns_that_its_server_is_partitioned(make_ser
     entries = LogSlice(last + 1, [put("b")], ((last + 1, 5),))
     server.receive(AppendEntries(5, leader, server.me, 1, last, 1, last + 1, entries))
     number = server.enqueue(Read(KvGet("a"), "consistent", index=last, wait_ms=60_000), budget_ms=60_000)
-    server.clients.take_in(server.clock)
+    server.clients.receive(server.clock)
     (request,) = server.sent(ReadIndexRequest)
     server.receive(ReadIndexResponse(5, leader, server.me, request.request, last + 1))
     if asleep:

@@ -199,7 +199,7 @@ def test_backlog_of_writes_does_not_delay_expiry(make_server: MakeServer) -> Non
     for _ in range(25):
         server.enqueue(PUT)
         server.now += 0.1
-        server.clients.take_in(iter(server.now + step * 0.001 for step in range(1_000)).__next__)
+        server.clients.receive(iter(server.now + step * 0.001 for step in range(1_000)).__next__)
         server.now += 0.02
         server.clients.tick(server.now)
         server.persist()

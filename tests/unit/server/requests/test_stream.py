@@ -16,7 +16,7 @@ from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KeyDelta, ListKvEvents
 from coordd.messages.query import Health, KvGet, KvList, ListNodes, ServiceHealth
 from coordd.messages.stream import Checkpoint, Delta
 from coordd.server.requests import stream
-from coordd.server.requests.client_handler import ClientAnswers
+from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc import answer_cache
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
@@ -143,10 +143,10 @@ def test_whole_view_is_built_once_beside_other_requests(web: RequestHarness, cal
 
 def test_reply_is_sent_with_the_cached_encoding(web: RequestHarness) -> None:
     delta, socket = Subscriber(web).read()[0], RecordingSocket()
-    answers = ClientAnswers(socket, ServerMetrics(), web.clients.reads._cache)  # type: ignore[arg-type]
+    answers = SocketReplies(socket, ServerMetrics(), web.clients.reads._cache)  # type: ignore[arg-type]
     assert web.clients.reads._cache.encoded(delta.value) is not None
     web.clients.reads._cache._by_value[id(delta.value)] = msgspec.Raw(encode_value(Health(())))
-    answers.answer(Waiter(b"c", 1, 1.0), delta)
+    answers.send_to(Waiter(b"c", 1, 1.0), delta)
     assert decode_reply(socket.frames[0]).body == msgspec.structs.replace(delta, value=Health(()))
 
 

@@ -7,7 +7,7 @@ from coordd.messages.client import Read, Subscribe
 from coordd.messages.query import KvGet, KvList, ListNodes, ListServices, Query, ServiceHealth
 from coordd.messages.timeline import ListTimeline
 from coordd.server.requests import watches as watches_module
-from coordd.server.requests.watches import BlockedRead, Standing, Subscription, Watches
+from coordd.server.requests.watches import BlockedRead, Subscription, TrustLevel, Watches
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.queries import topics
 from coordd.state.topics import ALL_TOKENS, Topic, token_topic
@@ -35,10 +35,10 @@ def subscribe(
     credit: int = 8,
     connection: bytes = b"c",
     now: float = 0.0,
-    standing: Standing = "management",
+    trust_level: TrustLevel = "management",
     token: str = "",
 ) -> None:
-    watches.subscribe(waiter(number, connection), token, Subscribe(number, query, credit), now, standing)
+    watches.subscribe(waiter(number, connection), token, Subscribe(number, query, credit), now, trust_level)
 
 
 def block(
@@ -48,10 +48,10 @@ def block(
     until: float = 100.0,
     *,
     connection: bytes = b"c",
-    standing: Standing = "management",
+    trust_level: TrustLevel = "management",
     token: str = "",
 ) -> None:
-    watches.block(waiter(request, connection), token, Read(query, index=1), until, standing)
+    watches.block(waiter(request, connection), token, Read(query, index=1), until, trust_level)
 
 
 def due(watches: Watches, limit: int = 1000) -> list[int]:
@@ -268,10 +268,10 @@ def test_credit_and_resubscribing_signal_capacity_for_all(watches: Watches) -> N
     subscribe(watches, 1, KvGet("a"))
     subscribe(watches, 2, KvGet("b"))
     assert due(watches) == [1, 2]
-    watches.found_no_room(b"c")
+    watches.mark_send_buffer_full(b"c")
     watches.credit(b"c", 1, 1, 0.0)
     assert due(watches) == [1, 2]
-    watches.found_no_room(b"c")
+    watches.mark_send_buffer_full(b"c")
     subscribe(watches, 3, KvGet("c"))
     assert due(watches) == [1, 2, 3]
 
@@ -327,24 +327,24 @@ def test_connection_quota_follows_the_limit() -> None:
 def test_unauthenticated_clients_share_one_quota_over_all_connections() -> None:
     watches = make_watches(limit=16)
     for request in range(4):
-        subscribe(watches, request, KvGet("a"), connection=b"%d" % request, standing="stranger")
+        subscribe(watches, request, KvGet("a"), connection=b"%d" % request, trust_level="unauthenticated")
     with pytest.raises(BusyError, match="without a valid token"):
-        block(watches, 5, KvGet("a"), connection=b"5", standing="stranger")
+        block(watches, 5, KvGet("a"), connection=b"5", trust_level="unauthenticated")
     block(watches, 6, KvGet("a"), connection=b"5")
     watches.unsubscribe(b"0", 0)
-    block(watches, 7, KvGet("a"), connection=b"5", standing="stranger")
+    block(watches, 7, KvGet("a"), connection=b"5", trust_level="unauthenticated")
 
 
 def test_token_quota_spans_connections_and_capacity_is_reserved_for_management() -> None:
     watches = make_watches(limit=32)
     for request in range(24):
-        block(watches, request, KvGet("a"), connection=b"%d" % request, standing="known", token="one")
+        block(watches, request, KvGet("a"), connection=b"%d" % request, trust_level="known", token="one")
     with pytest.raises(BusyError, match="with this token"):
-        block(watches, 24, KvGet("a"), connection=b"24", standing="known", token="one")
+        block(watches, 24, KvGet("a"), connection=b"24", trust_level="known", token="one")
     for request in range(25, 31):
-        block(watches, request, KvGet("a"), connection=b"%d" % request, standing="known", token="two")
+        block(watches, request, KvGet("a"), connection=b"%d" % request, trust_level="known", token="two")
     with pytest.raises(BusyError, match="subscriptions; try"):
-        block(watches, 31, KvGet("a"), connection=b"31", standing="known", token="two")
+        block(watches, 31, KvGet("a"), connection=b"31", trust_level="known", token="two")
     for request in (32, 33):
         subscribe(watches, request, KvGet("a"), connection=b"32", token="root")
     with pytest.raises(BusyError, match="subscriptions; try"):
@@ -355,7 +355,7 @@ def test_finished_watches_leave_no_state() -> None:
     watches = make_watches(idle=30.0)
     for number in range(50):
         subscribe(watches, number, KvList(f"p{number}"), connection=b"%d" % (number % 5))
-        block(watches, 100 + number, KvGet(f"k{number}"), standing="known", token="t")
+        block(watches, 100 + number, KvGet(f"k{number}"), trust_level="known", token="t")
     watches.changed([ALL_TOKENS])
     for watch in watches.take_due(1000):
         if isinstance(watch, BlockedRead):
@@ -418,7 +418,7 @@ def test_repeated_changes_do_not_starve_the_end_of_the_backlog(crowded: Watches)
 
 
 def test_single_watch_does_not_wait_for_the_backlog(crowded: Watches) -> None:
-    block(crowded, 99, KvGet("b"), token="other", standing="known")
+    block(crowded, 99, KvGet("b"), token="other", trust_level="known")
     crowded.changed([("kv", "a"), ("kv", "b")])
     assert 99 in due(crowded, 2)
 

@@ -32,7 +32,7 @@ class GroupAndRoot:
                 self.resolved_tokens.append(request.token)
                 self.root.clients.send_permissions(request, partial(self._reply, request.id), self.root.now)
             self.root.run()
-            self.delegated_acl.take_in()
+            self.delegated_acl.receive()
             self.group.run()
 
     def close(self) -> None:

@@ -171,7 +171,7 @@ def test_many_tokens_stay_cached_and_keep_their_authorizer() -> None:
         (frame,) = parent.receive()
         rules = TokenRules(token, True, False, ('{"key": {"a": "read"}}',))
         parent.send(encode_reply(Reply(decode_request(frame).id, ReadResult(1, rules))))
-        acl.take_in()
+        acl.receive()
 
     with closing(parent), closing(child):
         resolve("0")

@@ -14,12 +14,12 @@ def test_samples_are_periodic_and_bounded(tmp_path: Path) -> None:
     history = History(harness.node, lambda: {"write_p50_ms": 1.5, "write_p99_ms": 4})
     log, term = harness.node.raft.replica.log, harness.node.raft.replica.term
     for tenth in range(101):
-        history.turn(harness.now + tenth / 10)
+        history.run_once(harness.now + tenth / 10)
     assert history.samples(harness.now + 11) == tuple(
         Sample(age, log.last, term, 1.5, 4.0) for age in (11_000, 6_000, 1_000)
     )
     for number in range(2 * MAX_SAMPLES):
-        history.turn(harness.now + 10 + number * SAMPLE_SECONDS)
+        history.run_once(harness.now + 10 + number * SAMPLE_SECONDS)
     assert len(history.samples(harness.now)) == MAX_SAMPLES
 
 
@@ -27,23 +27,23 @@ def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
     """Otherwise catching up would look like a burst of writes, and old terms like elections."""
     harness = NodeHarness(tmp_path, 3)
     history = History(harness.node, dict)
-    history.turn(harness.now)
+    history.run_once(harness.now)
     assert not history.samples(harness.now), "no leader is known"
     last = harness.last_index
     harness.receive_heartbeats(last + 1)
-    history.turn(harness.now)
+    history.run_once(harness.now)
     assert not history.samples(harness.now), "an entry is missing"
     harness.restart()
     history = History(harness.node, dict)
     harness.receive_heartbeats(last)
-    history.turn(harness.now)
+    history.run_once(harness.now)
     assert len(history.samples(harness.now)) == 1
-    history.turn(harness.now + 3 * SAMPLE_SECONDS)
+    history.run_once(harness.now + 3 * SAMPLE_SECONDS)
     assert len(history.samples(harness.now)) == 1, "the server is partitioned"
 
 
 def test_history_is_returned_on_request(server: RequestHarness) -> None:
-    server.operator.turn(server.now)
+    server.operator.run_once(server.now)
     plain, full = server.request(InfoRequest()), server.request(InfoRequest(history=True))
     assert isinstance(plain, Info)
     assert isinstance(full, Info)

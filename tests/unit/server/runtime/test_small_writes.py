@@ -95,10 +95,10 @@ def test_slow_disk_moves_writes_to_the_thread() -> None:
 def test_loop_does_not_sleep_while_a_write_is_waiting() -> None:
     """Such a write may be a single server's first entry, or a session's expiry."""
     _, small = make_writer()
-    daemon = MagicMock(_small_writes=small, _often_at=float("inf"))
+    daemon = MagicMock(_small_writes=small, _tick_at=float("inf"))
     daemon._node.behind = daemon._clients.awake = daemon._clients.has_backlog = daemon._snapshots.active = False
     daemon._node.machine.applied = daemon._node.committed = 0
-    daemon._node.next_deadline = daemon._care.scrubbing.next_at = float("inf")
+    daemon._node.next_deadline = daemon._maintenance.scrubbing.next_at = float("inf")
     assert Daemon._sleep(daemon) > 0
     small.submit(write(2))
     assert Daemon._sleep(daemon) == 0

@@ -51,10 +51,10 @@ def test_lost_state_is_requested_and_adopted_on_top_of_the_existing_log(follower
     assert not follower.files.path(old).exists()
     assert follower.files.path(EVIDENCE).exists()
     assert follower.metrics.states_lost == 1
-    follower.node.resync.turn(follower.now)
-    follower.node.resync.turn(follower.now + 0.5)
+    follower.node.resync.run_once(follower.now)
+    follower.node.resync.run_once(follower.now + 0.5)
     assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 0)]
-    follower.node.resync.turn(follower.now + 1.0)
+    follower.node.resync.run_once(follower.now + 1.0)
     assert len(follower.links.wanted) == 2
     # Meanwhile entries are acknowledged, but not applied.
     follower.links.sent.clear()
@@ -65,7 +65,7 @@ def test_lost_state_is_requested_and_adopted_on_top_of_the_existing_log(follower
     deliver(follower, meta, content)
     (job,) = [job for job in follower.disk.jobs if isinstance(job, CompactLog)]
     assert (job.base.index, job.base.state_file) == (0, follower.snapshots.arrived)
-    follower.node.resync.turn(follower.now + 9.0)
+    follower.node.resync.run_once(follower.now + 9.0)
     assert len(follower.links.wanted) == 2  # no further request while the snapshot is installed
     follower.settle()
     assert follower.node.has_state
@@ -183,7 +183,7 @@ def test_state_older_than_the_log_base_counts_as_lost_at_startup(follower: NodeH
     follower.files.quarantine(follower.node.state_file)
     follower.restart()
     follower.receive(append(follower, TERM, (meta.index, TERM), [put("new")], meta.index + 1))
-    follower.node.resync.turn(follower.now)
+    follower.node.resync.run_once(follower.now)
     assert follower.links.wanted == [StateWanted(follower.me, follower.peers[0], 15)]
     old = SnapshotMeta(10, TERM, 0, meta.configuration, 1, meta.size, "0" * 64)
     deliver(follower, old, content)
@@ -251,7 +251,7 @@ def test_leader_without_state_transfers_leadership_and_sends_no_snapshot(make_no
     assert harness.sent(TimeoutNow)
     assert not harness.node.ready
     harness.node.resync.wanted(StateWanted(peer, harness.me, 0), harness.now)
-    harness.node.resync.turn(harness.now)
+    harness.node.resync.run_once(harness.now)
     assert not harness.snapshots.orders
     assert not harness.links.wanted
 

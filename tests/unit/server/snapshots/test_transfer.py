@@ -98,13 +98,13 @@ class Endpoint:
         self.worker.run_jobs()
         return opened[0]
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         self.now = now
         self.worker.run_jobs()
         chains, self.chains = self.chains, []
         for index in chains:
             self.snapshots.builder.chain_found(ChainFound(index, self.chain))
-        self.snapshots.turn(now)
+        self.snapshots.run_once(now)
 
 
 class TransferPair:
@@ -136,7 +136,7 @@ class TransferPair:
     def order(self, at_least: int = 1, peer: Any = FOLLOWER) -> None:
         """Request a transfer as the leader's core does, and finish the loop iteration."""
         self.leader.snapshots.send(SendSnapshot(peer, self.session, 3, at_least), self.now)
-        self.leader.snapshots.turn(self.now)
+        self.leader.snapshots.run_once(self.now)
 
     def begin(self, count: int) -> None:
         """Request a transfer, and run until this many chunks have arrived."""
@@ -148,7 +148,7 @@ class TransferPair:
         """Run one iteration on both servers, and deliver or drop every message."""
         self.now += seconds
         for endpoint in (self.leader, self.follower):
-            endpoint.turn(self.now)
+            endpoint.run_once(self.now)
         for message in self._link(self.leader):
             if isinstance(message, InstallSnapshot) and message.receiver == FOLLOWER and not self.done:
                 snapshots = self.follower.snapshots
@@ -329,9 +329,9 @@ def test_abandoned_partial_file_is_deleted(pair: TransferPair, restarted: bool) 
         pair.follower = Endpoint(files.with_name("restarted"), FOLLOWER, 4, 2, None)
         pair.follower.files.directory = files
     began = pair.follower.now
-    pair.follower.turn(began + 60.0)
+    pair.follower.run_once(began + 60.0)
     assert list(files.glob("incoming-*"))
-    pair.follower.turn(began + 3600.0)
+    pair.follower.run_once(began + 3600.0)
     assert not list(files.glob("incoming-*"))
     pair.order()
     check_arrived(pair, pair.run()[1])
@@ -339,7 +339,7 @@ def test_abandoned_partial_file_is_deleted(pair: TransferPair, restarted: bool) 
 
 def test_verification_of_a_complete_file_has_no_timeout(pair: TransferPair) -> None:
     verifying = PausedVerification(pair)
-    pair.follower.turn(pair.now + 3600.0)
+    pair.follower.run_once(pair.now + 3600.0)
     check_verified_without_another(pair, verifying, pair.chunks())
 
 
@@ -387,7 +387,7 @@ def test_copy_is_verified_in_slices(pair: TransferPair, monkeypatch: pytest.Monk
     while not pair.leader.snapshots.builder.made:
         assert pair.leader.snapshots.pushing
         slices += 1
-        pair.leader.snapshots.turn(pair.now + slices)
+        pair.leader.snapshots.run_once(pair.now + slices)
     assert slices > 20
     monkeypatch.undo()
     check_arrived(pair, pair.run()[1])
@@ -585,11 +585,11 @@ def test_installed_state_is_opened_once_there_is_space(pair: TransferPair, monke
     with monkeypatch.context() as patch:
         patch.setattr(endpoint.snapshots, "_open_state", Mock(side_effect=DiskFullError("no space")))
         endpoint.snapshots.open(name, opened.append, full.append)
-        endpoint.turn(pair.now)
-        endpoint.turn(pair.now)
+        endpoint.run_once(pair.now)
+        endpoint.run_once(pair.now)
         assert (len(opened), len(full)) == (0, 1), "the retry is delayed"
     for seconds in range(3):
-        endpoint.turn(pair.now + seconds)
+        endpoint.run_once(pair.now + seconds)
     (machine,) = opened
     assert machine.applied == pair.machine.applied
     machine.close()
@@ -829,7 +829,7 @@ def test_transfer_duration_is_logged(tmp_path: Path) -> None:
 
 
 def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair) -> None:
-    turn = pair.leader.turn
+    turn = pair.leader.run_once
 
     def without(now: float) -> None:
         with no_descriptors():
@@ -838,10 +838,10 @@ def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair)
     pair.order()
     while not pair.leader.snapshots.builder.made:
         pair.step()
-    pair.leader.turn = without  # type: ignore[method-assign]
+    pair.leader.run_once = without  # type: ignore[method-assign]
     for _ in range(5):
         pair.step()
-    pair.leader.turn = turn  # type: ignore[method-assign]
+    pair.leader.run_once = turn  # type: ignore[method-assign]
     pair.run()
     pair.arrived().close()
 
@@ -885,7 +885,7 @@ def test_follower_without_descriptors_opens_an_installed_state_later(pair: Trans
     endpoint.snapshots.open(endpoint.snapshots.adopt(cast(Any, None)), opened.append, lambda error: None)
     with no_descriptors():
         endpoint.worker.run_jobs()
-    endpoint.turn(pair.now + 1.0)
+    endpoint.run_once(pair.now + 1.0)
     [(work, then, _)] = endpoint.worker.jobs
     machine = work()
     with no_descriptors():

@@ -58,9 +58,9 @@ class Coordinator:
         propose: Callable[[Command, Waiter, float], None],
         wake: Callable[[], None],
     ) -> None:
-        """`propose` proposes a command on the leader's own behalf. `wake` makes the loop call `turn`."""
+        """`propose` proposes a command on the leader's own behalf. `wake` makes the loop call `run_once`."""
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._clock = deps.clock
         self._wall = deps.wall
         self._barrier = barrier
@@ -190,7 +190,7 @@ class Coordinator:
         admitted.is_answered, waiter = True, admitted.waiter
         if waiter.authorizer is not None and isinstance(reply, Written) and isinstance(reply.result, Transacted):
             reply = Written(transactions.visible(reply.result, waiter.authorizer))
-        self._answers.answer(waiter, reply)
+        self._replies.send_to(waiter, reply)
 
     def _finish(self, ticket: Ticket) -> None:
         self._queue.remove(ticket)
@@ -214,7 +214,7 @@ class Coordinator:
         until = self._node.machine.two_phase.paused_until
         return until > 0 and until > self._duties.state_time(self._clock(), self._wall())
 
-    def turn(self, now: float) -> None:
+    def run_once(self, now: float) -> None:
         """Start the requests that no earlier one conflicts with."""
         if not self._node.ready:
             for ticket in self._queue:

@@ -51,7 +51,7 @@ class Participants:
         now = self._clock()
         for group, request in requests.items():
             try:
-                self._gateway.ask_itself(group, request, partial(answered, group), now + TIMEOUT_SECONDS, now)
+                self._gateway.forward_own(group, request, partial(answered, group), now + TIMEOUT_SECONDS, now)
             except RequestError as error:
                 answered(group, error_body(error))
 

@@ -40,7 +40,7 @@ class _Waiting(NamedTuple):
 class IntentWaits:
     def __init__(self, node: Node, deps: Deps, authority: Authority) -> None:
         self._node = node
-        self._answers = deps.answers
+        self._replies = deps.replies
         self._clock = deps.clock
         self._authority = authority
         self._quota = RequestQuota(MAX_WAITING, "requests that wait for a transaction across groups")
@@ -68,7 +68,7 @@ class IntentWaits:
         """Return whether an intent on these keys would delay a request that has priority."""
         return any(now - held.since >= _PRIORITY_SECONDS and held.keys.conflicts(keys) for held in self.waiting)
 
-    def turn(self) -> bool:
+    def run_once(self) -> bool:
         """Resume the requests whose keys are free, for one time slice. Return whether more remain
         to be checked."""
         if (changed := self._node.machine.topic_index(((TOPIC,),))) != self._checked_at:
@@ -100,7 +100,7 @@ class IntentWaits:
         except Exception as error:
             reply = error_body(self._node.to_request_error(error))
         if reply is not None:
-            self._answers.answer(held.waiter, reply)
+            self._replies.send_to(held.waiter, reply)
 
 
 def _timed_out(now: float) -> ReplyBody:
