@@ -562,7 +562,7 @@ class Agent:
     def _servers_learned(self, servers: Mapping[str, str]) -> None:
         for address, key in self._configured_servers.items():
             if servers.get(address, key) != key:
-                log.warning("%s has another key than the one in [[servers]]: write the new one there", address)
+                log.warning("%s has a different key than in [[servers]]; update the configuration", address)
         if self._tasks is not None and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers))
 

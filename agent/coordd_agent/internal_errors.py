@@ -1,10 +1,10 @@
-"""Handles unexpected exceptions in the agent (`coordd.internal_errors`)."""
+"""Handles unexpected exceptions in the agent (`coordd.processes.internal_errors`)."""
 
 import logging
 from collections.abc import Coroutine
 
 from coordd.errors import CoorddError
-from coordd.internal_errors import InternalErrors
+from coordd.processes.internal_errors import InternalErrors
 
 log = logging.getLogger(__name__)
 

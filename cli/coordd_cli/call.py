@@ -133,7 +133,7 @@ class Call:
         """Return a warning if ACLs filtered the results, or "". Without it, an empty list would
         look like an empty catalog."""
         is_filtered = self._link is not None and self._link.filtered
-        return f"what the token may not read is left out {self.about_token}" if is_filtered else ""
+        return f"results are filtered by ACLs {self.about_token}" if is_filtered else ""
 
     def close(self) -> None:
         """Close the connection. The next use opens another one, and reads the token file again."""

@@ -123,7 +123,7 @@ def described_user(user: LockUser) -> str:
 
 def semaphore_holders_hint(semaphore: str) -> str:
     """Return how to see the holders of a semaphore that is shared with Consul's clients."""
-    return f"`coordctl kv get {semaphore}/.lock` shows the sessions that have a place"
+    return f"`coordctl kv get {semaphore}/.lock` shows the sessions that hold it"
 
 
 def described_session(session: SessionInfo | None) -> str:

@@ -279,7 +279,7 @@ class Authorizers:
             # can't be reached.
             if (fallback := self._fallback(self._cached(token))) is not None:
                 return fallback
-            raise NoLeaderError("no server can be asked what this token may do") from error
+            raise NoLeaderError("no server is reachable to resolve this token's permissions") from error
         self.enabled = rules.enabled
         return _CacheEntry(time.monotonic(), authorizer_of(rules), time.monotonic(), rules)
 

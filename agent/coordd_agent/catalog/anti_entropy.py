@@ -233,7 +233,7 @@ class AntiEntropy:
                 await self._write(command)
         except (CoorddError, TimeoutError) as error:
             reason = str(error) or "timed out"
-            log.warning("services of this host are found until its node counts as failed: %s", reason)
+            log.warning("this host's services stay discoverable until its node fails: %s", reason)
 
     async def push(self, timeout_s: float, service_id: str = "") -> Pushed:
         """Wait until the current registrations are synced or rejected, for up to `timeout_s`, or

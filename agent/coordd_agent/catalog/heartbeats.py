@@ -161,9 +161,9 @@ class Heartbeats:
             began = loop.time()
             previous, problem = problem, await self._heartbeat()
             if problem and not previous:
-                log.warning("heartbeat not taken: %s", problem)
+                log.warning("heartbeat rejected: %s", problem)
             elif previous and not problem:
-                log.info("heartbeats are taken again")
+                log.info("heartbeats are accepted again")
                 self._on_resumed()
             # Add jitter, so that agents don't all send at the same time.
             delay = min(self.interval, _FIRST_INTERVAL_S) if problem else self.interval

@@ -66,7 +66,7 @@ def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum
         return (
             ""
             if position < kept
-            else f"{kept} of {len(records)} records fit into {maximum} bytes; they are drawn each time"
+            else f"{kept} of {len(records)} records fit into {maximum} bytes; they are chosen at random"
         )
     address = instance.address or instance.node.address
     others = (record.instance for record in records if record.instance is not None)
@@ -76,5 +76,5 @@ def _not_in_packet(instance: Instance, records: list[Record], kept: int, maximum
     if make.ip_of(address) is None:
         return f"has the host name {address}: an answer has addresses, or one host name"
     if limit and len(records) == limit:
-        return f"an answer has at most {limit} records; they are drawn each time"
+        return f"an answer has at most {limit} records; they are chosen at random"
     return f"{address} does not match the query type"

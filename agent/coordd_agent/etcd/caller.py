@@ -382,8 +382,8 @@ class Caller:
                 return await self.change(operation)  # the first attempt has changed nothing
             inferred = _infer_result(operation) if result.ok else None
             if inferred is None:
-                effect = "took effect" if result.ok else "found that its comparisons fail"
-                raise OutcomeUnknownError(f"the request {effect}, but what it showed was lost")
+                effect = "took effect" if result.ok else "failed its comparisons"
+                raise OutcomeUnknownError(f"the request {effect}, but its results were lost")
             result = KvOutcome(result.index, result.index, inferred)
         if (delivered := self.cluster.events.delivered) is not None:
             await delivered

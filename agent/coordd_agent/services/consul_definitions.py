@@ -89,7 +89,7 @@ def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     if consul_service.kind in MESH_KINDS:
         raise InvalidError(f"Kind {consul_service.kind} can't be registered: coordd has no service mesh")
     if consul_service.connect:
-        log.warning("service %s is registered without its part in a service mesh (Connect): there is none", service.id)
+        log.warning("service %s is registered without its Connect settings: coordd has no service mesh", service.id)
     single = consul_service.check
     checks = [single] if single and msgspec.structs.replace(single, service_id="") != ServiceCheck() else []
     checks += consul_service.checks

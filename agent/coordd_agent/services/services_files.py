@@ -124,7 +124,7 @@ def _definitions(path: Path, document: Any) -> FileContent:
             try:
                 parsed = convert(definition, shape, aliases=FILE_ALIASES, lists_of_one=True)
                 if isinstance(parsed, ConsulService) and parsed.kind in MESH_KINDS:
-                    log.warning("%s: %s is passed over: there is no service mesh for a %s", path, location, parsed.kind)
+                    log.warning("%s: %s is skipped: there is no service mesh for a %s", path, location, parsed.kind)
                 elif isinstance(parsed, ConsulService):
                     services.append(_registrable(parsed))
                 else:

@@ -95,7 +95,7 @@ def _read_state(call: Call, source: str, token_file: Path | None) -> "OldState":
     secret = _secret(token_file)
     old = from_http(source, secret, tls_of(call.settings))
     if old.has_acl and not OldPermissions(old).sees_all(secret):
-        raise DeniedError("Consul hides data that this token can't read: a token of management is needed")
+        raise DeniedError("Consul hides data that this token can't read: use a management token")
     return old
 
 
@@ -122,7 +122,7 @@ def _import_state(
         if item.state == "refused":
             refused.append({"kind": item.kind, "name": item.name, "reason": item.reason})
     left = [
-        {"kind": kind, "name": f"all {count}", "reason": "they are not taken over"} for kind, count in old.left.items()
+        {"kind": kind, "name": f"all {count}", "reason": "they are not imported"} for kind, count in old.left.items()
     ]
     return {"state": list(counts.values()), "refused": refused + [item for item in left if item["name"] != "all 0"]}
 

@@ -101,7 +101,7 @@ def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> N
 
         first, second, third = cluster.servers
         wait_for_log(first, "key in [[servers]] differs from the cluster's")
-        wait_for_log(agent, f"{second.client_address} has another key than the one in [[servers]]")
+        wait_for_log(agent, f"{second.client_address} has a different key than in [[servers]]")
         assert accepts_peer(first, second.keys)
         assert not accepts_peer(first, old[1])
         third.stop()

@@ -91,7 +91,7 @@ def test_stopped_agent_enters_maintenance_and_keeps_its_sessions(agent: AgentPro
         """Return whether the server heard of the stop within the two seconds that the agent waits."""
         before = len(agent.log)
         assert agent.stop() == 0
-        if "are found until its node counts as failed" not in agent.log[before:]:
+        if "stay discoverable until its node fails" not in agent.log[before:]:
             return True
         agent.start()
         return False
@@ -177,7 +177,7 @@ def test_service_refused_by_the_catalog_blocks_no_other(agent: AgentProcess) -> 
 
     # The agent may be about to retry.
     wait_for(lambda: refused() == {"web": "", "many": "a service has at most 512 tags"}, "the reason")
-    message = "the catalog does not take many: a service has at most 512 tags"
+    message = "the catalog refuses many: a service has at most 512 tags"
     wait_for(
         lambda: message in coordctl(agent.cluster, "services", "list", "--local", agent=agent).stderr,
         "the reason on standard error",

@@ -256,7 +256,7 @@ async def test_token_stays_valid_for_a_day_without_servers(
     assert (await authorizers.of("root")).unrestricted
     authorizers.forget()
     monkeypatch.setattr(authorizers_module, "HELD_S", 0.0)
-    with pytest.raises(NoLeaderError, match="no server can be asked"):
+    with pytest.raises(NoLeaderError, match="no server is reachable to resolve"):
         await authorizers.of("root")
 
 
@@ -270,7 +270,7 @@ async def test_request_to_a_starting_agent_waits_for_its_connection(
     assert (await lookup).unrestricted
     await cluster.disconnect()
     monkeypatch.setattr(authorizers_module, "_LOOKUP_TIMEOUT_S", -1.0)
-    with pytest.raises(NoLeaderError, match="no server can be asked"):
+    with pytest.raises(NoLeaderError, match="no server is reachable to resolve"):
         await Authorizers(cluster.agent_client).of("")
 
 

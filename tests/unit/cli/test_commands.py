@@ -467,7 +467,7 @@ def test_acl_commands(cli: Cli, tmp_path: Path) -> None:
     assert (again.returncode, "(reset index: " in again.stderr) == (4, True), "a reset of the bootstrap needs the index"
     run("kv", "put", "a", "b", status=4)
     for command in (["kv", "list"], ["lock", "info", "unseen"]):
-        assert "left out (token: none given)" in cli.run(*command).stderr
+        assert "filtered by ACLs (token: none given)" in cli.run(*command).stderr
     as_root = ["--token-file", str(root)]
     run(*as_root, "acl", "policy", "put", "p", '{"key": {"a": "write"}}')
     run(*as_root, "acl", "token", "create", "--policy", "p", "--out", str(narrow))

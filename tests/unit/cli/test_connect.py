@@ -74,7 +74,7 @@ def test_cli_falls_back_to_http(listening: str, monkeypatch: pytest.MonkeyPatch,
     FakeAgentHandler.tokens.clear()
     with closing(link(monkeypatch, listening, {"COORD_TOKEN": "secret"}, lasting=lasting)) as connection:
         assert connection.read(ListNodes(), Nodes) == Nodes(())
-        assert connection.asked == f"the agent at http://{listening}"
+        assert connection.peer_description == f"the agent at http://{listening}"
     assert [token for body, token in FakeAgentHandler.tokens if body is InfoRequest] == [None] * (not lasting)
     assert FakeAgentHandler.tokens[-1][1] == "secret"
 

@@ -178,7 +178,7 @@ def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agen
     assert first == ["a", "h1", "10.0.0.1", "80", "critical", "no        critical: c1"]
     assert second[:4] == ["b", "h1", "10.0.0.1", "80"]
     assert "the agent's token may not see it" in second[5]
-    assert (third[:2], "the catalog does not take it: denied" in " ".join(third)) == (["a", "81"], True)
+    assert (third[:2], "the catalog refuses it: denied" in " ".join(third)) == (["a", "81"], True)
     assert done.stderr == "NXDOMAIN, 90 of at most 1232 bytes; the agent's view is 5 ms old\n"
     request = next(body for body in agent.seen if isinstance(body, TraceQuestion))
     assert dns.message.from_wire(request.message).question[0].to_text() == "web.service.coord. IN A"

@@ -213,7 +213,7 @@ def test_waiting_command_reports_the_holder(client: Client, coordd_server: Clust
 
 def test_holder_of_a_semaphore_shared_with_consul_is_not_denied(client: Client, run: Run) -> None:
     """The servers store these holders only as keys."""
-    where = "`coordctl kv get pool/.lock` shows the sessions that have a place"
+    where = "`coordctl kv get pool/.lock` shows the sessions that hold it"
     with client.lock("pool", ttl=TTL):
         pass
     with client.lock("pool", limit=2, ttl=TTL):

@@ -57,7 +57,7 @@ async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
         if isinstance(done, Done) and done.ok:
             return await _recover(request, steps, done.index)
         # The transaction has failed and changed nothing, so it is safe to run it again for its errors.
-    raise HttpError(500, "the transaction had no effect, but what it showed was lost")
+    raise HttpError(500, "the transaction had no effect, but its results were lost")
 
 
 async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) -> Transacted:
@@ -74,7 +74,7 @@ async def _recover(request: Request, steps: tuple[Step, ...], committed: Index) 
             changed = committed + 1 if read.filtered else read.index  # the index of a filtered read proves nothing
             results = txn_recovery.results(steps, committed, current, changed)
     if results is None:
-        raise HttpError(500, "the transaction took effect, but what it showed was lost")
+        raise HttpError(500, "the transaction took effect, but its results were lost")
     return results
 
 

@@ -81,7 +81,7 @@ async def _without_leader(request: Request) -> Answer:
         rows.append(row)
     voters = [row["Healthy"] for row in rows if row["Voter"]]
     advice = (
-        f"No server leads. That takes {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
+        f"No leader: an election needs {len(voters) // 2 + 1} of {len(voters)} voters, and {sum(voters)} can be reached"
     )
     advice += f"; missing: {', '.join(missing)}." if missing else ": an election may be under way."
     return Answer({"Servers": rows, "Leader": {}, "FailureTolerance": 0, "Advice": [advice], "History": []})

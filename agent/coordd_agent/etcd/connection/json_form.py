@@ -172,7 +172,7 @@ def _scalar(kind: str, value: Json, name: str) -> Any:
     if kind in ("string", "bytes") and not isinstance(value, str):
         raise JsonFormError(f"{name} must be a string")
     if kind == "string" and _SURROGATE.search(value):
-        raise JsonFormError(f"{name} has half of a surrogate pair")
+        raise JsonFormError(f"{name} has an unpaired surrogate")
     return _bytes(value, name) if kind == "bytes" else value
 
 

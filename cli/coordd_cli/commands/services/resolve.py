@@ -132,11 +132,7 @@ def _local_only(registered: RegisteredService) -> dict[str, object]:
         "status": "",
         "answered": False,
         "reason": "is registered at this agent, but "
-        + (
-            f"the catalog does not take it: {registered.refused}"
-            if registered.refused
-            else "it is not in the catalog yet"
-        ),
+        + (f"the catalog refuses it: {registered.refused}" if registered.refused else "it is not in the catalog yet"),
     }
 
 

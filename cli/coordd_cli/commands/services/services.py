@@ -111,7 +111,7 @@ def list_services(
         call.render.rows(list(map(_local_row, registered)), ["service", "id", "port", "tags", "file"])
         for entry in registered:
             if entry.refused:
-                call.render.note(f"the catalog does not take {entry.service.id}: {entry.refused}")
+                call.render.note(f"the catalog refuses {entry.service.id}: {entry.refused}")
             if entry.maintenance is not None:
                 call.render.note(f"{entry.service.id} is in maintenance: {entry.maintenance or 'no reason given'}")
         return
@@ -146,7 +146,7 @@ def _worst_statuses(call: Call) -> dict[str, str]:
 
 def _local_row(registered: RegisteredService) -> dict[str, Any]:
     """Describe a service that is registered at the agent. `file` is the file that defines it, or
-    empty if it was registered by a request. `refused` is why the catalog does not take it."""
+    empty if it was registered by a request. `refused` is why the catalog refuses it."""
     service = registered.service
     return {
         "service": service.name,

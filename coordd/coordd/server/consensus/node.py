@@ -31,9 +31,9 @@ from coordd.errors import (
     StorageError,
     invariant,
 )
-from coordd.internal_errors import InternalErrors
 from coordd.messages.entry import COMMAND_BEGIN
 from coordd.messages.peer import HeartbeatResponse, InstallSnapshot, RaftMessage
+from coordd.processes.internal_errors import InternalErrors
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
 from coordd.server.consensus.clock_skew import Clocks

@@ -144,9 +144,9 @@ async def test_heartbeat_rejections_are_reported_once(cluster: UnitCluster, capl
         cluster.state.done(Deregister("h1"))
         cluster.state.done(CLAIM)
         cluster.agent_client.token = cluster.token
-        await eventually(lambda: any("taken again" in record.message for record in caplog.records))
+        await eventually(lambda: any("accepted again" in record.message for record in caplog.records))
     assert events.count("denied") == 1
-    assert sum("not taken" in record.message for record in caplog.records) == 1
+    assert sum("heartbeat rejected" in record.message for record in caplog.records) == 1
 
 
 @pytest.mark.parametrize("refusal", [NotFoundError("no such node"), ConflictError("it belongs to another agent")])

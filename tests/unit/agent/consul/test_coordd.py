@@ -84,7 +84,7 @@ async def test_servers_are_queried_directly_without_a_leader(consul: Served, mon
     ]
     assert overview["Leader"] == {}
     assert overview["Advice"] == [
-        "No server leads. That takes 2 of 3 voters, and 1 can be reached; missing: alpha, gamma."
+        "No leader: an election needs 2 of 3 voters, and 1 can be reached; missing: alpha, gamma."
     ]
 
 

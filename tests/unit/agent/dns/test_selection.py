@@ -190,9 +190,9 @@ def test_trace_explains_each_instance(catalog: HandmadeCatalog) -> None:
 
 def test_trace_explains_records_that_do_not_fit() -> None:
     by_id = reasons(trace(DnsClient(large(5)), "big.service.coord"))
-    assert sorted(by_id.values()) == ["", "", "", *["3 of 5 records fit into 512 bytes; they are drawn each time"] * 2]
+    assert sorted(by_id.values()) == ["", "", "", *["3 of 5 records fit into 512 bytes; they are chosen at random"] * 2]
     limited = reasons(trace(DnsClient(large(3), DnsSettings(a_record_limit=2)), "big.service.coord"))
-    assert sorted(limited.values()) == ["", "", "an answer has at most 2 records; they are drawn each time"]
+    assert sorted(limited.values()) == ["", "", "an answer has at most 2 records; they are chosen at random"]
 
 
 def test_trace_waits_for_a_missing_view(catalog: HandmadeCatalog) -> None:

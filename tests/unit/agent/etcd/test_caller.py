@@ -67,7 +67,7 @@ async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: Etcd) -
         Choice((Compare("b", "modify", "=", 5), Compare("a", "modify", "=", 0)), (DeleteRange("a"),)),
         Choice((), (Put("a", b"1"), Choice((), (Put("b", b"1"),)))),
     ):
-        with pytest.raises(OutcomeUnknownError, match="took effect, but what it showed was lost"):
+        with pytest.raises(OutcomeUnknownError, match="took effect, but its results were lost"):
             await caller.change(operation)
 
 
@@ -78,7 +78,7 @@ async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd:
     caller = Caller(etcd.backend, "")
     compare = (Compare("a", "modify", "=", 5),)
     assert await caller.change(Choice(compare, (Put("a", b"1"),), (ReadRange("a"),))) == outcome
-    with pytest.raises(OutcomeUnknownError, match="found that its comparisons fail"):
+    with pytest.raises(OutcomeUnknownError, match="failed its comparisons"):
         await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
 
 

@@ -64,7 +64,7 @@ def test_invalid_field_is_named_in_the_error(document: Any, reason: str) -> None
 
 
 def test_lone_surrogate_is_refused() -> None:
-    with pytest.raises(JsonFormError, match="name has half of a surrogate pair"):
+    with pytest.raises(JsonFormError, match="name has an unpaired surrogate"):
         read_one("AuthUserAddRequest", b'{"name": "\\ud800"}')
 
 

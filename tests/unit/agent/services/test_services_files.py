@@ -249,9 +249,9 @@ def test_consul_agent_settings_are_ignored_and_logged(tmp_path: Path, caplog: py
     )
     assert not errors
     assert set(known.services) == {"web", "db"}
-    assert "services[1] is passed over: there is no service mesh for a connect-proxy" in caplog.text
+    assert "services[1] is skipped: there is no service mesh for a connect-proxy" in caplog.text
     assert "ignoring data_dir, datacenter, ports, retry_join" in caplog.text
-    assert "without its part in a service mesh" in caplog.text
+    assert "without its Connect settings" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -436,7 +436,7 @@ def test_snapshot_import_is_idempotent(run: Run, server: SmallCluster, environme
     assert {row["kind"]: row["new"] for row in dry["state"]} == expected
     # The old management token bootstraps access control.
     assert {row["kind"]: row["new"] + row["the same"] for row in first["state"]} == expected
-    assert first["refused"] == [{"kind": "sessions", "name": "all 1", "reason": "they are not taken over"}]
+    assert first["refused"] == [{"kind": "sessions", "name": "all 1", "reason": "they are not imported"}]
     assert ask("kv", "get", "app/ü") == "ß"
     assert json.loads(ask("kv", "get", "app/b", "-o", "json"))["flags"] == 7
     (instance,) = json.loads(ask("services", "list", "pg", "-o", "json", token=TEAM_TOKEN))
@@ -598,7 +598,7 @@ def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) ->
 def test_import_with_a_restricted_token_is_refused(environment: dict[str, str]) -> None:
     """Consul silently omits the records that the token may not read."""
     answers = WITHOUT_ACL | {"acl/policies": [], "acl/roles": [], "acl/tokens": []}
-    for more, reason in (({}, "a token of management is needed"), ({"kv/?recurse": 403}, "refuses /v1/kv/")):
+    for more, reason in (({}, "use a management token"), ({"kv/?recurse": 403}, "refuses /v1/kv/")):
         with consul(answers | more) as address:
             done = coordctl("import", "consul", "--from", address, "--dry-run", environment=environment)
         assert (done.returncode, reason in done.stderr) == (4, True), done.stderr

@@ -115,9 +115,9 @@ def test_rows_hidden_by_the_token_are_reported(
     source.write_text('{{ keys("app/")|length }}')
     arguments = (*server.option, "template", f"{source}:{tmp_path / 'made'}")
     done = coordctl(*arguments, "--once", environment=environment)
-    assert (done.returncode, done.stderr.count("what the token may not read is left out")) == (0, 1)
+    assert (done.returncode, done.stderr.count("results are filtered by ACLs")) == (0, 1)
     with running(environment, tmp_path, *arguments) as (stderr, _):
-        wait_for(lambda: "what the token may not read is left out" in stderr.read_text(), "the remark")
+        wait_for(lambda: "results are filtered by ACLs" in stderr.read_text(), "the remark")
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_token_without_permissions_removes_nothing(
         wait_for(seen.exists, "the state file")
     server.seed(AclBootstrap("root", bytes(32)))
     with running(environment, tmp_path, *watch) as (stderr, _):
-        wait_for(lambda: "what the token may not read is left out" in stderr.read_text(), "the remark")
+        wait_for(lambda: "results are filtered by ACLs" in stderr.read_text(), "the remark")
         assert (tmp_path / "out").read_text() == ""
 
 
