@@ -43,7 +43,7 @@ from coordd.transport.clients import Connection, Poller, open_context
 from coordd.transport.security import generate
 from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
-from tests.correctness.sim.world import memory_directory
+from tests.correctness.sim.simulation import memory_directory
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.correctness.mutation import REMOVALS
+from tests.correctness.mutation import MUTATIONS
 from tests.correctness.sim.bugs import BUGS
 from tests.lint.definitions import ROOT, is_test, names_in
 
@@ -52,7 +52,7 @@ def test_code_that_a_rule_names_exists(row: Row) -> None:
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: str(row.number))
 def test_rule_has_a_mutation_or_a_reason(row: Row) -> None:
-    guarded = any(removal.rule == row.number for removal in REMOVALS)
+    guarded = any(removal.rule == row.number for removal in MUTATIONS)
     guarded |= any(bug.rule == str(row.number) for bug in BUGS.values())
     if guarded:
         assert row.locations
@@ -61,7 +61,7 @@ def test_rule_has_a_mutation_or_a_reason(row: Row) -> None:
 
 
 def test_mutations_name_existing_tests() -> None:
-    assert [test for removal in REMOVALS for test in removal.tests if not is_test(f"tests/{test}")] == []
+    assert [test for removal in MUTATIONS for test in removal.tests if not is_test(f"tests/{test}")] == []
 
 
 def test_few_rules_do_not_apply() -> None:

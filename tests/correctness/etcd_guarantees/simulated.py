@@ -19,10 +19,10 @@ from tests.correctness.etcd_guarantees.client import Client
 from tests.correctness.etcd_guarantees.history import History
 from tests.correctness.etcd_guarantees.lease_clients import LeaseClients, Sizes
 from tests.correctness.etcd_guarantees.transport import CallError, Responses
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.faults import Faults
 from tests.correctness.sim.agents.grpc import GrpcError
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.simulation import FAILOVER_S
 from tests.correctness.sim.parallel import map_forked
@@ -51,7 +51,7 @@ def _call_errors() -> Iterator[None]:
 class HostTransport:
     """Calls over the hosts' virtual sockets."""
 
-    def __init__(self, hosts: Sequence[Host]) -> None:
+    def __init__(self, hosts: Sequence[SimulatedHost]) -> None:
         self.endpoints = range(len(hosts))
         self._hosts = hosts
 
@@ -71,7 +71,7 @@ class HostTransport:
 
 
 class _HostResponses:
-    def __init__(self, host: Host, method: str, requests: AsyncIterator[bytes], token: str) -> None:
+    def __init__(self, host: SimulatedHost, method: str, requests: AsyncIterator[bytes], token: str) -> None:
         self._stack = ExitStack()
         try:
             self._call = self._stack.enter_context(host.grpc(method, token))
@@ -109,7 +109,7 @@ def run(seed: int, *, faults: bool = True) -> dict[str, list[str]]:
 
 async def _run(seed: int, history: History, *, faults: bool) -> None:
     rng = SeededRandom(f"leases/{seed}")
-    async with Cluster(3 if faults else 1, seed=seed) as cluster:
+    async with SimulatedCluster(3 if faults else 1, seed=seed) as cluster:
         await cluster.enable_acls()
         await cluster.put_token(_TOKEN, _RULES)
         hosts = [await cluster.start_agent(name) for name in ("h1", "h2")]

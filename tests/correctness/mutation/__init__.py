@@ -12,13 +12,13 @@ from typing import NamedTuple
 from tests.correctness.sim.mutation import Edit, read_table
 
 
-class Removal(NamedTuple):
+class Mutation(NamedTuple):
     rule: int
     edits: tuple[Edit, ...]
     tests: tuple[str, ...]
     """Node IDs below `tests/`. Each test must fail, a parametrized one in at least one case."""
 
 
-REMOVALS = tuple(
-    Removal(int(rule), edits, tests) for rule, edits, tests in read_table(Path(__file__).with_name("removals.tsv"))
+MUTATIONS = tuple(
+    Mutation(int(rule), edits, tests) for rule, edits, tests in read_table(Path(__file__).with_name("mutations.tsv"))
 )

@@ -4,14 +4,14 @@ import argparse
 import sys
 import time
 
-from tests.correctness.mutation import REMOVALS, Removal
+from tests.correctness.mutation import MUTATIONS, Mutation
 from tests.correctness.mutation.trial import is_detected_by, preload
 from tests.correctness.sim.bugs import BUGS
 from tests.correctness.sim.parallel import map_forked
 from tests.correctness.sim.part import add_option, part_of
 
 
-def run_case(case: tuple[Removal, str]) -> tuple[bool, float]:
+def run_case(case: tuple[Mutation, str]) -> tuple[bool, float]:
     """Return whether the test detects the mutation, and how long it took."""
     began = time.monotonic()
     return is_detected_by(case[0].edits, case[1]), time.monotonic() - began
@@ -19,7 +19,7 @@ def run_case(case: tuple[Removal, str]) -> tuple[bool, float]:
 
 def guards(rules: list[int]) -> list[str]:
     """List the tests and simulator bugs that cover these rules, or all rules."""
-    covered = [(mutation.rule, f"tests/{test}") for mutation in REMOVALS for test in mutation.tests]
+    covered = [(mutation.rule, f"tests/{test}") for mutation in MUTATIONS for test in mutation.tests]
     covered += [(int(bug.rule), f"simulator: {name}") for name, bug in BUGS.items() if bug.rule.isdigit()]
     return [f"{rule:>3} {guard}" for rule, guard in sorted(set(covered)) if not rules or rule in rules]
 
@@ -32,7 +32,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--list", action="store_true", help="name the tests and the simulator's bugs, and run nothing")
     parser.add_argument("--quiet", action="store_true", help="print only surviving mutants")
     settings = parser.parse_args(arguments)
-    chosen = [mutation for mutation in REMOVALS if not settings.rules or mutation.rule in settings.rules]
+    chosen = [mutation for mutation in MUTATIONS if not settings.rules or mutation.rule in settings.rules]
     if settings.list:
         print("\n".join(guards(settings.rules)))
         return 0

@@ -15,7 +15,7 @@ from tests.correctness.sim.virtual.partitions import SHAPES, between
 from tests.correctness.sim.virtual.server import VirtualServer
 
 if TYPE_CHECKING:
-    from tests.correctness.sim.world import Simulation
+    from tests.correctness.sim.simulation import Simulation
 
 
 MAX_WAIT_FOR_WRITE_S = 0.05

@@ -15,7 +15,7 @@ from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.server import VirtualServer
 
 if TYPE_CHECKING:
-    from tests.correctness.sim.world import Simulation
+    from tests.correctness.sim.simulation import Simulation
 
 
 MIN_VOTERS, MAX_MEMBERS = 3, 7

@@ -10,9 +10,9 @@ from coordd.server.leader import auto_join
 from tests.correctness.sim.checkers.violation import Violation
 from tests.correctness.sim.disk_wipes import SILENT_SECONDS
 from tests.correctness.sim.gc_pause import gc_disabled
+from tests.correctness.sim.simulation import Simulation, memory_directory
 from tests.correctness.sim.summary import Summary
 from tests.correctness.sim.virtual.environment import Options
-from tests.correctness.sim.world import Simulation, memory_directory
 
 
 @dataclass

@@ -41,9 +41,9 @@ from coordd.types import Index, Term
 from tests.correctness.sim.checkers.violation import Violation, check
 from tests.correctness.sim.randomness import SeededRandom, parse_seeds
 from tests.correctness.sim.run import Outcome, run
+from tests.correctness.sim.simulation import Simulation
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-from tests.correctness.sim.world import Simulation
 from tests.unit.server.builders import write
 from tests.unit.state.backups.exported import export_of
 from tests.unit.state.harness import StateHarness as State

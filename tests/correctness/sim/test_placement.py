@@ -16,10 +16,10 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.raft.settings import RaftSettings
 from coordd.server.leader import placement
+from tests.correctness.sim.simulation import NEVER, Simulation, memory_directory
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.network import Conditions
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest, VirtualServer
-from tests.correctness.sim.world import NEVER, Simulation, memory_directory
 
 ROUND_TRIPS = {("s1", "s2"): 0.005, ("s1", "s3"): 0.040, ("s2", "s3"): 0.080}
 HOLD_S = 15.0

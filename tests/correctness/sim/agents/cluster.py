@@ -18,18 +18,18 @@ from coordd.types import Configuration, Index, Member, Term
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, ServerEntry
 from tests.correctness.sim.agents.connections import Switch, VirtualConnector
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.loop import running_loop
 from tests.correctness.sim.agents.server import ServerOptions, SocketServer
 from tests.correctness.sim.agents.system import virtual_system
 from tests.correctness.sim.checkers.invariants import Invariants
 from tests.correctness.sim.checkers.oracle import Oracle
 from tests.correctness.sim.randomness import SeededRandom
+from tests.correctness.sim.simulation import NEVER, memory_directory
 from tests.correctness.sim.trace import Trace
 from tests.correctness.sim.virtual.environment import Environment, Options, Tuning
 from tests.correctness.sim.virtual.network import Link, Network
 from tests.correctness.sim.virtual.partitions import between
-from tests.correctness.sim.world import NEVER, memory_directory
 from tests.support.waiting import TIMEOUT_S
 
 _STEP_S = 0.02
@@ -76,7 +76,7 @@ class _NoModel(Oracle):
         pass
 
 
-class Cluster:
+class SimulatedCluster:
     """The servers `s1`, `s2`, … and any number of agents, on the running `VirtualLoop`.
 
     Inside `async with`, the cluster has a leader, and the process's clocks and randomness are
@@ -93,7 +93,7 @@ class Cluster:
         trace_file: TextIO | None = None,
     ) -> None:
         self.servers: dict[str, SocketServer] = {}
-        self.hosts: dict[str, Host] = {}
+        self.hosts: dict[str, SimulatedHost] = {}
         self.token = ""
         """The default token of new clients and agents: the management token, once ACLs are enabled."""
         self.errors: list[BaseException] = []
@@ -212,7 +212,7 @@ class Cluster:
         self._clients.append(AsyncClient(seeds, token=self.token if token is None else token, **options))
         return self._clients[-1]
 
-    def add_host(self, name: str, token: str | None = None, **settings: Any) -> Host:
+    def add_host(self, name: str, token: str | None = None, **settings: Any) -> SimulatedHost:
         """Return a new host whose agent is not started yet, with the HTTP API and etcd's API enabled.
 
         `token` is the agent's own token, and `settings` are fields of `AgentSettings`.
@@ -235,12 +235,12 @@ class Cluster:
             http=HttpSettings(),
             etcd=EtcdSettings(address="127.0.0.1:2379"),
         )
-        self.hosts[name] = Host(
+        self.hosts[name] = SimulatedHost(
             dataclasses.replace(defaults, **settings), self.switch, self.rng.branch(name), self.errors.append
         )
         return self.hosts[name]
 
-    async def start_agent(self, name: str = "h1", token: str | None = None, **settings: Any) -> Host:
+    async def start_agent(self, name: str = "h1", token: str | None = None, **settings: Any) -> SimulatedHost:
         """Add a host, and wait until its agent serves requests and has registered its node."""
         host = self.add_host(name, token, **settings)
         await host.start()
@@ -271,6 +271,6 @@ def _hash(secret: str) -> bytes:
 
 
 def accessor_of(secret: str) -> str:
-    """Return the accessor of a token that `Cluster` has created."""
+    """Return the accessor of a token that `SimulatedCluster` has created."""
     digits = _hash(secret).hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:32]}"

@@ -75,7 +75,7 @@ class _Endpoint:
 
     def _transmit(self, frame: bytes | None) -> None:
         schedule, conditions = self._switch.schedule, self._switch.network.usual
-        arrival = schedule.now + conditions.least_delay + self._rng.expovariate(1.0) * conditions.mean_delay
+        arrival = schedule.now + conditions.min_delay + self._rng.expovariate(1.0) * conditions.mean_delay
         self._in_flight.append((arrival, frame))
         if len(self._in_flight) == 1:
             schedule.at(arrival, self._deliver)

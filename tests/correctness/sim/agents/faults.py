@@ -12,8 +12,8 @@ import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
-from tests.correctness.sim.agents.cluster import Cluster
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.cluster import SimulatedCluster
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer
 from tests.correctness.sim.randomness import SeededRandom
 
@@ -25,7 +25,7 @@ Undo = Callable[[], object]
 
 
 class Faults:
-    def __init__(self, cluster: Cluster, rng: SeededRandom) -> None:
+    def __init__(self, cluster: SimulatedCluster, rng: SeededRandom) -> None:
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._rng = rng
@@ -38,7 +38,7 @@ class Faults:
             "cut off from its peers": lambda server: self._partition(server.name, list(cluster.servers)),
             "cut off from everything": lambda server: self._partition(server.name, None),
         }
-        self._host_faults: dict[str, Callable[[Host], Awaitable[None]]] = {
+        self._host_faults: dict[str, Callable[[SimulatedHost], Awaitable[None]]] = {
             "pause": self._pause,
             "restart": self._restart,
             "cut off from servers": self._cut_off,
@@ -56,7 +56,7 @@ class Faults:
                     self._affected.add(name)
                     tasks.create_task(self._inject(name))
 
-    async def heal(self) -> list[Host]:
+    async def heal(self) -> list[SimulatedHost]:
         """Give a minority of the servers a permanent fault, or none, and return the healthy hosts."""
         servers, hosts = list(self._cluster.servers.values()), list(self._cluster.hosts.values())
         for server in self._rng.sample(servers, (len(servers) - 1) // 2):
@@ -99,17 +99,17 @@ class Faults:
         links = self._cluster.partition([name], others)
         return lambda: self._cluster.network.reconnect(links)
 
-    async def _pause(self, host: Host) -> None:
+    async def _pause(self, host: SimulatedHost) -> None:
         host.pause()
         await self._wait_a_while()
         host.resume()
 
-    async def _restart(self, host: Host) -> None:
+    async def _restart(self, host: SimulatedHost) -> None:
         await self._rng.choice([host.kill, host.stop])()
         await self._wait_a_while()
         await host.start()
 
-    async def _cut_off(self, host: Host) -> None:
+    async def _cut_off(self, host: SimulatedHost) -> None:
         servers = list(self._cluster.servers)
         undo = self._partition(host.name, self._rng.sample(servers, self._rng.randint(1, len(servers))))
         await self._wait_a_while()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.loop import VirtualLoop
 
 __all__ = ["cluster", "cluster_of_three", "pytest_asyncio_loop_factories", "virtual_time"]
@@ -20,16 +20,16 @@ def pytest_asyncio_loop_factories(item: pytest.Function) -> dict[str, Callable[[
 
 @pytest.fixture
 def virtual_time() -> None:
-    """Select the virtual loop, for a test that creates its own `Cluster`."""
+    """Select the virtual loop, for a test that creates its own `SimulatedCluster`."""
 
 
 @pytest.fixture
-async def cluster(virtual_time: None) -> AsyncIterator[Cluster]:
-    async with Cluster() as started:
+async def cluster(virtual_time: None) -> AsyncIterator[SimulatedCluster]:
+    async with SimulatedCluster() as started:
         yield started
 
 
 @pytest.fixture
-async def cluster_of_three(virtual_time: None) -> AsyncIterator[Cluster]:
-    async with Cluster(3) as started:
+async def cluster_of_three(virtual_time: None) -> AsyncIterator[SimulatedCluster]:
+    async with SimulatedCluster(3) as started:
         yield started

@@ -28,7 +28,7 @@ _POLL_S = 0.005
 _METHODS = {method.name: method for method in METHODS}
 
 
-class Host:
+class SimulatedHost:
     """Requests to the agent raise ConnectionError while it is down, and wait while it is paused."""
 
     def __init__(

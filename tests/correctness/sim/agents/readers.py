@@ -18,9 +18,9 @@ from coordd.client import Freshness
 from coordd.errors import CoorddError, DeniedError
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import DENIED, PRECONDITION, UNAUTHENTICATED
-from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, Cluster
+from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, SimulatedCluster
 from tests.correctness.sim.agents.grpc import GrpcError
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.http import Response
 from tests.correctness.sim.agents.views import ETCD_END, ETCD_PREFIX, REFUSED, View
 from tests.correctness.sim.randomness import SeededRandom
@@ -45,8 +45,8 @@ class Reader(ABC):
 
     def __init__(
         self,
-        cluster: Cluster,
-        hosts: Sequence[Host],
+        cluster: SimulatedCluster,
+        hosts: Sequence[SimulatedHost],
         view: View,
         rng: SeededRandom,
         fail: Callable[["Reader", str], None],
@@ -194,7 +194,7 @@ class BlockingReader(Reader):
                 self._excused_until = time.monotonic() + pause_s
             await asyncio.sleep(pause_s)
 
-    async def _request(self, host: Host) -> None:
+    async def _request(self, host: SimulatedHost) -> None:
         began, path = time.monotonic(), f"{self.view.subject.path}{self._consistency}index={self._index}"
         response = await host.http("GET", path, token=self.view.token)
         value = self._value_of(response)

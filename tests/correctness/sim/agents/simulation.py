@@ -25,9 +25,9 @@ from coordd.state.stream import catalog, changelog, key_log
 from coordd_agent.keys import replicas
 from coordd_agent.settings import DnsSettings
 from tests.correctness.sim.agents import readers, views
-from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, Cluster
+from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.readers import Reader
 from tests.correctness.sim.agents.server import ServerOptions
@@ -105,7 +105,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     async def simulate() -> None:
         options = ServerOptions(budget=Budget(query=plan.query_budget, slice=200))
         tuning = _COMPACTING if plan.compacts_often else TUNING
-        async with Cluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
+        async with SimulatedCluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
             cluster.record("", str(plan))
             with _tracing(cluster, frames=trace_file is not None):
                 await _Simulation(cluster, plan, rng, outcome).run()
@@ -127,7 +127,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
 
 
 class _Simulation:
-    def __init__(self, cluster: Cluster, plan: _Plan, rng: SeededRandom, outcome: Outcome) -> None:
+    def __init__(self, cluster: SimulatedCluster, plan: _Plan, rng: SeededRandom, outcome: Outcome) -> None:
         self._cluster = cluster
         self._rng = rng
         self._plan = plan
@@ -226,7 +226,7 @@ class _Simulation:
                         behind_s = time.monotonic() - reader.behind_since
                         self._fail(reader, f"is {behind_s:.1f} s behind {reader.last_error}".strip())
 
-    async def _check_metrics(self, host: Host) -> None:
+    async def _check_metrics(self, host: SimulatedHost) -> None:
         client = host.client(MANAGEMENT_TOKEN)
         while True:
             await asyncio.sleep(1.0)
@@ -243,7 +243,7 @@ class _Simulation:
 
 
 class _LogTracer(logging.Handler):
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__()
         self._cluster = cluster
 
@@ -254,7 +254,7 @@ class _LogTracer(logging.Handler):
 
 
 @contextlib.contextmanager
-def _tracing(cluster: Cluster, *, frames: bool) -> Iterator[None]:
+def _tracing(cluster: SimulatedCluster, *, frames: bool) -> Iterator[None]:
     """Add the agents' logs to the trace, and with `frames` all messages from and to clients."""
 
     def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:

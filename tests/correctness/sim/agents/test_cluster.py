@@ -9,12 +9,12 @@ import pytest
 from coordd.errors import DeniedError, RequestError
 from coordd.messages.command import Register, ServiceDefinition
 from coordd_agent.etcd.connection import wire
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.support.waiting import eventually
 
 
-async def test_agent_answers_on_all_listeners(cluster: Cluster) -> None:
+async def test_agent_answers_on_all_listeners(cluster: SimulatedCluster) -> None:
     host = await cluster.start_agent()
     await cluster.client().write(Register("n1", "192.0.2.7", services=(ServiceDefinition("web", "web"),)))
     assert await host.resolve("web.service.coord") == ["192.0.2.7"]
@@ -23,7 +23,7 @@ async def test_agent_answers_on_all_listeners(cluster: Cluster) -> None:
     assert [pair.value for pair in await host.client().kv_list()] == [b"1"]
 
 
-async def test_grpc_streams_and_errors(cluster: Cluster) -> None:
+async def test_grpc_streams_and_errors(cluster: SimulatedCluster) -> None:
     host = await cluster.start_agent()
     with host.grpc("etcdserverpb.Watch/Watch") as call:
         call.send(wire.WatchRequest(create_request={"key": b"a"}).SerializeToString())
@@ -34,7 +34,7 @@ async def test_grpc_streams_and_errors(cluster: Cluster) -> None:
         await host.etcd("etcdserverpb.KV/Put")
 
 
-async def test_token_has_only_its_permissions(cluster: Cluster) -> None:
+async def test_token_has_only_its_permissions(cluster: SimulatedCluster) -> None:
     await cluster.enable_acls()
     await cluster.put_token("app", {"key_prefix": {"app/": "write"}})
     client = (await cluster.start_agent()).client("app")
@@ -44,7 +44,7 @@ async def test_token_has_only_its_permissions(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", ["crash", "pause", "partition"])
-async def test_writes_continue_after_a_fault_of_the_leader(cluster_of_three: Cluster, fault: str) -> None:
+async def test_writes_continue_after_a_fault_of_the_leader(cluster_of_three: SimulatedCluster, fault: str) -> None:
     cluster, leader = cluster_of_three, cluster_of_three.leader
     host = await cluster.start_agent()
     {"crash": leader.crash, "pause": leader.pause, "partition": lambda: cluster.partition([leader.name])}[fault]()
@@ -52,7 +52,7 @@ async def test_writes_continue_after_a_fault_of_the_leader(cluster_of_three: Clu
     assert cluster.leader is not leader
 
 
-async def test_partitioned_client_loses_its_connection_and_reconnects(cluster: Cluster) -> None:
+async def test_partitioned_client_loses_its_connection_and_reconnects(cluster: SimulatedCluster) -> None:
     client = cluster.client()
     await client.kv_put("a", b"1")
     cluster.partition(["s1"])
@@ -63,7 +63,7 @@ async def test_partitioned_client_loses_its_connection_and_reconnects(cluster: C
     assert await client.kv_get("a")
 
 
-async def test_paused_agent_answers_after_it_resumes(cluster: Cluster) -> None:
+async def test_paused_agent_answers_after_it_resumes(cluster: SimulatedCluster) -> None:
     host = await cluster.start_agent()
     host.pause()
     request = asyncio.create_task(host.http("GET", "/v1/status/leader"))
@@ -74,7 +74,7 @@ async def test_paused_agent_answers_after_it_resumes(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("end", ["kill", "stop"])
-async def test_restarted_agent_keeps_its_services(cluster: Cluster, end: str) -> None:
+async def test_restarted_agent_keeps_its_services(cluster: SimulatedCluster, end: str) -> None:
     host = await cluster.start_agent()
     await host.http("PUT", "/v1/agent/service/register", {"Name": "web"})
     await getattr(host, end)()
@@ -84,7 +84,7 @@ async def test_restarted_agent_keeps_its_services(cluster: Cluster, end: str) ->
     assert list((await host.http("GET", "/v1/agent/services")).json) == ["web"]
 
 
-async def test_agent_joins_a_new_cluster(cluster_of_three: Cluster) -> None:
+async def test_agent_joins_a_new_cluster(cluster_of_three: SimulatedCluster) -> None:
     host = await cluster_of_three.start_agent()
     await host.http("PUT", "/v1/kv/a", b"1")
     await cluster_of_three.bootstrap()
@@ -99,7 +99,7 @@ async def test_agent_joins_a_new_cluster(cluster_of_three: Cluster) -> None:
 async def test_clocks_and_randomness_are_virtual() -> None:
     ids = []
     for _ in range(2):
-        async with Cluster():
+        async with SimulatedCluster():
             ids.append(uuid.uuid4())
             began = time.monotonic()
             await asyncio.sleep(5)

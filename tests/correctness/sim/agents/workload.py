@@ -29,7 +29,7 @@ from coordd.messages.command import (
 )
 from coordd.messages.groups import AddGroup, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
-from tests.correctness.sim.agents.cluster import Cluster, accessor_of
+from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.views import ETCD_PREFIX
 from tests.correctness.sim.randomness import SeededRandom
 
@@ -51,7 +51,7 @@ _OUTAGE_S = 3.5
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, rng: SeededRandom, *, instances: int, rate: float) -> None:
+    def __init__(self, cluster: SimulatedCluster, rng: SeededRandom, *, instances: int, rate: float) -> None:
         """`web` has this many instances, of which `rate` change each second."""
         self.counts: Counter[str] = Counter()
         self._cluster = cluster

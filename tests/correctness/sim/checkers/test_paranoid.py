@@ -48,9 +48,9 @@ from tests.correctness.sim.checkers.post_run import Claim, Facts, OnDisk, check_
 from tests.correctness.sim.checkers.replay import ALL_LOCKS, Replay
 from tests.correctness.sim.checkers.responses import ResponseChecker
 from tests.correctness.sim.checkers.violation import Violation
+from tests.correctness.sim.simulation import Simulation, memory_directory
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-from tests.correctness.sim.world import Simulation, memory_directory
 
 NAMES = A, B, C, D = [ServerId(name) for name in ("a", "b", "c", "d")]
 

@@ -11,9 +11,9 @@ from coordd.client.changes import Changes, Following
 from coordd.messages.client import PROTOCOL_VERSION, Body, Read, ReadResult, Request, Write, Written
 from coordd.messages.command import Done, encode
 from coordd.messages.keyspace import KvPair, SetHistory
+from tests.correctness.sim.simulation import Simulation
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-from tests.correctness.sim.world import Simulation
 
 NAME = "f0"
 

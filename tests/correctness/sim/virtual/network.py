@@ -17,7 +17,7 @@ Link = tuple[str, str]
 class Conditions(NamedTuple):
     """A link's delays in seconds, and its probabilities of faults."""
 
-    least_delay: float = 0.0003
+    min_delay: float = 0.0003
     mean_delay: float = 0.0005
     """The mean of an exponentially distributed extra delay."""
     loss: float = 0.0
@@ -68,7 +68,7 @@ class Network:
         return True
 
     def _start(self, link: Link, message: object, conditions: Conditions) -> None:
-        delay = conditions.least_delay + self._rng.expovariate(1.0) * conditions.mean_delay
+        delay = conditions.min_delay + self._rng.expovariate(1.0) * conditions.mean_delay
         arrival = self._schedule.now + delay
         if self._rng.happens(conditions.reordering):
             self.fates["reordered"] += 1

@@ -23,6 +23,7 @@ from tests.correctness.sim.faults import Faults
 from tests.correctness.sim.mutation import Edit, planted
 from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.run import run
+from tests.correctness.sim.simulation import Simulation, memory_directory
 from tests.correctness.sim.trace import describe
 from tests.correctness.sim.virtual.clock import Clock, Schedule
 from tests.correctness.sim.virtual.disk import Disk
@@ -34,7 +35,6 @@ from tests.correctness.sim.virtual.server import VirtualServer
 from tests.correctness.sim.virtual.torn_writes import SECTOR, mixed, torn
 from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
-from tests.correctness.sim.world import Simulation, memory_directory
 from tests.unit.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]

@@ -26,13 +26,13 @@ from coordd.state.access import lookups
 from coordd.state.file.connections import connect
 from coordd.state.limits import Limits
 from coordd.state.machine import PAGE_CACHE_MIB, Machine
-from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, Cluster
+from tests.correctness.sim.agents.cluster import CLIENT_HOST, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.loop import DeadlockError, running_loop
 from tests.correctness.sim.agents.server import ServerOptions, SocketServer
+from tests.correctness.sim.simulation import memory_directory
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
-from tests.correctness.sim.world import memory_directory
 from tests.support.waiting import eventually
 from tests.unit.agent.support.proxy import Proxy
 from tests.unit.state.harness import StateHarness
@@ -66,7 +66,7 @@ def _empty_state_file() -> bytes:
         return (directory / "state").read_bytes()
 
 
-class UnitCluster(Cluster):
+class UnitCluster(SimulatedCluster):
     """One server on the host `here`. `options` are fields of `ServerOptions`."""
 
     def __init__(
@@ -82,7 +82,7 @@ class UnitCluster(Cluster):
         options = {"clients": _NO_NODE_FAILURES, "tick_s": _FIRST_TICK_S, **options}
         self._tick_s = tick_s
         super().__init__(seed=seed, options=ServerOptions(level=level, **options), tuning=_TUNING)
-        self.network.usual = Conditions(least_delay=1e-5, mean_delay=0.0)
+        self.network.usual = Conditions(min_delay=1e-5, mean_delay=0.0)
         self._addresses = {SERVER: f"{address}:8311"}
         self.level = level
         self._limits = state_limits or Limits()

@@ -8,7 +8,7 @@ import pytest
 
 from coordd_agent.etcd.connection import wire
 from coordd_agent.keys import feeds
-from tests.correctness.sim.agents.cluster import Cluster
+from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.grpc import Call
 
 FAILOVER_S, HEALTHY_S = 10, 2
@@ -33,7 +33,7 @@ async def receive_values(call: Call, count: int, within_s: float) -> list[bytes]
 async def test_watch_continues_through_a_follower(monkeypatch: pytest.MonkeyPatch, has_feed: bool) -> None:
     if not has_feed:
         monkeypatch.setattr(feeds, "MAX_FEEDS", 0)
-    async with Cluster(3) as cluster:
+    async with SimulatedCluster(3) as cluster:
         await cluster.enable_acls()
         await cluster.put_token("reader", {"key_prefix": {"app/": "read"}})
         host, client, numbers = await cluster.start_agent(), cluster.client(), itertools.count()
@@ -62,7 +62,7 @@ async def test_watch_continues_through_a_follower(monkeypatch: pytest.MonkeyPatc
             await assert_delivery(HEALTHY_S)
 
 
-async def test_observer_continues_through_a_follower(cluster_of_three: Cluster) -> None:
+async def test_observer_continues_through_a_follower(cluster_of_three: SimulatedCluster) -> None:
     host, other = await cluster_of_three.start_agent(), await cluster_of_three.start_agent("h2")
     await other.etcd(PUT, key=b"election/1", value=b"first")
     with host.grpc("v3electionpb.Election/Observe") as call:
@@ -75,7 +75,7 @@ async def test_observer_continues_through_a_follower(cluster_of_three: Cluster) 
                 assert wire.LeaderResponse.FromString(await call.receive()).kv.value == value
 
 
-async def test_lock_waiter_acquires_the_lock_once_the_leader_is_reachable(cluster_of_three: Cluster) -> None:
+async def test_lock_waiter_acquires_the_lock_once_the_leader_is_reachable(cluster_of_three: SimulatedCluster) -> None:
     host, other = await cluster_of_three.start_agent(), await cluster_of_three.start_agent("h2")
     leases = [(await other.etcd(GRANT, TTL=600)).ID for _ in range(2)]
     held = await other.etcd("v3lockpb.Lock/Lock", name=b"lock", lease=leases[0])
@@ -90,7 +90,7 @@ async def test_lock_waiter_acquires_the_lock_once_the_leader_is_reachable(cluste
             assert wire.LockResponse.FromString(await call.receive()).key == b"lock/%x" % leases[1]
 
 
-async def test_first_watch_of_a_restarted_agent_needs_no_quorum(cluster_of_three: Cluster) -> None:
+async def test_first_watch_of_a_restarted_agent_needs_no_quorum(cluster_of_three: SimulatedCluster) -> None:
     host = await cluster_of_three.start_agent()
     revision = (await host.etcd("etcdserverpb.KV/Put", key=b"a")).header.revision
     await asyncio.sleep(1)

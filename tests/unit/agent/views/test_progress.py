@@ -14,8 +14,8 @@ from coordd.messages.client import View
 from coordd.messages.command import AclDeleteToken, Deregister, KvPut, Register, ServiceDefinition
 from coordd.messages.query import Health, KvGet, KvPairs, Query, ServiceHealth
 from coordd_agent.settings import CacheSettings, DnsSettings
-from tests.correctness.sim.agents.cluster import Cluster, accessor_of
-from tests.correctness.sim.agents.host import Host
+from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
+from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer
 from tests.support.waiting import eventually
 
@@ -24,23 +24,23 @@ OLD, NEW = "192.0.2.101", "192.0.2.102"
 FAILOVER_S, NEW_CLUSTER_S = 10.0, 20.0
 
 
-async def register(cluster: Cluster, address: str, service: str = "web") -> None:
+async def register(cluster: SimulatedCluster, address: str, service: str = "web") -> None:
     client = cluster.client()
     await client.write(Register("n1", address, services=(ServiceDefinition(service, service),)))
     await client.write(KvPut("address", address.encode()))
     client.close()
 
 
-async def raise_index(cluster: Cluster, entries: int) -> None:
+async def raise_index(cluster: SimulatedCluster, entries: int) -> None:
     async with cluster.client() as client:
         await asyncio.gather(*(client.write(KvPut("other", b"%d" % n), numbered=False) for n in range(entries)))
 
 
-async def metrics(host: Host) -> dict[str, str | int | float | bool]:
+async def metrics(host: SimulatedHost) -> dict[str, str | int | float | bool]:
     return (await host.client().info()).figures
 
 
-async def resolves_to(host: Host, address: str, within_s: float) -> None:
+async def resolves_to(host: SimulatedHost, address: str, within_s: float) -> None:
     async def has_address() -> bool:
         await asyncio.sleep(0.02)  # a DNS query costs more CPU time than other conditions
         return await host.resolve(NAME) == [address]
@@ -69,12 +69,12 @@ async def following(client: AsyncClient, query: Query) -> AsyncIterator[tuple[li
     task.cancel()
 
 
-def server_with_subscriptions(cluster: Cluster, host: Host) -> SocketServer:
+def server_with_subscriptions(cluster: SimulatedCluster, host: SimulatedHost) -> SocketServer:
     (address,) = {subscription.server for subscription in host.agent._client._core.first._subscriptions.placed()}
     return cluster.servers["s" + address.removesuffix(":8311")[-1]]
 
 
-async def test_views_of_a_healthy_cluster_have_age_zero(cluster_of_three: Cluster) -> None:
+async def test_views_of_a_healthy_cluster_have_age_zero(cluster_of_three: SimulatedCluster) -> None:
     await register(cluster_of_three, OLD)
     host = await cluster_of_three.start_agent(cache=CacheSettings(max_stale_ms=1))
     async with following(host.client(), WEB) as (_, freshness):
@@ -89,7 +89,7 @@ async def test_views_of_a_healthy_cluster_have_age_zero(cluster_of_three: Cluste
 
 
 @pytest.mark.parametrize("fault", ["dead", "frozen", "cut off from its peers", "cut off from the agent"])
-async def test_views_leave_a_failed_server(cluster_of_three: Cluster, fault: str) -> None:
+async def test_views_leave_a_failed_server(cluster_of_three: SimulatedCluster, fault: str) -> None:
     cluster = cluster_of_three
     await register(cluster, OLD)
     host = await cluster.start_agent()
@@ -110,7 +110,7 @@ async def test_views_leave_a_failed_server(cluster_of_three: Cluster, fault: str
     assert (shown["views_oldest_ms"], shown["view_restarts"]) == (0, 0)
 
 
-async def test_views_age_without_a_quorum(cluster_of_three: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_views_age_without_a_quorum(cluster_of_three: SimulatedCluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster = cluster_of_three
     await register(cluster, OLD)
     host = await cluster.start_agent()
@@ -136,7 +136,9 @@ async def test_views_age_without_a_quorum(cluster_of_three: Cluster, caplog: pyt
     assert (await metrics(host))["view_restarts"] == 0
 
 
-async def test_first_view_from_a_server_without_a_quorum_has_that_servers_age(cluster_of_three: Cluster) -> None:
+async def test_first_view_from_a_server_without_a_quorum_has_that_servers_age(
+    cluster_of_three: SimulatedCluster,
+) -> None:
     await register(cluster_of_three, OLD)
     host = await cluster_of_three.start_agent()
     for server in cluster_of_three.followers:
@@ -146,7 +148,7 @@ async def test_first_view_from_a_server_without_a_quorum_has_that_servers_age(cl
     assert int((await host.http("GET", CACHED)).headers["age"]) >= 24
 
 
-async def test_max_stale_applies_while_servers_answer_without_a_quorum(cluster_of_three: Cluster) -> None:
+async def test_max_stale_applies_while_servers_answer_without_a_quorum(cluster_of_three: SimulatedCluster) -> None:
     await register(cluster_of_three, OLD)
     host = await cluster_of_three.start_agent(cache=CacheSettings(max_stale_ms=8_000))
     await resolves_to(host, OLD, 2)
@@ -164,7 +166,7 @@ async def test_max_stale_applies_while_servers_answer_without_a_quorum(cluster_o
 
 
 @pytest.mark.parametrize("max_stale_ms", [0, 3_000])
-async def test_dns_view_ages_after_its_token_is_deleted(cluster: Cluster, max_stale_ms: int) -> None:
+async def test_dns_view_ages_after_its_token_is_deleted(cluster: SimulatedCluster, max_stale_ms: int) -> None:
     await cluster.enable_acls()
     rules = {"service_prefix": {"": "read"}, "node_prefix": {"": "read"}}
     await cluster.put_token("dns", rules)
@@ -191,7 +193,7 @@ async def test_dns_view_ages_after_its_token_is_deleted(cluster: Cluster, max_st
 
 
 @pytest.mark.parametrize("query", [WEB, KvGet("address")], ids=["deltas", "views"])
-async def test_subscribers_of_agents_switch_to_a_new_cluster(cluster_of_three: Cluster, query: Query) -> None:
+async def test_subscribers_of_agents_switch_to_a_new_cluster(cluster_of_three: SimulatedCluster, query: Query) -> None:
     cluster = cluster_of_three
     await raise_index(cluster, 150)
     await register(cluster, OLD)
@@ -213,7 +215,7 @@ async def test_subscribers_of_agents_switch_to_a_new_cluster(cluster_of_three: C
 @pytest.mark.parametrize("begins", ["before", "after"])
 @pytest.mark.parametrize("target", [CACHED, "/v1/health/service/web?stale", "/v1/kv/address?"])
 async def test_blocking_query_wakes_in_a_new_cluster_that_has_passed_its_index(
-    cluster: Cluster, target: str, begins: str
+    cluster: SimulatedCluster, target: str, begins: str
 ) -> None:
     host = await cluster.start_agent()
     for number in range(10):
@@ -237,7 +239,7 @@ async def test_blocking_query_wakes_in_a_new_cluster_that_has_passed_its_index(
     assert response.json != old.json
 
 
-async def test_cached_blocking_query_wakes_without_a_read(cluster: Cluster) -> None:
+async def test_cached_blocking_query_wakes_without_a_read(cluster: SimulatedCluster) -> None:
     await register(cluster, OLD)
     host = await cluster.start_agent()
     cached, token = host.agent._requests.cached, ""
@@ -251,7 +253,9 @@ async def test_cached_blocking_query_wakes_without_a_read(cluster: Cluster) -> N
     assert time.monotonic() - began < 2
 
 
-async def test_watchdog_restarts_a_stalled_view(cluster_of_three: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watchdog_restarts_a_stalled_view(
+    cluster_of_three: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = cluster_of_three
     await register(cluster, OLD)
     host = await cluster.start_agent()
