@@ -48,7 +48,7 @@ class LockHolders:
             holders = {session: held.wanted for session, held in self._held[name].items() if held.until > now}
             holders |= {
                 holder.session: holder.wanted
-                for holder in model.places
+                for holder in model.grants
                 if holder.wanted.name == name and not holder.until
             }
             fits = len(holders) <= max(1, limit) or all(holder.shared for holder in holders.values())

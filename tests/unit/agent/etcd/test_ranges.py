@@ -20,7 +20,7 @@ from coordd.messages.keyspace import (
 )
 from coordd_agent.etcd.keys import bytes_of, key_of, range_of, rest_of
 from tests.unit.state.harness import StateHarness
-from tests.unit.state.keys.ranges import draw_range, within
+from tests.unit.state.keys.ranges import random_range, within
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -29,7 +29,7 @@ def test_ranges_follow_byte_order(seed: int) -> None:
     state.done(RaiseFeatureLevel(state.term, 7))
     state.done(SetHistory())
     for _ in range(300):
-        key, end = draw_range(rng)
+        key, end = random_range(rng)
         bounds, before = range_of(key, end), within(keys, key, end)
         match rng.randrange(8):
             case 0:

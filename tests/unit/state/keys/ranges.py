@@ -44,12 +44,12 @@ def within(keys: set[bytes], key: bytes, end: bytes) -> list[bytes]:
     return sorted(name for name in keys if (name == key if not end else name >= key and (end == ALL or name < end)))
 
 
-def draw(rng: random.Random) -> bytes:
+def random_key(rng: random.Random) -> bytes:
     return b"".join(rng.choices(PARTS, k=rng.randint(1, 4)))
 
 
-def draw_range(rng: random.Random) -> tuple[bytes, bytes]:
-    key = ALL if rng.random() < 0.1 else draw(rng)
+def random_range(rng: random.Random) -> tuple[bytes, bytes]:
+    key = ALL if rng.random() < 0.1 else random_key(rng)
     kept = key.rstrip(b"\xff")
     prefix_end = kept[:-1] + bytes((kept[-1] + 1,)) if kept else ALL
-    return key, rng.choice([b"", ALL, key + b"\0", prefix_end, draw(rng), draw(rng), draw(rng)])
+    return key, rng.choice([b"", ALL, key + b"\0", prefix_end, random_key(rng), random_key(rng), random_key(rng)])

@@ -30,7 +30,7 @@ from coordd.state.keys import mvcc_reads
 from coordd.state.topics import KV_PREFIX
 from coordd_agent.etcd.keys import range_of
 from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.keys.ranges import LAYOUTS, draw, draw_range, put_all, read, with_history, within
+from tests.unit.state.keys.ranges import LAYOUTS, put_all, random_key, random_range, read, with_history, within
 
 KEYS = 1_536
 
@@ -39,7 +39,7 @@ def test_sql_expression_decodes_every_key() -> None:
     rng = random.Random(1)
     alphabet = [*range(256), *b"\xf4\x8f\xb8\xb9\xba\xbb\xfb\x48\x4f" * 30]
     keys = [text_of(bytes(rng.choices(alphabet, k=rng.randint(1, 9)))) for _ in range(3_000)]
-    keys += [text_of(draw(rng)) for _ in range(1_000)] + [chr(BYTES + byte) for byte in range(256)]
+    keys += [text_of(random_key(rng)) for _ in range(1_000)] + [chr(BYTES + byte) for byte in range(256)]
     with closing(sqlite3.connect(":memory:")) as connection:
         for key in keys:
             (digits,) = connection.execute(f"SELECT {byte_order('?1')}", (key,)).fetchone()
@@ -84,17 +84,17 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
     states: dict[int, dict[bytes, bytes]] = {}
     model: dict[bytes, bytes] = {}
     for step in range(150):
-        key, end = draw_range(rng)
+        key, end = random_range(rng)
         if rng.random() < 0.1:
             state.run(KvChange(DeleteRange(*range_of(key, end))))
             model = {name: model[name] for name in model.keys() - within(set(model), key, end)}
         else:
-            key = rng.choice([key, *list(model)[:1], draw(rng)])
+            key = rng.choice([key, *list(model)[:1], random_key(rng)])
             put_all(state, [key], b"%d" % step)
             model = model | {key: b"%d" % step}
         states[state.get(KvOutcome, KvRead(ReadRange("a"))).revision] = model
 
-        key, end = draw_range(rng)
+        key, end = random_range(rng)
         revision, limit, descending = rng.choice(list(states)), rng.choice([0, 2]), rng.random() < 0.3
         past, (first, last) = states[revision], range_of(key, end)
         expected = [(name, past[name]) for name in within(set(past), key, end)][:: -1 if descending else 1]
@@ -110,9 +110,9 @@ def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monk
 def test_watch_of_binary_range_waits_for_its_own_prefix() -> None:
     rng, state = random.Random(2), with_history()
     assert state.machine.topics(ListKvEvents(*range_of(b"dir\0", b"dir\1")))[0] == (KV_PREFIX, text_of(b"dir\0"))
-    keys = {draw(rng) for _ in range(500)}
+    keys = {random_key(rng) for _ in range(500)}
     for _ in range(500):
-        key, end = draw_range(rng)
+        key, end = random_range(rng)
         _, prefix = state.machine.topics(ListKvEvents(*range_of(key, end)))[0]
         assert all(
             text_of(name).startswith(prefix) for name in within(keys | {key, key + b"\x80", key + b"\xa9"}, key, end)

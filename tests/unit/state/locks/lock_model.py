@@ -36,23 +36,23 @@ class Waiter:
 
 @dataclass
 class LockModel:
-    places: list[Grant] = field(default_factory=list)
+    grants: list[Grant] = field(default_factory=list)
     waiters: list[Waiter] = field(default_factory=list)
     lost: dict[tuple[str, str], Grant] = field(default_factory=dict)
     last: dict[str, int] = field(default_factory=dict)
 
     def let_time_pass(self, now: int) -> None:
-        self.places = [grant for grant in self.places if not grant.until or grant.until > now]
+        self.grants = [grant for grant in self.grants if not grant.until or grant.until > now]
         self.waiters = [waiter for waiter in self.waiters if waiter.deadline > now]
 
     def held(self, name: str, session: str) -> Grant | None:
         matches = (
-            grant for grant in self.places if (grant.wanted.name, grant.session, grant.until) == (name, session, 0)
+            grant for grant in self.grants if (grant.wanted.name, grant.session, grant.until) == (name, session, 0)
         )
         return next(matches, None)
 
     def writes(self, name: str, token: int) -> bool:
-        return any((grant.wanted.name, grant.token, grant.until) == (name, token, 0) for grant in self.places)
+        return any((grant.wanted.name, grant.token, grant.until) == (name, token, 0) for grant in self.grants)
 
     def acquire(self, index: int, now: int, command: AcquireLocks) -> tuple[tuple[int, ...], bool]:
         """Return the fencing tokens and whether the session waits, or raise `RefusedError`."""
@@ -98,7 +98,7 @@ class LockModel:
     def is_free(self, wanted: WantedLock, session: str) -> bool:
         others = [
             grant
-            for grant in self.places
+            for grant in self.grants
             if grant.wanted.name == wanted.name and (grant.session != session or grant.until)
         ]
         if wanted.places:
@@ -114,10 +114,10 @@ class LockModel:
         tokens = []
         for request in waiter.wanted:
             if (shared := self.held(request.name, waiter.session)) is not None:
-                self.places.remove(shared)
+                self.grants.remove(shared)
             self.last[request.name] = max(index, self.last.get(request.name, 0) + 1)
             tokens.append(self.last[request.name])
-            self.places.append(Grant(waiter.session, request, tokens[-1]))
+            self.grants.append(Grant(waiter.session, request, tokens[-1]))
         return tuple(tokens)
 
     def grant_all(self, index: int) -> None:
@@ -129,18 +129,18 @@ class LockModel:
         known = [self.lost.pop((session, name), None) for name in names]
         released = [
             grant
-            for grant in self.places
+            for grant in self.grants
             if grant.session == session and not grant.until and grant.wanted.name in names
         ]
         left = [waiter for waiter in self.waiters if waiter.session == session and names & names_of(waiter)]
-        self.places = [
-            grant for grant in self.places if grant not in released and not any(grant is lost for lost in known)
+        self.grants = [
+            grant for grant in self.grants if grant not in released and not any(grant is lost for lost in known)
         ]
         self.waiters = [waiter for waiter in self.waiters if waiter not in left]
         return bool(released or left or any(known))
 
     def force(self, now: int, ttl_ms: dict[str, int], command: ForceLockRelease) -> bool:
-        taken = [grant for grant in self.places if grant.wanted.name == command.name and not grant.until]
+        taken = [grant for grant in self.grants if grant.wanted.name == command.name and not grant.until]
         for grant in taken:
             grant.until = now + ttl_ms[grant.session] * 1_000_000
             self.lost[grant.session, command.name] = grant
@@ -153,10 +153,10 @@ class LockModel:
 
     def end(self, session: str, until: int) -> None:
         self.waiters = [waiter for waiter in self.waiters if waiter.session != session]
-        for grant in self.places:
+        for grant in self.grants:
             if grant.session == session and not grant.until:
                 grant.until = until or -1
-        self.places = [grant for grant in self.places if grant.until >= 0]
+        self.grants = [grant for grant in self.grants if grant.until >= 0]
         self.lost = {key: grant for key, grant in self.lost.items() if key[0] != session}
 
 

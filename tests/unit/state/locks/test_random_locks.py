@@ -118,7 +118,7 @@ def test_random_lock_requests_match_the_model() -> None:
             (name, held.token, held.session) for name, lock in locks(machine).items() for held in lock.holders
         }
         assert comparable == {
-            (held.wanted.name, held.token, held.session) for held in model.many.places if not held.until
+            (held.wanted.name, held.token, held.session) for held in model.many.grants if not held.until
         }, drawn
     assert machine.verify()
     machine.close()
