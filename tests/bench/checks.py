@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from tests.support.ports import own_ports
-from tests.unit.agent.listening import answering
+from tests.unit.agent.support.listening import answering
 
 START_S = 30
 

@@ -18,7 +18,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from tests.reference import markdown
 from tests.unit.access import permission_matrix as matrix
 from tests.unit.access.reuse import Reused
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.socket_loop import SocketLoop
 
 Levels = Mapping[str, str]
@@ -45,7 +45,7 @@ _WITHOUT_EXPERIMENT = {
 
 
 class _Experiment:
-    def __init__(self, endpoint: Endpoint, agents: Reused[Served]) -> None:
+    def __init__(self, endpoint: Endpoint, agents: Reused[ConsulApi]) -> None:
         self._endpoint = endpoint
         self._agents = agents
 
@@ -76,13 +76,13 @@ class _Experiment:
         return levels
 
 
-def _create_token(served: Served, levels: Levels) -> str:
+def _create_token(served: ConsulApi, levels: Levels) -> str:
     """Return the secret of a token with these levels for all names."""
     rules = json.dumps(
         {name: level for name, level in levels.items() if name in WHOLES}
         | {f"{name}_prefix": {"": level} for name, level in levels.items() if name not in WHOLES}
     )
-    world, secret = served.cluster.world, hashlib.sha256(rules.encode()).hexdigest()
+    world, secret = served.cluster.state, hashlib.sha256(rules.encode()).hexdigest()
     if world.machine.authorizer(secret) is None:
         world.run(acl.AclSetPolicy(f"{secret[:8]}-0000-0000-0000-{secret[:12]}", secret[:16], rules))
         world.run(
@@ -95,7 +95,7 @@ def _format(levels: Levels) -> str:
     return ", ".join(f"`{resource}:{level}`" for resource, level in sorted(levels.items()))
 
 
-async def _permission(endpoint: Endpoint, agents: Reused[Served]) -> str:
+async def _permission(endpoint: Endpoint, agents: Reused[ConsulApi]) -> str:
     if declared := _WITHOUT_EXPERIMENT.get(f"{endpoint.method} {endpoint.path}"):
         return declared
     if endpoint.access.by == "agent" and (endpoint.method, endpoint.path) in matrix.NOT_TRIED:
@@ -116,7 +116,7 @@ def _topic(endpoint: Endpoint) -> str:
     return f"/v1/{parts[2]}" if (parts[1] == "v1" and len(parts) > 3) or parts[-1] in ("query", "txn") else "Other"
 
 
-async def _page(agents: Reused[Served]) -> str:
+async def _page(agents: Reused[ConsulApi]) -> str:
     parts = [_INTRODUCTION]
     ordered = sorted(ENDPOINTS, key=lambda endpoint: (_topic(endpoint), endpoint.path, endpoint.method))
     for topic, endpoints in groupby(ordered, _topic):
@@ -135,7 +135,7 @@ async def _page(agents: Reused[Served]) -> str:
 
 def page() -> str:
     async def main() -> str:
-        async with Reused(matrix.served, Served.state) as agents:
+        async with Reused(matrix.served, ConsulApi.state) as agents:
             return await _page(agents)
 
     with asyncio.Runner(loop_factory=SocketLoop) as runner:

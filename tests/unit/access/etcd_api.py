@@ -12,7 +12,7 @@ from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import DENIED, NO_USER, NOT_FOUND, UNAUTHENTICATED, UNIMPLEMENTED, EtcdError
 from tests.unit.access.reuse import Reused
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import accept_membership_changes
 
@@ -58,7 +58,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
 """The fields of the requests that need any."""
 
 
-def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
+def fields_of(etcd: EtcdApi, method: str) -> dict[str, Any]:
     """Return the fields of a request to a populated cluster."""
     (claim,) = etcd.state.get(KvPairs, KvGet("other/e/7")).pairs
     leader = {"leader": {"name": b"other/e", "key": b"other/e/7", "lease": 7, "rev": claim.create_index}}
@@ -66,9 +66,9 @@ def fields_of(etcd: Etcd, method: str) -> dict[str, Any]:
     return {} if method.startswith("grpc.health.") else (REQUESTS | own).get(method.partition("/")[2], {})
 
 
-async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Command]]) -> Etcd:
+async def populated(cluster: UnitCluster, commands: Callable[[], Iterable[Command]]) -> EtcdApi:
     """Populate a cluster. `commands` enable ACLs and create the tokens, including the management token `root`."""
-    etcd = Etcd(cluster)
+    etcd = EtcdApi(cluster)
     for command in commands():
         etcd.state.run(command)
     for role in ("web", "app"):
@@ -92,7 +92,7 @@ async def rows(
     """Yield a row per method. `tokens` maps column headings to secrets, with the management token first."""
 
     @asynccontextmanager
-    async def start() -> AsyncIterator[Etcd]:
+    async def start() -> AsyncIterator[EtcdApi]:
         async with UnitCluster() as cluster:
             yield await populated(cluster, commands)
 
@@ -112,7 +112,7 @@ async def rows(
                 yield f"`{service}.{name}`", verdicts
 
 
-async def _outcome(etcd: Etcd, name: str, token: str) -> Message | str:
+async def _outcome(etcd: EtcdApi, name: str, token: str) -> Message | str:
     try:
         fields = fields_of(etcd, name)
         response = await etcd.call(name, token, **fields)

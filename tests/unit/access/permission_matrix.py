@@ -66,7 +66,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.resolver import Resolver
 from tests.unit.access import etcd_api, remote_api
 from tests.unit.access.reuse import Reused
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.gateway import Gateway
 from tests.unit.agent.support.proxy import accept_membership_changes
@@ -178,10 +178,10 @@ NOT_TRIED = {
 
 
 @asynccontextmanager
-async def served() -> AsyncIterator[Served]:
+async def served() -> AsyncIterator[ConsulApi]:
     """Start an agent whose cluster has one object of each kind, and the seven tokens."""
     async with UnitCluster() as cluster:
-        api = Served(cluster)
+        api = ConsulApi(cluster)
         cluster.proxy.on_reply = _reproducible
         for command in (*_content(), *_tokens()):
             cluster.state.run(command)
@@ -193,7 +193,7 @@ async def served() -> AsyncIterator[Served]:
 
 
 @asynccontextmanager
-async def served_with_others() -> AsyncIterator[Served]:
+async def served_with_others() -> AsyncIterator[ConsulApi]:
     """Start the same agent, with a remote datacenter and a Raft group."""
     async with served() as api, UnitCluster(seed=1) as remote, UnitCluster(seed=2) as group:
         for command in (*_content(), *_tokens("there ")):
@@ -277,7 +277,7 @@ def target(endpoint: Endpoint) -> str:
     return path + PARAMETERS.get((endpoint.method, endpoint.path), "")
 
 
-async def request(api: Served, endpoint: Endpoint, datacenter: str, secret: str) -> Got:
+async def request(api: ConsulApi, endpoint: Endpoint, datacenter: str, secret: str) -> Response:
     """Send a request to the endpoint. An empty `datacenter` means the local one."""
     path_and_query = target(endpoint)
     if datacenter:
@@ -286,7 +286,7 @@ async def request(api: Served, endpoint: Endpoint, datacenter: str, secret: str)
     return await api.ask(endpoint.method, path_and_query, body, {"X-Consul-Token": secret} if secret else {})
 
 
-async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
+async def _http_row(endpoint: Endpoint, agents: Reused[ConsulApi]) -> list[str]:
     """Return the verdict for each token. Each request runs against the initial state."""
     if (endpoint.method, endpoint.path) in NOT_TRIED:
         access = endpoint.access
@@ -307,7 +307,7 @@ async def _http_row(endpoint: Endpoint, agents: Reused[Served]) -> list[str]:
 
 
 async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, list[str]]]:
-    async with Reused(served_with_others, Served.state) as agents:
+    async with Reused(served_with_others, ConsulApi.state) as agents:
         remote = remote_api.RemoteRequests(agents, request, _same)
         for endpoint in endpoints:
             if (endpoint.method, endpoint.path) not in NOT_TRIED:
@@ -316,14 +316,14 @@ async def _remote(endpoints: Iterable[Endpoint]) -> AsyncIterator[tuple[str, lis
             yield f"`{type(body).__name__}`", await remote_api.agent_row(await agents.get(), body)
 
 
-def verdict(endpoint: Endpoint, answer: Got, full: Got) -> str:
+def verdict(endpoint: Endpoint, answer: Response, full: Response) -> str:
     if answer.status in (403, 404) or b"Permission denied" in answer.body:
         return "no"
     assert answer.status == full.status, f"{endpoint.method} {endpoint.path}: {answer}"
     return "yes" if endpoint.method != "GET" or _same(answer, full) else "some"
 
 
-def _same(first: Got, second: Got) -> bool:
+def _same(first: Response, second: Response) -> bool:
     """Compare two responses, except for secrets and volatile metrics."""
     try:
         return bool(_without_volatile_fields(first.json) == _without_volatile_fields(second.json))
@@ -400,7 +400,7 @@ AGENT_REQUESTS: tuple[LocalBody | Body, ...] = (
 )
 
 
-async def _agent_rows(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
+async def _agent_rows(agents: Reused[ConsulApi]) -> AsyncIterator[tuple[str, list[str]]]:
     """Yield a row for each request that the agent handles itself, sent through `POST /v1/coordd/request`."""
     for body in AGENT_REQUESTS:
         encoded = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))
@@ -511,7 +511,7 @@ def _native_verdict(reply: ReplyBody, full: ReplyBody) -> str:
     return "yes"
 
 
-async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[str]]]:
+async def _http_claims(agents: Reused[ConsulApi]) -> AsyncIterator[tuple[str, list[str]]]:
     """Yield a row for each of `HTTP_CLAIMS`, like `_claims`."""
     for label, method, path, body in HTTP_CLAIMS:
         api, responses = await agents.get(), {}
@@ -530,7 +530,7 @@ async def _http_claims(agents: Reused[Served]) -> AsyncIterator[tuple[str, list[
         yield label, [_http_verdict(responses[name], responses["management"]) for name in TOKENS]
 
 
-def _http_verdict(response: Got, full: Got) -> str:
+def _http_verdict(response: Response, full: Response) -> str:
     if response.headers.get("content-type") == "application/octet-stream":
         return "no" if isinstance(decode_reply(response.body).body, Error) else "yes"
     return "no" if response.status >= 400 else "yes" if _same(response, full) else "some"
@@ -563,7 +563,7 @@ and `--node-identity n1` may be combined; with `--expires-after 8h` a token expi
 
 async def page() -> str:
     endpoints = sorted(ENDPOINTS, key=lambda endpoint: (endpoint.path, endpoint.method))
-    async with Reused(served, Served.state) as agents:
+    async with Reused(served, ConsulApi.state) as agents:
         http = [(f"`{endpoint.method} {endpoint.path}`", await _http_row(endpoint, agents)) for endpoint in endpoints]
         of_agent, http_claims = [row async for row in _agent_rows(agents)], [row async for row in _http_claims(agents)]
     sections = [

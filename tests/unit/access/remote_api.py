@@ -10,7 +10,7 @@ from coordd.messages.codec import decode_reply
 from coordd.messages.local import LocalBody, LocalRequest, encode_local_request
 from coordd_agent.consul.endpoint import Endpoint
 from tests.unit.access.reuse import Reused
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 
 JOINED, GROUP = "dc2", "metrics"
 NOTE = """Each request is sent with `?dc=dc2`, which is a joined datacenter, and with `?dc=metrics`, which is a group. Requests
@@ -28,9 +28,9 @@ class RemoteRequests:
 
     def __init__(
         self,
-        agents: Reused[Served],
-        ask: Callable[[Served, Endpoint, str, str], Awaitable[Got]],
-        same: Callable[[Got, Got], bool],
+        agents: Reused[ConsulApi],
+        ask: Callable[[ConsulApi, Endpoint, str, str], Awaitable[Response]],
+        same: Callable[[Response, Response], bool],
     ) -> None:
         self._agents, self._ask, self._same = agents, ask, same
 
@@ -43,7 +43,7 @@ class RemoteRequests:
             verdicts += [self._verdict(endpoint, response, full) for response in answers]
         return verdicts
 
-    async def _attempt(self, endpoint: Endpoint, datacenter: str, token: str) -> Got:
+    async def _attempt(self, endpoint: Endpoint, datacenter: str, token: str) -> Response:
         answer = await self._ask(await self._agents.get(), endpoint, datacenter, token)
         if self._agents.is_changed:
             assert not _refused(answer), (
@@ -51,17 +51,17 @@ class RemoteRequests:
             )
         return answer
 
-    def _verdict(self, endpoint: Endpoint, answer: Got, full: Got) -> str:
+    def _verdict(self, endpoint: Endpoint, answer: Response, full: Response) -> str:
         if _refused(answer):
             return "no"
         return "yes" if endpoint.method != "GET" or self._same(answer, full) else "some"
 
 
-def _refused(answer: Got) -> bool:
+def _refused(answer: Response) -> bool:
     return answer.status in (403, 404) or b"Permission denied" in answer.body
 
 
-async def agent_row(api: Served, body: LocalBody | Body) -> list[str]:
+async def agent_row(api: ConsulApi, body: LocalBody | Body) -> list[str]:
     """Return the verdicts for a request that the agent handles itself, sent through `POST /v1/coordd/request`."""
     before, row = api.state(), []
     encoded = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5_000, body))

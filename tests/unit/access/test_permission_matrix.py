@@ -15,14 +15,14 @@ from coordd_agent.etcd.audit import READ_ONLY_METHODS
 from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.access import etcd_api, permission_matrix
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster
 
 pytestmark = pytest.mark.usefixtures("real_io")
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Served]:
+async def api() -> AsyncIterator[ConsulApi]:
     async with permission_matrix.served() as served:
         yield served
 
@@ -36,7 +36,7 @@ async def test_permissions_match_the_docs() -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/agent/metrics", "/v1/operator/autopilot/health", "/v1/operator/autopilot/state"])
-async def test_verdict_ignores_wall_clock(api: Served, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+async def test_verdict_ignores_wall_clock(api: ConsulApi, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     class Ticking(datetime):
         seconds = count()
 
@@ -56,7 +56,7 @@ def test_matrix_covers_every_agent_request() -> None:
     assert {type(body) for body in permission_matrix.AGENT_REQUESTS} == {*get_args(LocalBody), InfoRequest}
 
 
-async def test_anonymous_http_requests_change_nothing(api: Served) -> None:
+async def test_anonymous_http_requests_change_nothing(api: ConsulApi) -> None:
     before = api.cluster.state.content(), api.agent.registry.registered
     for endpoint in permission_matrix.ENDPOINTS:
         if endpoint.method != "GET" and (endpoint.method, endpoint.path) not in permission_matrix.NOT_TRIED:
@@ -79,7 +79,7 @@ KNOWN_BY_NAME = ("/v1/query/{id}/execute", "/v1/query/{id}/explain")
 
 
 @pytest.mark.parametrize("name", ["none", "operator", "service web", "keys other/"])
-async def test_hidden_object_looks_like_a_missing_object(api: Served, name: str) -> None:
+async def test_hidden_object_looks_like_a_missing_object(api: ConsulApi, name: str) -> None:
     """Status, headers and body must be equal. `test_filtered_index.py` checks the index."""
     headers = permission_matrix.headers_of(name)
     compared = 0
@@ -100,7 +100,7 @@ async def test_hidden_object_looks_like_a_missing_object(api: Served, name: str)
     assert compared >= 4
 
 
-def _normalized(answer: Got, name: str) -> str:
+def _normalized(answer: Response, name: str) -> str:
     headers = {name: value for name, value in answer.headers.items() if name != "x-consul-index"}
     return repr((answer.status, headers, answer.body)).replace(name, "")
 

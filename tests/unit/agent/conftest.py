@@ -9,8 +9,8 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from tests.support.certificates import sign_itself
-from tests.unit.agent.consul.served import AclApi, Served
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.consul.served import AclApi, ConsulApi
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.services.discovery_harness import DiscoveryHarness, started
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import *  # noqa: F403
@@ -41,8 +41,8 @@ def health_server() -> Iterator[str]:
 
 
 @pytest.fixture
-async def consul(cluster: UnitCluster) -> Served:
-    return Served(cluster)
+async def consul(cluster: UnitCluster) -> ConsulApi:
+    return ConsulApi(cluster)
 
 
 @pytest.fixture
@@ -51,8 +51,8 @@ async def acl_api(cluster: UnitCluster) -> AclApi:
 
 
 @pytest.fixture
-async def etcd(cluster: UnitCluster) -> Etcd:
-    return Etcd(cluster)
+async def etcd(cluster: UnitCluster) -> EtcdApi:
+    return EtcdApi(cluster)
 
 
 @pytest.fixture

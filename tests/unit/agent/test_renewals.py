@@ -20,8 +20,8 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.health import Health
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.requests import dispatch, renewals
-from tests.unit.agent.consul.served import AclApi, Served
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.consul.served import AclApi, ConsulApi
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
@@ -67,7 +67,7 @@ async def keepalives(leases: Iterable[int]) -> AsyncIterator[wire.Message]:
         yield wire.LeaseKeepAliveRequest(ID=number)
 
 
-async def responses(etcd: Etcd, requests: AsyncIterator[wire.Message]) -> list[tuple[int, int]]:
+async def responses(etcd: EtcdApi, requests: AsyncIterator[wire.Message]) -> list[tuple[int, int]]:
     caller = Caller(etcd.backend, "", method=KEEP_ALIVE)
     encoded = [response async for response in lease.keep_alive(caller, requests)]
     return [(response.ID, response.TTL) for response in map(wire.LeaseKeepAliveResponse.FromString, encoded)]
@@ -104,7 +104,7 @@ async def test_denied_or_invalid_renewal_affects_only_its_caller(cluster: UnitCl
     assert list(map(type, replies)) == [DeniedError, DeniedError, InvalidError, InvalidError, Renewed]
 
 
-async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitCluster, etcd: Etcd) -> None:
+async def test_renewal_does_not_join_one_that_was_already_sent(cluster: UnitCluster, etcd: EtcdApi) -> None:
     create(cluster, "s")
     gate, calls = Gate(cluster), []
     for _ in range(5):
@@ -135,7 +135,7 @@ async def test_busy_token_does_not_starve_another(cluster: UnitCluster, monkeypa
 
 
 async def test_lost_requests_do_not_block_the_lane(
-    cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 0.01)
     create(cluster, "s")
@@ -149,7 +149,7 @@ async def test_lost_requests_do_not_block_the_lane(
     await outcome
 
 
-async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster: UnitCluster, etcd: Etcd) -> None:
+async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster: UnitCluster, etcd: EtcdApi) -> None:
     gate = Gate(cluster)
     with pytest.raises(TimedOutError):
         await etcd.requests.ask(RenewSession("s"), "", 0.01)
@@ -161,7 +161,7 @@ async def test_renewal_fails_at_its_deadline_or_with_the_clusters_error(cluster:
 
 async def test_renewals_bypass_the_request_quota(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "MAX_REQUESTS", 4)
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     session = await consul.session(TTL="10s")
     assert (await consul.put("/v1/agent/check/register", {"Name": "beat", "TTL": "10s"})).status == 200
     assert (await consul.put("/v1/agent/check/pass/beat")).status == 200
@@ -185,9 +185,9 @@ async def test_renewals_bypass_the_request_quota(cluster: UnitCluster, monkeypat
 async def test_consul_renewal_returns_the_session(
     cluster: UnitCluster, start_cluster: StartCluster, reads_batches: bool, is_remote: bool
 ) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     cluster.agent_client.token = "the agent's secret"
-    there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
+    there = Gateway(cluster).remotes["dc2"] = ConsulApi(await start_cluster()).cluster
     target, query = (there, "?dc=dc2") if is_remote else (cluster, "")
     target.proxy.on_request = None if reads_batches else ignore_batch
     for ttl in ("15s", ""):
@@ -200,9 +200,9 @@ async def test_consul_renewal_returns_the_session(
 
 
 async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster, start_cluster: StartCluster) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     cluster.agent_client.token = "the agent's secret"
-    there = Gateway(cluster).remotes["dc2"] = Served(await start_cluster()).cluster
+    there = Gateway(cluster).remotes["dc2"] = ConsulApi(await start_cluster()).cluster
     await consul.get("/v1/session/list?dc=dc2")
     there.proxy.requests.clear()
     await consul.put("/v1/session/renew/00000000-0000-4000-8000-000000000001?dc=dc2")
@@ -210,7 +210,7 @@ async def test_remote_batch_does_not_carry_the_agents_token(cluster: UnitCluster
 
 
 @pytest.mark.parametrize("reads_batches", [True, False], ids=["current", "older server"])
-async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: Etcd, reads_batches: bool) -> None:
+async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: EtcdApi, reads_batches: bool) -> None:
     cluster.proxy.on_request = None if reads_batches else ignore_batch
     create(cluster, session_of(1), 10)
     create(cluster, session_of(2), 20)
@@ -221,7 +221,9 @@ async def test_stream_deduplicates_and_keeps_order(cluster: UnitCluster, etcd: E
     assert not etcd.backend.keepalive_memory
 
 
-async def test_stream_applies_backpressure(cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_applies_backpressure(
+    cluster: UnitCluster, etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lease, "MAX_PIPELINED", 10)
     gate, leases = Gate(cluster), iter(range(1, 101))
     stream = asyncio.create_task(responses(etcd, keepalives(leases)))
@@ -231,13 +233,13 @@ async def test_stream_applies_backpressure(cluster: UnitCluster, etcd: Etcd, mon
     assert len(await stream) == 99
 
 
-async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster, etcd: Etcd) -> None:
+async def test_stream_continues_while_the_memory_quota_is_exhausted(cluster: UnitCluster, etcd: EtcdApi) -> None:
     create(cluster, session_of(1))
     etcd.backend.keepalive_memory.maximum = 0
     assert await responses(etcd, keepalives([1, 2, 1])) == [(1, 10), (2, 0), (1, 10)]
 
 
-async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster, etcd: Etcd) -> None:
+async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster, etcd: EtcdApi) -> None:
     gate = Gate(cluster)
     stream = asyncio.create_task(responses(etcd, keepalives(range(1, 10_000))))
     await settle()
@@ -249,7 +251,7 @@ async def test_cancelled_stream_releases_its_memory(cluster: UnitCluster, etcd: 
 
 
 async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
-    cluster: UnitCluster, etcd: Etcd, monkeypatch: pytest.MonkeyPatch
+    cluster: UnitCluster, etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewals, "_OVERDUE_S", 600.0)
     gate = Gate(cluster)
@@ -264,7 +266,7 @@ async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
 
 async def test_probe_counts_replies_to_other_renewals(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A false alarm would end the streams of an agent that is only overloaded."""
-    etcd, timed_out = Etcd(cluster), asyncio.Event()
+    etcd, timed_out = EtcdApi(cluster), asyncio.Event()
 
     async def time_out(*arguments: object) -> None:
         await timed_out.wait()

@@ -15,8 +15,8 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.etcd.lease import METHODS
-from tests.unit.agent.consul.served import Served
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.consul.served import ConsulApi
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import Forward
 from tests.unit.server.builders import write
@@ -102,7 +102,7 @@ async def _keepalives() -> AsyncIterator[wire.Message]:
 async def test_leases_of_one_stream_outlive_other_clients_load(
     cluster: UnitCluster, leader: BusyLeader, load: Body, clients: int, cost_s: float
 ) -> None:
-    server, etcd = leader.server, Etcd(cluster)
+    server, etcd = leader.server, EtcdApi(cluster)
     await etcd.backend.refresh()
     leader.serve(cluster)
     for lease in LEASES:
@@ -134,7 +134,7 @@ async def _begin_long_entry(leader: BusyLeader) -> None:
 async def test_consul_session_is_renewed_during_a_long_entry(
     cluster: UnitCluster, leader: BusyLeader, monkeypatch: pytest.MonkeyPatch, has_lease: bool
 ) -> None:
-    server, consul = leader.server, Served(cluster)
+    server, consul = leader.server, ConsulApi(cluster)
     leader.serve(consul.cluster)
     server.write(Register("here", "10.0.0.1"))
     server.write(CreateSession(SESSION, "here", "job", 10_000, 0, node_checks=()))
@@ -153,7 +153,7 @@ async def test_leader_probe_succeeds_during_a_long_entry(
     cluster: UnitCluster, leader: BusyLeader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """etcd's Go client requires a leader for its keepalive stream."""
-    etcd = Etcd(cluster)
+    etcd = EtcdApi(cluster)
     leader.serve(cluster)
     await _begin_long_entry(leader)
     monkeypatch.setattr(leader.server, "apply", lambda: None)

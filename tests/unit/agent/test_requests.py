@@ -24,7 +24,7 @@ from coordd_agent.requests.blocking import LAG_S
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.services.registrations import NO_REGISTRATIONS
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.requests import new_requests
 
@@ -224,7 +224,7 @@ async def test_read_that_cannot_be_encoded_fails(cluster: UnitCluster) -> None:
 
 
 async def test_local_actions_check_the_callers_permissions(cluster: UnitCluster) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     requests, registry = consul.requests, consul.agent.registry
     consul.cluster.state.done(AclBootstrap("management", bytes(32)))
     web = RegisterService(ServiceDefinition("web", "web"))

@@ -26,7 +26,7 @@ from coordd_agent.checks.network import (
 )
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES
 from tests.support.waiting import eventually
-from tests.unit.agent.listening import answering, listening, refusing, saying
+from tests.unit.agent.support.listening import answering, listening, refusing, saying
 
 NETWORK = Network(allow_link_local=False)
 

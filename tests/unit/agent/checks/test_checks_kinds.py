@@ -25,7 +25,7 @@ from coordd_agent.checks.programs import script, systemd
 from coordd_agent.services.runner import Probe, probe_of
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for
-from tests.unit.agent.listening import Handler, answering, listening, refusing
+from tests.unit.agent.support.listening import Handler, answering, listening, refusing
 
 NETWORK = Network(allow_link_local=False)
 

@@ -29,11 +29,11 @@ from coordd_agent.services.registrar import Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings, SyncSettings
-from tests.correctness.sim.agents.http import Response as Got
+from tests.correctness.sim.agents.http import Response
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.registry import MemoryRegistrar
 
-__all__ = ["About", "AclApi", "Got", "Served"]
+__all__ = ["AclApi", "AgentStub", "ConsulApi", "Response"]
 
 
 _ROUTES = Routes()
@@ -76,7 +76,7 @@ class _RecordingControl:
         self.calls.append(f"{use} token {token}")
 
 
-class About:
+class AgentStub:
     """A stub of the agent, with the attributes that endpoints read."""
 
     for_datacenter = AboutAgent.for_datacenter
@@ -120,12 +120,12 @@ class About:
         self.local = LocalRequests(self.registry, self.registrar, runner, syncer, cast(Resolver, None), self.control)
 
 
-def _response(reply: Reply) -> Got:
+def _response(reply: Reply) -> Response:
     assert isinstance(reply.body, bytes)
-    return Got(reply.status, {name.lower(): value for name, value in reply.headers.items()}, reply.body)
+    return Response(reply.status, {name.lower(): value for name, value in reply.headers.items()}, reply.body)
 
 
-class Served:
+class ConsulApi:
     """The HTTP API of an agent whose node `here` is registered and passing."""
 
     def __init__(self, cluster: UnitCluster) -> None:
@@ -133,7 +133,7 @@ class Served:
         self.remotes: list[UnitCluster] = []
         client = cluster.agent_client
         self._register_node()
-        self.agent = About(client, cluster.spawn, cluster.server.parts.operator.overview.servers().servers)
+        self.agent = AgentStub(client, cluster.spawn, cluster.server.parts.operator.overview.servers().servers)
         authorizers = Authorizers(client)
         self.subscriptions = Subscriptions(client, cluster.spawn, authorizers)
         self.requests = Requests(client, self.subscriptions, authorizers, self.agent.local, cluster.spawn)
@@ -159,7 +159,7 @@ class Served:
         digests = [cluster.digests() for cluster in (self.cluster, *self.remotes)]
         return digests, registry.registered, results, tuple(self.agent.control.calls)
 
-    async def ask(self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None) -> Got:
+    async def ask(self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None) -> Response:
         """Send a request. A body other than bytes is sent as JSON."""
         path, _, query = target.partition("?")
         content = body if isinstance(body, bytes) else json.dumps(body).encode()
@@ -172,10 +172,10 @@ class Served:
             reply.body = b"".join([piece async for piece in reply.body])
         return _response(reply)
 
-    async def get(self, target: str, **headers: str) -> Got:
+    async def get(self, target: str, **headers: str) -> Response:
         return await self.ask("GET", target, headers=headers)
 
-    async def put(self, target: str, body: object = b"") -> Got:
+    async def put(self, target: str, body: object = b"") -> Response:
         return await self.ask("PUT", target, body)
 
     async def session(self, **fields: object) -> str:
@@ -184,7 +184,7 @@ class Served:
         return str(response.json["ID"])
 
 
-class AclApi(Served):
+class AclApi(ConsulApi):
     """The HTTP API with ACLs enabled. `root` is the secret of the bootstrap token."""
 
     def __init__(self, cluster: UnitCluster) -> None:
@@ -198,7 +198,7 @@ class AclApi(Served):
         self.root = token["SecretID"]
         return self
 
-    async def as_root(self, method: str, target: str, body: object = b"") -> Got:
+    async def as_root(self, method: str, target: str, body: object = b"") -> Response:
         return await self.ask(method, target, body, {"X-Consul-Token": self.root})
 
     async def create(self, target: str, **fields: object) -> Any:

@@ -10,7 +10,7 @@ from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages import levels
 from coordd.state.machine import Machine
 from coordd_agent.consul.routes import ENDPOINTS, Routes
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.state.every_write import NODE_ID, OBJECT_ID, SESSION, Batch, describe, every_command, field_changes
 
@@ -112,14 +112,14 @@ def test_every_blocking_endpoint_and_parameter_has_a_target() -> None:
         assert {declared.name for declared in reads[path].parameters} - ONLY_SORTS <= parameters, path
 
 
-class BlockingReaders(Served):
+class BlockingReaders(ConsulApi):
     """An agent whose every caller has all permissions, with one blocking request per target."""
 
     def __init__(self, cluster: UnitCluster) -> None:
         super().__init__(cluster)
         self.agent.acl_enabled = True
         self.application._authorizer = self._allow_all
-        self.waiters: dict[str, asyncio.Task[Got]] = {}
+        self.waiters: dict[str, asyncio.Task[Response]] = {}
 
     def _register_node(self) -> None:
         """Leave the server's log as short as possible: the replayed state must be ahead of it."""
@@ -127,13 +127,13 @@ class BlockingReaders(Served):
     async def _allow_all(self, token: str) -> Authorizer:
         return ALLOW_ALL
 
-    async def get(self, target: str, **headers: str) -> Got:
+    async def get(self, target: str, **headers: str) -> Response:
         return await super().get(target, **{"X-Consul-Token": "secret"})
 
-    async def read_all(self) -> dict[str, Got]:
+    async def read_all(self) -> dict[str, Response]:
         return dict(zip(TARGETS, await asyncio.gather(*map(self.get, TARGETS)), strict=True))
 
-    def block(self, responses: dict[str, Got]) -> None:
+    def block(self, responses: dict[str, Response]) -> None:
         for target, response in responses.items():
             if is_result(response) and (target not in self.waiters or self.waiters[target].done()):
                 blocking = f"{target}{'&' if '?' in target else '?'}index={response.index}&wait=10m"
@@ -145,7 +145,7 @@ class BlockingReaders(Served):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def missed(self, target: str, old: Got, new: Got) -> str:
+    async def missed(self, target: str, old: Response, new: Response) -> str:
         """Return how the waiter missed the change from `old` to `new`, or ""."""
         if new.index <= old.index:
             return "the index did not rise"
@@ -204,12 +204,12 @@ class BlockingReaders(Served):
         return missed
 
 
-def index_of(response: Got) -> int:
+def index_of(response: Response) -> int:
     """Return the index, or 0 for errors and for a 404 without one, on which no client can block."""
     return int(response.headers.get("x-consul-index", 0))
 
 
-def is_result(response: Got) -> bool:
+def is_result(response: Response) -> bool:
     """Return False for errors: `tests/unit/state/test_wakeups.py` checks that servers wake a watcher for those."""
     return response.status in (200, 404) and index_of(response) > 0
 

@@ -12,7 +12,7 @@ from coordd.messages.query import ListNodes, ListServices, Nodes
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.parameters import cache_control
 from coordd_agent.requests.dispatch import Cached
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
@@ -85,7 +85,7 @@ def test_headers_describe_the_oldest_read(hit: bool) -> None:
     }
 
 
-async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(consul: Served) -> None:
+async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(consul: ConsulApi) -> None:
     node = {"Node": "n1", "Address": "10.0.0.2", "Check": {"CheckID": "up", "Name": "up", "Status": "warning"}}
     assert (await consul.put("/v1/catalog/register", node)).status == 200
     target = "/v1/health/state/warning?cached&node-meta=rack:1"
@@ -98,11 +98,11 @@ async def test_blocking_query_on_the_cache_wakes_for_an_earlier_read(consul: Ser
 
 
 @pytest.mark.parametrize("target", ["/v1/coordd/keys?cached", "/v1/coordd/timeline?cached"])
-async def test_key_names_and_the_timeline_are_cached(consul: Served, target: str) -> None:
+async def test_key_names_and_the_timeline_are_cached(consul: ConsulApi, target: str) -> None:
     assert [(await consul.get(target)).headers.get("x-cache") for _ in range(2)] == ["MISS", "HIT"]
 
 
-async def test_cached_failover_result_follows_token_permissions(consul: Served, start_cluster: StartCluster) -> None:
+async def test_cached_failover_result_follows_token_permissions(consul: ConsulApi, start_cluster: StartCluster) -> None:
     cluster = consul.cluster
     remote = Gateway(cluster).remotes["dc2"] = await start_cluster()
     remote.state.done(Register("far", "10.2.0.1", services=(ServiceDefinition("web", "web"),)))

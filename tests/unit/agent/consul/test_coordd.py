@@ -38,12 +38,12 @@ from coordd.messages.query import Keys, KvList, ListLocks
 from coordd.state import views
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_servers_endpoint_has_health_and_metric_history(consul: Served) -> None:
+async def test_servers_endpoint_has_health_and_metric_history(consul: ConsulApi) -> None:
     def answer(request: Request) -> ReplyBody | None:
         if isinstance(body := request.body, InfoRequest):
             return Info({"term": 7, "version": "1.2"}, history=(Sample(5_000, 9, 7, 1.04, 3),) * body.history)
@@ -62,7 +62,9 @@ async def test_servers_endpoint_has_health_and_metric_history(consul: Served) ->
     assert "Healthy" not in server, "a new leader does not know yet"
 
 
-async def test_servers_are_queried_directly_without_a_leader(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_servers_are_queried_directly_without_a_leader(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     servers = [
         ServerInfo(make_server_id(name, "0" * 32), "", name, "", True, False) for name in ("alpha", "beta", "gamma")
     ]
@@ -88,7 +90,7 @@ async def test_servers_are_queried_directly_without_a_leader(consul: Served, mon
     ]
 
 
-async def test_agent_version_does_not_appear_in_consul_documents(consul: Served) -> None:
+async def test_agent_version_does_not_appear_in_consul_documents(consul: ConsulApi) -> None:
     fields = LaterFields("node", "", {"agent_version": "1.2", "zone": "a"})
     await consul.cluster.apply(Register("h1", "10.0.0.1", later_fields=(fields,)))
     await consul.cluster.apply(Register("external", "10.0.0.2"))
@@ -98,7 +100,7 @@ async def test_agent_version_does_not_appear_in_consul_documents(consul: Served)
     assert "1.2" not in str(node)
 
 
-async def test_key_listing_is_paged_and_skips_nested_keys(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_listing_is_paged_and_skips_nested_keys(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 80)
     many = [f"big/{number:03}" for number in range(200)]
     for key in (*many, "big0", "big/\N{GRINNING FACE}/x", "a", "small/1", "ü"):
@@ -119,7 +121,7 @@ async def test_key_listing_is_paged_and_skips_nested_keys(consul: Served, monkey
     assert "new" in (await waiting).json["Keys"]
 
 
-async def test_key_search_stops_after_a_page_limit(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_search_stops_after_a_page_limit(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     for number in range(12):
         await consul.cluster.apply(KvPut(f"a/{number:02}", b""))
@@ -135,7 +137,9 @@ async def test_key_search_stops_after_a_page_limit(consul: Served, monkeypatch: 
     assert result == {"Keys": [], "More": False, "Unsearched": True}
 
 
-async def test_prefix_deletion_spares_writes_after_the_count(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefix_deletion_spares_writes_after_the_count(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("coordd.state.pages.MAX_KEYS", 3)
     monkeypatch.setattr("coordd_agent.consul.keys.kv._MAX_PAGES", 3)
     for number in range(7):
@@ -155,7 +159,7 @@ async def test_prefix_deletion_spares_writes_after_the_count(consul: Served, mon
     assert (await consul.get("/v1/coordd/keys/count?prefix=b/")).json == {"Count": 9, "More": True}
 
 
-async def test_key_search_on_an_older_server_returns_501(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_search_on_an_older_server_returns_501(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     def of_earlier_version(keys: Iterable[str], query: KvList, following: str = "") -> Keys:
         return views.folded_keys(keys, msgspec.structs.replace(query, containing=""), following)
 
@@ -167,7 +171,7 @@ async def test_key_search_on_an_older_server_returns_501(consul: Served, monkeyp
     assert answer.status == 501
 
 
-async def test_web_ui_gets_the_dashboard_url(consul: Served) -> None:
+async def test_web_ui_gets_the_dashboard_url(consul: ConsulApi) -> None:
     settings = (await consul.get("/ui/settings.json")).json
     assert settings == {"Datacenter": "dc1", "DashboardURL": consul.agent.dashboard_url}
 
@@ -181,7 +185,7 @@ async def test_web_ui_preloads_all_its_modules() -> None:
 # --- checks ------------------------------------------------------------------------------------------------------------
 
 
-async def test_checks_report_when_their_status_changed(consul: Served) -> None:
+async def test_checks_report_when_their_status_changed(consul: ConsulApi) -> None:
     http = CheckDefinition("http", "HTTP", "critical", "web")
     for command in (
         Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=(http,)),
@@ -209,7 +213,7 @@ async def test_checks_report_when_their_status_changed(consul: Served) -> None:
 # --- locks -------------------------------------------------------------------------------------------------------------
 
 
-async def hold_locks(consul: Served) -> None:
+async def hold_locks(consul: ConsulApi) -> None:
     for command in (
         Register("n1", "10.0.0.1"),
         CreateSession("consul", "n1", "web-1", ttl_ms=10_000, node_checks=()),
@@ -220,7 +224,7 @@ async def hold_locks(consul: Served) -> None:
         await consul.cluster.apply(command)
 
 
-async def test_lock_list_includes_consul_key_locks(consul: Served) -> None:
+async def test_lock_list_includes_consul_key_locks(consul: ConsulApi) -> None:
     await hold_locks(consul)
     job, key = (await consul.get("/v1/coordd/locks")).json
     assert job.pop("Token") > 0
@@ -233,7 +237,7 @@ async def test_lock_list_includes_consul_key_locks(consul: Served) -> None:
     }
 
 
-async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: Served) -> None:
+async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: ConsulApi) -> None:
     await hold_locks(consul)
     for body in ({"Name": "job"}, {"Name": "app/leader", "Key": True}):
         path = "/v1/coordd/locks/release"
@@ -248,13 +252,13 @@ async def test_forced_release_of_either_lock_kind_requires_a_reason(consul: Serv
 # --- the timeline ------------------------------------------------------------------------------------------------------
 
 
-async def _report(consul: Served, status: CheckStatus) -> None:
+async def _report(consul: ConsulApi, status: CheckStatus) -> None:
     check = CheckDefinition("http", "HTTP", status, "web1", "refused")
     services = (ServiceDefinition("web1", "web"),)
     await consul.cluster.apply(Register("n1", "10.0.0.1", services=services, checks=(check,)))
 
 
-async def test_timeline_is_filtered_paged_and_blocking(consul: Served) -> None:
+async def test_timeline_is_filtered_paged_and_blocking(consul: ConsulApi) -> None:
     for status in ("passing", "critical", "passing"):
         await _report(consul, status)  # type: ignore[arg-type]
     timeline = (await consul.get("/v1/coordd/timeline?service=web&last=10m")).json
@@ -284,7 +288,7 @@ async def test_timeline_is_filtered_paged_and_blocking(consul: Served) -> None:
 
 
 @for_each("wrong", ["last=soon", "limit=x", "after=x", "service=a&node=b", "key=app/"])
-async def test_invalid_timeline_parameters_are_refused(consul: Served, wrong: str) -> None:
+async def test_invalid_timeline_parameters_are_refused(consul: ConsulApi, wrong: str) -> None:
     response = await consul.get(f"/v1/coordd/timeline?{wrong}")
     assert response.status == (500 if wrong.startswith("key") else 400)
     assert response.text
@@ -293,7 +297,7 @@ async def test_invalid_timeline_parameters_are_refused(consul: Served, wrong: st
 # --- readiness ---------------------------------------------------------------------------------------------------------
 
 
-async def test_agent_is_ready_once_its_node_is_registered(consul: Served) -> None:
+async def test_agent_is_ready_once_its_node_is_registered(consul: ConsulApi) -> None:
     """An agent that the cluster rejects also responds, so an open port does not imply readiness."""
     consul.agent.anti_entropy.was_claimed = False
     assert (await consul.get("/v1/coordd/ready")).status == 503
@@ -303,7 +307,7 @@ async def test_agent_is_ready_once_its_node_is_registered(consul: Served) -> Non
     assert (await consul.get("/v1/coordd/ready")).status == 200, "the agent still serves DNS"
 
 
-async def test_previously_registered_agent_is_ready_without_servers(consul: Served) -> None:
+async def test_previously_registered_agent_is_ready_without_servers(consul: ConsulApi) -> None:
     consul.agent.anti_entropy.was_claimed, consul.agent.anti_entropy.was_claimed_before = False, True
     assert (await consul.get("/v1/coordd/ready")).status == 503, "a reachable server must confirm the registration"
     await consul.cluster.disconnect()
@@ -314,7 +318,7 @@ async def test_previously_registered_agent_is_ready_without_servers(consul: Serv
 
 
 async def test_prefix_of_any_size_is_deleted(start_cluster: StartCluster) -> None:
-    consul = Served(await start_cluster(state_limits=Limits(rows_for_one_command=2)))
+    consul = ConsulApi(await start_cluster(state_limits=Limits(rows_for_one_command=2)))
     for key in ("a/1", "a/2", "a/3", "a/4", "a/5", "b"):
         consul.cluster.state.done(KvPut(key, b""))
     assert (await consul.ask("DELETE", "/v1/kv/a/?recurse")).json is True

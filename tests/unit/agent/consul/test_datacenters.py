@@ -19,7 +19,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.requests import blocking
 from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
@@ -41,7 +41,7 @@ async def gateway(cluster: UnitCluster, dc2: UnitCluster) -> Gateway:
     return gateway
 
 
-async def test_catalog_is_read_in_the_remote_datacenter(consul: Served) -> None:
+async def test_catalog_is_read_in_the_remote_datacenter(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/catalog/datacenters")).json == ["dc1", "dc2"]
     assert (await consul.get("/v1/health/service/web")).json == []
     for name in ("dc", "datacenter"):
@@ -51,7 +51,7 @@ async def test_catalog_is_read_in_the_remote_datacenter(consul: Served) -> None:
     assert (entry["Node"], entry["Datacenter"]) == ("far", "dc2")
 
 
-async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: Served) -> None:
+async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/kv/a?dc=dc2", b"1")).json is True
     assert (await consul.get("/v1/kv/a")).status == 404
     assert (await consul.get("/v1/kv/a?dc=dc2&raw")).body == b"1"
@@ -59,7 +59,7 @@ async def test_keys_are_written_and_read_in_the_remote_datacenter(consul: Served
     assert (await consul.put(f"/v1/kv/lock?dc=dc2&acquire={session.json['ID']}", b"x")).json is True
 
 
-async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitCluster, consul: Served) -> None:
+async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitCluster, consul: ConsulApi) -> None:
     await dc2.apply(KvPut("a", b"1"))
     before = await consul.get("/v1/kv/a?dc=dc2")
     waiting = asyncio.ensure_future(consul.get(f"/v1/kv/a?dc=dc2&index={before.index}&wait=1m"))
@@ -70,7 +70,7 @@ async def test_remote_blocking_query_wakes_only_on_a_remote_change(dc2: UnitClus
     assert (await waiting).index > before.index
 
 
-async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway, consul: Served) -> None:
+async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway, consul: ConsulApi) -> None:
     assert (await consul.get("/v1/kv/a?dc=dc2")).status == 404
     gateway.partitioned.add("dc2")
     for target in ("/v1/kv/a?dc=dc2", "/v1/health/service/web?dc=dc2", "/v1/catalog/nodes?dc=dc3"):
@@ -79,7 +79,7 @@ async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway
     assert (await consul.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
 
 
-async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, consul: Served) -> None:
+async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, consul: ConsulApi) -> None:
     secret = "root"
     dc2.state.done(AclBootstrap("root", secret_hash(secret)))
     await dc2.apply(KvPut("a", b"1"))
@@ -89,7 +89,7 @@ async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCl
     assert (await consul.get("/v1/acl/tokens")).status == 401
 
 
-async def test_agent_endpoints_ignore_dc(consul: Served) -> None:
+async def test_agent_endpoints_ignore_dc(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/agent/self?dc=dc2")).json["Config"]["Datacenter"] == "dc1"
     assert (await consul.get("/v1/kv/a?dc=dc1")).status == 404
 
@@ -107,7 +107,7 @@ async def test_agent_endpoints_ignore_dc(consul: Served) -> None:
 async def test_prepared_query_fails_over(
     gateway: Gateway,
     start_cluster: StartCluster,
-    consul: Served,
+    consul: ConsulApi,
     failover: dict[str, object],
     nodes: list[str],
     datacenter: str,
@@ -121,7 +121,7 @@ async def test_prepared_query_fails_over(
     assert (result["Datacenter"], result["Failovers"]) == (datacenter, failovers)
 
 
-async def test_prepared_query_lends_its_token_during_failover(consul: Served) -> None:
+async def test_prepared_query_lends_its_token_during_failover(consul: ConsulApi) -> None:
     consul.cluster.state.done(AclStart("root", secret_hash("root")))
     consul.agent.acl_enabled = True
     service = {"Service": "web", "Failover": {"NearestN": 1}}
@@ -133,7 +133,7 @@ async def test_prepared_query_lends_its_token_during_failover(consul: Served) ->
         assert [entry["Node"]["Node"] for entry in result["Nodes"]] == nodes
 
 
-async def test_prepared_query_prefers_local_instances(consul: Served) -> None:
+async def test_prepared_query_prefers_local_instances(consul: ConsulApi) -> None:
     await consul.cluster.apply(Register("here", "10.0.0.1", services=(ServiceDefinition("web", "web"),)))
     service = {"Service": "web", "Failover": {"Datacenters": ["dc2"]}}
     await consul.ask("POST", "/v1/query", {"Name": "q", "Service": service})
@@ -141,7 +141,7 @@ async def test_prepared_query_prefers_local_instances(consul: Served) -> None:
     assert ([entry["Node"]["Node"] for entry in result["Nodes"]], result["Failovers"]) == (["here"], 0)
 
 
-async def test_registration_goes_to_the_datacenter_in_its_body(consul: Served) -> None:
+async def test_registration_goes_to_the_datacenter_in_its_body(consul: ConsulApi) -> None:
     node = {"Node": "n1", "Address": "10.2.0.9", "Datacenter": "dc2"}
     assert (await consul.put("/v1/catalog/register", node)).json is True
     assert [row["Node"] for row in (await consul.get("/v1/catalog/nodes")).json] == ["here"]
@@ -153,7 +153,7 @@ async def test_registration_goes_to_the_datacenter_in_its_body(consul: Served) -
     assert (await consul.put("/v1/catalog/register", {**node, "Datacenter": "dc9"})).text == "No path to datacenter"
 
 
-async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, consul: Served) -> None:
+async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Gateway, consul: ConsulApi) -> None:
     async with contextlib.aclosing(follow(consul.cluster.agent_client, JoinedServers("dc2"), "", Freshness())) as views:
         assert (await anext(views)).value == (await dc2.agent_client.request(ServersRequest())).servers
     gateway.partitioned.add("dc2")
@@ -162,9 +162,12 @@ async def test_remote_servers_are_followed_for_dns(dc2: UnitCluster, gateway: Ga
 
 
 async def test_web_ui_gets_joined_datacenters_and_mirrors(
-    gateway: Gateway, start_cluster: StartCluster, consul: Served
+    gateway: Gateway, start_cluster: StartCluster, consul: ConsulApi
 ) -> None:
-    assert (await Served(await start_cluster()).get("/v1/coordd/datacenters")).json == {"Datacenters": [], "Copies": []}
+    assert (await ConsulApi(await start_cluster()).get("/v1/coordd/datacenters")).json == {
+        "Datacenters": [],
+        "Copies": [],
+    }
     servers = (ServerElsewhere("127.0.0.1:1", "k" * 40),)
     consul.cluster.state.done(JoinDatacenter("dc2", "c2", servers, known_as="dc1"))
     for prefix in ("app/", "secret/"):
@@ -191,7 +194,7 @@ async def test_web_ui_gets_joined_datacenters_and_mirrors(
 
 
 @pytest.mark.parametrize("has_access_control", [True, False])
-async def test_remote_acls_grant_no_local_access(dc2: UnitCluster, consul: Served, has_access_control: bool) -> None:
+async def test_remote_acls_grant_no_local_access(dc2: UnitCluster, consul: ConsulApi, has_access_control: bool) -> None:
     """Neither its tokens nor its disabled ACLs give access to this agent."""
     if has_access_control:
         dc2.state.done(AclBootstrap("root", secret_hash("theirs")))
@@ -215,7 +218,7 @@ async def test_remote_acls_grant_no_local_access(dc2: UnitCluster, consul: Serve
 
 
 async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
-    dc2: UnitCluster, consul: Served, monkeypatch: pytest.MonkeyPatch
+    dc2: UnitCluster, consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blocking, "LAG_S", 0.0)
     await dc2.apply(KvPut("a", b"1"))
@@ -227,7 +230,7 @@ async def test_remote_blocking_read_waits_with_the_newer_index_of_another_key(
     assert (await waiting).body == b"2"
 
 
-async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: UnitCluster, consul: Served) -> None:
+async def test_remote_blocking_read_returns_for_an_index_of_a_lost_cluster(dc2: UnitCluster, consul: ConsulApi) -> None:
     await dc2.apply(KvPut("a", b"1"))
     response = await asyncio.wait_for(consul.get("/v1/kv/a?dc=dc2&raw&index=1000000&wait=5m"), 30)
     assert response.body == b"1"

@@ -11,11 +11,11 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.event import FireEvent
 from coordd.server.rpc import validation
 from coordd_agent.services.registrations import register
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 
-async def names(consul: Served, query: str = "") -> list[str]:
+async def names(consul: ConsulApi, query: str = "") -> list[str]:
     return [event["Name"] for event in (await consul.get(f"/v1/event/list{query}")).json]
 
 
@@ -25,7 +25,7 @@ def index_of(identity: str) -> int:
     return both >> 64 ^ both & (1 << 64) - 1
 
 
-async def test_event_is_listed_as_fired(consul: Served) -> None:
+async def test_event_is_listed_as_fired(consul: ConsulApi) -> None:
     fired: dict[str, Any] = (await consul.put("/v1/event/fire/deploy?node=^he", b"\0\xff")).json
     assert fired | {"ID": ""} == {
         "ID": "",
@@ -43,7 +43,7 @@ async def test_event_is_listed_as_fired(consul: Served) -> None:
     assert await names(consul, "?name=other") == []
 
 
-async def test_agent_lists_only_events_that_match_its_host(consul: Served) -> None:
+async def test_agent_lists_only_events_that_match_its_host(consul: ConsulApi) -> None:
     web = ServiceDefinition("web1", "web", ("v1",))
     await consul.agent.local.change(lambda known: register(known, web, ()))
     filters = ("", "node=^here$", "node=other", "service=we", "service=db", "service=web&tag=v1", "service=web&tag=v2")
@@ -63,18 +63,18 @@ async def test_agent_lists_only_events_that_match_its_host(consul: Served) -> No
         ("/v1/event/fire/x?dc=nope", 500, "No path to datacenter"),
     ],
 )
-async def test_invalid_event_is_refused(consul: Served, target: str, status: int, text: str) -> None:
+async def test_invalid_event_is_refused(consul: ConsulApi, target: str, status: int, text: str) -> None:
     response = await consul.put(target, b"p")
     assert (response.status, response.text) == (status, text)
 
 
-async def test_event_payload_is_limited(consul: Served) -> None:
+async def test_event_payload_is_limited(consul: ConsulApi) -> None:
     response = await consul.put("/v1/event/fire/x", bytes(512))
     assert response.status == 500
     assert "exceeds configured limit of 512 bytes" in response.text
 
 
-async def test_waiter_for_one_name_is_not_woken_by_another(consul: Served) -> None:
+async def test_waiter_for_one_name_is_not_woken_by_another(consul: ConsulApi) -> None:
     await consul.put("/v1/event/fire/mine")
     index = (await consul.get("/v1/event/list?name=mine")).index
     waiting = asyncio.create_task(consul.get(f"/v1/event/list?name=mine&index={index}&wait=10m"))
@@ -85,7 +85,7 @@ async def test_waiter_for_one_name_is_not_woken_by_another(consul: Served) -> No
     assert len((await waiting).json) == 2
 
 
-async def test_events_for_other_hosts_neither_end_a_wait_nor_count_in_the_index(consul: Served) -> None:
+async def test_events_for_other_hosts_neither_end_a_wait_nor_count_in_the_index(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/event/list")).index == 1
     await consul.put("/v1/event/fire/deploy")
     await consul.put("/v1/event/fire/deploy?node=other")
@@ -99,7 +99,7 @@ async def test_events_for_other_hosts_neither_end_a_wait_nor_count_in_the_index(
     assert len((await waiting).json) == 2
 
 
-async def test_event_wait_ends_on_timeout_or_an_unknown_index(consul: Served) -> None:
+async def test_event_wait_ends_on_timeout_or_an_unknown_index(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/event/list?index=1&wait=10ms")).json == []
     await consul.put("/v1/event/fire/deploy")
     assert (await consul.get("/v1/event/list?index=999&wait=10s")).index < 999, (
@@ -107,11 +107,11 @@ async def test_event_wait_ends_on_timeout_or_an_unknown_index(consul: Served) ->
     )
 
 
-async def test_non_unicode_name_is_shown_as_in_consul(consul: Served) -> None:
+async def test_non_unicode_name_is_shown_as_in_consul(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/event/fire/a%FFb")).json["Name"] == "a\ufffdb"
 
 
-async def test_unusable_pattern_matches_nothing(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unusable_pattern_matches_nothing(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier version may have stored such a pattern."""
     monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these
     for pattern in ("(" * 400 + "a" + ")" * 400, "(?:a{1000}){1000}", "(?V1)a"):

@@ -11,7 +11,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from tests.support.odd import STRINGS
 from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.socket_loop import SocketLoop
 
@@ -24,7 +24,7 @@ GENERAL = ("filter", "near", "node-meta", "dc", "pretty", "stale", "consistent",
 )
 @given(rng=st.randoms(use_true_random=False), strings=st.lists(STRINGS, min_size=8, max_size=8))
 def test_random_requests_cause_no_internal_error(rng: random.Random, strings: list[str]) -> None:
-    async def ask_all(consul: Served) -> None:
+    async def ask_all(consul: ConsulApi) -> None:
         for endpoint in rng.sample(ENDPOINTS, len(ENDPOINTS)):
             if endpoint.path in ENDLESS:
                 continue
@@ -44,7 +44,7 @@ def test_random_requests_cause_no_internal_error(rng: random.Random, strings: li
 
     async def main() -> None:
         async with UnitCluster() as cluster:
-            await ask_all(Served(cluster))
+            await ask_all(ConsulApi(cluster))
 
     with asyncio.Runner(loop_factory=SocketLoop) as runner:
         runner.run(main())

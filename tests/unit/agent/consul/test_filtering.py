@@ -19,7 +19,7 @@ from coordd_agent.consul.endpoint import Json
 from coordd_agent.consul.filtering import compiled
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.registrations import register
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 
 NODES: Json = [
     {"Node": "web-1", "Meta": {"rack": "r1"}, "TaggedAddresses": None},
@@ -149,7 +149,7 @@ def test_any_string_is_compiled_or_refused(expression: str) -> None:
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/agent/services", "/v1/catalog/services"])
 @pytest.mark.usefixtures("real_io")
-async def test_slow_filter_runs_in_a_thread(consul: Served, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_filter_runs_in_a_thread(consul: ConsulApi, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A long filter runs in a thread, with a limit on its CPU time."""
     threads = set[int]()
     await consul.agent.local.change(lambda known: register(known, ServiceDefinition("web", "web"), ()))

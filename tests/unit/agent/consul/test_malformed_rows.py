@@ -21,7 +21,7 @@ from coordd.server.rpc import validation
 from coordd_agent.consul.openapi import answer_type
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.unit.access import permission_matrix
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 
 LISTS = [
     endpoint
@@ -84,7 +84,9 @@ def registered(check: CheckDetails, service: ServiceDetails) -> Register:
 @pytest.mark.parametrize(
     "command", list(malformed_commands()), ids=lambda command: str(msgspec.json.encode(command)[40:100])
 )
-async def test_malformed_row_breaks_no_list(consul: Served, command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_malformed_row_breaks_no_list(
+    consul: ConsulApi, command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(validation, "require_readable", lambda command: None)  # older leaders accepted these rows
     state = consul.cluster.state
     state.done(command)
@@ -97,7 +99,7 @@ async def test_malformed_row_breaks_no_list(consul: Served, command: Command, mo
             assert "forged" not in response.text
 
 
-async def test_known_fields_of_a_malformed_definition_are_returned(consul: Served) -> None:
+async def test_known_fields_of_a_malformed_definition_are_returned(consul: ConsulApi) -> None:
     text = '{"http": "http://x", "Interval": 10000000000, "Mine": {"a": 5}}'
     consul.cluster.state.done(registered(CheckDetails("c", text), ServiceDetails("web")))
     (check,) = (await consul.get("/v1/health/checks/web")).json

@@ -13,7 +13,7 @@ from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.exposition import exposition
 from tests.unit.agent.consul.prometheus import samples
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 SAMPLES = {
@@ -25,7 +25,7 @@ SAMPLES = {
 }
 
 
-async def test_agent_metrics(consul: Served) -> None:
+async def test_agent_metrics(consul: ConsulApi) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
         response = await consul.get(path)
         assert response.headers["content-type"].startswith("text/plain; version=")
@@ -45,12 +45,12 @@ async def test_agent_metrics(consul: Served) -> None:
         (";;,,", "application/json"),
     ],
 )
-async def test_accept_header_selects_the_prometheus_format(consul: Served, accept: str, kind: str) -> None:
+async def test_accept_header_selects_the_prometheus_format(consul: ConsulApi, accept: str, kind: str) -> None:
     response = await consul.get("/v1/agent/metrics", accept=accept)
     assert response.headers["content-type"].startswith(kind)
 
 
-async def test_metrics_stream_repeats(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_stream_repeats(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "STREAM_S", 0.001)
     reply = consul.application.answer(Incoming("GET", b"/v1/agent/metrics/stream", b""))
     assert not isinstance(reply, Reply)
@@ -86,7 +86,7 @@ async def test_metric_names_use_base_units_and_keep_their_old_names() -> None:
     }
 
 
-async def test_server_metrics(consul: Served) -> None:
+async def test_server_metrics(consul: ConsulApi) -> None:
     values = samples((await consul.get("/metrics/servers")).text)
     assert (values["coordd_term", (("name", "here"),)], values["coordd_up", (("name", "here"),)]) == (
         consul.cluster.state.term,
@@ -94,18 +94,18 @@ async def test_server_metrics(consul: Served) -> None:
     )
 
 
-async def test_unresponsive_server_does_not_delay_metrics(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_server_does_not_delay_metrics(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SERVER_S", 0.01)
     consul.cluster.server.pause()
     assert samples((await consul.get("/metrics/servers")).text)["coordd_up", (("name", "here"),)] == 0.0
 
 
-async def test_missing_permission_is_not_reported_as_servers_down(consul: Served) -> None:
+async def test_missing_permission_is_not_reported_as_servers_down(consul: ConsulApi) -> None:
     await consul.cluster.enable_acls()
     assert (await consul.get("/metrics/servers")).status == 403
 
 
-async def test_http_sd_lists_targets_with_consul_labels(consul: Served) -> None:
+async def test_http_sd_lists_targets_with_consul_labels(consul: ConsulApi) -> None:
     web = {"Service": "web", "Port": 80, "Tags": ["a", "b"], "Meta": {"path-x": "/m"}}
     node = {"Node": "n1", "Address": "2001:db8::1", "NodeMeta": {"rack": "1"}}
     await consul.put("/v1/catalog/register", {**node, "Service": web, "Check": {"CheckID": "c", "Status": "warning"}})

@@ -25,16 +25,16 @@ from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
-from tests.unit.agent.consul.served import Served
-from tests.unit.agent.listening import refusing
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.listening import refusing
 
 T = TypeVar("T")
 
 
 @pytest.fixture
-async def client(real_io: None, consul: Served) -> AsyncIterator[HttpClient]:
+async def client(real_io: None, consul: ConsulApi) -> AsyncIterator[HttpClient]:
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     async with HttpServer(consul.application, HttpSettings(), listener) as server:
@@ -113,7 +113,7 @@ async def test_requests_are_authorized_with_the_clients_token(cluster: UnitClust
 async def test_checks_that_reveal_host_details_need_a_setting(
     cluster: UnitCluster, check: CheckSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     body = RegisterService(ServiceDefinition("web", "web"), (CheckSpec(ttl_ms=1000), check))
     frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 5000, body))
 
@@ -133,7 +133,7 @@ async def test_checks_that_reveal_host_details_need_a_setting(
 async def test_only_checks_about_the_host_are_denied_over_http(cluster: UnitCluster, kind: Kind) -> None:
     check = msgspec.structs.replace(CheckSpec(), **{kind.field: "x"})
     with pytest.raises(DeniedError) if kind.about_host else nullcontext():
-        Served(cluster).agent.local.require_for_http([check])
+        ConsulApi(cluster).agent.local.require_for_http([check])
 
 
 async def test_check_kind_must_declare_about_host() -> None:
@@ -174,7 +174,7 @@ async def test_mutual_tls(real_io: None, cluster: UnitCluster, tmp_path: Path) -
         address="", cert_file=shown.certificate, key_file=shown.key, client_ca_file=authority.certificate
     )
     certificates = {"cert_file": own.certificate, "key_file": own.key}
-    consul, listener = Served(cluster), socket.create_server(("127.0.0.1", 0))
+    consul, listener = ConsulApi(cluster), socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     address = f"https://127.0.0.1:{listener.getsockname()[1]}"
     async with HttpServer(consul.application, HttpSettings(), listener, Certificates(settings).context):
@@ -237,5 +237,5 @@ async def test_request_with_too_many_values_is_refused_before_decoding(cluster: 
     frame = encode_local_request(
         LocalRequest(1, 1, "", 1000, RegisterService(ServiceDefinition("w", "w", ("",) * 40_000)))
     )
-    response = await Served(cluster).ask("POST", "/v1/coordd/request", frame)
+    response = await ConsulApi(cluster).ask("POST", "/v1/coordd/request", frame)
     assert (response.status, "values in one request" in response.text) == (400, True)

@@ -14,23 +14,23 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.services import consul_json
 from tests.unit.access import permission_matrix
 from tests.unit.access.reuse import Reused
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 
 TRIED = [row for row in ENDPOINTS if (row.method, row.path) not in permission_matrix.NOT_TRIED]
 
 
 @pytest.fixture
-async def agents(real_io: None) -> AsyncIterator[Reused[Served]]:
-    async with Reused(permission_matrix.served, Served.state) as reused:
+async def agents(real_io: None) -> AsyncIterator[Reused[ConsulApi]]:
+    async with Reused(permission_matrix.served, ConsulApi.state) as reused:
         yield reused
 
 
-async def answer(endpoint: Endpoint, agent: Served) -> Got:
+async def answer(endpoint: Endpoint, agent: ConsulApi) -> Response:
     body = permission_matrix.BODIES.get((endpoint.method, endpoint.path), b"")
     return await agent.ask(endpoint.method, permission_matrix.target(endpoint), body, {"X-Consul-Token": "root"})
 
 
-async def test_responses_match_their_declared_schemas(agents: Reused[Served]) -> None:
+async def test_responses_match_their_declared_schemas(agents: Reused[ConsulApi]) -> None:
     declared = [row for row in TRIED if answer_type(row) is not None]
     assert len(declared) > 30
     for endpoint in declared:
@@ -40,7 +40,7 @@ async def test_responses_match_their_declared_schemas(agents: Reused[Served]) ->
         assert json.loads(msgspec.json.encode(known)) == response.json, f"{endpoint.path} answers more than it declares"
 
 
-async def test_request_bodies_match_their_schemas(agents: Reused[Served], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_bodies_match_their_schemas(agents: Reused[ConsulApi], monkeypatch: pytest.MonkeyPatch) -> None:
     convert, shapes = consul_json.convert, list[Any]()
 
     def noted(given: Any, shape: Any, **options: Any) -> Any:
@@ -57,7 +57,7 @@ async def test_request_bodies_match_their_schemas(agents: Reused[Served], monkey
             assert shapes[:1] == [endpoint.takes] * (with_body or bool(shapes)), endpoint.path
 
 
-async def test_openapi_document_has_unique_operation_ids_and_schemas(consul: Served) -> None:
+async def test_openapi_document_has_unique_operation_ids_and_schemas(consul: ConsulApi) -> None:
     document = (await consul.get("/v1/openapi.json")).json
     assert document["openapi"].startswith("3.1")
     operations = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}

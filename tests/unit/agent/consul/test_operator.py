@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import accept_membership_changes
 
@@ -15,7 +15,7 @@ SETTINGS = "/v1/operator/autopilot/configuration"
 PEER = "/v1/operator/raft/peer"
 
 
-async def test_raft_configuration_removal_and_transfer(consul: Served) -> None:
+async def test_raft_configuration_removal_and_transfer(consul: ConsulApi) -> None:
     response = await consul.get("/v1/operator/raft/configuration")
     server = consul.cluster.server.id
     assert response.json == {
@@ -38,7 +38,7 @@ async def test_raft_configuration_removal_and_transfer(consul: Served) -> None:
     assert consul.cluster.proxy.bodies[-2:] == [RemoveServersRequest((server,)), TransferRequest(server)]
 
 
-async def test_health_sets_the_status_code(consul: Served) -> None:
+async def test_health_sets_the_status_code(consul: ConsulApi) -> None:
     def fail_server(request: Request, reply: ReplyBody) -> ReplyBody:
         if not isinstance(reply, ClusterHealth):
             return reply
@@ -65,7 +65,7 @@ async def test_health_sets_the_status_code(consul: Served) -> None:
     assert server["Version"] == state["Servers"][server["ID"]]["Version"] == shown != ""
 
 
-async def test_autopilot_configuration_supports_cas(consul: Served) -> None:
+async def test_autopilot_configuration_supports_cas(consul: ConsulApi) -> None:
     assert (await consul.get(SETTINGS)).json["LastContactThreshold"] == "200ms"
     given = {"CleanupDeadServers": False, "LastContactThreshold": "1m", "serverstabilizationtime": 5 * 10**9}
     assert (await consul.put(f"{SETTINGS}?cas=7", given)).json is False
@@ -77,14 +77,14 @@ async def test_autopilot_configuration_supports_cas(consul: Served) -> None:
     assert (await consul.get(SETTINGS)).json["CleanupDeadServers"] is True
 
 
-async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(consul: Served) -> None:
+async def test_client_unaware_of_the_coordd_setting_leaves_it_unchanged(consul: ConsulApi) -> None:
     assert (await consul.get(SETTINGS)).json["Admit"] is False
     assert (await consul.put(SETTINGS, {"Admit": True})).json is True
     assert (await consul.put(SETTINGS, {"MinQuorum": 3})).json is True
     assert (await consul.get(SETTINGS)).json["Admit"] is True
 
 
-async def test_usage_counts_nodes_services_and_instances(consul: Served) -> None:
+async def test_usage_counts_nodes_services_and_instances(consul: ConsulApi) -> None:
     web = ServiceDefinition("web1", "web"), ServiceDefinition("web2", "Web")
     consul.cluster.state.done(Register("here", "10.0.0.1", services=web))
     usage = (await consul.get("/v1/operator/usage")).json["Usage"]["dc1"]
@@ -117,14 +117,14 @@ async def test_usage_counts_nodes_services_and_instances(consul: Served) -> None
     ],
 )
 async def test_invalid_operator_requests_get_consuls_errors(
-    consul: Served, method: str, target: str, body: bytes, status: int, text: str
+    consul: ConsulApi, method: str, target: str, body: bytes, status: int, text: str
 ) -> None:
     response = await consul.ask(method, target, body)
     assert response.status == status
     assert text in response.text
 
 
-async def test_default_autopilot_configuration_has_an_index_for_cas(consul: Served) -> None:
+async def test_default_autopilot_configuration_has_an_index_for_cas(consul: ConsulApi) -> None:
     first = (await consul.get(SETTINGS)).json
     assert (first["CreateIndex"], first["ModifyIndex"]) == (1, 1)
     assert (await consul.put(f"{SETTINGS}?cas=1", {"MaxTrailingLogs": 9})).json is True
@@ -135,7 +135,7 @@ async def test_default_autopilot_configuration_has_an_index_for_cas(consul: Serv
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_snapshot_is_saved_and_restored(consul: Served) -> None:
+async def test_snapshot_is_saved_and_restored(consul: ConsulApi) -> None:
     consul.cluster.state.done(KvPut("a", b"1"))
     saved = await consul.get("/v1/snapshot")
     assert (saved.status, saved.headers["content-type"], saved.body[:2]) == (200, "application/x-gzip", b"\x1f\x8b")
@@ -155,7 +155,7 @@ async def test_snapshot_is_saved_and_restored(consul: Served) -> None:
     ],
 )
 @pytest.mark.usefixtures("real_io")
-async def test_invalid_snapshot_is_refused(consul: Served, target: str, body: bytes, text: str) -> None:
+async def test_invalid_snapshot_is_refused(consul: ConsulApi, target: str, body: bytes, text: str) -> None:
     applied = consul.cluster.state.index
     response = await consul.put(target, body)
     assert (response.status, response.text) == (500, text)
@@ -163,7 +163,7 @@ async def test_invalid_snapshot_is_refused(consul: Served, target: str, body: by
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_corrupt_snapshot_changes_nothing(consul: Served) -> None:
+async def test_corrupt_snapshot_changes_nothing(consul: ConsulApi) -> None:
     saved = bytearray((await consul.get("/v1/snapshot")).body)
     saved[len(saved) // 2] ^= 1
     applied = consul.cluster.state.index

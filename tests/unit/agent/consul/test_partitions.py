@@ -1,6 +1,6 @@
 """coordd has one admin partition and one namespace. A request for another one must not reach their data."""
 
-from tests.unit.agent.consul.served import AclApi, Served
+from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 ENTERPRISE = "Partitions are a Consul Enterprise feature"
@@ -9,7 +9,7 @@ ENTERPRISE = "Partitions are a Consul Enterprise feature"
 @for_each(
     "path", ["/v1/kv/k", "/v1/catalog/nodes", "/v1/coordinate/nodes", "/v1/agent/members", "/v1/health/state/any"]
 )
-async def test_other_partitions_are_refused(consul: Served, path: str) -> None:
+async def test_other_partitions_are_refused(consul: ConsulApi, path: str) -> None:
     await consul.put("/v1/kv/k", "one")
     assert (await consul.get(path)).status == 200  # and cached
     assert (await consul.get(f"{path}?partition=default")).status == 200
@@ -35,7 +35,7 @@ async def test_other_partitions_are_refused(consul: Served, path: str) -> None:
         ("/v1/catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "s", "Partition": "a"}}),
     ],
 )
-async def test_writes_to_other_partitions_change_nothing(consul: Served, path: str, body: object) -> None:
+async def test_writes_to_other_partitions_change_nothing(consul: ConsulApi, path: str, body: object) -> None:
     refused = await consul.put(path, body)
     assert (refused.status, ENTERPRISE in refused.text) == (400, True)
     assert (await consul.get("/v1/kv/k")).status == 404

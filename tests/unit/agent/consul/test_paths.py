@@ -5,7 +5,7 @@ from urllib.parse import quote
 import pytest
 
 from coordd.messages.command import KvPut
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/./b", "..", ".", "/", "a/b")
@@ -13,7 +13,7 @@ NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/.
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("way", ["/v1/kv/{}?", "/v1/kv/?key={}&"])
-async def test_key_with_unusual_segments_is_addressed_exactly(consul: Served, name: str, way: str) -> None:
+async def test_key_with_unusual_segments_is_addressed_exactly(consul: ConsulApi, name: str, way: str) -> None:
     for other in {*NAMES, "a", "b"} - {name}:
         consul.cluster.state.done(KvPut(other, b"other"))
     target = way.format(quote(name, safe="").replace(".", "%2E"))
@@ -29,7 +29,7 @@ async def test_key_with_unusual_segments_is_addressed_exactly(consul: Served, na
     assert {pair["Value"] for pair in left} == {"b3RoZXI="}
 
 
-async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(consul: Served) -> None:
+async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(consul: ConsulApi) -> None:
     for key in ("%FF%FEx", "%80", "%EF%BF%BD"):
         assert (await consul.put(f"/v1/kv/{key}", key.encode())).json is True
         assert (await consul.get(f"/v1/kv/?key={key}&raw")).body == key.encode()
@@ -38,7 +38,7 @@ async def test_binary_keys_are_reachable_by_the_names_that_the_web_ui_gets(consu
     assert (await consul.get("/v1/kv/?keys")).json == []
 
 
-async def test_path_with_empty_segments_redirects_unless_its_key_exists(consul: Served) -> None:
+async def test_path_with_empty_segments_redirects_unless_its_key_exists(consul: ConsulApi) -> None:
     response = await consul.put("/v1/kv/a//b?flags=7", b"1")
     assert (response.status, response.headers["location"]) == (307, "/v1/kv/a/b?flags=7"), (
         "a client sends the body again"
@@ -58,7 +58,7 @@ async def test_path_with_empty_segments_redirects_unless_its_key_exists(consul: 
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("safe", ["", "/"])
-async def test_service_with_any_id_can_be_deregistered(consul: Served, name: str, safe: str) -> None:
+async def test_service_with_any_id_can_be_deregistered(consul: ConsulApi, name: str, safe: str) -> None:
     for service_id in (name, "a", "x"):
         check = {"CheckID": f"check {service_id}", "TTL": "1h"}
         assert (
@@ -70,7 +70,7 @@ async def test_service_with_any_id_can_be_deregistered(consul: Served, name: str
     assert set((await consul.get("/v1/agent/services")).json) == {"a", "x"}
 
 
-async def test_check_id_in_a_path_is_not_normalized(consul: Served) -> None:
+async def test_check_id_in_a_path_is_not_normalized(consul: ConsulApi) -> None:
     for check in ("/a", "a"):
         await consul.put("/v1/agent/check/register", {"ID": check, "Name": "n", "TTL": "1h"})
     assert (await consul.put("/v1/agent/check/pass//a")).status == 200
@@ -89,7 +89,7 @@ async def test_check_id_in_a_path_is_not_normalized(consul: Served) -> None:
         ("/v1/kv", "/v1/kv/"),
     ],
 )
-async def test_endpoint_path_is_normalized_by_a_redirect(consul: Served, path: str, moved: str) -> None:
+async def test_endpoint_path_is_normalized_by_a_redirect(consul: ConsulApi, path: str, moved: str) -> None:
     for method, status in (("GET", 301), ("PUT", 307), ("DELETE", 307)):
         response = await consul.ask(method, path)
         assert (response.status, response.headers["location"]) == (status, moved)

@@ -17,15 +17,15 @@ from coordd.messages.command import KvDelete, KvPut
 from coordd_agent.consul import caller as caller_module
 from coordd_agent.httpserver.request import Incoming
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 from tests.unit.agent.support.cases import for_each
 
 
-def ask(consul: Served, target: str) -> "asyncio.Task[Got]":
+def ask(consul: ConsulApi, target: str) -> "asyncio.Task[Response]":
     return asyncio.ensure_future(consul.get(target))
 
 
-async def settled(consul: Served, count: int = 1) -> None:
+async def settled(consul: ConsulApi, count: int = 1) -> None:
     await eventually(lambda: len(consul.cluster.proxy.subscriptions) == count)
     for _ in range(10):
         await asyncio.sleep(0)
@@ -42,7 +42,7 @@ async def settled(consul: Served, count: int = 1) -> None:
     ],
 )
 async def test_change_wakes_only_its_own_waiters(
-    consul: Served, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
+    consul: ConsulApi, first: KvPut | None, target: str, neighbour: KvPut, own: KvPut | KvDelete
 ) -> None:
     if first is not None:
         await consul.cluster.apply(first)
@@ -59,7 +59,7 @@ async def test_change_wakes_only_its_own_waiters(
     assert after.index == consul.cluster.state.index > before.index
 
 
-async def test_identical_write_wakes_no_waiter(consul: Served) -> None:
+async def test_identical_write_wakes_no_waiter(consul: ConsulApi) -> None:
     await consul.cluster.apply(KvPut("a", b"1"))
     waiting = ask(consul, f"/v1/kv/a?index={consul.cluster.state.index}&wait=1m")
     await settled(consul)
@@ -70,13 +70,13 @@ async def test_identical_write_wakes_no_waiter(consul: Served) -> None:
     waiting.cancel()
 
 
-async def test_blocking_query_times_out_with_the_real_index(consul: Served) -> None:
+async def test_blocking_query_times_out_with_the_real_index(consul: ConsulApi) -> None:
     await consul.cluster.apply(KvPut("a", b"1"))
     response = await asyncio.wait_for(consul.get("/v1/kv/a?index=99999&wait=10ms"), 30)
     assert response.index == consul.cluster.state.index
 
 
-async def test_wait_is_capped_and_jittered(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_is_capped_and_jittered(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     reads: list[Read] = []
     ask_really = consul.requests.ask
 
@@ -95,7 +95,7 @@ async def test_wait_is_capped_and_jittered(consul: Served, monkeypatch: pytest.M
 
 
 @for_each("target", ["/v1/kv/a", "/v1/kv/a?recurse", "/v1/session/list"])
-async def test_index_is_never_0(consul: Served, target: str) -> None:
+async def test_index_is_never_0(consul: ConsulApi, target: str) -> None:
     assert (await consul.get(target)).index >= 1
 
 
@@ -103,13 +103,13 @@ async def test_index_is_never_0(consul: Served, target: str) -> None:
     ("parameters", "consistency", "shown"),
     [("", "default", "leader"), ("stale", "stale", "stale"), ("consistent", "consistent", "consistent")],
 )
-async def test_consistency_mode_is_forwarded(consul: Served, parameters: str, consistency: str, shown: str) -> None:
+async def test_consistency_mode_is_forwarded(consul: ConsulApi, parameters: str, consistency: str, shown: str) -> None:
     response = await consul.get(f"/v1/kv/a?{parameters}")
     assert response.headers["x-consul-effective-consistency"] == shown
     assert [body.consistency for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [consistency]
 
 
-async def test_max_stale_is_forwarded(consul: Served) -> None:
+async def test_max_stale_is_forwarded(consul: ConsulApi) -> None:
     await consul.get("/v1/kv/a?max_stale=1500ms")
     assert [body.max_stale_ms for body in consul.cluster.proxy.bodies if isinstance(body, Read)] == [1500]
 
@@ -129,18 +129,18 @@ async def test_max_stale_is_forwarded(consul: Served) -> None:
     ],
 )
 async def test_invalid_parameters_get_consuls_errors(
-    consul: Served, target: str, headers: dict[str, str], text: str
+    consul: ConsulApi, target: str, headers: dict[str, str], text: str
 ) -> None:
     response = await consul.get(target, **headers)
     assert (response.status, response.text) == (400, text)
 
 
-async def test_negative_wait_and_64_bit_index_are_accepted(consul: Served) -> None:
+async def test_negative_wait_and_64_bit_index_are_accepted(consul: ConsulApi) -> None:
     for parameters in ("wait=-1s&max_stale=-1s", f"index={(1 << 64) - 1}&wait=1ms"):
         assert (await consul.get(f"/v1/catalog/nodes?{parameters}")).status == 200
 
 
-async def test_namespace_is_refused_on_namespaced_endpoints(consul: Served) -> None:
+async def test_namespace_is_refused_on_namespaced_endpoints(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/kv/a")).status == 404
     for target, headers in (("/v1/kv/a?ns=team", {}), ("/v1/kv/a", {"X-Consul-Namespace": "team"})):
         response = await consul.get(target, **headers)
@@ -152,12 +152,12 @@ async def test_namespace_is_refused_on_namespaced_endpoints(consul: Served) -> N
     assert (await consul.get("/v1/catalog/nodes?ns=team")).status == 200
 
 
-async def test_conflicting_flags_are_listed_in_order(consul: Served) -> None:
+async def test_conflicting_flags_are_listed_in_order(consul: ConsulApi) -> None:
     response = await consul.put("/v1/kv/a?cas=1&acquire=s&flags=2", "")
     assert (response.status, response.text) == (400, "Conflicting flags: acquire=s&cas=1&flags=2")
 
 
-async def test_cached_read_works_without_servers(consul: Served) -> None:
+async def test_cached_read_works_without_servers(consul: ConsulApi) -> None:
     services = "/v1/catalog/service/web"
     first, second = await consul.get(f"{services}?cached"), await consul.get(f"{services}?cached")
     assert [response.headers["x-cache"] for response in (first, second)] == ["MISS", "HIT"]
@@ -170,7 +170,7 @@ async def test_cached_read_works_without_servers(consul: Served) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/?keys", "/v1/session/list", "/v1/session/node/here"])
-async def test_keys_and_sessions_are_never_cached(consul: Served, target: str) -> None:
+async def test_keys_and_sessions_are_never_cached(consul: ConsulApi, target: str) -> None:
     for _ in range(2):
         response = await consul.get(target + ("&" if "?" in target else "?") + "cached")
         assert "x-cache" not in response.headers
@@ -178,12 +178,12 @@ async def test_keys_and_sessions_are_never_cached(consul: Served, target: str) -
 
 
 @pytest.mark.parametrize("other", [{"Cache-Control": "must-revalidate"}, {"X-Consul-Token": "another"}])
-async def test_cache_misses_for_another_token_or_must_revalidate(consul: Served, other: dict[str, str]) -> None:
+async def test_cache_misses_for_another_token_or_must_revalidate(consul: ConsulApi, other: dict[str, str]) -> None:
     await consul.get("/v1/catalog/services?cached")
     assert (await consul.get("/v1/catalog/services?cached", **other)).headers["x-cache"] == "MISS"
 
 
-async def test_response_supports_pretty_and_gzip(consul: Served) -> None:
+async def test_response_supports_pretty_and_gzip(consul: ConsulApi) -> None:
     for number in range(50):
         consul.cluster.state.done(KvPut(f"k{number}", b"value"))
     plain = await consul.get("/v1/kv/?recurse")
@@ -197,7 +197,7 @@ async def test_response_supports_pretty_and_gzip(consul: Served) -> None:
         assert "content-encoding" not in response.headers
 
 
-async def test_path_reports_its_allowed_methods(consul: Served) -> None:
+async def test_path_reports_its_allowed_methods(consul: ConsulApi) -> None:
     response = await consul.ask("OPTIONS", "/v1/kv/a")
     assert (response.status, response.headers["allow"], response.body) == (200, "OPTIONS,GET,PUT,DELETE", b"")
     assert (await consul.ask("OPTIONS", "/v1/query/x/execute")).json == {}
@@ -210,7 +210,7 @@ async def test_path_reports_its_allowed_methods(consul: Served) -> None:
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_filter_parser_is_loaded_in_a_thread(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_filter_parser_is_loaded_in_a_thread(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """Loading takes 0.1 s, and would block DNS on the same event loop."""
     threads = []
 
@@ -240,13 +240,13 @@ SESSION_ID = "11111111-0000-0000-0000-000000000000"
         ("wait=x&index=x", "Invalid Cache-Control header."),
     ],
 )
-async def test_first_error_is_reported(consul: Served, parameters: str, text: str) -> None:
+async def test_first_error_is_reported(consul: ConsulApi, parameters: str, text: str) -> None:
     response = await consul.get(f"/v1/catalog/nodes?{parameters}", **{"Cache-Control": "max-age=x"})
     assert (response.status, response.text) == (400, text)
 
 
 @for_each("age", ["0", "0s", "-5s"])
-async def test_missing_max_age_does_not_allow_a_stale_answer(consul: Served, age: str) -> None:
+async def test_missing_max_age_does_not_allow_a_stale_answer(consul: ConsulApi, age: str) -> None:
     response = await consul.get(f"/v1/catalog/nodes?max_stale={age}&consistent")
     assert response.headers["x-consul-effective-consistency"] == "consistent"
 
@@ -262,7 +262,7 @@ async def test_missing_max_age_does_not_allow_a_stale_answer(consul: Served, age
         (f"max-age={1 << 63}", 400),
     ],
 )
-async def test_cache_control_header_is_validated(consul: Served, header: str, status: int) -> None:
+async def test_cache_control_header_is_validated(consul: ConsulApi, header: str, status: int) -> None:
     assert (await consul.get("/v1/catalog/nodes", **{"Cache-Control": header})).status == status
 
 
@@ -280,11 +280,11 @@ async def test_token_sources_have_consuls_precedence(query: str, headers: dict[s
     assert Incoming("GET", b"/", query.encode(), headers).token == token
 
 
-async def test_first_value_of_a_repeated_parameter_wins_even_if_empty(consul: Served) -> None:
+async def test_first_value_of_a_repeated_parameter_wins_even_if_empty(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/catalog/nodes?index=&index=x&wait=&wait=x")).status == 200
 
 
-async def test_query_string_that_cannot_be_decoded_is_refused(consul: Served) -> None:
+async def test_query_string_that_cannot_be_decoded_is_refused(consul: ConsulApi) -> None:
     for method in ("GET", "OPTIONS", "DELETE"):
         response = await consul.ask(method, "/v1/catalog/nodes?filter=%zz")
         assert (response.status, response.body) == (500, b"")
@@ -302,7 +302,7 @@ async def test_query_string_that_cannot_be_decoded_is_refused(consul: Served) ->
         ("GET", "/v1/operator/autopilot/health"),
     ],
 )
-async def test_writes_and_status_endpoints_validate_query_options(consul: Served, method: str, path: str) -> None:
+async def test_writes_and_status_endpoints_validate_query_options(consul: ConsulApi, method: str, path: str) -> None:
     for parameters, status, text in (
         ("index=x", 400, "Invalid index"),
         ("stale&consistent", 400, BOTH),
@@ -314,17 +314,17 @@ async def test_writes_and_status_endpoints_validate_query_options(consul: Served
 
 
 @for_each("path", ["/v1/coordinate/datacenters", "/v1/agent/self", "/v1/catalog/datacenters"])
-async def test_local_endpoints_ignore_dc_and_index(consul: Served, path: str) -> None:
+async def test_local_endpoints_ignore_dc_and_index(consul: ConsulApi, path: str) -> None:
     assert (await consul.get(f"{path}?dc=unknown&index=x")).status == 200
 
 
-async def test_datacenters_are_listed_despite_invalid_parameters(consul: Served) -> None:
+async def test_datacenters_are_listed_despite_invalid_parameters(consul: ConsulApi) -> None:
     response = await consul.get("/v1/catalog/datacenters?stale&consistent", **{"Cache-Control": "max-age=x"})
     assert (response.status, response.text) == (400, f'{BOTH}Invalid Cache-Control header.["dc1"]')
     assert (await consul.get("/v1/catalog/datacenters?max_stale=x")).text == 'Invalid max_stale value "x"["dc1"]'
 
 
-async def test_agent_service_endpoint_validates_only_blocking_parameters(consul: Served) -> None:
+async def test_agent_service_endpoint_validates_only_blocking_parameters(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/agent/service/register", {"Name": "web"})).status == 200
     assert (await consul.get("/v1/agent/service/web?wait=x")).text == "Invalid wait time"
     assert (await consul.get("/v1/agent/service/web?index=x")).text == "Invalid index"

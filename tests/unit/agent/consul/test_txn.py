@@ -4,7 +4,7 @@ from typing import Any
 
 from coordd.messages.client import Read
 from coordd.messages.command import KvPut
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.consul.txn_operations import kv, node, service, txn
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.proxy import reject_commands_above
@@ -14,14 +14,14 @@ def check(verb: str, **given: object) -> dict[str, Any]:
     return {"Check": {"Verb": verb, "Check": {"Node": "n1", "CheckID": "c1", "Name": "c", **given}}}
 
 
-async def errors(consul: Served, *operations: object) -> list[tuple[int, str]]:
+async def errors(consul: ConsulApi, *operations: object) -> list[tuple[int, str]]:
     response = await txn(consul, *operations)
     assert response.status == 409, response
     assert response.json["Results"] is None
     return [(error["OpIndex"], error["What"]) for error in response.json["Errors"]]
 
 
-async def test_transaction_mixes_writes_and_reads(consul: Served) -> None:
+async def test_transaction_mixes_writes_and_reads(consul: ConsulApi) -> None:
     response = await txn(consul, kv("set", "a", "1", Flags=7), kv("get", "a"), kv("delete", "a"), kv("get-tree", "a"))
     assert response.status == 200
     assert response.json["Errors"] is None
@@ -29,7 +29,7 @@ async def test_transaction_mixes_writes_and_reads(consul: Served) -> None:
     assert "Index" not in response.json
 
 
-async def test_read_only_transaction_adds_no_log_entry(consul: Served) -> None:
+async def test_read_only_transaction_adds_no_log_entry(consul: ConsulApi) -> None:
     consul.cluster.state.done(KvPut("a", b"1"))
     applied = consul.cluster.state.machine.applied
     response = await consul.put("/v1/txn?stale", [kv("get", "a"), kv("get-or-empty", "b"), kv("check-not-exists", "b")])
@@ -45,7 +45,7 @@ async def test_read_only_transaction_adds_no_log_entry(consul: Served) -> None:
     assert read.consistency == "stale"
 
 
-async def test_all_errors_are_reported_and_nothing_changes(consul: Served) -> None:
+async def test_all_errors_are_reported_and_nothing_changes(consul: ConsulApi) -> None:
     session = await consul.session()
     consul.cluster.state.done(KvPut("a", b"1"))
     assert await errors(
@@ -64,7 +64,7 @@ async def test_all_errors_are_reported_and_nothing_changes(consul: Served) -> No
     assert (await consul.get("/v1/kv/x")).status == 404
 
 
-async def test_invalid_operation_is_refused_before_any_is_tried(consul: Served) -> None:
+async def test_invalid_operation_is_refused_before_any_is_tried(consul: ConsulApi) -> None:
     applied = consul.cluster.state.machine.applied
     assert await errors(
         consul, kv("set", ""), node("bogus"), node("set", ID="x"), service("set", Service=""), kv("get", "none")
@@ -76,7 +76,7 @@ async def test_invalid_operation_is_refused_before_any_is_tried(consul: Served) 
     assert consul.cluster.state.machine.applied == applied
 
 
-async def test_unknown_verb_is_reported_at_its_index(consul: Served) -> None:
+async def test_unknown_verb_is_reported_at_its_index(consul: ConsulApi) -> None:
     bogus = kv("bogus", "x"), node("bogus"), service("bogus"), check("bogus")
     whats = [f'unknown {kind} verb "bogus"' for kind in ("KV", "Node", "Service", "Check")]
     missing = len(bogus), 'key "none" doesn\'t exist'
@@ -85,7 +85,7 @@ async def test_unknown_verb_is_reported_at_its_index(consul: Served) -> None:
     assert (await consul.get("/v1/kv/x")).status == 404
 
 
-async def test_failed_condition_changes_nothing_for_later_steps(consul: Served) -> None:
+async def test_failed_condition_changes_nothing_for_later_steps(consul: ConsulApi) -> None:
     missing = "Missing node registration"
     assert await errors(consul, node("cas", ModifyIndex=1), service("set"), check("set"), node("get")) == [
         (0, 'failed to set node "n1", index is stale'),
@@ -95,12 +95,12 @@ async def test_failed_condition_changes_nothing_for_later_steps(consul: Served) 
     ]
 
 
-async def test_node_is_not_looked_up_by_an_invalid_id(consul: Served) -> None:
+async def test_node_is_not_looked_up_by_an_invalid_id(consul: ConsulApi) -> None:
     error = "node lookup by ID failed, wrong UUID: uuid string is wrong length for 'x'"
     assert await errors(consul, node("get", ID="x")) == [(0, error)]
 
 
-async def test_transaction_operates_on_nodes_services_and_checks(consul: Served) -> None:
+async def test_transaction_operates_on_nodes_services_and_checks(consul: ConsulApi) -> None:
     parts = service("set", Port=80), check("set", ServiceID="s1", Status="passing")
     response = await txn(consul, node("set"), *parts)
     assert [list(result) for result in response.json["Results"]] == [["Node"], ["Service"], ["Check"]]
@@ -114,14 +114,14 @@ async def test_transaction_operates_on_nodes_services_and_checks(consul: Served)
     assert await errors(consul, node("get")) == [(0, 'node "n1" doesn\'t exist')]
 
 
-async def test_node_name_is_case_insensitive(consul: Served) -> None:
+async def test_node_name_is_case_insensitive(consul: ConsulApi) -> None:
     identity = "11111111-2222-3333-4444-555555555555"
     await txn(consul, node("set", Node="Foo", Address="10.0.0.1", ID=identity))
     response = await txn(consul, node("get", ID=identity.upper()), node("set", Node="foo", Address="10.0.0.2"))
     assert [result["Node"]["Node"] for result in response.json["Results"]] == ["Foo", "Foo"], response
 
 
-async def test_catalog_operations_get_consuls_errors(consul: Served) -> None:
+async def test_catalog_operations_get_consuls_errors(consul: ConsulApi) -> None:
     assert await errors(consul, service("set")) == [(0, "Missing node registration")]
     await txn(consul, node("set"))
     assert await errors(consul, check("set", ServiceID="gone")) == [(0, "Missing service registration")]
@@ -136,7 +136,7 @@ async def test_catalog_operations_get_consuls_errors(consul: Served) -> None:
     ]
 
 
-async def test_service_and_check_require_a_name(consul: Served) -> None:
+async def test_service_and_check_require_a_name(consul: ConsulApi) -> None:
     await txn(consul, node("set"))
     for kind, make, nameless in (
         ("service", service, {"ID": "", "Service": ""}),
@@ -153,7 +153,7 @@ async def test_service_and_check_require_a_name(consul: Served) -> None:
     ("value", "offset"),
     [("MQ=", 3), ("MQ", 0), ("TWFuM", 4), ("MQ==x", 4), ("=", 0), ("M===", 1), ("MQ=x", 2), ("MWE=x", 4), ("TWFu=", 4)],
 )
-async def test_invalid_base64_value_is_reported_with_its_offset(consul: Served, value: str, offset: int) -> None:
+async def test_invalid_base64_value_is_reported_with_its_offset(consul: ConsulApi, value: str, offset: int) -> None:
     response = await consul.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "a", "Value": value}}])
     assert (response.status, response.text) == (
         400,
@@ -175,19 +175,19 @@ async def test_invalid_base64_value_is_reported_with_its_offset(consul: Served, 
         (b"[" + b" " * 524_288 + b"]", 413, "txn_max_req_len"),
     ],
 )
-async def test_invalid_body_is_refused(consul: Served, body: bytes, status: int, text: str) -> None:
+async def test_invalid_body_is_refused(consul: ConsulApi, body: bytes, status: int, text: str) -> None:
     response = await consul.put("/v1/txn", body)
     assert response.status == status
     assert text in response.text
 
 
 @for_each("body", [b"null", b"[]", b"[{}]"])
-async def test_empty_transaction_succeeds(consul: Served, body: bytes) -> None:
+async def test_empty_transaction_succeeds(consul: ConsulApi, body: bytes) -> None:
     response = await consul.put("/v1/txn", body)
     assert (response.status, response.json["Results"], response.json["Errors"]) == (200, [], None)
 
 
-async def test_level_3_servers_get_a_service_without_newer_fields(consul: Served) -> None:
+async def test_level_3_servers_get_a_service_without_newer_fields(consul: ConsulApi) -> None:
     """Agents may be upgraded before the servers."""
     consul.cluster.proxy.on_request = reject_commands_above(3)
     service = {"ID": "w", "Service": "web", "Port": 7, "Locality": {"Region": "r"}}

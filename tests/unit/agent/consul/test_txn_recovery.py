@@ -9,13 +9,13 @@ from coordd.messages.command import Command, Done, KvDelete, KvPut, Transaction
 from coordd.messages.groups import Groups, ListGroups, PrefixOwner
 from coordd.messages.query import KvPair
 from coordd.messages.results import Transacted, without_details
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.consul.txn_operations import kv, node, service, txn
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
 
 
-def lose_response(consul: Served, *meanwhile: Command) -> list[Transacted]:
+def lose_response(consul: ConsulApi, *meanwhile: Command) -> list[Transacted]:
     """Answer the next transaction as servers answer its retry, after applying other commands.
     Return a list that receives the lost result."""
     lost: list[Transacted] = []
@@ -46,9 +46,9 @@ def lose_response(consul: Served, *meanwhile: Command) -> list[Transacted]:
     ],
 )
 async def test_committed_transaction_returns_the_results_that_were_lost(
-    start_cluster: StartCluster, consul: Served, operations: list[Any], meanwhile: tuple[Command, ...]
+    start_cluster: StartCluster, consul: ConsulApi, operations: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
-    undisturbed = Served(await start_cluster())
+    undisturbed = ConsulApi(await start_cluster())
     for agent in (consul, undisturbed):
         await agent.cluster.agent_client.kv_put("a", b"1")
         await agent.cluster.apply(KvPut("b", b"1"))
@@ -59,7 +59,7 @@ async def test_committed_transaction_returns_the_results_that_were_lost(
     assert (response.status, response.json) == (200, expected.json)
 
 
-async def test_failed_transaction_is_retried_to_report_its_errors(consul: Served) -> None:
+async def test_failed_transaction_is_retried_to_report_its_errors(consul: ConsulApi) -> None:
     lose_response(consul)
     response = await txn(consul, kv("cas", "a", "1", Index=9))
     assert (response.status, response.json["Errors"]) == (
@@ -72,7 +72,7 @@ async def test_failed_transaction_is_retried_to_report_its_errors(consul: Served
     ("later", "meanwhile"), [([], (KvPut("b", b"2"),)), ([], (KvDelete("b"),)), ([kv("delete", "b")], ())]
 )
 async def test_value_that_has_changed_since_is_not_passed_off_as_the_result(
-    consul: Served, later: list[Any], meanwhile: tuple[Command, ...]
+    consul: ConsulApi, later: list[Any], meanwhile: tuple[Command, ...]
 ) -> None:
     await consul.cluster.apply(KvPut("b", b"1"))
     lose_response(consul, *meanwhile)
@@ -85,7 +85,7 @@ COMMITTED = 900
 """The root's index of the commit. The group's indexes are lower, and prove nothing."""
 
 
-def lose_group_response(consul: Served, value_in_group: bytes) -> None:
+def lose_group_response(consul: ConsulApi, value_in_group: bytes) -> None:
     def answer(request: Request) -> ReplyBody | None:
         if not isinstance(body := request.body, Read):
             return Written(Done(COMMITTED)) if isinstance(command_of(request), Transaction) else None
@@ -97,7 +97,7 @@ def lose_group_response(consul: Served, value_in_group: bytes) -> None:
     consul.cluster.proxy.on_request = answer
 
 
-async def test_keys_that_still_have_their_values_are_returned(consul: Served) -> None:
+async def test_keys_that_still_have_their_values_are_returned(consul: ConsulApi) -> None:
     lose_group_response(consul, b"1")
     response = await txn(consul, kv("set", "root", "1"), kv("set", "m/a", "1"))
     shown = [(row["KV"]["Key"], row["KV"]["ModifyIndex"], row["KV"]["Value"]) for row in response.json["Results"]]
@@ -105,7 +105,7 @@ async def test_keys_that_still_have_their_values_are_returned(consul: Served) ->
 
 
 @pytest.mark.parametrize("verb", ["set", "get"])
-async def test_later_value_is_not_passed_off_as_the_result(consul: Served, verb: str) -> None:
+async def test_later_value_is_not_passed_off_as_the_result(consul: ConsulApi, verb: str) -> None:
     lose_group_response(consul, b"later")
     response = await txn(consul, kv("set", "root", "1"), kv(verb, "m/a", "1"))
     assert response.status == 500

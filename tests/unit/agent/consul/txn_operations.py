@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from tests.unit.agent.consul.served import Got, Served
+from tests.unit.agent.consul.served import ConsulApi, Response
 
 NODE = {"Node": "n1", "Address": "10.5.0.1", "Meta": {"a": "b"}}
 
@@ -20,5 +20,5 @@ def service(verb: str, **given: object) -> dict[str, Any]:
     return {"Service": {"Verb": verb, "Node": "n1", "Service": {"ID": "s1", "Service": "web", **given}}}
 
 
-async def txn(consul: Served, *operations: object) -> Got:
+async def txn(consul: ConsulApi, *operations: object) -> Response:
     return await consul.put("/v1/txn", operations)

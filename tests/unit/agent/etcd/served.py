@@ -38,7 +38,7 @@ async def merged(response: Message | Chunk) -> Message:
     return whole
 
 
-class Etcd:
+class EtcdApi:
     """The etcd API of one agent."""
 
     def __init__(self, cluster: UnitCluster, replicas: Replicas | None = None) -> None:
@@ -75,14 +75,14 @@ class Etcd:
         await self.call("UserGrantRole", user="root", role="root")
 
 
-async def ask(etcd: Etcd, path: str, body: bytes) -> Reply:
+async def ask(etcd: EtcdApi, path: str, body: bytes) -> Reply:
     gateway = JsonGateway(
         etcd.backend, {path: method for method in METHODS for path in method.path.split()}, CrossOriginGuard(())
     )
     return await await_reply(gateway.answer(Incoming("POST", f"/v3/{path}".encode(), b"", body=body)))
 
 
-async def enable_auth(etcd: Etcd) -> str:
+async def enable_auth(etcd: EtcdApi) -> str:
     await etcd.root()
     await etcd.call("AuthEnable")
     return await etcd.login("root", "r")

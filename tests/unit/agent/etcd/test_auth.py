@@ -15,7 +15,7 @@ from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
@@ -24,14 +24,14 @@ from tests.unit.state.backups.exported import export_of, restore
 MAX_STEPS = 12
 
 
-async def add_user(etcd: Etcd, user: str, role: str, permission: dict[str, Any]) -> None:
+async def add_user(etcd: EtcdApi, user: str, role: str, permission: dict[str, Any]) -> None:
     await etcd.call("RoleAdd", name=role)
     await etcd.call("RoleGrantPermission", name=role, perm=permission)
     await etcd.call("UserAdd", name=user, password="a")
     await etcd.call("UserGrantRole", user=user, role=role)
 
 
-async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
+async def is_interrupted(etcd: EtcdApi, step: int, name: str, token: str = "", /, **fields: Any) -> bool:
     """Call a method, and cancel it before the reply to its write number `step`. Return False if it has fewer writes."""
     call, writes = asyncio.ensure_future(etcd.call(name, token, **fields)), itertools.count()
 
@@ -52,7 +52,7 @@ async def is_interrupted(etcd: Etcd, step: int, name: str, token: str = "", /, *
 
 async def test_interrupted_auth_enable_never_locks_out_root(start_cluster: StartCluster) -> None:
     for step in range(MAX_STEPS):
-        etcd = Etcd(await start_cluster())
+        etcd = EtcdApi(await start_cluster())
         await etcd.root()
         interrupted = await is_interrupted(etcd, step, "AuthEnable")
         root = ""
@@ -69,7 +69,7 @@ async def test_interrupted_auth_enable_never_locks_out_root(start_cluster: Start
     pytest.fail("AuthEnable has more than MAX_STEPS writes")
 
 
-async def test_password_change_is_atomic_and_keeps_leases(etcd: Etcd) -> None:
+async def test_password_change_is_atomic_and_keeps_leases(etcd: EtcdApi) -> None:
     await etcd.root()
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann", password="old")
@@ -86,7 +86,7 @@ async def test_password_change_is_atomic_and_keeps_leases(etcd: Etcd) -> None:
     await etcd.call("LeaseRevoke", after, ID=lease)
 
 
-async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd: Etcd) -> None:
+async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd: EtcdApi) -> None:
     """This holds even if the new password equals that of a duplicate."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
@@ -96,7 +96,7 @@ async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd
     assert [token.accessor for token in tokens.tokens] == ["second"]
 
 
-async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_keys(etcd: Etcd) -> None:
+async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_keys(etcd: EtcdApi) -> None:
     await etcd.root()
     await add_user(etcd, "ann", "web", {"key": b"app", "permType": 2})
     of_all, hers = [(await etcd.call("LeaseGrant", TTL=60)).ID for _ in range(2)]
@@ -112,7 +112,7 @@ async def test_lease_from_before_auth_is_usable_with_write_permission_on_its_key
 
 
 async def test_passwords_survive_a_restore_into_another_cluster(start_cluster: StartCluster) -> None:
-    old, new = Etcd(await start_cluster()), Etcd(await start_cluster())
+    old, new = EtcdApi(await start_cluster()), EtcdApi(await start_cluster())
     await old.root()
     await old.call("AuthEnable")
     old.state.machine.commit()
@@ -121,7 +121,7 @@ async def test_passwords_survive_a_restore_into_another_cluster(start_cluster: S
     await new.login("root", "r")
 
 
-async def test_change_whose_caller_disconnected_blocks_no_other(etcd: Etcd) -> None:
+async def test_change_whose_caller_disconnected_blocks_no_other(etcd: EtcdApi) -> None:
     await etcd.call("RoleAdd", name="web")
     await etcd.call("UserAdd", name="ann")
     for step in range(MAX_STEPS):
@@ -132,7 +132,7 @@ async def test_change_whose_caller_disconnected_blocks_no_other(etcd: Etcd) -> N
     assert step
 
 
-async def test_concurrent_changes_are_all_kept(etcd: Etcd) -> None:
+async def test_concurrent_changes_are_all_kept(etcd: EtcdApi) -> None:
     roles = [f"r{number}" for number in range(8)]
     await asyncio.gather(*(etcd.call("RoleAdd", name=role) for role in roles))
     added = await asyncio.gather(*(etcd.call("UserAdd", name="ann") for _ in range(3)), return_exceptions=True)
@@ -144,7 +144,7 @@ async def test_concurrent_changes_are_all_kept(etcd: Etcd) -> None:
     assert len((await etcd.call("RoleGet", role="r0")).perm) == 8
 
 
-async def test_root_role_grants_management_until_revoked_or_deleted(etcd: Etcd) -> None:
+async def test_root_role_grants_management_until_revoked_or_deleted(etcd: EtcdApi) -> None:
     await etcd.root()
     for name in ("ann", "bob"):
         await etcd.call("UserAdd", name=name, password="a")
@@ -165,7 +165,7 @@ async def test_root_role_grants_management_until_revoked_or_deleted(etcd: Etcd) 
     assert (await etcd.call("UserList", await etcd.login("root", "r"))).users
 
 
-async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: Etcd) -> None:
+async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: EtcdApi) -> None:
     await etcd.call("UserAdd", name="root", password="r")
     await etcd.call("UserGrantRole", user="root", role="root")
     await add_user(etcd, "ann", "web", {"range_end": b"b"})
@@ -174,7 +174,7 @@ async def test_root_role_is_implicit_and_a_permission_needs_no_start_key(etcd: E
     assert list((await etcd.call("RoleList", await etcd.login("root", "r"))).roles) == ["root", "web"]
 
 
-async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -> None:
+async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: EtcdApi) -> None:
     await etcd.root()
     await etcd.call("UserAdd", name="ann")
     await etcd.call("AuthEnable")
@@ -186,7 +186,7 @@ async def test_token_of_a_user_without_a_password_is_not_guessable(etcd: Etcd) -
 @pytest.mark.parametrize("level", [5, 6])
 async def test_older_servers_support_all_but_password_changes(start_cluster: StartCluster, level: int) -> None:
     """Agents may be upgraded first."""
-    etcd = Etcd(await start_cluster(level))
+    etcd = EtcdApi(await start_cluster(level))
     await etcd.root()
     await add_user(etcd, "ann", "web", {"key": b"a"})
     with pytest.raises(EtcdError, match="user name already exists"):
@@ -198,13 +198,13 @@ async def test_older_servers_support_all_but_password_changes(start_cluster: Sta
 
 
 @pytest.mark.parametrize("role", ["web", "team/web", "team_2Fweb", "a b", "ünï", "-", "_", "etcd_", "%2F", "\n"])
-async def test_roles_may_have_any_name(etcd: Etcd, role: str) -> None:
+async def test_roles_may_have_any_name(etcd: EtcdApi, role: str) -> None:
     await add_user(etcd, role, role, {"key": b"a"})
     assert list((await etcd.call("UserGet", name=role)).roles) == [role]
     assert list((await etcd.call("RoleList")).roles) == [role]
 
 
-async def test_binary_key_ranges_can_be_granted(etcd: Etcd) -> None:
+async def test_binary_key_ranges_can_be_granted(etcd: EtcdApi) -> None:
     await etcd.call("RoleAdd", name="web")
     wanted = [(b"a\0b", b"b"), (b"\x80", b"\xc0")]
     for key, end in wanted:

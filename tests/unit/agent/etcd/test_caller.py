@@ -28,7 +28,7 @@ from coordd_agent.access.quotas import UNAUTHENTICATED
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.errors import EtcdError
 from tests.unit.agent.etcd.grpc_client import NoAuthorizers
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.proxy import command_of
 
 
@@ -44,14 +44,14 @@ async def test_requests_wait_until_the_history_is_enabled() -> None:
     await asyncio.wait_for(request, 60)
 
 
-def answer_changes(etcd: Etcd, results: Iterator[CommandResult]) -> None:
+def answer_changes(etcd: EtcdApi, results: Iterator[CommandResult]) -> None:
     """Answer writes with these results, as a server answers a deduplicated retry."""
     etcd.proxy.on_request = lambda request: (
         Written(next(results)) if isinstance(command_of(request), KvChange) else None
     )
 
 
-async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: Etcd) -> None:
+async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: EtcdApi) -> None:
     """For a retried write, the servers report only that it took effect."""
     answer_changes(etcd, itertools.repeat(Done(7)))
     caller = Caller(etcd.backend, "")
@@ -71,7 +71,7 @@ async def test_result_of_a_lost_reply_is_reconstructed_if_possible(etcd: Etcd) -
             await caller.change(operation)
 
 
-async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd: Etcd) -> None:
+async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd: EtcdApi) -> None:
     """Kubernetes' API server would otherwise return 500 after a leader failure."""
     outcome = KvOutcome(8, 6, TxnResult(False, (Range((), 0),)))
     answer_changes(etcd, iter([Done(7, ok=False), outcome, Done(9, ok=False)]))
@@ -82,13 +82,13 @@ async def test_transaction_without_effect_is_retried_if_its_reply_was_lost(etcd:
         await caller.change(Choice(compare, (), (Put("a", b"2"), ReadRange("a"))))
 
 
-async def test_first_response_of_an_agent_has_the_current_revision(etcd: Etcd) -> None:
+async def test_first_response_of_an_agent_has_the_current_revision(etcd: EtcdApi) -> None:
     """Clients start to watch after the revision in the response to a lease grant."""
     revision = etcd.state.run(KvChange(Put("a", b""))).index
     assert (await Caller(etcd.backend, "").header()).revision == revision
 
 
-async def test_invalid_tokens_share_one_memory_quota(etcd: Etcd) -> None:
+async def test_invalid_tokens_share_one_memory_quota(etcd: EtcdApi) -> None:
     await etcd.root()
     await etcd.call("AuthEnable")
     token = await etcd.login("root", "r")
@@ -102,7 +102,7 @@ async def test_invalid_tokens_share_one_memory_quota(etcd: Etcd) -> None:
     assert {kind for kind, _ in root} == {OF_TOKEN, OF_HOST}
 
 
-async def test_abandoned_lock_request_leaves_no_key(etcd: Etcd) -> None:
+async def test_abandoned_lock_request_leaves_no_key(etcd: EtcdApi) -> None:
     """The call is cancelled after each number of loop iterations, so also while its key is being written."""
 
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID

@@ -21,7 +21,7 @@ from coordd_agent.etcd.probes import Probes
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import await_reply
 from coordd_agent.httpserver.request import Incoming
-from tests.unit.agent.etcd.served import Etcd, ask, enable_auth
+from tests.unit.agent.etcd.served import EtcdApi, ask, enable_auth
 
 
 @pytest.fixture(autouse=True)
@@ -29,14 +29,14 @@ def uncached_health(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
 
 
-async def get(etcd: Etcd, target: str) -> tuple[int, bytes]:
+async def get(etcd: EtcdApi, target: str) -> tuple[int, bytes]:
     path, _, query = target.encode().partition(b"?")
     probes = Probes(etcd.backend, JsonGateway(etcd.backend, {}, CrossOriginGuard(())))
     reply = await await_reply(probes.answer(Incoming("GET", path, query)))
     return reply.status, cast(bytes, reply.body)
 
 
-async def test_authenticate_ignores_an_attached_invalid_token(etcd: Etcd) -> None:
+async def test_authenticate_ignores_an_attached_invalid_token(etcd: EtcdApi) -> None:
     """Clients from 3.6 on keep their old token while they log in again."""
     old_token = await enable_auth(etcd)
     await etcd.call("UserChangePassword", old_token, name="root", password="new")
@@ -48,13 +48,13 @@ async def test_authenticate_ignores_an_attached_invalid_token(etcd: Etcd) -> Non
         await etcd.call("Put", old_token, key=b"a")
 
 
-async def test_authenticate_ignores_an_invalid_default_token(etcd: Etcd) -> None:
+async def test_authenticate_ignores_an_invalid_default_token(etcd: EtcdApi) -> None:
     token = await enable_auth(etcd)
     etcd.backend.default_token = lambda: "deleted"
     assert await etcd.login("root", "r") == token
 
 
-async def test_tokens_are_ignored_while_access_control_is_off(etcd: Etcd) -> None:
+async def test_tokens_are_ignored_while_access_control_is_off(etcd: EtcdApi) -> None:
     token = await enable_auth(etcd)
     lease = (await etcd.call("LeaseGrant", token, TTL=60)).ID
     await etcd.call("AuthDisable", token)
@@ -65,12 +65,12 @@ async def test_tokens_are_ignored_while_access_control_is_off(etcd: Etcd) -> Non
             await etcd.call("Authenticate", shown, name="root", password="r")
 
 
-async def test_version_satisfies_kubeadm(etcd: Etcd) -> None:
+async def test_version_satisfies_kubeadm(etcd: EtcdApi) -> None:
     assert json.loads((await get(etcd, "/version"))[1]) == {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
     assert (await etcd.call("Status")).version == "3.5.24"
 
 
-async def test_status_reports_a_lost_leader(etcd: Etcd) -> None:
+async def test_status_reports_a_lost_leader(etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"a")  # registers the client, which would raise the index later
     before = await etcd.call("Status")
     assert (before.leader, list(before.errors)) == (before.header.member_id, [])
@@ -82,13 +82,13 @@ async def test_status_reports_a_lost_leader(etcd: Etcd) -> None:
     assert await etcd.call("Status") == before
 
 
-async def test_status_works_before_any_server_was_reached(etcd: Etcd) -> None:
+async def test_status_works_before_any_server_was_reached(etcd: EtcdApi) -> None:
     etcd.proxy.error = NoLeaderError("no server can be reached")
     status = await etcd.call("Status")
     assert (status.leader, list(status.errors)) == (0, ["etcdserver: no leader"])
 
 
-async def test_stream_errors_have_the_fields_of_etcd_3_5(etcd: Etcd) -> None:
+async def test_stream_errors_have_the_fields_of_etcd_3_5(etcd: EtcdApi) -> None:
     reply = await ask(etcd, "lease/keepalive", b'{"ID":7}{"ID":"x"}')
     first, last = [json.loads(line) async for line in cast(AsyncIterator[bytes], reply.body)]
     assert first["result"]["ID"] == "7"
@@ -110,7 +110,7 @@ async def test_stream_errors_have_the_fields_of_etcd_3_5(etcd: Etcd) -> None:
         ("/livez/serializable_read", 200, 200),
     ],
 )
-async def test_individual_probes(etcd: Etcd, target: str, without_leader: int, without_servers: int) -> None:
+async def test_individual_probes(etcd: EtcdApi, target: str, without_leader: int, without_servers: int) -> None:
     assert await get(etcd, target) == (200, b"ok\n")
     etcd.proxy.error = NoLeaderError("no quorum")
     assert (await get(etcd, target))[0] == without_leader
@@ -118,12 +118,12 @@ async def test_individual_probes(etcd: Etcd, target: str, without_leader: int, w
     assert (await get(etcd, target))[0] == without_servers
 
 
-async def test_verbose_probe_names_its_check(etcd: Etcd) -> None:
+async def test_verbose_probe_names_its_check(etcd: EtcdApi) -> None:
     assert await get(etcd, "/readyz/linearizable_read?verbose") == (200, b"[+]linearizable_read ok\nok\n")
     assert (await get(etcd, "/readyz/unknown"))[0] == 404
 
 
-async def test_grpc_health_check(etcd: Etcd) -> None:
+async def test_grpc_health_check(etcd: EtcdApi) -> None:
     await enable_auth(etcd)
     assert (await etcd.call("Check")).SerializeToString() == b"\x08\x01"
     with pytest.raises(EtcdError, match="unknown service") as raised:
@@ -132,7 +132,7 @@ async def test_grpc_health_check(etcd: Etcd) -> None:
 
 
 @pytest.mark.parametrize(("service", "response"), [("", b"\x08\x01"), ("other", b"\x08\x03")])
-async def test_grpc_health_watch_sends_the_status_and_stays_open(etcd: Etcd, service: str, response: bytes) -> None:
+async def test_grpc_health_watch_sends_the_status_and_stays_open(etcd: EtcdApi, service: str, response: bytes) -> None:
     async def requests() -> AsyncIterator[wire.Message]:
         yield wire.HealthCheckRequest(service=service)
 
@@ -143,7 +143,7 @@ async def test_grpc_health_watch_sends_the_status_and_stays_open(etcd: Etcd, ser
             await asyncio.wait_for(anext(responses), 0.01)
 
 
-async def test_hash_of_a_revision_does_not_change_with_later_writes(etcd: Etcd) -> None:
+async def test_hash_of_a_revision_does_not_change_with_later_writes(etcd: EtcdApi) -> None:
     for key in (b"a", b"b\xff", b"c"):  # more than one page
         await etcd.call("Put", key=key, value=b"1" * 700_000)
     first = await etcd.call("HashKV")
@@ -152,7 +152,7 @@ async def test_hash_of_a_revision_does_not_change_with_later_writes(etcd: Etcd) 
     assert (await etcd.call("HashKV", revision=first.header.revision)).hash == first.hash
 
 
-async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: Etcd) -> None:
+async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: EtcdApi) -> None:
     old, new = [(await etcd.call("Put", key=b"a")).header.revision for _ in range(2)]
     await etcd.call("Compact", revision=new)
     with pytest.raises(EtcdError, match="has been compacted"):
@@ -161,7 +161,7 @@ async def test_hash_of_a_compacted_or_future_revision_is_refused(etcd: Etcd) -> 
         await etcd.call("HashKV", revision=new + 100)
 
 
-async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: Etcd) -> None:
+async def test_operator_without_key_permissions_gets_only_the_current_hash(etcd: EtcdApi) -> None:
     root = await enable_auth(etcd)
     etcd.state.done(AclPutPolicy("operator", '{"operator": "read"}'))
     etcd.state.done(AclPutToken("operator", hash_of("operator"), policies=("operator",)))

@@ -19,7 +19,7 @@ from coordd_agent.etcd.endpoints import MAX_ENDPOINTS, Peer, usable_peers
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, TlsSettings
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.served import Etcd, enable_auth
+from tests.unit.agent.etcd.served import EtcdApi, enable_auth
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.fixtures import StartCluster
 
@@ -27,8 +27,8 @@ from tests.unit.agent.support.fixtures import StartCluster
 OWN = EtcdEndpoint("http://10.0.0.1:2379")
 
 
-def agent_at(cluster: UnitCluster, own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> Etcd:
-    etcd = Etcd(cluster)
+def agent_at(cluster: UnitCluster, own: EtcdEndpoint = OWN, **nodes: dict[str, Any]) -> EtcdApi:
+    etcd = EtcdApi(cluster)
     etcd.backend.endpoints.own = lambda: own
     for node, fields in nodes.items():
         etcd.state.done(Register(node, "10.0.0.9", later_fields=(LaterFields("node", "", fields),)))
@@ -39,12 +39,12 @@ def advertised(url: str, transport: str = "plain", *, is_loopback: bool = False)
     return EtcdEndpoint(url, transport, is_loopback).node_fields()
 
 
-async def listed(etcd: Etcd, token: str = "", client: str = "10.0.0.200") -> list[str]:
+async def listed(etcd: EtcdApi, token: str = "", client: str = "10.0.0.200") -> list[str]:
     response = await MEMBER_LIST.answer(Caller(etcd.backend, token, address=client), wire.MemberListRequest())
     return [url for member in response.members for url in member.clientURLs]
 
 
-async def enable_auth_for_agent(etcd: Etcd) -> str:
+async def enable_auth_for_agent(etcd: EtcdApi) -> str:
     """Enable access control, give the agent a token, and return that of a user without permissions."""
     root = await enable_auth(etcd)
     etcd.backend.endpoints._agent_token = lambda: root
@@ -137,18 +137,18 @@ async def test_member_list_does_not_shrink_while_servers_are_unreachable(cluster
     assert await listed(etcd) == before == [OWN.url, "http://10.0.0.2:2379"]
 
 
-def starting(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+def starting(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "_MIN_RETRY_S", 0)
     etcd.backend.health.is_starting = True
     etcd.backend.prepared.clear()
 
 
-async def attempts(etcd: Etcd, count: int) -> None:
+async def attempts(etcd: EtcdApi, count: int) -> None:
     """Wait until the agent has sent `count` writes."""
     await eventually(lambda: sum(isinstance(body, Write) for body in etcd.proxy.bodies) >= count)
 
 
-async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_is_not_requested_before_enrolment(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     starting(etcd, monkeypatch)
     enrolling = [True, True, False]
 
@@ -162,7 +162,7 @@ async def test_history_is_not_requested_before_enrolment(etcd: Etcd, monkeypatch
 
 @pytest.mark.parametrize(("error", "is_starting"), [(ConflictError("level 1"), True), (DeniedError("no token"), False)])
 async def test_readiness_after_a_refusal(
-    etcd: Etcd, monkeypatch: pytest.MonkeyPatch, error: ConflictError | DeniedError, is_starting: bool
+    etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch, error: ConflictError | DeniedError, is_starting: bool
 ) -> None:
     starting(etcd, monkeypatch)
     etcd.proxy.error = error

@@ -16,7 +16,7 @@ from coordd_agent.etcd.connection.json_form import (
     to_json,
     to_json_async,
 )
-from tests.unit.agent.etcd.served import Etcd, ask
+from tests.unit.agent.etcd.served import EtcdApi, ask
 
 
 def read(kind: str, document: Any) -> Any:
@@ -101,13 +101,13 @@ def test_async_encoding_equals_sync_encoding() -> None:
         assert asyncio.run(to_json_async(response)) == to_json(response)
 
 
-async def test_rate_limit_applies_before_parsing(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rate_limit_applies_before_parsing(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 400
     monkeypatch.setattr(etcd.backend.rates, "allow", lambda *_: False)
     assert (await ask(etcd, "kv/txn", b"unreadable")).status == 429
 
 
-async def test_nested_transactions_are_answered_up_to_the_depth_limit(etcd: Etcd) -> None:
+async def test_nested_transactions_are_answered_up_to_the_depth_limit(etcd: EtcdApi) -> None:
     nested = {"success": [{"request_put": {"key": "YQ=="}}]}
     for depth in range(1, 120):
         nested = {"success": [{"request_txn": nested}]}

@@ -9,13 +9,13 @@ from coordd.messages.client import RenewSession
 from coordd_agent.etcd import kv, lease
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.stream import frame
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.limits.link import DATA, END_HEADERS, GREETING, HEADERS, Http2Link
 
 LEASES = range(1, 1001)
 
 
-def open_stream(etcd: Etcd) -> Http2Link:
+def open_stream(etcd: EtcdApi) -> Http2Link:
     """Return a connection on which a keepalive for each of `LEASES` is about to arrive."""
     link = Http2Link(lease.METHODS)
     link.calls.cluster = etcd.backend
@@ -28,7 +28,7 @@ def open_stream(etcd: Etcd) -> Http2Link:
     return link
 
 
-async def renewed_within(iterations: int, etcd: Etcd, link: Http2Link) -> int:
+async def renewed_within(iterations: int, etcd: EtcdApi, link: Http2Link) -> int:
     link.deliver()
     for _ in range(iterations):
         await asyncio.sleep(0)
@@ -36,7 +36,7 @@ async def renewed_within(iterations: int, etcd: Etcd, link: Http2Link) -> int:
     return sum(len(part.sessions) for batch in batches for part in batch)
 
 
-async def test_burst_of_keepalives_takes_few_loop_iterations(etcd: Etcd) -> None:
+async def test_burst_of_keepalives_takes_few_loop_iterations(etcd: EtcdApi) -> None:
     """An iteration may take milliseconds while the agent serves other clients."""
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)
@@ -44,7 +44,7 @@ async def test_burst_of_keepalives_takes_few_loop_iterations(etcd: Etcd) -> None
     assert not etcd.backend.keepalive_memory
 
 
-async def test_keepalives_continue_while_other_calls_hold_all_memory(etcd: Etcd) -> None:
+async def test_keepalives_continue_while_other_calls_hold_all_memory(etcd: EtcdApi) -> None:
     etcd.backend.memory.maximum = 0
     link = open_stream(etcd)
     assert await renewed_within(20, etcd, link) == len(LEASES)

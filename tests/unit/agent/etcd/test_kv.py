@@ -10,11 +10,11 @@ from coordd.quotas import OF_TOKEN, Quota
 from coordd_agent.etcd import kv
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, EtcdError
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_range_has_the_revision_of_its_result(etcd: Etcd) -> None:
+async def test_range_has_the_revision_of_its_result(etcd: EtcdApi) -> None:
     """Clients list, and then watch from this revision. The agent reports a later one while the read is in flight."""
     revision = (await etcd.call("Put", key=b"a")).header.revision
 
@@ -27,7 +27,7 @@ async def test_range_has_the_revision_of_its_result(etcd: Etcd) -> None:
     assert (response.header.revision, len(response.kvs)) == (revision, 1)
 
 
-async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: Etcd) -> None:
+async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: EtcdApi) -> None:
     for key in ("a", "b"):
         etcd.state.run(KvChange(Put(key, bytes(600_000))))  # a page for each
     fields = {"key": b"a", "range_end": b"c", "sort_order": 1, "sort_target": 4}
@@ -41,7 +41,7 @@ async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: 
 
 
 async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: StartCluster) -> None:
-    etcd = Etcd(await start_cluster(5))
+    etcd = EtcdApi(await start_cluster(5))
     for key in ("a/1", "a/2", "a/3"):
         etcd.state.run(KvChange(Put(key, bytes(600_000))))
 
@@ -64,7 +64,7 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
 
 async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartCluster) -> None:
     """Sorting the range again for each page took the leader too long."""
-    etcd = Etcd(await start_cluster(7))
+    etcd = EtcdApi(await start_cluster(7))
     for number in range(12):
         etcd.state.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))
 
@@ -93,14 +93,16 @@ async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartC
 
 
 async def test_sort_target_without_an_order_sorts_only_the_limited_keys(start_cluster: StartCluster) -> None:
-    etcd = Etcd(await start_cluster(7))
+    etcd = EtcdApi(await start_cluster(7))
     for key in "dcba":
         etcd.state.run(KvChange(Put(key, key.encode())))
     response = await etcd.call("Range", key=b"a", range_end=b"z", limit=2, sort_target=3)
     assert ([pair.key for pair in response.kvs], response.more, response.count) == ([b"c", b"b"], True, 4)
 
 
-async def test_oversized_transaction_is_refused_before_conversion(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_transaction_is_refused_before_conversion(
+    etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each list is short, but a megabyte can hold half a million operations in total."""
     monkeypatch.setattr(kv, "_operation", None)
     inner = wire.RequestOp(request_txn=wire.TxnRequest(success=[wire.RequestOp()] * 100))

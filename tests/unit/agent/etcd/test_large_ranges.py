@@ -16,7 +16,7 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EXHAUSTED, OUT_OF_RANGE, UNIMPLEMENTED
 from coordd_agent.etcd.keys import key_of
 from tests.unit.agent.etcd.grpc_client import GrpcClient
-from tests.unit.agent.etcd.served import Etcd, ask
+from tests.unit.agent.etcd.served import EtcdApi, ask
 
 KEYS = [b"big/\xfd%02d" % number for number in range(24)]
 VALUE = bytes(400_000)
@@ -26,7 +26,7 @@ PREFIX: dict[str, Any] = {"key": b"big/", "range_end": b"big0"}
 
 
 @pytest.fixture
-async def client(etcd: Etcd) -> GrpcClient:
+async def client(etcd: EtcdApi) -> GrpcClient:
     """Return a gRPC client of a cluster that holds `KEYS`."""
     for key in KEYS:
         etcd.state.run(KvChange(Put(key_of(key), VALUE)))
@@ -36,7 +36,7 @@ async def client(etcd: Etcd) -> GrpcClient:
     return client
 
 
-def pages_read(etcd: Etcd) -> int:
+def pages_read(etcd: EtcdApi) -> int:
     return sum(isinstance(body, Read) and isinstance(body.query, KvRead) for body in etcd.proxy.bodies)
 
 
@@ -64,7 +64,7 @@ def resume(client: GrpcClient, stream: int) -> None:
     client.client.acknowledge_received_data(len(client.data(stream)), stream)
 
 
-async def test_large_range_is_sent_at_one_revision_with_backpressure(client: GrpcClient, etcd: Etcd) -> None:
+async def test_large_range_is_sent_at_one_revision_with_backpressure(client: GrpcClient, etcd: EtcdApi) -> None:
     revision, stream = etcd.state.index, await stall(client)
     assert pages_read(etcd) == len(KEYS) // 2
     assert client.backend.memory.taken < QUOTA // 2
@@ -77,13 +77,13 @@ async def test_large_range_is_sent_at_one_revision_with_backpressure(client: Grp
     assert client.backend.memory.taken == 0
 
 
-async def test_range_that_fits_the_buffer_is_read_once(client: GrpcClient, etcd: Etcd) -> None:
+async def test_range_that_fits_the_buffer_is_read_once(client: GrpcClient, etcd: EtcdApi) -> None:
     (response,) = await responses(client, client.call("Range", wire.RangeRequest(**PREFIX, limit=4, sort_order=2)))
     assert ([pair.key for pair in response.kvs], response.count, response.more) == (KEYS[:-5:-1], len(KEYS), True)
     assert pages_read(etcd) == 2
 
 
-async def test_compaction_during_a_large_range_fails_the_call(client: GrpcClient, etcd: Etcd) -> None:
+async def test_compaction_during_a_large_range_fails_the_call(client: GrpcClient, etcd: EtcdApi) -> None:
     stream = await stall(client)
     await etcd.call("Compact", revision=(await etcd.call("Put", key=b"a")).header.revision)
     resume(client, stream)
@@ -103,7 +103,9 @@ async def test_range_above_grpc_limit_is_refused(client: GrpcClient, monkeypatch
     assert (await client.grpc_status(stream), client.data(stream)) == (str(EXHAUSTED), b"")
 
 
-async def test_each_page_has_its_own_deadline(client: GrpcClient, etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_page_has_its_own_deadline(
+    client: GrpcClient, etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Clock:
         def monotonic(self) -> float:
             return 5.0 * pages_read(etcd)
@@ -117,7 +119,7 @@ async def test_each_page_has_its_own_deadline(client: GrpcClient, etcd: Etcd, mo
     assert len((await etcd.call("Range", **PREFIX, limit=8)).kvs) == 8
 
 
-async def test_json_gateway_streams_a_range_above_memory_quota(client: GrpcClient, etcd: Etcd) -> None:
+async def test_json_gateway_streams_a_range_above_memory_quota(client: GrpcClient, etcd: EtcdApi) -> None:
     request = {name: base64.b64encode(value).decode() for name, value in PREFIX.items()} | {"limit": 23}
     reply = await ask(etcd, "kv/range", json.dumps(request).encode())
     assert reply.status == 200
@@ -135,7 +137,7 @@ async def test_large_transaction_response_is_sent_in_slices(client: GrpcClient) 
 
 
 @pytest.mark.parametrize("options", [{"limit": 5, "sort_order": 1}, {"count_only": True}, {"keys_only": True}])
-async def test_range_stream_merges_to_a_range(client: GrpcClient, etcd: Etcd, options: dict[str, Any]) -> None:
+async def test_range_stream_merges_to_a_range(client: GrpcClient, etcd: EtcdApi, options: dict[str, Any]) -> None:
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))
     parts = [response.range_response for response in await responses(client, stream, "RangeStreamResponse")]
     assert len(parts) == (3 if "limit" in options else 1)

@@ -9,7 +9,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.state.limits import Limits
 from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
 from coordd_agent.limits import REFUSALS
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.state.keys.ranges import put_all
 
@@ -23,7 +23,7 @@ def nested(depth: int) -> dict[str, Any]:
     return request
 
 
-async def refused_at(limit: str, etcd: Etcd, method: str, **fields: Any) -> EtcdError:
+async def refused_at(limit: str, etcd: EtcdApi, method: str, **fields: Any) -> EtcdError:
     """Return the error of a call that must be counted once as a refusal at this limit."""
     before = REFUSALS.counts.copy()
     with pytest.raises(EtcdError) as refused:
@@ -33,7 +33,7 @@ async def refused_at(limit: str, etcd: Etcd, method: str, **fields: Any) -> Etcd
 
 
 @pytest.mark.parametrize("ttl", [86_460, 9_000_000_000])
-async def test_lease_ttl_reaches_etcds_maximum(etcd: Etcd, ttl: int) -> None:
+async def test_lease_ttl_reaches_etcds_maximum(etcd: EtcdApi, ttl: int) -> None:
     lease = (await etcd.call("LeaseGrant", TTL=ttl)).ID
     assert ttl == (await etcd.call("LeaseKeepAlive", ID=lease)).TTL
     assert (await etcd.call("LeaseTimeToLive", ID=lease)).grantedTTL == ttl
@@ -41,41 +41,41 @@ async def test_lease_ttl_reaches_etcds_maximum(etcd: Etcd, ttl: int) -> None:
 
 @pytest.mark.parametrize(("level", "ttl"), [(10, 86_401), (11, 9_000_000_001)])
 async def test_longer_lease_ttl_gets_etcds_error(start_cluster: StartCluster, level: int, ttl: int) -> None:
-    error = await refused_at("lease_ttl", Etcd(await start_cluster(level)), "LeaseGrant", TTL=ttl)
+    error = await refused_at("lease_ttl", EtcdApi(await start_cluster(level)), "LeaseGrant", TTL=ttl)
     assert (error.code, error.text) == (OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
 
 @pytest.mark.parametrize(("left_ms", "seconds"), [(59_999, 59), (300, 0)])
-async def test_time_to_live_rounds_down(etcd: Etcd, left_ms: int, seconds: int) -> None:
+async def test_time_to_live_rounds_down(etcd: EtcdApi, left_ms: int, seconds: int) -> None:
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     etcd.proxy.on_request = lambda request: Renewed(left_ms) if isinstance(request.body, RenewSession) else None
     response = await etcd.call("LeaseTimeToLive", ID=lease)
     assert (response.TTL, response.grantedTTL) == (seconds, 60)
 
 
-async def test_value_of_etcds_largest_request_is_stored(start_cluster: StartCluster, etcd: Etcd) -> None:
+async def test_value_of_etcds_largest_request_is_stored(start_cluster: StartCluster, etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"k" * 2_048, value=bytes(1_572_864))
     assert len((await etcd.call("Range", key=b"k" * 2_048)).kvs[0].value) == 1_572_864
     error = await refused_at("request_bytes", etcd, "Put", key=b"k", value=bytes(1_572_865))
     assert error.text == "etcdserver: request is too large"
-    await refused_at("request_bytes", Etcd(await start_cluster(10)), "Put", key=b"k", value=bytes(1_572_800))
+    await refused_at("request_bytes", EtcdApi(await start_cluster(10)), "Put", key=b"k", value=bytes(1_572_800))
     await refused_at("key_size", etcd, "Put", key=b"k" * 2_049)
 
 
-async def test_transactions_nest_as_deep_as_protobuf_decodes(start_cluster: StartCluster, etcd: Etcd) -> None:
+async def test_transactions_nest_as_deep_as_protobuf_decodes(start_cluster: StartCluster, etcd: EtcdApi) -> None:
     await etcd.call("Txn", **nested(49))
     assert (await etcd.call("Range", key=b"deep")).count == 1
-    await refused_at("txn_depth", Etcd(await start_cluster(10)), "Txn", **nested(9))
+    await refused_at("txn_depth", EtcdApi(await start_cluster(10)), "Txn", **nested(9))
 
 
-async def test_key_in_an_error_is_not_taken_for_a_limit(etcd: Etcd) -> None:
+async def test_key_in_an_error_is_not_taken_for_a_limit(etcd: EtcdApi) -> None:
     before = REFUSALS.counts.total()
     with pytest.raises(EtcdError, match="duplicate key"):
         await etcd.call("Txn", success=[{"request_put": {"key": b"a key has 1 to"}}] * 2)
     assert REFUSALS.counts.total() == before
 
 
-async def test_responses_before_first_write_have_previous_revision(etcd: Etcd) -> None:
+async def test_responses_before_first_write_have_previous_revision(etcd: EtcdApi) -> None:
     old = (await etcd.call("Put", key=b"a")).header.revision
     await etcd.call("LeaseGrant", TTL=60)  # leaves a gap between revisions
     read, put = {"request_range": {"key": b"a"}}, {"request_put": {"key": b"b"}}
@@ -88,7 +88,7 @@ async def test_responses_before_first_write_have_previous_revision(etcd: Etcd) -
     assert response.responses[0].response_range.header.revision == response.header.revision == old + 2
 
 
-async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: Etcd) -> None:
+async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: EtcdApi) -> None:
     put_all(etcd.state, [b"a/%05d" % number for number in range(10_001)])
     response = await etcd.call("DeleteRange", **PREFIX)
     revision = response.header.revision
@@ -96,7 +96,7 @@ async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: E
     assert (response.deleted, counts) == (10_001, [10_001, 0])
 
 
-async def test_lease_holds_more_than_1024_keys(etcd: Etcd) -> None:
+async def test_lease_holds_more_than_1024_keys(etcd: EtcdApi) -> None:
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for batch in range(9):
         puts = [{"request_put": {"key": b"a/%d/%d" % (batch, number), "lease": lease}} for number in range(128)]
@@ -106,7 +106,7 @@ async def test_lease_holds_more_than_1024_keys(etcd: Etcd) -> None:
     assert (await etcd.call("Range", **PREFIX)).count == 0
 
 
-async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> None:
+async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: EtcdApi) -> None:
     etcd.state.machine._rows.limits = Limits(keys_deleted_at_once=2)
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for key in (b"a/1", b"a/2"):
@@ -116,7 +116,7 @@ async def test_keys_of_one_deletion_and_of_a_lease_are_limited(etcd: Etcd) -> No
     await refused_at("deleted_keys", etcd, "DeleteRange", **PREFIX)
 
 
-async def test_delete_range_returns_previous_values_that_fit_the_history(etcd: Etcd) -> None:
+async def test_delete_range_returns_previous_values_that_fit_the_history(etcd: EtcdApi) -> None:
     keys = [b"a/%d" % number for number in range(5)]
     put_all(etcd.state, keys, bytes(1_000_000))
     etcd.state.done(SetHistory(keep_bytes=8 << 20))

@@ -16,13 +16,13 @@ from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.errors import EtcdError
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import before_reads
 
 OUTAGES = [(ListKvEvents, CompactedError), (KvRead, NoAnswerError)]
 
 
-def fail_once(etcd: Etcd, query: type, error: type[CoorddError]) -> list[CoorddError]:
+def fail_once(etcd: EtcdApi, query: type, error: type[CoorddError]) -> list[CoorddError]:
     """Fail the next call with this kind of query. The returned list is empty after that."""
     errors = [error("injected")]
 
@@ -38,29 +38,29 @@ def fail_once(etcd: Etcd, query: type, error: type[CoorddError]) -> list[CoorddE
     return errors
 
 
-async def acquire(etcd: Etcd, method: str, lease: int) -> Any:
+async def acquire(etcd: EtcdApi, method: str, lease: int) -> Any:
     return await etcd.call(method, name=b"job", lease=lease)
 
 
-async def hold(etcd: Etcd, method: str) -> None:
+async def hold(etcd: EtcdApi, method: str) -> None:
     """Grant the leases 1 and 2, and acquire the lock with the first."""
     for lease in (1, 2):
         await etcd.call("LeaseGrant", ID=lease, TTL=600)
     await acquire(etcd, method, 1)
 
 
-async def wait_until_blocked(etcd: Etcd) -> None:
+async def wait_until_blocked(etcd: EtcdApi) -> None:
     await eventually(lambda: isinstance(body := etcd.proxy.bodies[-1], Read) and body.waits)
 
 
-def claims(etcd: Etcd) -> list[str]:
+def claims(etcd: EtcdApi) -> list[str]:
     keys = etcd.state.get(Keys, KvList("job/", keys_only=True)).keys
     return [key for key in keys if key != "job/.lock"]
 
 
 @pytest.mark.parametrize("method", ["Lock", "Campaign"])
 @pytest.mark.parametrize(("query", "error"), OUTAGES)
-async def test_waiter_keeps_its_place(etcd: Etcd, method: str, query: type, error: type[CoorddError]) -> None:
+async def test_waiter_keeps_its_place(etcd: EtcdApi, method: str, query: type, error: type[CoorddError]) -> None:
     await hold(etcd, method)
     errors = fail_once(etcd, query, error)
     waiter = asyncio.ensure_future(acquire(etcd, method, 2))
@@ -73,7 +73,7 @@ async def test_waiter_keeps_its_place(etcd: Etcd, method: str, query: type, erro
 
 
 @pytest.mark.parametrize(("query", "error"), OUTAGES)
-async def test_observer_continues(etcd: Etcd, query: type, error: type[CoorddError]) -> None:
+async def test_observer_continues(etcd: EtcdApi, query: type, error: type[CoorddError]) -> None:
     async def request() -> AsyncIterator[Any]:
         yield wire.message_class("LeaderRequest")(name=b"job")
 
@@ -90,7 +90,7 @@ async def test_observer_continues(etcd: Etcd, query: type, error: type[CoorddErr
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
-async def test_failed_wait_deletes_its_key(etcd: Etcd, is_repeated: bool) -> None:
+async def test_failed_wait_deletes_its_key(etcd: EtcdApi, is_repeated: bool) -> None:
     """A repeated call finds the key that an agent has left when it died."""
     await hold(etcd, "Lock")
     if is_repeated:
@@ -101,7 +101,7 @@ async def test_failed_wait_deletes_its_key(etcd: Etcd, is_repeated: bool) -> Non
     assert claims(etcd) == ["job/1"]
 
 
-async def test_failed_call_of_the_holder_keeps_the_lock(etcd: Etcd) -> None:
+async def test_failed_call_of_the_holder_keeps_the_lock(etcd: EtcdApi) -> None:
     await hold(etcd, "Lock")
     fail_once(etcd, KvRead, InternalError)
     with pytest.raises(EtcdError, match="injected"):
@@ -109,7 +109,7 @@ async def test_failed_call_of_the_holder_keeps_the_lock(etcd: Etcd) -> None:
     assert claims(etcd) == ["job/1"]
 
 
-async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etcd: Etcd) -> None:
+async def test_waiter_fails_and_deletes_its_key_when_the_history_is_disabled(etcd: EtcdApi) -> None:
     await hold(etcd, "Lock")
     waiter = asyncio.ensure_future(acquire(etcd, "Lock", 2))
     await wait_until_blocked(etcd)

@@ -14,11 +14,11 @@ from coordd.errors import InvalidError
 from coordd.messages.client import Servers, ServerState
 from coordd_agent.etcd import members
 from coordd_agent.etcd.caller import Caller
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.fixtures import StartCluster
 
 
-async def test_hash_changes_only_with_the_keys(etcd: Etcd) -> None:
+async def test_hash_changes_only_with_the_keys(etcd: EtcdApi) -> None:
     """The digest of the whole state changes whenever an agent starts."""
     await etcd.call("Put", key=b"a")
     before = (await etcd.call("Hash")).hash
@@ -29,14 +29,14 @@ async def test_hash_changes_only_with_the_keys(etcd: Etcd) -> None:
 
 
 @pytest.mark.parametrize(("reported", "expected"), [(1024, 1024), (0, 4096)])
-async def test_status_reports_bytes_in_use_if_known(etcd: Etcd, reported: int, expected: int) -> None:
+async def test_status_reports_bytes_in_use_if_known(etcd: EtcdApi, reported: int, expected: int) -> None:
     state = ServerState(1, 1, 4096, disk_full=False, bytes_in_use=reported)
     etcd.proxy.on_reply = lambda request, reply: replace(reply, state=state) if isinstance(reply, Servers) else reply
     status = await etcd.call("Status")
     assert (status.dbSize, status.dbSizeInUse) == (4096, expected)
 
 
-async def save_snapshot(etcd: Etcd) -> bytes:
+async def save_snapshot(etcd: EtcdApi) -> bytes:
     async def request() -> AsyncIterator[Any]:
         yield None
 
@@ -47,13 +47,13 @@ async def save_snapshot(etcd: Etcd) -> bytes:
 
 @pytest.mark.usefixtures("real_io")
 async def test_snapshot_is_plain_gzip_while_older_versions_may_restore_it(start_cluster: StartCluster) -> None:
-    snapshot = await save_snapshot(Etcd(await start_cluster(12)))
+    snapshot = await save_snapshot(EtcdApi(await start_cluster(12)))
     assert len(snapshot) % 512 == 32
     assert gzip.decompress(snapshot).startswith(b"meta.json")
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_snapshot_ends_with_its_sha256_and_is_an_archive(etcd: Etcd) -> None:
+async def test_snapshot_ends_with_its_sha256_and_is_an_archive(etcd: EtcdApi) -> None:
     snapshot = await save_snapshot(etcd)
     assert (len(snapshot) % 512, snapshot[-32:]) == (32, hashlib.sha256(snapshot[:-32]).digest())
     meta = archive_file.read(archive_file.archive_of(io.BytesIO(snapshot)), io.BytesIO()).meta

@@ -24,10 +24,10 @@ from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
 from tests.support.ports import own_ports
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 
 
-async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probes_report_whether_there_is_a_leader(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     probes = Probes(etcd.backend, None)
 
@@ -45,7 +45,7 @@ async def test_probes_report_whether_there_is_a_leader(etcd: Etcd, monkeypatch: 
     assert (await probe("/v3/kv/range"))[0] == 403
 
 
-async def test_leader_loss_wakes_its_waiters(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_loss_wakes_its_waiters(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     waiting = [asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss()) for _ in range(2)]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
@@ -55,7 +55,7 @@ async def test_leader_loss_wakes_its_waiters(etcd: Etcd, monkeypatch: pytest.Mon
     await asyncio.wait_for(waiting[1], 60)
 
 
-async def test_waiter_that_replaces_a_cancelled_one_is_notified(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiter_that_replaces_a_cancelled_one_is_notified(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "CACHE_TTL_S", 0)
     first = asyncio.ensure_future(etcd.backend.health.wait_for_leader_loss())
     await asyncio.sleep(0.01)
@@ -66,7 +66,7 @@ async def test_waiter_that_replaces_a_cancelled_one_is_notified(etcd: Etcd, monk
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_only_probes_are_served_without_a_client_certificate(etcd: Etcd, tmp_path: Path) -> None:
+async def test_only_probes_are_served_without_a_client_certificate(etcd: EtcdApi, tmp_path: Path) -> None:
     authority = create_authority(tmp_path, "ours", 1)
     shown = create_certificate(authority, tmp_path, "h1", 1, ["localhost", "etcd.example.com"], [], client=False)
     own = create_certificate(authority, tmp_path, "ann", 1, [], [], client=True)

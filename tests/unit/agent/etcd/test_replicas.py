@@ -18,7 +18,7 @@ from coordd.state import pages
 from coordd_agent.etcd import replica_reads
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.keys import replicas
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds, ignore_after_index
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.proxy import Forward
@@ -73,7 +73,7 @@ async def test_replica_agrees_with_the_server(etcd: EtcdWithFeeds, seed: int, mo
     """Pages are small, so that writes arrive during loading. Some pushes are lost."""
     monkeypatch.setattr(pages, "MAX_ROWS", 2)
     monkeypatch.setattr(replicas, "READS_PER_PAGE", 2)
-    direct, rng = Etcd(etcd.cluster), random.Random(seed)
+    direct, rng = EtcdApi(etcd.cluster), random.Random(seed)
     hits = {"etcd": 0, "consul": 0}
     for step in range(400):
         await write_randomly(etcd, rng)

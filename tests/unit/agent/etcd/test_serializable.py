@@ -6,15 +6,15 @@ from coordd.messages.client import Read, ReplyBody
 from coordd.messages.keyspace import SetHistory
 from coordd_agent.etcd.caller import Backend
 from coordd_agent.etcd.errors import EtcdError
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import before_reads, require_stale
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import Forward
 
 
-async def lag_behind(etcd: Etcd, start_cluster: StartCluster) -> None:
+async def lag_behind(etcd: EtcdApi, start_cluster: StartCluster) -> None:
     """Answer stale reads from a server that applies none of the later writes."""
-    follower = Etcd(await start_cluster()).cluster.agent_client
+    follower = EtcdApi(await start_cluster()).cluster.agent_client
 
     async def route(read: Read, forward: Forward) -> ReplyBody:
         return await (follower.request(read) if read.consistency == "stale" else forward(read))
@@ -23,14 +23,14 @@ async def lag_behind(etcd: Etcd, start_cluster: StartCluster) -> None:
 
 
 @pytest.mark.parametrize("at_revision", [False, True])
-async def test_serializable_range_sees_own_put(etcd: Etcd, start_cluster: StartCluster, at_revision: bool) -> None:
+async def test_serializable_range_sees_own_put(etcd: EtcdApi, start_cluster: StartCluster, at_revision: bool) -> None:
     await lag_behind(etcd, start_cluster)
     revision = (await etcd.call("Put", key=b"k", value=b"v")).header.revision
     response = await etcd.call("Range", key=b"k", serializable=True, revision=revision if at_revision else 0)
     assert (response.header.revision, [pair.value for pair in response.kvs]) == (revision, [b"v"])
 
 
-async def test_serializable_range_needs_no_leader_on_current_server(etcd: Etcd) -> None:
+async def test_serializable_range_needs_no_leader_on_current_server(etcd: EtcdApi) -> None:
     revision = (await etcd.call("Put", key=b"k", value=b"v")).header.revision
     before_reads(etcd, require_stale)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
@@ -38,7 +38,7 @@ async def test_serializable_range_needs_no_leader_on_current_server(etcd: Etcd) 
         await etcd.call("Range", key=b"k", serializable=True, revision=revision + 1)
 
 
-async def test_reported_revision_resets_with_new_cluster(etcd: Etcd) -> None:
+async def test_reported_revision_resets_with_new_cluster(etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"k")
     etcd.backend.observe_revision(1_000)
     await etcd.cluster.bootstrap()
@@ -47,7 +47,9 @@ async def test_reported_revision_resets_with_new_cluster(etcd: Etcd) -> None:
     assert etcd.backend.revision == etcd.state.index
 
 
-async def test_serializable_range_sees_put_from_before_agent_restart(etcd: Etcd, start_cluster: StartCluster) -> None:
+async def test_serializable_range_sees_put_from_before_agent_restart(
+    etcd: EtcdApi, start_cluster: StartCluster
+) -> None:
     await lag_behind(etcd, start_cluster)
     revision = (await etcd.call("Put", key=b"k")).header.revision
     etcd.backend = Backend(etcd.requests, etcd.backend.authorizers)
@@ -55,14 +57,14 @@ async def test_serializable_range_sees_put_from_before_agent_restart(etcd: Etcd,
     assert (response.header.revision, response.count) == (revision, 1)
 
 
-async def test_restarted_agent_serves_serializable_range_without_leader(etcd: Etcd) -> None:
+async def test_restarted_agent_serves_serializable_range_without_leader(etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"k")
     etcd.backend = Backend(etcd.requests, etcd.backend.authorizers)
     before_reads(etcd, require_stale)
     assert (await etcd.call("Range", key=b"k", serializable=True)).count == 1
 
 
-async def test_transaction_needs_no_leader_if_all_its_ranges_are_serializable(etcd: Etcd) -> None:
+async def test_transaction_needs_no_leader_if_all_its_ranges_are_serializable(etcd: EtcdApi) -> None:
     await etcd.call("Put", key=b"k")
     before_reads(etcd, require_stale)
     serializable, linearizable = ({"request_range": {"key": b"k", "serializable": flag}} for flag in (True, False))

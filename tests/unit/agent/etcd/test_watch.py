@@ -25,7 +25,7 @@ from coordd_agent.etcd.pages import Pages
 from coordd_agent.etcd.watch import METHODS
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import add_reader
 from tests.unit.agent.support.proxy import Forward
 
@@ -33,7 +33,7 @@ from tests.unit.agent.support.proxy import Forward
 
 
 @pytest.fixture
-async def last(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> int:
+async def last(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> int:
     """Write a history of two pages, and return its last revision, which is in both."""
     monkeypatch.setattr(mvcc_reads, "_MAX_EVENTS", 2)
     etcd.state.run(KvChange(Put("d", b"")))
@@ -41,7 +41,7 @@ async def last(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> int:
     return int(etcd.state.run(KvChange(Choice((), (Put("b", b""), Put("c", b""), DeleteRange("d"))))).index)
 
 
-def positions(etcd: Etcd) -> list[tuple[int, int]]:
+def positions(etcd: EtcdApi) -> list[tuple[int, int]]:
     """Return the position of each read of the history."""
     queries = (query for query in etcd.proxy.queries if isinstance(query, ListKvEvents))
     return [(query.revision, query.place) for query in queries if query.revision != AFTER_ALL_REVISIONS]
@@ -60,7 +60,7 @@ async def watch(**wanted: Any) -> AsyncIterator[Any]:
     await asyncio.sleep(60)
 
 
-async def receive_keys(etcd: Etcd, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
+async def receive_keys(etcd: EtcdApi, count: int, start: int, **more: Any) -> list[tuple[int, list[str]]]:
     """Return the revision and the keys of each response with events, until `count` keys have arrived."""
     batches: list[tuple[int, list[str]]] = []
     responses = METHOD.run(Caller(etcd.backend, "t"), watch(key=b"a", range_end=b"z", start_revision=start, **more))
@@ -72,20 +72,20 @@ async def receive_keys(etcd: Etcd, count: int, start: int, **more: Any) -> list[
     return batches
 
 
-async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision(etcd: Etcd, last: int) -> None:
+async def test_page_is_sent_at_once_except_for_a_possibly_incomplete_revision(etcd: EtcdApi, last: int) -> None:
     """A client that resumes after the revision of a response must have seen all events of that revision."""
     for fragment in (False, True):
         assert await receive_keys(etcd, 4, last - 1, fragment=fragment) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_watches_at_one_position_share_their_reads(etcd: Etcd, last: int) -> None:
+async def test_watches_at_one_position_share_their_reads(etcd: EtcdApi, last: int) -> None:
     """A watch that starts slightly later shares them too."""
     await asyncio.gather(*(receive_keys(etcd, 4, last - 1) for _ in range(5)))
     await receive_keys(etcd, 4, last - 1)
     assert [positions(etcd).count(position) for position in ((last - 2, 0), (last, 1))] == [1, 1]
 
 
-async def test_event_is_sent_before_the_response_to_its_write(etcd: Etcd) -> None:
+async def test_event_is_sent_before_the_response_to_its_write(etcd: EtcdApi) -> None:
     """Otherwise Kubernetes' API server would act on its stale cache, and its next write would conflict."""
     client = GrpcClient(more=(METHOD, *kv.METHODS))
     client.backend.requests, client.backend.pages = etcd.requests, etcd.backend.pages
@@ -103,12 +103,12 @@ async def test_event_is_sent_before_the_response_to_its_write(etcd: Etcd) -> Non
     ]
 
 
-async def test_filters_leave_out_a_type_of_events(etcd: Etcd, last: int) -> None:
+async def test_filters_leave_out_a_type_of_events(etcd: EtcdApi, last: int) -> None:
     assert await receive_keys(etcd, 1, last - 1, filters=[0]) == [(last, ["d"])]
     assert await receive_keys(etcd, 3, last - 1, filters=[1]) == [(last - 1, ["a"]), (last, ["b", "c"])]
 
 
-async def test_watch_from_a_future_revision_gets_no_older_events(etcd: Etcd) -> None:
+async def test_watch_from_a_future_revision_gets_no_older_events(etcd: EtcdApi) -> None:
     """The watch must not poll in the meantime."""
     watching = asyncio.ensure_future(receive_keys(etcd, 1, 100))
     await eventually(lambda: len(positions(etcd)) >= 2)
@@ -120,7 +120,7 @@ async def test_watch_from_a_future_revision_gets_no_older_events(etcd: Etcd) -> 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError])
 async def test_watch_polls_while_it_gets_no_blocking_read(
-    etcd: Etcd, error: type[BusyError], monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdApi, error: type[BusyError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(*arguments: Any) -> ReadResult:
         raise error("too many reads")
@@ -135,7 +135,7 @@ async def test_watch_polls_while_it_gets_no_blocking_read(
             assert [event.kv.mod_revision for event in response.events] == [revision]
 
 
-async def test_concurrent_polls_are_limited(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_polls_are_limited(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(*arguments: Any) -> ReadResult:
         raise BusyError("too many reads")
 
@@ -151,7 +151,7 @@ async def test_concurrent_polls_are_limited(etcd: Etcd, monkeypatch: pytest.Monk
     assert [page.changes.revision for page in await asyncio.gather(*admitted)] == [etcd.state.index] * 2
 
 
-async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last: int) -> None:
+async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: EtcdApi, last: int) -> None:
     """The watch keeps its position, even in the middle of a revision."""
 
     async def lag_once(read: Read, forward: Forward) -> ReplyBody:
@@ -167,7 +167,7 @@ async def test_lagging_server_does_not_drop_part_of_a_revision(etcd: Etcd, last:
     assert positions(etcd).count((last, 1)) == 2
 
 
-async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last: int) -> None:
+async def test_watch_is_cancelled_when_another_cluster_answers(etcd: EtcdApi, last: int) -> None:
     """The cluster was bootstrapped again, and its revisions may be higher."""
 
     def change_cluster(request: Request, reply: ReplyBody) -> ReplyBody:
@@ -184,14 +184,16 @@ async def test_watch_is_cancelled_when_another_cluster_answers(etcd: Etcd, last:
 
 
 @pytest.mark.parametrize("error", [BusyError, OverShareError, NoLeaderError, NoAnswerError])
-async def test_watch_without_capacity_or_leader_starts_later(etcd: Etcd, last: int, error: type[RequestError]) -> None:
+async def test_watch_without_capacity_or_leader_starts_later(
+    etcd: EtcdApi, last: int, error: type[RequestError]
+) -> None:
     """etcd refuses no watch in this case, even if the outage outlasts the request timeout."""
     etcd.proxy.on_request = lambda request: error("refused") if isinstance(request.body, Read) else None
     asyncio.get_running_loop().call_later(2 * REQUEST_S, setattr, etcd.proxy, "on_request", None)
     assert await receive_keys(etcd, 4, last - 1) == [(last - 1, ["a"]), (last, ["b", "c", "d"])]
 
 
-async def test_unreadable_request_ends_the_stream_with_its_error(etcd: Etcd) -> None:
+async def test_unreadable_request_ends_the_stream_with_its_error(etcd: EtcdApi) -> None:
     async def requests() -> AsyncIterator[Any]:
         yield wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))
         raise EtcdError(UNKNOWN, "unreadable")
@@ -202,7 +204,7 @@ async def test_unreadable_request_ends_the_stream_with_its_error(etcd: Etcd) -> 
         await anext(responses)
 
 
-async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_events(etcd: Etcd) -> None:
+async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_events(etcd: EtcdApi) -> None:
     """A client whose keys rarely change resumes from the last change that it saw."""
     for key in (b"seldom", b"often", b"often", b"often"):
         revision = (await etcd.call("Put", key=key)).header.revision
@@ -222,7 +224,7 @@ async def test_watch_from_a_compacted_revision_is_cancelled_only_if_it_missed_ev
     assert [event.kv.key for event in (await first(b"seldom")).events] == [b"seldom"]
 
 
-async def test_revision_from_before_a_restore_counts_as_compacted(etcd: Etcd) -> None:
+async def test_revision_from_before_a_restore_counts_as_compacted(etcd: EtcdApi) -> None:
     """Otherwise a client would miss all changes until the new cluster reaches that revision."""
     state = etcd.state
     state.done(BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)))
@@ -240,7 +242,7 @@ async def test_revision_from_before_a_restore_counts_as_compacted(etcd: Etcd) ->
     assert [event.kv.mod_revision for event in (await second(revision)).events] == [revision]
 
 
-async def test_shared_page_is_denied_to_a_revoked_token(etcd: Etcd, last: int) -> None:
+async def test_shared_page_is_denied_to_a_revoked_token(etcd: EtcdApi, last: int) -> None:
     token, shared = await add_reader(etcd, ""), Pages(etcd.requests)
     body = Read(ListKvEvents("a", "z"), index=1, wait_ms=1000)
     assert (await shared.next(body, token, 1)).changes is (await shared.next(body, token, 1)).changes
@@ -249,7 +251,7 @@ async def test_shared_page_is_denied_to_a_revoked_token(etcd: Etcd, last: int) -
         await shared.next(body, token, 1)
 
 
-async def test_idle_watch_gets_progress_notifications_at_the_configured_interval(etcd: Etcd) -> None:
+async def test_idle_watch_gets_progress_notifications_at_the_configured_interval(etcd: EtcdApi) -> None:
     """Kubernetes' API server needs them to keep its caches within the retained history."""
     etcd.backend.progress_s = 0.01
     responses = METHOD.run(Caller(etcd.backend, "t"), watch(key=b"a", progress_notify=True))

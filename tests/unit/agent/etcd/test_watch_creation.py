@@ -12,7 +12,7 @@ from coordd.messages.keyspace import ListKvEvents
 from coordd_agent.etcd import watch
 from coordd_agent.keys import feeds
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import WatchStream, before_reads, put, require_stale
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import UnitCluster
@@ -108,7 +108,7 @@ async def test_buffered_events_do_not_hide_a_compaction(etcd: EtcdWithFeeds) -> 
 async def test_creations_run_concurrently_and_are_answered_in_order(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    etcd = Etcd(cluster)
+    etcd = EtcdApi(cluster)
     monkeypatch.setattr(watch, "MAX_PENDING_REQUESTS", 4)
     monkeypatch.setattr("coordd_agent.etcd.watch_start.LEADER_WAIT_S", 3600.0)
     held: list[asyncio.Event] = []
@@ -143,7 +143,7 @@ async def test_creations_run_concurrently_and_are_answered_in_order(
 
 
 async def test_progress_request_without_watches_does_not_delay_a_creation(cluster: UnitCluster) -> None:
-    etcd = Etcd(cluster)
+    etcd = EtcdApi(cluster)
 
     async def hold_others(read: Read) -> None:
         if not isinstance(read.query, ListKvEvents):

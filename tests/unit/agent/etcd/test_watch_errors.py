@@ -9,7 +9,7 @@ from coordd.messages.client import Read
 from coordd.messages.command import AclDeleteToken, AclPutPolicy, Command, KvPut
 from coordd.messages.keyspace import SetHistory
 from coordd_agent.etcd.errors import UNAVAILABLE, EtcdError
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import GO, WATCH, WatchStream, add_reader, before_reads
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import UnitCluster
@@ -65,10 +65,10 @@ async def test_deleted_token_forces_a_reconnect(cluster: UnitCluster, user_agent
         await expect_reconnect(stream)
 
 
-@pytest.mark.parametrize("agent", [Etcd, EtcdWithFeeds])
+@pytest.mark.parametrize("agent", [EtcdApi, EtcdWithFeeds])
 @pytest.mark.parametrize("user_agent", ["", GO])
 async def test_permanent_error_of_a_progress_request_cancels_the_watch(
-    cluster: UnitCluster, agent: Callable[[UnitCluster], Etcd], user_agent: str
+    cluster: UnitCluster, agent: Callable[[UnitCluster], EtcdApi], user_agent: str
 ) -> None:
     """A new watch would not meet this error, so the Go client must not resume."""
 
@@ -85,7 +85,7 @@ async def test_permanent_error_of_a_progress_request_cancels_the_watch(
         assert "a bug" in response.cancel_reason
 
 
-async def test_negative_start_revision_is_refused(etcd: Etcd) -> None:
+async def test_negative_start_revision_is_refused(etcd: EtcdApi) -> None:
     async with WatchStream(etcd) as stream:
         response = await stream.create(key=b"a", start_revision=-1)
         assert (response.watch_id, response.created, response.canceled) == (-1, True, True)

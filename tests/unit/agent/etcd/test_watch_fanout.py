@@ -13,7 +13,7 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.event_buffers import EventReader
 from coordd_agent.keys import feeds, pacer
 from tests.support.waiting import eventually
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import WatchStream
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster
@@ -103,7 +103,7 @@ async def test_closed_feed_wakes_watches_in_slices(
 
 
 async def test_history_page_wakes_watches_in_slices(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    etcd = Etcd(cluster)
+    etcd = EtcdApi(cluster)
     async with WatchStream(etcd) as stream:
         for _ in range(WATCHES):
             await stream.create(key=b"z")

@@ -14,7 +14,7 @@ from coordd_agent.etcd import watch
 from coordd_agent.etcd.connection import wire
 from tests.support.waiting import eventually
 from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.etcd.watch_client import WatchStream, before_reads, put, require_stale
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.proxy import Forward
@@ -47,7 +47,7 @@ def is_progress_check(read: Read, key: str) -> bool:
     )
 
 
-async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_response_gets_between_fragments(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
@@ -63,7 +63,7 @@ async def test_no_response_gets_between_fragments(etcd: Etcd, monkeypatch: pytes
     assert [(response.watch_id, response.fragment) for response in responses] == expected
 
 
-async def test_cancel_does_not_interrupt_fragments(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancel_does_not_interrupt_fragments(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "FRAGMENT_BYTES", 100)
     for number in range(12):
         await put(etcd, b"big/%d" % number, bytes(100))
@@ -79,7 +79,7 @@ async def test_cancel_does_not_interrupt_fragments(etcd: Etcd, monkeypatch: pyte
     assert fragments == [True] * 11 + [False]
 
 
-async def test_progress_separates_earlier_from_later_events(etcd: Etcd) -> None:
+async def test_progress_separates_earlier_from_later_events(etcd: EtcdApi) -> None:
     """Both keys are written whenever the agent has checked the quiet watch."""
     written: list[int] = []
 
@@ -103,7 +103,7 @@ async def test_progress_separates_earlier_from_later_events(etcd: Etcd) -> None:
         assert [event.kv.mod_revision for event in (await stream.next()).events] == written[len(before) :]
 
 
-async def test_progress_waits_for_a_watch_that_catches_up(etcd: Etcd) -> None:
+async def test_progress_waits_for_a_watch_that_catches_up(etcd: EtcdApi) -> None:
     written = [await put(etcd, b"key", bytes(1_000_000)) for _ in range(8)]
     async with WatchStream(etcd) as stream:
         await create(stream, b"key", start_revision=written[0])
@@ -111,7 +111,7 @@ async def test_progress_waits_for_a_watch_that_catches_up(etcd: Etcd) -> None:
         assert await read_until_progress(stream) == (written, written[-1])
 
 
-async def test_each_progress_request_is_answered(etcd: Etcd) -> None:
+async def test_each_progress_request_is_answered(etcd: EtcdApi) -> None:
     revision = await put(etcd, b"other")
     async with WatchStream(etcd) as stream:
         stream.send(progress_request={})
@@ -122,7 +122,7 @@ async def test_each_progress_request_is_answered(etcd: Etcd) -> None:
         assert [await read_until_progress(stream) for _ in range(3)] == [([], revision)] * 3
 
 
-async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: Etcd) -> None:
+async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: EtcdApi) -> None:
     async with WatchStream(etcd) as stream:
         await create(stream, b"key")
         unwanted = await create(stream, b"unwanted")
@@ -140,7 +140,7 @@ async def test_stream_survives_a_progress_request_while_no_server_answers(etcd: 
 
 
 @pytest.mark.parametrize("watches", [0, 1])
-async def test_progress_request_is_answered_without_a_leader(etcd: Etcd, watches: int) -> None:
+async def test_progress_request_is_answered_without_a_leader(etcd: EtcdApi, watches: int) -> None:
 
     async with WatchStream(etcd) as stream:
         for _ in range(watches):
@@ -151,7 +151,7 @@ async def test_progress_request_is_answered_without_a_leader(etcd: Etcd, watches
         assert await read_until_progress(stream) == ([], revision)
 
 
-async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -> None:
+async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: EtcdApi) -> None:
     checked = asyncio.Event()
 
     async def compacted(read: Read, forward: Forward) -> ReplyBody:
@@ -178,7 +178,7 @@ async def test_compacted_watch_is_closed_before_progress_and_alone(etcd: Etcd) -
         assert await read_until_progress(stream) == ([], revision)
 
 
-async def test_watch_from_a_future_revision_gets_no_progress(etcd: Etcd) -> None:
+async def test_watch_from_a_future_revision_gets_no_progress(etcd: EtcdApi) -> None:
     """A client that resumed after the progress revision would get events from before its start."""
     etcd.backend.progress_s = 0.001
     revision = await put(etcd, b"other")
@@ -192,7 +192,7 @@ async def test_watch_from_a_future_revision_gets_no_progress(etcd: Etcd) -> None
         assert (response.watch_id, response.header.revision) == (present, revision)
 
 
-async def test_watches_of_different_groups_get_their_own_progress(etcd: Etcd) -> None:
+async def test_watches_of_different_groups_get_their_own_progress(etcd: EtcdApi) -> None:
     async def from_group(read: Read, forward: Forward) -> ReplyBody:
         if not isinstance(read.query, ListKvEvents) or read.query.key != "grouped":
             return await forward(read)
@@ -209,7 +209,7 @@ async def test_watches_of_different_groups_get_their_own_progress(etcd: Etcd) ->
     assert {response.watch_id: response.header.revision for response in responses} == expected
 
 
-async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd: Etcd) -> None:
+async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd: EtcdApi) -> None:
     """A server searches only a part of the history for each page, so a page may be empty."""
 
     async def one_revision_per_page(read: Read, forward: Forward) -> ReplyBody:
@@ -230,7 +230,7 @@ async def test_progress_does_not_wait_for_an_idle_watch_with_a_long_history(etcd
         assert await read_until_progress(stream) == ([], revision)
 
 
-async def test_watch_above_the_limit_is_refused_and_counted(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_watch_above_the_limit_is_refused_and_counted(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:
     recorded: list[str] = []
     monkeypatch.setattr(watch, "MAX_WATCHES", 1)
     monkeypatch.setattr(watch, "record_refusal", lambda limit, reason: recorded.append(limit))

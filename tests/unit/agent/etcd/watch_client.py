@@ -11,7 +11,7 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.watch import METHODS
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import secret_hash
 from tests.unit.agent.support.proxy import Forward
 
@@ -22,7 +22,7 @@ GO = "grpc-go/1.71.1"
 class WatchStream:
     """A client's watch stream, which it reads only on demand."""
 
-    def __init__(self, etcd: Etcd, token: str = "", user_agent: str = "") -> None:
+    def __init__(self, etcd: EtcdApi, token: str = "", user_agent: str = "") -> None:
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self.caller = Caller(etcd.backend, token)
         self.caller.user_agent = user_agent
@@ -61,12 +61,12 @@ class WatchStream:
         return values
 
 
-async def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
+async def put(etcd: EtcdApi, key: bytes, value: bytes = b"") -> int:
     """Write a key, and return its revision."""
     return int((await etcd.call("Put", key=key, value=value)).header.revision)
 
 
-def before_reads(etcd: Etcd, hook: Callable[[Read], Awaitable[None]]) -> None:
+def before_reads(etcd: EtcdApi, hook: Callable[[Read], Awaitable[None]]) -> None:
     """Await `hook` before the cluster answers a read. The hook may delay the read, or raise its error."""
 
     async def handle(read: Read, forward: Forward) -> ReplyBody:
@@ -82,7 +82,7 @@ async def require_stale(read: Read) -> None:
         raise NoLeaderError("no leader")
 
 
-async def add_reader(etcd: Etcd, prefix: str) -> str:
+async def add_reader(etcd: EtcdApi, prefix: str) -> str:
     """Enable access control, and return a token with the policy `reader`, which may read a prefix."""
     await etcd.backend.refresh()
     etcd.state.done(AclBootstrap("root", secret_hash("root")))

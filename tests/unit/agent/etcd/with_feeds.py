@@ -6,11 +6,11 @@ from coordd.messages.client import Read, ReplyBody, Request, Subscribe
 from coordd.messages.keyspace import ListKvEvents
 from coordd.messages.stream import Delta
 from coordd_agent.keys.replicas import Replicas
-from tests.unit.agent.etcd.served import Etcd
+from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 
 
-class EtcdWithFeeds(Etcd):
+class EtcdWithFeeds(EtcdApi):
     def __init__(self, cluster: UnitCluster) -> None:
         self.replicas = Replicas(cluster.agent_client)
         self.is_pushing = True

@@ -9,7 +9,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.names import names_of_node
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import REASON, Reply
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 
 NAMES = ("agent.example.com", "*.consul")
 ID = "11111111-2222-3333-4444-555555555555"
@@ -73,7 +73,7 @@ def test_foreign_origin_is_refused(origin: str, answered: bool) -> None:
     assert (CrossOriginGuard(NAMES).rejection_reason({"host": "127.0.0.1:8500", "origin": origin}) == "") is answered
 
 
-async def test_cross_origin_and_rebinding_requests_are_refused(consul: Served) -> None:
+async def test_cross_origin_and_rebinding_requests_are_refused(consul: ConsulApi) -> None:
     response = await consul.ask("PUT", "/v1/kv/a", b"1", {"Origin": "http://evil.example"})
     assert response.status == 403
     assert (await consul.get("/v1/kv/a", Host="rebound.example")).status == 403
@@ -83,7 +83,7 @@ async def test_cross_origin_and_rebinding_requests_are_refused(consul: Served) -
         assert not [name for name in response.headers if name.startswith("access-control")]
 
 
-async def test_value_is_not_served_as_html(consul: Served) -> None:
+async def test_value_is_not_served_as_html(consul: ConsulApi) -> None:
     consul.cluster.state.done(KvPut("a", b"<script>alert(1)</script>"))
     response = await consul.get("/v1/kv/a?raw")
     assert response.headers["content-type"].startswith("text/plain")
@@ -131,7 +131,7 @@ NOT_TRIED = ("/v1/agent/leave", "/v1/snapshot", "/v1/agent/monitor", "/v1/agent/
     ids=[*BODIES, *PARAMETERS],
 )
 async def test_malformed_input_causes_no_internal_error(
-    consul: Served, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
+    consul: ConsulApi, parameters: str, body: bytes | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A case with a body goes to each PUT and POST endpoint, and one without to each GET endpoint."""
     for endpoint in ENDPOINTS:
@@ -142,7 +142,7 @@ async def test_malformed_input_causes_no_internal_error(
             assert b"internal error" not in re.sub(rb"# HELP .*", b"", response.body), (path, caplog.text[-3000:])
 
 
-async def test_unsupported_consul_endpoint_gives_the_reason(consul: Served) -> None:
+async def test_unsupported_consul_endpoint_gives_the_reason(consul: ConsulApi) -> None:
     response = await consul.get("/v1/connect/ca/roots")
     assert response.status == 404
     assert "service mesh" in response.text

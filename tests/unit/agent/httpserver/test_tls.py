@@ -19,7 +19,7 @@ from coordd_cli.commands.access.certificates import Written, create_authority, c
 from tests.support.certificates import sign_itself
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.httpserver.echo import Echo
 
 
@@ -239,7 +239,7 @@ async def test_expiry_warning_is_repeated(
     reminder.cancel()
 
 
-async def test_web_ui_reports_an_expiring_certificate(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_web_ui_reports_an_expiring_certificate(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (await consul.get("/ui/notices.json")).json == []
     for left_ms, notice in ((40 * 86_400_000, []), (0, ["a certificate of this agent's HTTPS has expired"])):
         monkeypatch.setattr(consul.agent, "metrics", lambda left_ms=left_ms: {"certificate_expires_ms": left_ms})

@@ -22,7 +22,7 @@ from coordd_agent.limits import REFUSALS
 from coordd_agent.requests import datacenters, dispatch
 from coordd_agent.requests.dispatch import Requests
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.gateway import Gateway
@@ -223,7 +223,7 @@ async def test_one_token_gets_three_quarters_of_the_remote_waits(
     start_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subscriptions_module, "MAX_REMOTE", 16)
-    consul = Served(await start_cluster())
+    consul = ConsulApi(await start_cluster())
     remote = Gateway(consul.cluster).remotes["dc2"] = await start_cluster()
     await remote.enable_acls()
     for number in range(8):

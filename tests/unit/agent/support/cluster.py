@@ -89,7 +89,6 @@ class UnitCluster(SimulatedCluster):
         self.proxy = Proxy(VirtualConnector(self.switch, CLIENT_HOST))
         self.loop = running_loop()
         self.state = _ServerState(self)
-        self.world = self.state  # old names
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:

@@ -18,14 +18,14 @@ from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.requests.dispatch import AnyBody
-from tests.unit.agent.consul.served import AclApi, Served
+from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 _UNKNOWN = "deadbeef-0000-0000-0000-00000000dead"
 READ = 'key_prefix "app/" { policy = "read" }'
 
 
-async def test_acl_endpoints_return_401_while_acls_are_disabled(consul: Served) -> None:
+async def test_acl_endpoints_return_401_while_acls_are_disabled(consul: ConsulApi) -> None:
     for method, path in (("GET", "tokens"), ("GET", "policies"), ("PUT", "bootstrap"), ("GET", "token/self")):
         response = await consul.ask(method, f"/v1/acl/{path}")
         assert (response.status, response.text) == (401, "ACL support disabled")
@@ -314,7 +314,7 @@ async def test_coordinates_of_a_hidden_node_are_denied(acl_api: AclApi) -> None:
     assert (await acl_api.as_root("GET", "/v1/coordinate/node/x")).status == 404
 
 
-def audited(consul: Served) -> list[bytes]:
+def audited(consul: ConsulApi) -> list[bytes]:
     """Enable the audit log, and return the list that receives its lines."""
     lines: list[bytes] = []
     application = consul.application

@@ -1,7 +1,7 @@
 """The JSON documents of tokens, policies and roles in /v1/acl."""
 
 from coordd.messages.query import ListTokens
-from tests.unit.agent.consul.served import AclApi, Got
+from tests.unit.agent.consul.served import AclApi, Response
 
 READ = 'key_prefix "app/" { policy = "read" }'
 
@@ -34,7 +34,7 @@ async def test_authorize_endpoint_evaluates_each_resource(acl_api: AclApi) -> No
     await acl_api.create("/v1/acl/policy", Name="some", Rules=rules)
     token = await acl_api.create("/v1/acl/token", Policies=[{"Name": "some"}])
 
-    async def ask(resource: str, access: str, segment: str, secret: str = token["SecretID"]) -> Got:
+    async def ask(resource: str, access: str, segment: str, secret: str = token["SecretID"]) -> Response:
         body = [{"Resource": resource, "Access": access, "Segment": segment}]
         return await acl_api.ask("POST", "/v1/internal/acl/authorize", body, {"X-Consul-Token": secret})
 

@@ -13,7 +13,7 @@ from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
-from tests.unit.agent.consul.served import AclApi, Got
+from tests.unit.agent.consul.served import AclApi, Response
 from tests.unit.agent.support.cases import for_each
 
 jwt = pytest.importorskip("jwt")
@@ -58,7 +58,7 @@ async def sso(acl_api: AclApi) -> AclApi:
     return acl_api
 
 
-async def login(consul: AclApi, token: str, method: str = "sso") -> Got:
+async def login(consul: AclApi, token: str, method: str = "sso") -> Response:
     return await consul.ask("POST", "/v1/acl/login", {"AuthMethod": method, "BearerToken": token})
 
 

@@ -9,22 +9,22 @@ from coordd.client._async.lock import AsyncLock
 from coordd.client.locks import LockSettings
 from coordd.errors import ConflictError, LockLostError, NoPathError, OutcomeUnknownError
 from coordd.messages.command import KvDeleteTree, KvPut
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.proxy import query_of
 
 FLAGS = 0xE0F69A2BAA414DE0
 
 
-def semaphore(consul: Served, wait: float | None = None, limit: int = 2) -> AsyncLock:
+def semaphore(consul: ConsulApi, wait: float | None = None, limit: int = 2) -> AsyncLock:
     return AsyncLock(consul.cluster.agent_client, LockSettings("pool", wait=wait, places=limit))
 
 
-async def holders(consul: Served) -> list[str]:
+async def holders(consul: ConsulApi) -> list[str]:
     response = await consul.get("/v1/kv/pool/.lock?raw")
     return list(json.loads(response.body)["Holders"]) if response.status == 200 else []
 
 
-async def test_holders_are_bounded_by_the_limit(consul: Served) -> None:
+async def test_holders_are_bounded_by_the_limit(consul: ConsulApi) -> None:
     async with semaphore(consul) as first:
         second = semaphore(consul)
         await second.acquire()
@@ -42,7 +42,7 @@ async def test_holders_are_bounded_by_the_limit(consul: Served) -> None:
     assert (await consul.get("/v1/kv/pool/?keys")).status == 404
 
 
-async def test_slots_of_consul_clients_count_until_their_session_ends(consul: Served) -> None:
+async def test_slots_of_consul_clients_count_until_their_session_ends(consul: ConsulApi) -> None:
     theirs = await consul.session(Behavior="delete", LockDelay=0)
     await consul.put(f"/v1/kv/pool/{theirs}?acquire={theirs}&flags={FLAGS}")
     content = {"Limit": 2, "Holders": {theirs: True}}
@@ -56,7 +56,7 @@ async def test_slots_of_consul_clients_count_until_their_session_ends(consul: Se
             assert sorted(await holders(consul)) == sorted([other.session, ours.session])
 
 
-async def test_semaphore_conflicts_with_another_limit(consul: Served) -> None:
+async def test_semaphore_conflicts_with_another_limit(consul: ConsulApi) -> None:
     async with semaphore(consul):
         for limit in (1, 3):
             with pytest.raises(ConflictError):
@@ -64,7 +64,7 @@ async def test_semaphore_conflicts_with_another_limit(consul: Served) -> None:
 
 
 @pytest.mark.parametrize("restored", [False, True])
-async def test_holder_loses_its_slot_if_its_keys_are_deleted_or_restored(consul: Served, restored: bool) -> None:
+async def test_holder_loses_its_slot_if_its_keys_are_deleted_or_restored(consul: ConsulApi, restored: bool) -> None:
     """The session is still valid, but another client could take the slot."""
     lock = semaphore(consul)
     await lock.acquire()
@@ -78,7 +78,7 @@ async def test_holder_loses_its_slot_if_its_keys_are_deleted_or_restored(consul:
         lock.check()
 
 
-async def test_holder_that_loses_read_permission_on_its_slot_is_notified(consul: Served) -> None:
+async def test_holder_that_loses_read_permission_on_its_slot_is_notified(consul: ConsulApi) -> None:
     cluster, lock = consul.cluster, semaphore(consul)
     await lock.acquire()
     await cluster.enable_acls()
@@ -90,7 +90,7 @@ async def test_holder_that_loses_read_permission_on_its_slot_is_notified(consul:
         lock.check()
 
 
-async def test_holder_keeps_its_slot_during_a_partition(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_holder_keeps_its_slot_during_a_partition(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """The semaphore may be in another datacenter. The session stays valid while renewals arrive in time."""
     monkeypatch.setattr("coordd.client.locks.PAUSE_SECONDS", 0.01)
     lock, faults = semaphore(consul), [NoPathError("cut"), OutcomeUnknownError("no answer")]

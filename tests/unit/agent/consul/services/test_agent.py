@@ -25,14 +25,14 @@ from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import Registrations, register
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import secret_hash
 
 SERVICES, CHECKS = "/v1/agent/services", "/v1/agent/checks"
 
 
-async def register_all(consul: Served, *bodies: dict[str, Any]) -> None:
+async def register_all(consul: ConsulApi, *bodies: dict[str, Any]) -> None:
     for body in bodies:
         response = await consul.put("/v1/agent/service/register", body)
         assert (response.status, response.body) == (200, b"")
@@ -41,7 +41,7 @@ async def register_all(consul: Served, *bodies: dict[str, Any]) -> None:
 # --- services ---------------------------------------------------------------------------------------------------------
 
 
-async def test_service_is_returned_as_registered(consul: Served) -> None:
+async def test_service_is_returned_as_registered(consul: ConsulApi) -> None:
     await register_all(
         consul,
         {
@@ -98,13 +98,15 @@ async def test_service_is_returned_as_registered(consul: Served) -> None:
         ),
     ],
 )
-async def test_invalid_registrations_get_consuls_errors(consul: Served, body: object, status: int, text: str) -> None:
+async def test_invalid_registrations_get_consuls_errors(
+    consul: ConsulApi, body: object, status: int, text: str
+) -> None:
     response = await consul.put("/v1/agent/service/register", body)
     assert (response.status, response.text[: len(text)]) == (status, text)
     assert (await consul.get(SERVICES)).json == {}
 
 
-async def test_tagged_address_must_match_its_address_family(consul: Served) -> None:
+async def test_tagged_address_must_match_its_address_family(consul: ConsulApi) -> None:
     for name, address, status in (("lan_ipv4", "::1", 500), ("wan_ipv4", "h", 500), ("lan_ipv6", "::1", 200)):
         response = await consul.put(
             "/v1/agent/service/register", {"Name": "x", "TaggedAddresses": {name: {"Address": address}}}
@@ -115,7 +117,7 @@ async def test_tagged_address_must_match_its_address_family(consul: Served) -> N
         )
 
 
-async def test_existing_checks_stay_without_replace_existing_checks(consul: Served) -> None:
+async def test_existing_checks_stay_without_replace_existing_checks(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Checks": [{"TTL": "1m"}, {"CheckID": "own", "TTL": "1m"}]})
     assert set((await consul.get(CHECKS)).json) == {"service:web:1", "own"}
     await consul.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "new", "TTL": "1m"}})
@@ -124,7 +126,7 @@ async def test_existing_checks_stay_without_replace_existing_checks(consul: Serv
     assert set((await consul.get(CHECKS)).json) == {"service:web"}
 
 
-async def test_replace_existing_checks_ends_maintenance(consul: Served) -> None:
+async def test_replace_existing_checks_ends_maintenance(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web"}, {"Name": "db"})
     for name in ("web", "db"):
         await consul.put(f"/v1/agent/service/maintenance/{name}?enable=true")
@@ -134,7 +136,7 @@ async def test_replace_existing_checks_ends_maintenance(consul: Served) -> None:
     assert set((await consul.get(CHECKS)).json) == {"_service_maintenance:db"}
 
 
-async def test_check_that_moves_to_another_service_keeps_its_result(consul: Served) -> None:
+async def test_check_that_moves_to_another_service_keeps_its_result(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}}, {"Name": "db"})
     await consul.put("/v1/agent/check/warn/c?note=slow")
     await consul.put("/v1/agent/check/register", {"ID": "c", "Name": "c", "TTL": "1m", "ServiceID": "db"})
@@ -142,7 +144,7 @@ async def test_check_that_moves_to_another_service_keeps_its_result(consul: Serv
     assert (check["ServiceID"], check["Status"], check["Output"]) == ("db", "warning", "slow")
 
 
-async def test_services_with_the_same_check_id_get_separate_checks(consul: Served) -> None:
+async def test_services_with_the_same_check_id_get_separate_checks(consul: ConsulApi) -> None:
     check = {"Check": {"CheckID": "alive", "TTL": "1m"}}
     again = {"ID": "w2", "Name": "web", "Check": {"CheckID": "alive", "TTL": "1m", "Status": "warning"}}
     await register_all(consul, {"Name": "web", "ID": "w1"} | check, again, {"Name": "db"} | check)
@@ -166,7 +168,7 @@ async def test_services_with_the_same_check_id_get_separate_checks(consul: Serve
     assert await shown() == {}
 
 
-async def test_instances_that_register_the_same_standalone_check_get_one_each(consul: Served) -> None:
+async def test_instances_that_register_the_same_standalone_check_get_one_each(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "ID": "w1"}, {"Name": "web", "ID": "w2"})
     for instance in ("w1", "w2", "w1", "w2"):
         await consul.put("/v1/agent/check/register", {"Name": "alive", "TTL": "1m", "ServiceID": instance})
@@ -174,21 +176,21 @@ async def test_instances_that_register_the_same_standalone_check_get_one_each(co
     assert {key: check["ServiceID"] for key, check in checks.items()} == {"alive": "w1", "alive:w2": "w2"}
 
 
-async def test_service_cannot_take_over_a_node_check(consul: Served) -> None:
+async def test_service_cannot_take_over_a_node_check(consul: ConsulApi) -> None:
     await consul.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})
     await consul.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "disk", "TTL": "1m"}})
     checks = (await consul.get(CHECKS)).json
     assert {key: check["ServiceID"] for key, check in checks.items()} == {"disk": "", "disk:web": "web"}
 
 
-async def test_embedded_checks_ignore_service_id_and_the_last_duplicate_wins(consul: Served) -> None:
+async def test_embedded_checks_ignore_service_id_and_the_last_duplicate_wins(consul: ConsulApi) -> None:
     checks = [{"CheckID": "c", "TTL": "1m", "ServiceID": "any"}, {"CheckID": "c", "TTL": "2m", "Name": "last"}]
     await register_all(consul, {"Name": "web", "Check": {"service_id": "web"}, "Checks": checks})
     registered = (await consul.get(CHECKS)).json
     assert {name: (check["Name"], check["ServiceID"]) for name, check in registered.items()} == {"c": ("last", "web")}
 
 
-async def test_invalid_port_number_counts_as_no_port(consul: Served) -> None:
+async def test_invalid_port_number_counts_as_no_port(consul: ConsulApi) -> None:
     tagged = {"a": {"Address": "h", "Port": -1}, "b": {"Address": "h", "Port": 1}}
     await register_all(consul, {"Name": "a", "Port": -1, "TaggedAddresses": tagged}, {"Name": "b", "Port": 70_000})
     services = (await consul.get(SERVICES)).json
@@ -196,7 +198,7 @@ async def test_invalid_port_number_counts_as_no_port(consul: Served) -> None:
     assert {name: row["Port"] for name, row in services["a"]["TaggedAddresses"].items()} == {"a": 0, "b": 1}
 
 
-async def test_agent_lists_support_filters(consul: Served) -> None:
+async def test_agent_lists_support_filters(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}, {"Name": "db"})
     assert set((await consul.get(f"{SERVICES}?filter=Port+==+80")).json) == {"web"}
     assert set((await consul.get(f"{CHECKS}?filter=ServiceName+==+db")).json) == set()
@@ -205,7 +207,7 @@ async def test_agent_lists_support_filters(consul: Served) -> None:
     assert (wrong.status, wrong.text[:46]) == (400, "Failed to create boolean expression evaluator:")
 
 
-async def test_service_is_deregistered_by_its_escaped_id(consul: Served) -> None:
+async def test_service_is_deregistered_by_its_escaped_id(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "a b/ü"})
     assert (await consul.put("/v1/agent/service/deregister/a%20b/%C3%BC")).status == 200
     response = await consul.put("/v1/agent/service/deregister/a%20b/%C3%BC")
@@ -213,7 +215,7 @@ async def test_service_is_deregistered_by_its_escaped_id(consul: Served) -> None
     assert (await consul.put("/v1/agent/service/deregister/")).status == 404
 
 
-async def test_hash_blocking_query_wakes_when_its_service_changes(consul: Served) -> None:
+async def test_hash_blocking_query_wakes_when_its_service_changes(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web"})
     first = (await consul.get("/v1/agent/service/web")).json["ContentHash"]
     same = await consul.get(f"/v1/agent/service/web?hash={first}&wait=10ms")
@@ -230,7 +232,7 @@ async def test_hash_blocking_query_wakes_when_its_service_changes(consul: Served
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-async def test_ttl_check_is_updated_over_http(consul: Served) -> None:
+async def test_ttl_check_is_updated_over_http(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"TTL": "1m"}})
 
     async def state() -> tuple[str, str]:
@@ -251,7 +253,7 @@ async def test_ttl_check_is_updated_over_http(consul: Served) -> None:
     assert (status, output) == ("critical", "x" * 4096 + " ... (captured 4096 of 100000 bytes)")
 
 
-async def test_check_keeps_its_status_when_registered_again(consul: Served) -> None:
+async def test_check_keeps_its_status_when_registered_again(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m", "Status": "warning"}})
     again = {"Name": "c", "TTL": "2m", "Status": "passing"}
     await consul.put("/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "c", "TTL": "1m"}})
@@ -263,14 +265,14 @@ async def test_check_keeps_its_status_when_registered_again(consul: Served) -> N
     assert (await consul.get(CHECKS)).json["c"]["Status"] == "passing"
 
 
-async def test_ttl_update_of_another_check_kind_fails(consul: Served) -> None:
+async def test_ttl_update_of_another_check_kind_fails(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}})
     response = await consul.put("/v1/agent/check/pass/service:web")
     assert (response.status, response.text) == (500, 'CheckID "service:web" does not have associated TTL')
     assert (await consul.put("/v1/agent/check/pass/none")).status == 404
 
 
-async def test_standalone_checks(consul: Served) -> None:
+async def test_standalone_checks(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web"})
     assert (await consul.put("/v1/agent/check/register", {"Name": "disk", "TTL": "1m"})).status == 200
     of_service = {"Name": "deep", "ID": "d", "service_id": "web", "TTL": "1m", "Status": "passing", "Notes": "n"}
@@ -291,7 +293,7 @@ async def test_standalone_checks(consul: Served) -> None:
 # --- health and maintenance -------------------------------------------------------------------------------------------
 
 
-async def test_health_is_also_reported_by_http_status(consul: Served) -> None:
+async def test_health_is_also_reported_by_http_status(consul: ConsulApi) -> None:
     await register_all(
         consul,
         {"ID": "w1", "Name": "web", "Check": {"TTL": "1m", "Status": "passing"}},
@@ -319,7 +321,7 @@ async def test_health_is_also_reported_by_http_status(consul: Served) -> None:
     assert (absent.status, absent.json["AggregatedStatus"]) == (404, "critical")
 
 
-async def test_maintenance_is_a_check_with_its_reason(consul: Served) -> None:
+async def test_maintenance_is_a_check_with_its_reason(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web"})
     for target, check in (
         ("/v1/agent/maintenance", "_node_maintenance"),
@@ -341,7 +343,7 @@ async def test_maintenance_is_a_check_with_its_reason(consul: Served) -> None:
 # --- the agent itself -------------------------------------------------------------------------------------------------
 
 
-async def test_agent_self_endpoint(consul: Served) -> None:
+async def test_agent_self_endpoint(consul: ConsulApi) -> None:
     info = (await consul.get("/v1/agent/self")).json
     assert (info["Config"]["NodeName"], info["Config"]["Datacenter"]) == ("here", "dc1")
     tags = info["Member"]["Tags"]
@@ -356,20 +358,20 @@ async def test_agent_self_endpoint(consul: Served) -> None:
     assert host["Memory"]["total"] > 0
 
 
-async def test_agent_self_reports_the_last_known_leader_without_servers(consul: Served) -> None:
+async def test_agent_self_reports_the_last_known_leader_without_servers(consul: ConsulApi) -> None:
     await consul.get("/v1/agent/self")  # caches the caller's permissions
     consul.cluster.proxy.error = TimedOutError("no answer")
     assert (await consul.get("/v1/agent/self")).json["Stats"]["consul"]["leader_addr"] == "10.0.0.1:8310"
 
 
-async def test_root_path_redirects_to_the_ui_if_enabled(consul: Served) -> None:
+async def test_root_path_redirects_to_the_ui_if_enabled(consul: ConsulApi) -> None:
     response = await consul.get("/")
     assert (response.status, response.headers["location"]) == (301, "/ui/")
     consul.agent.ui_enabled = False
     assert (await consul.get("/")).status == 200
 
 
-async def test_members_are_agents_and_servers(consul: Served) -> None:
+async def test_members_are_agents_and_servers(consul: ConsulApi) -> None:
     state = consul.cluster.state
     state.done(Register("gone", "10.0.0.2"))
     state.done(SetNodeStatus(state.term, (NodeStatus("gone", "critical", ""),)))
@@ -385,7 +387,7 @@ async def test_members_are_agents_and_servers(consul: Served) -> None:
     assert (await consul.get("/v1/agent/members?segment=a&wan=1")).status == 400
 
 
-async def test_force_leave_removes_only_a_failed_node(consul: Served) -> None:
+async def test_force_leave_removes_only_a_failed_node(consul: ConsulApi) -> None:
     state = consul.cluster.state
     state.done(Register("gone", "10.0.0.2"))
     state.done(SetNodeStatus(state.term, (NodeStatus("gone", "critical", ""),)))
@@ -396,7 +398,7 @@ async def test_force_leave_removes_only_a_failed_node(consul: Served) -> None:
     assert [member["Name"] for member in (await consul.get("/v1/agent/members")).json] == ["here"]
 
 
-async def test_reload_leave_and_join(consul: Served) -> None:
+async def test_reload_leave_and_join(consul: ConsulApi) -> None:
     assert (await consul.put("/v1/agent/reload")).status == 200
     consul.agent.control.errors = "not reloaded: /etc/a.toml: it is empty"
     wrong = await consul.put("/v1/agent/reload")
@@ -407,7 +409,7 @@ async def test_reload_leave_and_join(consul: Served) -> None:
     assert (await consul.put("/v1/agent/join/10.0.0.77")).status == 500
 
 
-async def test_monitor_streams_log_lines(consul: Served) -> None:
+async def test_monitor_streams_log_lines(consul: ConsulApi) -> None:
     assert (await consul.get("/v1/agent/monitor?loglevel=Bogus")).text == "Bad request: Unknown log level: Bogus"
     request = Incoming("GET", b"/v1/agent/monitor", b"loglevel=warn&logjson")
     reply = consul.application.answer(request)
@@ -431,7 +433,7 @@ async def test_monitor_streams_log_lines(consul: Served) -> None:
 # --- permissions ---
 
 
-def with_permissions(consul: Served, secret: str, rules: dict[str, Any]) -> dict[str, str]:
+def with_permissions(consul: ConsulApi, secret: str, rules: dict[str, Any]) -> dict[str, str]:
     """Enable ACLs, and return the headers of a token with these rules."""
     state = consul.cluster.state
     if not state.machine.acl_enabled:
@@ -441,7 +443,7 @@ def with_permissions(consul: Served, secret: str, rules: dict[str, Any]) -> dict
     return {"X-Consul-Token": secret}
 
 
-async def test_hidden_service_looks_like_a_missing_one(consul: Served) -> None:
+async def test_hidden_service_looks_like_a_missing_one(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(consul, "web", {"service": {"web": "write"}})
     for method, path in (
@@ -461,7 +463,7 @@ def denial(accessor: str, right: str) -> str:
     return f"Permission denied: token with AccessorID '{accessor}' lacks permission '{permission}' on \"{name}\""
 
 
-async def test_each_call_is_authorized_with_the_callers_token(consul: Served) -> None:
+async def test_each_call_is_authorized_with_the_callers_token(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "web", "Check": {"TTL": "1m"}}, {"Name": "db", "Check": {"TTL": "1m"}})
     web = with_permissions(consul, "web", {"service": {"web": "write", "db": "read"}})
     for method, target, body, right in (
@@ -488,7 +490,7 @@ async def test_each_call_is_authorized_with_the_callers_token(consul: Served) ->
     assert (await consul.ask("PUT", "/v1/agent/service/deregister/web", headers=web)).status == 200
 
 
-async def test_check_id_of_another_service_is_protected(consul: Served) -> None:
+async def test_check_id_of_another_service_is_protected(consul: ConsulApi) -> None:
     await register_all(
         consul,
         {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1m"}},
@@ -516,7 +518,7 @@ async def test_check_id_of_another_service_is_protected(consul: Served) -> None:
     assert before_removal.keys() - left.keys() == {"db-alive:web"}
 
 
-async def test_squatted_check_id_does_not_block_a_service(consul: Served) -> None:
+async def test_squatted_check_id_does_not_block_a_service(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "db", "Check": {"CheckID": "service:web", "TTL": "1m"}})
     web = with_permissions(consul, "web", {"service": {"web": "write"}})
     response = await consul.ask("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1m"}}, web)
@@ -524,7 +526,7 @@ async def test_squatted_check_id_does_not_block_a_service(consul: Served) -> Non
     assert set((await consul.ask("GET", CHECKS, headers=web)).json) == {"service:web:web"}
 
 
-async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_check(consul: Served) -> None:
+async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_check(consul: ConsulApi) -> None:
     await register_all(consul, {"Name": "db", "ID": "db:1", "Check": {"TTL": "1m"}})
     before = (await consul.get(CHECKS)).json
     web = with_permissions(consul, "web", {"service": {"web": "write"}})
@@ -560,7 +562,7 @@ async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_
     ],
 )
 async def test_permissions_are_checked_against_the_state_when_the_change_applies(
-    consul: Served, path: str, body: object, monkeypatch: pytest.MonkeyPatch
+    consul: ConsulApi, path: str, body: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other registrations may apply while this one waits for the disk. An empty path means the local socket."""
     await register_all(consul, {"Name": "web"}, {"Name": "web", "ID": "old", "Check": {"CheckID": "old", "TTL": "1h"}})
@@ -585,7 +587,7 @@ async def test_permissions_are_checked_against_the_state_when_the_change_applies
     assert [registry.registered] == theirs
 
 
-async def test_agent_token_update_requires_agent_write(consul: Served) -> None:
+async def test_agent_token_update_requires_agent_write(consul: ConsulApi) -> None:
     off = await consul.put("/v1/agent/token/default", {"Token": "t"})
     assert (off.status, off.text) == (401, "ACL support disabled")
     consul.agent.acl_enabled = True
@@ -596,7 +598,7 @@ async def test_agent_token_update_requires_agent_write(consul: Served) -> None:
     assert consul.agent.control.calls == ["default token t"]
 
 
-async def test_each_local_change_is_pushed_before_the_response(consul: Served) -> None:
+async def test_each_local_change_is_pushed_before_the_response(consul: ConsulApi) -> None:
     steps = [
         ("service/register", {"Name": "web", "Check": {"TTL": "10s"}}),
         ("check/pass/service:web", None),

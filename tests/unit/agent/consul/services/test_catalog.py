@@ -10,7 +10,7 @@ from coordd.messages.validation import MAX_OUTPUT
 from coordd.services.server_instances import CONSUL_VERSION
 from coordd_agent.catalog.locality import Location
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 ID = "aaaaaaaa-0000-0000-0000-000000000001"
@@ -36,12 +36,12 @@ EXTERNAL = {
 SECOND = {"Node": "ext-2", "Address": "10.9.0.2", "Service": {"Service": "web", "Tags": ["v2"]}}
 
 
-async def register_node(consul: Served, body: object) -> None:
+async def register_node(consul: ConsulApi, body: object) -> None:
     assert (await consul.put("/v1/catalog/register", body)).json is True
 
 
 @pytest.fixture
-async def catalog(consul: Served) -> Served:
+async def catalog(consul: ConsulApi) -> ConsulApi:
     for body in (EXTERNAL, SECOND):
         await register_node(consul, body)
     return consul
@@ -51,7 +51,7 @@ def without_indexes(document: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in document.items() if name not in ("CreateIndex", "ModifyIndex")}
 
 
-async def test_catalog_service_has_consuls_fields(catalog: Served) -> None:
+async def test_catalog_service_has_consuls_fields(catalog: ConsulApi) -> None:
     (first, second) = (await catalog.get("/v1/catalog/service/WEB")).json
     assert without_indexes(first) == {
         "ID": ID,
@@ -86,14 +86,14 @@ async def test_catalog_service_has_consuls_fields(catalog: Served) -> None:
     ],
 )
 async def test_invalid_weights_and_ports_of_an_external_service_are_ignored(
-    consul: Served, given: dict[str, object], shown: dict[str, int]
+    consul: ConsulApi, given: dict[str, object], shown: dict[str, int]
 ) -> None:
     await register_node(consul, {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "a", **given}})
     (instance,) = (await consul.get("/v1/catalog/service/a")).json
     assert (instance["ServiceWeights"], instance["ServicePort"]) == (shown, 0)
 
 
-async def test_invalid_port_of_a_tagged_address_is_ignored(consul: Served) -> None:
+async def test_invalid_port_of_a_tagged_address_is_ignored(consul: ConsulApi) -> None:
     service = {"Service": "a", "TaggedAddresses": {"x": {"Address": "here", "Port": -1}}}
     await register_node(consul, {"Node": "ext", "Address": "10.0.0.9", "Service": service})
     (instance,) = (await consul.get("/v1/catalog/service/a")).json
@@ -110,7 +110,7 @@ async def test_invalid_port_of_a_tagged_address_is_ignored(consul: Served) -> No
         (Location(zone="2", region="eu"), "?filter=Service.Locality.Region+==+eu", "cb"),
     ],
 )
-async def test_health_results_are_sorted_by_locality(consul: Served, here: Location, query: str, order: str) -> None:
+async def test_health_results_are_sorted_by_locality(consul: ConsulApi, here: Location, query: str, order: str) -> None:
     consul.agent.here = here
     localities: dict[str, dict[str, str]] = {
         "a": {},
@@ -125,7 +125,7 @@ async def test_health_results_are_sorted_by_locality(consul: Served, here: Locat
     assert "".join(entry["Node"]["Node"] for entry in entries) == order
 
 
-async def test_node_locality_is_stored(consul: Served) -> None:
+async def test_node_locality_is_stored(consul: ConsulApi) -> None:
     locality = {"Region": "eu", "Zone": "a"}
     await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Locality": locality})
     (node,) = (await consul.get("/v1/catalog/nodes?filter=Locality.Zone+==+a")).json
@@ -134,7 +134,7 @@ async def test_node_locality_is_stored(consul: Served) -> None:
     assert (await consul.put("/v1/txn", change)).json["Results"][0]["Node"]["Locality"] == {"Region": "us"}
 
 
-async def test_service_socket_path_and_locality_are_stored(consul: Served) -> None:
+async def test_service_socket_path_and_locality_are_stored(consul: ConsulApi) -> None:
     locality = {"Region": "eu", "Zone": "a"}
     body = {
         "Node": "x",
@@ -162,7 +162,7 @@ async def test_service_socket_path_and_locality_are_stored(consul: Served) -> No
     ],
 )
 async def test_check_type_is_derived_from_its_definition(
-    consul: Served, definition: dict[str, object], kind: str
+    consul: ConsulApi, definition: dict[str, object], kind: str
 ) -> None:
     for name, given, shown in (("a", "", kind), ("b", "mine", "mine")):
         check = {"Name": name, "Type": given, "Definition": definition}
@@ -170,27 +170,27 @@ async def test_check_type_is_derived_from_its_definition(
         assert (await consul.get(f"/v1/health/node/x?filter=Name=={name}")).json[0]["Type"] == shown
 
 
-async def test_check_definition_may_have_unknown_fields(consul: Served) -> None:
+async def test_check_definition_may_have_unknown_fields(consul: ConsulApi) -> None:
     check = {"Name": "a", "Definition": {"TCP": "x:1", "IntervalDuration": "5s"}}
     await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Check": check})
     (stored,) = (await consul.get("/v1/health/node/x")).json
     assert stored["Definition"] == {"TCP": "x:1"}
 
 
-async def test_last_duplicate_check_wins(consul: Served) -> None:
+async def test_last_duplicate_check_wins(consul: ConsulApi) -> None:
     checks = [{"CheckID": "a", "Definition": {"TCP": "x:1"}}, {"CheckID": "a", "Status": "passing"}]
     assert (await consul.put("/v1/catalog/register", {"Node": "n", "Address": "h", "Checks": checks})).status == 200
     (check,) = (await consul.get("/v1/health/node/n")).json
     assert (check["Status"], check["Definition"]) == ("passing", {})
 
 
-async def test_long_output_is_truncated(consul: Served) -> None:
+async def test_long_output_is_truncated(consul: ConsulApi) -> None:
     check = {"CheckID": "c", "Output": "x" * 20_000}
     await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Check": check})
     assert len((await consul.get("/v1/health/node/x")).json[0]["Output"]) == MAX_OUTPUT
 
 
-async def test_health_shows_the_nodes_checks_first(catalog: Served) -> None:
+async def test_health_shows_the_nodes_checks_first(catalog: ConsulApi) -> None:
     entry = (await catalog.get("/v1/health/service/web")).json[0]
     assert [check["CheckID"] for check in entry["Checks"]] == ["disk", "tcp"]
     assert entry["Checks"][1]["Definition"] == {"TCP": "x:80", "Interval": "1m30s"}
@@ -214,7 +214,9 @@ async def test_health_shows_the_nodes_checks_first(catalog: Served) -> None:
         ("?near=unknown", ["ext-1", "ext-2"]),
     ],
 )
-async def test_instances_are_filtered_and_sorted_by_parameters(catalog: Served, query: str, nodes: list[str]) -> None:
+async def test_instances_are_filtered_and_sorted_by_parameters(
+    catalog: ConsulApi, query: str, nodes: list[str]
+) -> None:
     for node, position in (("ext-1", 9.0), ("ext-2", 0.1)):
         coord = {"Vec": [position] * 8, "Error": 1.5, "Height": 0.001}
         assert (await catalog.put("/v1/coordinate/update", {"Node": node, "Coord": coord})).status == 200
@@ -224,7 +226,7 @@ async def test_instances_are_filtered_and_sorted_by_parameters(catalog: Served, 
 
 
 @for_each("passing", ["passing", "passing=true", "passing=1"])
-async def test_passing_parameter_excludes_unhealthy_instances(catalog: Served, passing: str) -> None:
+async def test_passing_parameter_excludes_unhealthy_instances(catalog: ConsulApi, passing: str) -> None:
     await catalog.put("/v1/catalog/register", {**SECOND, "Check": {"CheckID": "c", "Status": "made up"}})
     assert [entry["Node"]["Node"] for entry in (await catalog.get(f"/v1/health/service/web?{passing}")).json] == [
         "ext-1"
@@ -239,7 +241,7 @@ async def test_passing_parameter_excludes_unhealthy_instances(catalog: Served, p
 @pytest.mark.parametrize(
     ("status", "shown"), [("", "critical"), ("critical", "critical"), ("Passing", "warning"), ("up", "warning")]
 )
-async def test_undefined_check_status_is_never_passing(consul: Served, status: str, shown: str) -> None:
+async def test_undefined_check_status_is_never_passing(consul: ConsulApi, status: str, shown: str) -> None:
     check = {"Name": "c", "ServiceID": "web", "Status": status}
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "web"}, "Check": check}
     assert (await consul.put("/v1/catalog/register", body)).status == 200
@@ -247,13 +249,13 @@ async def test_undefined_check_status_is_never_passing(consul: Served, status: s
     assert (await consul.get("/v1/health/service/web?passing")).json == []
 
 
-async def test_query_backend_header_is_streaming_only_for_unsorted_cached_reads(catalog: Served) -> None:
+async def test_query_backend_header_is_streaming_only_for_unsorted_cached_reads(catalog: ConsulApi) -> None:
     for query, backend in (("", "blocking-query"), ("?cached", "streaming"), ("?cached&near=_agent", "blocking-query")):
         response = await catalog.get(f"/v1/health/service/web{query}")
         assert response.headers["x-consul-query-backend"] == backend
 
 
-async def test_node_is_found_by_name_id_or_id_prefix(catalog: Served) -> None:
+async def test_node_is_found_by_name_id_or_id_prefix(catalog: ConsulApi) -> None:
     for name in ("ext-1", "EXT-1", ID, ID.upper(), ID[:8], ID[:13]):
         entry = (await catalog.get(f"/v1/catalog/node/{name}")).json
         assert (entry["Node"]["Node"], list(entry["Services"])) == ("ext-1", ["web-1"])
@@ -264,14 +266,14 @@ async def test_node_is_found_by_name_id_or_id_prefix(catalog: Served) -> None:
     assert (await catalog.get("/v1/catalog/node-services/unknown")).json == {"Node": None, "Services": None}
 
 
-async def test_node_without_services_has_null_services_unless_filtered(consul: Served) -> None:
+async def test_node_without_services_has_null_services_unless_filtered(consul: ConsulApi) -> None:
     await register_node(consul, {"Node": "bare", "Address": "10.0.0.9"})
     for query, services in (("", None), ("?filter=Port+==+1", [])):
         entry = (await consul.get(f"/v1/catalog/node-services/bare{query}")).json
         assert (entry["Node"]["Node"], entry["Services"]) == ("bare", services)
 
 
-async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> None:
+async def test_service_and_check_ids_are_case_insensitive(catalog: ConsulApi) -> None:
 
     async def register(**body: object) -> None:
         await register_node(catalog, {"Node": "EXT-1", "Address": "10.9.0.1", **body})
@@ -297,7 +299,7 @@ async def test_service_and_check_ids_are_case_insensitive(catalog: Served) -> No
         assert await ids(kind) == left
 
 
-async def test_instances_of_a_node_are_sorted_by_lowercase_id(consul: Served) -> None:
+async def test_instances_of_a_node_are_sorted_by_lowercase_id(consul: ConsulApi) -> None:
     for name in ("B", "c", "a"):
         await register_node(consul, {"Node": "x", "Address": "10.0.0.9", "Service": {"ID": name, "Service": "web"}})
     ids = ["a", "B", "c"]
@@ -306,14 +308,14 @@ async def test_instances_of_a_node_are_sorted_by_lowercase_id(consul: Served) ->
     assert [row["Service"]["ID"] for row in (await consul.get("/v1/health/service/web")).json] == ids
 
 
-async def test_ambiguous_node_id_prefix_matches_nothing(catalog: Served) -> None:
+async def test_ambiguous_node_id_prefix_matches_nothing(catalog: ConsulApi) -> None:
     for name, node_id in (("ext-3", f"{ID[:-1]}2"), (ID[:8], f"{'b' * 8}{ID[8:]}")):
         assert (await catalog.put("/v1/catalog/register", {"Node": name, "Address": "x", "ID": node_id})).status == 200
     assert (await catalog.get(f"/v1/catalog/node/{ID[:13]}")).json is None
     assert (await catalog.get(f"/v1/catalog/node/{ID[:8]}")).json["Node"]["Node"] == ID[:8]
 
 
-async def test_nodes_are_sorted_case_insensitively(catalog: Served) -> None:
+async def test_nodes_are_sorted_case_insensitively(catalog: ConsulApi) -> None:
     body = {
         "Node": "Ext-3",
         "Address": "x",
@@ -327,7 +329,7 @@ async def test_nodes_are_sorted_case_insensitively(catalog: Served) -> None:
     assert nodes == sorted(nodes, key=str.lower)
 
 
-async def test_check_lists_are_filtered(catalog: Served) -> None:
+async def test_check_lists_are_filtered(catalog: ConsulApi) -> None:
 
     async def ids(target: str) -> list[str]:
         return [check["CheckID"] for check in (await catalog.get(target)).json]
@@ -343,7 +345,7 @@ async def test_check_lists_are_filtered(catalog: Served) -> None:
 
 
 @pytest.mark.parametrize("path", ["health/state/any", "health/checks/web"])
-async def test_blocking_query_wakes_for_a_new_node(catalog: Served, path: str) -> None:
+async def test_blocking_query_wakes_for_a_new_node(catalog: ConsulApi, path: str) -> None:
     target = f"/v1/{path}?node-meta=rack:r1"
     before = await catalog.get(target)
     waiting = asyncio.create_task(catalog.get(f"{target}&index={before.index}&wait=1m"))
@@ -353,7 +355,7 @@ async def test_blocking_query_wakes_for_a_new_node(catalog: Served, path: str) -
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
 
 
-async def test_servers_appear_as_the_consul_service(catalog: Served) -> None:
+async def test_servers_appear_as_the_consul_service(catalog: ConsulApi) -> None:
     """A server is listed on the node of the agent at its address, or else on a synthetic node."""
     assert (await catalog.get("/v1/catalog/services")).json == {"consul": [], "web": ["Blue", "v1", "v2"]}
     assert (await catalog.get("/v1/catalog/services?node-meta=rack:r1")).json == {"web": ["Blue", "v1"]}
@@ -369,14 +371,14 @@ async def test_servers_appear_as_the_consul_service(catalog: Served) -> None:
     assert (entry["Node"]["Node"], entry["Checks"]) == ("here", [])
 
 
-async def test_each_spelling_of_a_service_name_has_its_own_tags(catalog: Served) -> None:
+async def test_each_spelling_of_a_service_name_has_its_own_tags(catalog: ConsulApi) -> None:
     await catalog.put("/v1/catalog/register", {**SECOND, "Service": {"ID": "x", "Service": "Web", "Tags": ["v3"]}})
     for query in ("", "?filter=ServiceName+!=+consul"):
         services = (await catalog.get(f"/v1/catalog/services{query}")).json
         assert {name: services.get(name) for name in ("Web", "web")} == {"Web": ["v3"], "web": ["Blue", "v1", "v2"]}
 
 
-async def test_deregistration_distinguishes_missing_from_forbidden(catalog: Served) -> None:
+async def test_deregistration_distinguishes_missing_from_forbidden(catalog: ConsulApi) -> None:
     state = catalog.cluster.state
     state.done(AclBootstrap("root", b"\2" * 32))
     state.done(AclPutPolicy("see", '{"node_prefix": {"": "read"}, "service_prefix": {"": "read"}}'))
@@ -391,7 +393,7 @@ async def test_deregistration_distinguishes_missing_from_forbidden(catalog: Serv
         assert (response.status, text in response.text) == (status, True)
 
 
-async def test_connect_endpoints_list_proxies(catalog: Served) -> None:
+async def test_connect_endpoints_list_proxies(catalog: ConsulApi) -> None:
     config = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5}]}
     proxy = {"Service": "p", "Kind": "connect-proxy", "Port": 99, "Proxy": config}
     await catalog.put("/v1/catalog/register", {"Node": "ext-1", "SkipNodeUpdate": True, "Service": proxy})
@@ -436,7 +438,7 @@ async def test_connect_endpoints_list_proxies(catalog: Served) -> None:
         ),
     ],
 )
-async def test_invalid_catalog_registrations_get_consuls_errors(consul: Served, body: object, text: str) -> None:
+async def test_invalid_catalog_registrations_get_consuls_errors(consul: ConsulApi, body: object, text: str) -> None:
     response = await consul.put("/v1/catalog/register", body)
     assert response.status >= 400
     assert response.text == text
@@ -453,14 +455,14 @@ async def test_invalid_catalog_registrations_get_consuls_errors(consul: Served, 
         ({"Kind": "mesh-gateway"}, ["Port must be non-zero for a mesh-gateway"]),
     ],
 )
-async def test_invalid_proxies_are_refused(consul: Served, service: dict[str, Any], errors: list[str]) -> None:
+async def test_invalid_proxies_are_refused(consul: ConsulApi, service: dict[str, Any], errors: list[str]) -> None:
     body = {"Node": "x", "Address": "10.0.0.9", "Service": {"Service": "p", **service}}
     first, *lines = (await consul.put("/v1/catalog/register", body)).text.rstrip().split("\n")
     assert first == f"{len(errors)} error{'s' * (len(errors) > 1)} occurred:"
     assert all(error in line for error, line in zip(errors, lines, strict=True))
 
 
-async def test_node_without_an_agent_may_get_another_id(catalog: Served) -> None:
+async def test_node_without_an_agent_may_get_another_id(catalog: ConsulApi) -> None:
     other = {**EXTERNAL, "ID": ID.replace("1", "2")}
     await register_node(catalog, other)
     assert (await catalog.get("/v1/catalog/node/ext-1")).json["Node"]["ID"] == other["ID"]
@@ -473,7 +475,7 @@ async def test_node_without_an_agent_may_get_another_id(catalog: Served) -> None
     assert (response.status, "is reserved by node id-1" in response.text) == (500, True)
 
 
-async def test_deregister_removes_services_and_nodes(catalog: Served) -> None:
+async def test_deregister_removes_services_and_nodes(catalog: ConsulApi) -> None:
     assert (await catalog.put("/v1/catalog/deregister", {})).text == "Must provide node"
     for body in ({"Node": "ext-1", "ServiceID": "web-1"}, {"Node": "EXT-2"}, {"Node": "unknown"}):
         assert (await catalog.put("/v1/catalog/deregister?dc=only-the-body-counts", body)).json is True
@@ -481,12 +483,12 @@ async def test_deregister_removes_services_and_nodes(catalog: Served) -> None:
     assert [node["Node"] for node in (await catalog.get("/v1/catalog/nodes")).json] == ["ext-1", "here"]
 
 
-async def test_gateway_services_are_empty(catalog: Served) -> None:
+async def test_gateway_services_are_empty(catalog: ConsulApi) -> None:
     response = await catalog.get("/v1/catalog/gateway-services/web")
     assert (response.status, response.body) == (200, b"null")
 
 
-async def test_coordinates_are_updated_and_listed(catalog: Served) -> None:
+async def test_coordinates_are_updated_and_listed(catalog: ConsulApi) -> None:
     coord = {"Vec": [0.1] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 0.001}
     assert (await catalog.put("/v1/coordinate/update", {"Node": "ext-1", "Coord": coord})).body == b""
     shown = [{"Node": "ext-1", "Segment": "", "Coord": coord}]
@@ -506,7 +508,7 @@ async def test_coordinates_are_updated_and_listed(catalog: Served) -> None:
 
 
 @pytest.mark.parametrize("how", ["", "&index=1&wait=10ms", "&cached", "&stale"])
-async def test_filtered_service_list_is_empty_without_matches(consul: Served, how: str) -> None:
+async def test_filtered_service_list_is_empty_without_matches(consul: ConsulApi, how: str) -> None:
     response = await consul.get(f"/v1/catalog/services?filter=ServiceName==web{how}")
     assert (response.status, response.json) == (200, {})
     assert response.headers["x-consul-effective-consistency"] == ("stale" if "stale" in how else "leader")

@@ -8,16 +8,16 @@ from urllib.parse import quote
 import pytest
 
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 
 
-async def register(consul: Served, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
+async def register(consul: ConsulApi, node: str = "e", address: str = "10.0.0.8", **fields: object) -> None:
     response = await consul.put("/v1/catalog/register", {"Node": node, "Address": address, **fields})
     assert response.status == 200, response
 
 
-async def test_session_check_follows_its_session(consul: Served) -> None:
+async def test_session_check_follows_its_session(consul: ConsulApi) -> None:
     async def state() -> tuple[str, str]:
         (check,) = (await consul.get("/v1/health/node/e")).json
         assert check["Definition"] == {"SessionName": "s"}
@@ -46,13 +46,13 @@ async def test_session_check_follows_its_session(consul: Served) -> None:
         ("health/state/any?", []),
     ],
 )
-async def test_peer_has_none_of_the_local_catalog(consul: Served, target: str, empty: object) -> None:
+async def test_peer_has_none_of_the_local_catalog(consul: ConsulApi, target: str, empty: object) -> None:
     await register(consul, Service={"Service": "web"}, Check={"Name": "c", "ServiceID": "web"})
     assert (await consul.get(f"/v1/{target}peer=")).json != empty
     assert (await consul.get(f"/v1/{target}peer=other")).json == empty
 
 
-async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consul: Served) -> None:
+async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consul: ConsulApi) -> None:
     await consul.put("/v1/agent/service/register", {"Name": "web", "Port": 80})
     service = (await consul.get("/v1/agent/service/web")).json
     assert service["ContentHash"]
@@ -70,7 +70,7 @@ async def test_service_read_from_the_agent_can_be_written_in_a_transaction(consu
         ({"Ports": None, "Port": 70}, 70),
     ],
 )
-async def test_default_named_port_becomes_the_port(consul: Served, fields: dict[str, object], port: int) -> None:
+async def test_default_named_port_becomes_the_port(consul: ConsulApi, fields: dict[str, object], port: int) -> None:
     await register(consul, Service={"Service": "web", **fields})
     assert (await consul.get("/v1/catalog/service/web")).json[0]["ServicePort"] == port
     assert (await consul.put("/v1/agent/service/register", {"Name": "web", **fields})).status == 200
@@ -85,14 +85,14 @@ async def test_default_named_port_becomes_the_port(consul: Served, fields: dict[
         {"Address": "10.0.0.9"},
     ],
 )
-async def test_moved_instance_wakes_the_list_of_checks(consul: Served, move: dict[str, object]) -> None:
+async def test_moved_instance_wakes_the_list_of_checks(consul: ConsulApi, move: dict[str, object]) -> None:
     await register(consul, Service={"Service": "web", "Port": 81}, Check={"Name": "c", "ServiceID": "web"})
     index = (await consul.get("/v1/health/state/any")).index
     await register(consul, **move)
     assert (await consul.get(f"/v1/health/state/any?index={index}&wait=5s")).index > index
 
 
-async def test_filtered_services_include_consul_and_respect_node_meta(consul: Served) -> None:
+async def test_filtered_services_include_consul_and_respect_node_meta(consul: ConsulApi) -> None:
     await register(consul, "a", NodeMeta={"rack": "1"}, Service={"Service": "web", "Tags": ["a"]})
     await register(consul, "b", Service={"Service": "web", "Tags": ["b"]})
     everything = "/v1/catalog/services?filter=" + quote("ServicePort != 1")
@@ -103,7 +103,7 @@ async def test_filtered_services_include_consul_and_respect_node_meta(consul: Se
 @pytest.mark.parametrize(
     "target", ["catalog/nodes?near=_agent", "health/state/any?node-meta=a:b", "catalog/services?filter=ServicePort==1"]
 )
-async def test_deadline_restarts_after_a_wait(consul: Served, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deadline_restarts_after_a_wait(consul: ConsulApi, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await register(consul, Service={"Service": "web"})
     index = consul.cluster.state.index
     waiter = asyncio.create_task(consul.get(f"/v1/{target}&index={index}"))

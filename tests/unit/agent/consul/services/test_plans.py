@@ -19,15 +19,15 @@ from coordd_agent.httpserver.protocol import Connection
 from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.settings import HttpSettings
 from tests.support.waiting import eventually
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster, secret_hash
 
 
-def reads(consul: Served) -> int:
+def reads(consul: ConsulApi) -> int:
     return sum(isinstance(body, Read) for body in consul.cluster.proxy.bodies)
 
 
-async def test_concurrent_callers_share_one_read_and_its_reply(consul: Served) -> None:
+async def test_concurrent_callers_share_one_read_and_its_reply(consul: ConsulApi) -> None:
     await consul.cluster.apply(KvPut("a", b"1"))
     first = await consul.get("/v1/kv/a")
     before = reads(consul)
@@ -36,7 +36,7 @@ async def test_concurrent_callers_share_one_read_and_its_reply(consul: Served) -
     assert reads(consul) == before + 1
 
 
-async def test_shared_reply_is_not_shown_to_another_token(consul: Served) -> None:
+async def test_shared_reply_is_not_shown_to_another_token(consul: ConsulApi) -> None:
     await consul.cluster.apply(KvPut("a", b"secret"))
     await consul.cluster.apply(AclBootstrap("root", secret_hash("root")))
     for _ in range(3):
@@ -46,7 +46,7 @@ async def test_shared_reply_is_not_shown_to_another_token(consul: Served) -> Non
         assert (await consul.get("/v1/kv/a", **{"X-Consul-Token": "other"})).status == 403
 
 
-async def test_error_is_returned_each_time_until_its_cause_is_gone(consul: Served) -> None:
+async def test_error_is_returned_each_time_until_its_cause_is_gone(consul: ConsulApi) -> None:
     await consul.get("/v1/kv/a")
     consul.cluster.proxy.error = NoLeaderError("gone")
     for _ in range(2):
@@ -56,7 +56,7 @@ async def test_error_is_returned_each_time_until_its_cause_is_gone(consul: Serve
     assert (await consul.get("/v1/kv/a")).status == 404
 
 
-async def test_read_plans_expire(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_plans_expire(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 0.01)
     for number in range(20):
         await consul.get(f"/v1/kv/{number}")
@@ -64,7 +64,7 @@ async def test_read_plans_expire(consul: Served, monkeypatch: pytest.MonkeyPatch
     assert not consul.application._plans._plans
 
 
-async def test_reply_is_encoded_once_for_all_woken_waiters(consul: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reply_is_encoded_once_for_all_woken_waiters(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     await consul.cluster.apply(KvPut("a", b"1"))
     index = consul.cluster.state.index
     targets = [f"/v1/kv/a?index={index}&wait={wait}m" for wait in range(1, 31)] + [f"/v1/kv/a?raw&index={index}"]
@@ -125,7 +125,7 @@ async def connections(application: Application, count: int = 1) -> AsyncIterator
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_repeated_request_skips_the_parser_and_gets_current_data(consul: Served, parsed: list[bytes]) -> None:
+async def test_repeated_request_skips_the_parser_and_gets_current_data(consul: ConsulApi, parsed: list[bytes]) -> None:
     async with connections(consul.application, 2) as both:
         for value in (b"1", b"2", b"3", b"4"):
             await consul.cluster.apply(KvPut("a", value))
@@ -135,7 +135,7 @@ async def test_repeated_request_skips_the_parser_and_gets_current_data(consul: S
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_remainder_of_another_request_is_not_parsed_as_a_request(consul: Served, parsed: list[bytes]) -> None:
+async def test_remainder_of_another_request_is_not_parsed_as_a_request(consul: ConsulApi, parsed: list[bytes]) -> None:
     await consul.cluster.apply(KvPut("a", b"1"))
     async with connections(consul.application) as (wire,):
         for _ in range(3):
@@ -145,7 +145,7 @@ async def test_remainder_of_another_request_is_not_parsed_as_a_request(consul: S
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_default_token_change_applies_to_repeated_requests(consul: Served) -> None:
+async def test_default_token_change_applies_to_repeated_requests(consul: ConsulApi) -> None:
     token = ["root"]
     await consul.cluster.apply(KvPut("a", b"1"))
     await consul.cluster.apply(AclBootstrap("root", secret_hash("root")))
@@ -162,7 +162,9 @@ async def test_default_token_change_applies_to_repeated_requests(consul: Served)
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_long_request_is_not_cached(consul: Served, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_request_is_not_cached(
+    consul: ConsulApi, parsed: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(protocol, "MAX_CACHED_REQUEST_BYTES", len(READ) - 1)
     async with connections(consul.application) as (wire,):
         for _ in range(3):
@@ -195,7 +197,7 @@ class _StalledTransport(asyncio.Transport):
         return False
 
 
-async def test_each_unread_reply_counts_against_the_memory_quota(consul: Served) -> None:
+async def test_each_unread_reply_counts_against_the_memory_quota(consul: ConsulApi) -> None:
     memory, size = protocol.BodyMemory(), protocol.LARGE_REPLY_BYTES + 1
     await consul.cluster.apply(KvPut("a", bytes(size)))
     first, second = (_StalledTransport(Connection(consul.application, 60.0, memory=memory)) for _ in range(2))
@@ -215,7 +217,7 @@ async def test_variants_of_a_request_do_not_each_keep_a_large_reply(
 ) -> None:
     monkeypatch.setattr(plans, "KEPT_S", 3600.0)
     monkeypatch.setattr(plans, "MAX_BYTES", 300_000)
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     consul.cluster.state.done(KvPut("k", bytes(100_000)))
     for number in range(10):
         assert (await consul.get(f"/v1/kv/k?raw&unused={number}{options}")).body == bytes(100_000)

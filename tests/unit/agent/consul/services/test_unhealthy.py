@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coordd.messages.client import Read, Request
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import ListServices
-from tests.unit.agent.consul.served import Served
+from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster
 
 
@@ -22,7 +22,7 @@ def check(status: str, service: str = "", id: str = "alive", notes: str = "") ->
     return CheckDefinition(f"{id}:{service}", "", status, service, notes=notes)
 
 
-async def services(consul: Served) -> dict[str, tuple[str, int, int]]:
+async def services(consul: ConsulApi) -> dict[str, tuple[str, int, int]]:
     rows = (await consul.get("/v1/coordd/troubles")).json["Services"]
     return {row["Name"]: (row["Status"], row["Serving"], row["Instances"]) for row in rows}
 
@@ -35,12 +35,12 @@ def ignore_troubles(request: Request) -> Request | None:
 
 
 @pytest.fixture(params=[True, False], ids=["servers of this version", "of an earlier one"])
-async def consul(cluster: UnitCluster, request: pytest.FixtureRequest) -> Served:
+async def consul(cluster: UnitCluster, request: pytest.FixtureRequest) -> ConsulApi:
     cluster.proxy.on_request = None if request.param else ignore_troubles
-    return Served(cluster)
+    return ConsulApi(cluster)
 
 
-async def test_service_is_down_only_if_none_of_its_instances_serves(consul: Served) -> None:
+async def test_service_is_down_only_if_none_of_its_instances_serves(consul: ConsulApi) -> None:
     await consul.cluster.apply(on("n1", "web", check("critical", "web")))
     await consul.cluster.apply(on("n1", "well", check("passing", "well")))
     assert await services(consul) == {"web": ("critical", 0, 1)}
@@ -50,7 +50,7 @@ async def test_service_is_down_only_if_none_of_its_instances_serves(consul: Serv
     assert await services(consul) == {"web": ("warning", 2, 2)}
 
 
-async def test_only_a_critical_node_fails_its_instances(consul: Served) -> None:
+async def test_only_a_critical_node_fails_its_instances(consul: ConsulApi) -> None:
     await consul.cluster.apply(on("n1", "web", check("passing", "web")))
     await consul.cluster.apply(on("n1", "", check("warning")))
     unhealthy = (await consul.get("/v1/coordd/troubles")).json
@@ -62,7 +62,7 @@ async def test_only_a_critical_node_fails_its_instances(consul: Served) -> None:
     assert await services(consul) == {"web": ("critical", 0, 1)}
 
 
-async def test_maintenance_is_reported_with_its_reason(consul: Served) -> None:
+async def test_maintenance_is_reported_with_its_reason(consul: ConsulApi) -> None:
     begun = CheckDefinition("_service_maintenance:web", "", "critical", "web", notes="new disks")
     await consul.cluster.apply(on("n1", "web", begun, check("critical", "web")))
     (service,) = (await consul.get("/v1/coordd/troubles")).json["Services"]
@@ -74,7 +74,7 @@ async def test_maintenance_is_reported_with_its_reason(consul: Served) -> None:
 
 
 async def test_all_services_of_a_failed_node_are_reported(cluster: UnitCluster) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     many = tuple(ServiceDefinition(f"s{number}", f"s{number}") for number in range(250))
     await consul.cluster.apply(Register("n1", "10.0.0.1", services=many, checks=(check("critical"),)))
     assert await services(consul) == {service.name: ("critical", 0, 1) for service in many}
@@ -84,7 +84,7 @@ async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
     cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._MAX_LEGACY_READS", 1)
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     cluster.proxy.on_request = ignore_troubles
     for name in ("a", "b"):
         await consul.cluster.apply(on("n1", name, check("critical", name)))
@@ -93,7 +93,7 @@ async def test_older_servers_give_no_instance_counts_beyond_the_read_limit(
 
 async def test_waiters_share_one_read_after_a_long_wait(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.consul.caller.REQUEST_S", 0.1)
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     await consul.cluster.apply(on("n1", "web", check("critical", "web")))
     index = (await consul.get("/v1/coordd/troubles")).index
     path = f"/v1/coordd/troubles?index={index}&wait=10m"
@@ -119,7 +119,7 @@ async def test_waiters_share_one_read_after_a_long_wait(cluster: UnitCluster, mo
 async def test_blocking_query_wakes_on_a_health_change(
     cluster: UnitCluster, change: Register, expected: tuple[str, int, int]
 ) -> None:
-    consul = Served(cluster)
+    consul = ConsulApi(cluster)
     await consul.cluster.apply(on("n1", "web", check("critical", "web")))
     index = (await consul.get("/v1/coordd/troubles")).index
     waiting = asyncio.create_task(consul.get(f"/v1/coordd/troubles?index={index}&wait=10m"))
