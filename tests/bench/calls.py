@@ -125,7 +125,7 @@ class SteppedServer:
             self.cost.turns += turns
 
 
-class Cluster:
+class SteppedCluster:
     """Three servers, of which the first leads."""
 
     def __init__(self, servers: list[SteppedServer], clock: Clock) -> None:
@@ -187,7 +187,7 @@ class Cluster:
 @contextmanager
 def cluster_in_memory(
     clients: int, *, history: bool = False, kubernetes: bool = False
-) -> Iterator[tuple[Cluster, list[Writer]]]:
+) -> Iterator[tuple[SteppedCluster, list[Writer]]]:
     """Yield a bootstrapped cluster with ACLs, and registered writers that are connected to its leader."""
     clock = Clock()
     context = open_context()
@@ -197,7 +197,7 @@ def cluster_in_memory(
         patch.object(daemons, "clock", clock.read),
     ):
         servers = [SteppedServer(load(ServerSettings, process.config)) for process in files.servers]
-        cluster = Cluster(servers, clock)
+        cluster = SteppedCluster(servers, clock)
         first = files.servers[0]
         kinds = [*[Updater] * clients, Watcher] if kubernetes else [Writer] * clients
         connections = [
@@ -226,7 +226,7 @@ def cluster_in_memory(
             close_context(context)
 
 
-def _allow_writers(cluster: Cluster, connection: Connection, *, history: bool) -> None:
+def _allow_writers(cluster: SteppedCluster, connection: Connection, *, history: bool) -> None:
     def write(command: Command, token: str = "") -> None:
         cluster.ask(connection, Write(msgspec.Raw(encode(command))), token)
 

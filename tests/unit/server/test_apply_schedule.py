@@ -22,7 +22,7 @@ KEYS = KvList("bench/")
 class FollowerClient:
     """A cluster, and a connection to one of its followers."""
 
-    def __init__(self, cluster: calls.Cluster, writers: list[Writer], connection: Connection) -> None:
+    def __init__(self, cluster: calls.SteppedCluster, writers: list[Writer], connection: Connection) -> None:
         self.cluster, self._writers, self._connection = cluster, writers, connection
         self.follower = cluster.servers[1]
         self.node = self.follower.daemon._node

@@ -22,7 +22,7 @@ from tests.unit.transport.support import collect
 class BatchingClient:
     """A client of three real servers. The test runs all event loops."""
 
-    def __init__(self, cluster: calls.Cluster) -> None:
+    def __init__(self, cluster: calls.SteppedCluster) -> None:
         self._cluster, self.leader = cluster, cluster.servers[0].daemon
         self._now = cluster._clock.read
         seeds = {self.leader._client_socket.address: self.leader._pair.public}
