@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.name }} was started without {{ $value }} entries that it had acknowledged"
-          description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/repair.md, Damaged files."
+          description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/troubleshooting.md, Damaged files."
 
       - alert: CoorddDatacenterCutOff
         expr: count by (lost_datacenters) (coordd_info{lost_datacenters!=""})

@@ -11,7 +11,7 @@ from tests.correctness.sim.part import parse_part
 from tests.support.runner import allowed_skips
 from tests.support.runner.examples import take_examples
 from tests.support.runner.installed_copy import find_difference
-from tests.support.runner.left_behind import LeftBehind
+from tests.support.runner.leaks import LeakDetector
 from tests.support.runner.needs import skip_without
 from tests.support.runner.selection import leave_out
 
@@ -25,7 +25,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if difference := find_difference():
         raise pytest.UsageError(difference)
     allowed_skips.pytest_configure(config)
-    config.pluginmanager.register(LeftBehind(), "left-behind")
+    config.pluginmanager.register(LeakDetector(), "left-behind")
     take_examples()
 
 

@@ -34,7 +34,7 @@ def _page() -> str:
     )
     shared = (
         "Every command takes these options. See also the [settings](settings.md#coordctl) and the\n"
-        "[exit codes](../settings.md#exit-codes)."
+        "[exit codes](../environment.md#exit-codes)."
     )
     return markdown.page("coordctl", [index, shared, _parameters(context), *_subcommands(context)])
 

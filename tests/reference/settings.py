@@ -20,7 +20,7 @@ _PROGRAMS = (
 def page() -> str:
     introduction = (
         "A dotted name is a key in a table: `raft.election_ms` is `election_ms` in `[raft]`. `servers[]` is a list of tables,\n"
-        "`[[servers]]`. [Environment variables](../settings.md#environment-variables) override the files."
+        "`[[servers]]`. [Environment variables](../environment.md#environment-variables) override the files."
     )
     return markdown.page("Settings", [introduction, *(part for program in _PROGRAMS for part in _section(*program))])
 

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
 
-def sign_itself(certificate: Path, key_file: Path, common_name: str, host: str, *, with_rsa: bool = False) -> None:
+def self_sign(certificate: Path, key_file: Path, common_name: str, host: str, *, with_rsa: bool = False) -> None:
     """Write the certificate and its key, valid for this host."""
     key = rsa.generate_private_key(65537, 2048) if with_rsa else ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])

@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coordd.processes.children import Daemon, daemon_command, program, write_toml
-from tests.compat.clients.packages import debian_program
-from tests.compat.clients.team import (
+from tests.compat.clients.example_site import (
     MANAGEMENT,
     TEAM,
     Baseline,
@@ -23,6 +22,7 @@ from tests.compat.clients.team import (
     ask_before,
     copy_for_consul,
 )
+from tests.compat.clients.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 

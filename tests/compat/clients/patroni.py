@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from tests.compat.clients.cut_link import Link
 from tests.compat.clients.packages import DEBIAN_PYTHON, libraries
+from tests.compat.clients.tcp_proxy import Link
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports

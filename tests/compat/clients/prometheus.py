@@ -20,7 +20,7 @@ from typing import Any
 from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
-from tests.support.mounts import ask_names_at
+from tests.support.mounts import with_name_server
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 
@@ -133,7 +133,7 @@ def run() -> bool:
     with Dev(environment=suite_environment()) as dev, tempfile.TemporaryDirectory() as directory:
         service = {"Name": "web", "Address": "127.0.0.1", "Port": dev.http_port, "Tags": ["metrics"]}
         dev.ask("PUT", "agent/service/register", service)
-        own_names = ask_names_at(NAME_SERVER, Path(directory) / "resolv.conf") if names else []
+        own_names = with_name_server(NAME_SERVER, Path(directory) / "resolv.conf") if names else []
         settings = text.replace("AGENT", f"127.0.0.1:{dev.http_port}")
         with (
             name_server(dev.dns_port) if names else contextlib.nullcontext(),

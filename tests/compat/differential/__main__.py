@@ -16,7 +16,7 @@ from tests.compat.differential.accepted import is_accepted
 from tests.compat.differential.areas import AREAS, WITH_ACCESS_CONTROL
 from tests.compat.differential.differences import Difference, differences
 from tests.compat.differential.programs import consul, coordd
-from tests.compat.differential.shorten import shorten, simplify
+from tests.compat.differential.shrinking import shorten, simplify
 from tests.compat.differential.side import Side
 from tests.compat.differential.steps import Step
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from tests.compat.clients.plugins.coordctl_dev import remove_all
+from tests.compat.differential.dns_queries import ask
 from tests.compat.differential.named import in_any_order, named
 from tests.compat.differential.programs import MANAGEMENT, Ports
-from tests.compat.differential.questions import ask
 from tests.compat.differential.steps import Step
 from tests.support.waiting import TIMEOUT_S
 

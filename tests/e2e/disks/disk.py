@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Self
 
-from tests.support.mounts import told_to_all
+from tests.support.mounts import shared_mount
 from tests.support.waiting import wait_for
 
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN
@@ -29,7 +29,7 @@ class LoopDisk:
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as mounts:
-            mounts.enter_context(told_to_all(self.path.parent))
+            mounts.enter_context(shared_mount(self.path.parent))
             self.path.mkdir()
             self._format(mounts)
             mounts.callback(self.unmount)

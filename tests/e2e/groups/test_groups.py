@@ -21,7 +21,7 @@ from coordd.messages.query import KvGet
 from tests.e2e.cluster import request_once
 from tests.e2e.datacenters.support import child_pids
 from tests.e2e.groups.cluster import ChainWriter, GroupCluster, try_remove_group
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 METRICS = "metrics/"

@@ -20,7 +20,7 @@ from coordd.messages.command import Command, LockAcquire, LockGrant, encode
 from coordd.messages.query import KvGet, KvPairs, ListLocks, Locks
 from coordd.testing import Cluster
 from tests.e2e.cluster import DirectConnection, ServerCluster, get_value, put
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 TTL = 20.0

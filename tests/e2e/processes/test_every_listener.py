@@ -27,7 +27,7 @@ from coordd.messages.command import AclBootstrap, Command, RaiseFeatureLevel, en
 from coordd_agent.consul.routes import ENDPOINTS
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster, request_once
-from tests.support.odd import STRINGS, of_type
+from tests.support.edge_cases import STRINGS, of_type
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
 

@@ -26,7 +26,7 @@ from coordd.messages.local import CheckSpec, RegisterService
 from coordd_agent.services.persistence import RESULTS_FILE
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
-from tests.support.mounts import ask_names_at
+from tests.support.mounts import with_name_server
 from tests.support.small_disk import BALLAST, fill, small_disk
 from tests.support.waiting import wait_for
 
@@ -203,7 +203,7 @@ def test_dns_stays_correct_through_everyday_host_events(tmp_path: Path) -> None:
         cluster.bootstrap()
         # Changes must reach the catalog without the periodic anti-entropy.
         agent = AgentProcess(cluster, "h1", address="10.0.0.1", sync_interval_s=3600)
-        agent.wrapper = ask_names_at(NAME_SERVER, tmp_path / "resolv.conf")
+        agent.wrapper = with_name_server(NAME_SERVER, tmp_path / "resolv.conf")
         with (tmp_path / "resolv.conf").open("a") as resolv_conf:
             resolv_conf.write(RESOLVER_OPTIONS)
         with small_disk(agent.data, 1), socket.socket(type=socket.SOCK_DGRAM) as silent_name_server:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
 from tests.compat.clients.packages import LeftOutError, debian_program
-from tests.compat.clients.team import MANAGEMENT, TEAM, copy_for_consul
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
@@ -43,7 +43,7 @@ def commands() -> list[str]:
 
 
 def query_as_team(host: Container, when: str, answers: Path) -> None:
-    command = [*host.network(), sys.executable, "-m", "tests.compat.clients.team", when, str(answers)]
+    command = [*host.network(), sys.executable, "-m", "tests.compat.clients.example_site", when, str(answers)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr[-4000:]}\n{host.journal()}"
 

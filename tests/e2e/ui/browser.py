@@ -17,7 +17,7 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 
 from tests.support import fork_server
-from tests.support.dev_ports import dev_ports, told_by
+from tests.support.dev_ports import dev_ports, read_addresses
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["HOSTILE", "DevCluster", "Page", "browser", "dev", "resize", "retry_stale"]
@@ -136,7 +136,7 @@ def dev(directory: Path, *arguments: str) -> Iterator[DevCluster]:
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            where = told_by(process)
+            where = read_addresses(process)
             yield DevCluster(process, where["agent"], where["http"])
         finally:
             process.terminate()

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from tests.support.certificates import sign_itself
+from tests.support.certificates import self_sign
 from tests.unit.agent.consul.served import AclApi, ConsulApi
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.services.discovery_harness import DiscoveryHarness, started
@@ -21,7 +21,7 @@ from tests.unit.agent.support.processes import ServerProcess
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the path of a self-signed certificate for web.example. Its key is `key.pem` beside it."""
     directory = tmp_path_factory.mktemp("tls")
-    sign_itself(directory / "cert.pem", directory / "key.pem", "web.example", "web.example")
+    self_sign(directory / "cert.pem", directory / "key.pem", "web.example", "web.example")
     return directory / "cert.pem"
 
 

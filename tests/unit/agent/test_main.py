@@ -16,8 +16,8 @@ import pytest
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, SetMaintenance, UpdateTtlCheck
 from coordd_agent.main import main
+from tests.support.pipes import full_pipe
 from tests.support.ports import own_ports
-from tests.support.unread import full_pipe
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.support.processes import HOST, AgentProcess
 

@@ -12,7 +12,7 @@ import pytest
 
 from coordd.processes import guarded
 from coordd.processes.children import Daemon, ProcessError, clean_environment, free_ports, toml_lines, wait_for
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 
 READY = 'import sys, time; print(\'{"event": "ready"}\', file=sys.stderr, flush=True); time.sleep(60)'
 

@@ -9,7 +9,7 @@ import pytest
 
 from coordd.processes import log_stream
 from coordd.processes.log_stream import LogStream
-from tests.support.unread import full_pipe
+from tests.support.pipes import full_pipe
 from tests.support.waiting import wait_for
 
 

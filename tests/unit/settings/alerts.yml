@@ -173,7 +173,7 @@ tests:
           - exp_labels: {severity: warning, name: b}
             exp_annotations:
               summary: "Server b was started without 7 entries that it had acknowledged"
-              description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/repair.md, Damaged files."
+              description: "Its data directory is an older copy, or its disk lost them. The leader has resent them: see docs/troubleshooting.md, Damaged files."
 
   - name: one of the groups can't be reached, after another one was founded
     interval: 15s

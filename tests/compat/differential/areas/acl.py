@@ -4,7 +4,7 @@ import random
 from typing import Any
 
 from tests.compat.differential.areas.permissions import managed
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -108,7 +108,7 @@ def _other(rng: random.Random) -> tuple[Any, ...]:
 
 
 def _sometimes_odd(rng: random.Random, document: Any) -> Any:
-    return odd(rng, document) if rng.random() < 0.25 else document
+    return mutate(rng, document) if rng.random() < 0.25 else document
 
 
 def _policy(rng: random.Random) -> dict[str, Any]:

@@ -4,7 +4,7 @@ import random
 from typing import Any
 from urllib.parse import quote
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -189,7 +189,7 @@ def _document(rng: random.Random, given: dict[str, Any], good: dict[str, Any], w
             field = rng.choice(sorted(wrong))
             return made | {field: rng.choice(wrong[field])}
         case 2:
-            return odd(rng, made)
+            return mutate(rng, made)
         case 3:
             return {name.lower(): value for name, value in made.items()}
     return made

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -125,7 +125,7 @@ def _step(rng: random.Random) -> Step:
 
 def _deregistration(rng: random.Random) -> Any:
     given = _document(rng, GONE)
-    return odd(rng, given) if given and rng.random() < 0.1 else given
+    return mutate(rng, given) if given and rng.random() < 0.1 else given
 
 
 def _registration(rng: random.Random) -> Any:
@@ -138,7 +138,7 @@ def _registration(rng: random.Random) -> Any:
         given["Check"] = _document(rng, CHECK)
     if rng.random() < 0.3:
         given["Checks"] = [_document(rng, CHECK) for _ in range(rng.randrange(3))]
-    changed = odd(rng, given) if rng.random() < 0.15 else given
+    changed = mutate(rng, given) if rng.random() < 0.15 else given
     return changed if "'Definition': None" not in str(changed) else given  # Consul 1.8 aborts the connection on that
 
 

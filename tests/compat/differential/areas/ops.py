@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -74,13 +74,13 @@ def _step(rng: random.Random) -> Step:
             return Step("GET", f"event/list?name={rng.choice(EVENTS)}{_filter(rng).replace('?', '&')}")
         case 4 | 5:
             given = {"Node": rng.choice(("n1", "none", "", None)), "Coord": rng.choice(COORDINATES)}
-            return Step("PUT", "coordinate/update", odd(rng, given) if rng.random() < 0.4 else given)
+            return Step("PUT", "coordinate/update", mutate(rng, given) if rng.random() < 0.4 else given)
         case 6 | 7 | 8:
             given = PLAIN | {name: rng.choice(values) for name, values in SETTINGS.items() if rng.random() < 0.2}
             path = (
                 f"operator/autopilot/configuration{rng.choice(('', '', '?cas={index}', '?cas=1', '?cas=x', '?cas=0'))}"
             )
-            return Step("PUT", path, odd(rng, given) if rng.random() < 0.3 else given)
+            return Step("PUT", path, mutate(rng, given) if rng.random() < 0.3 else given)
         case 9 | 10:
             return Step("GET", "operator/autopilot/configuration")
         case _:

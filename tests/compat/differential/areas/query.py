@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -110,7 +110,7 @@ def _definition(rng: random.Random) -> Any:
     made |= _some(rng, {"Session": ("{s}", "none", "", "00000000-0000-0000-0000-000000000000"), "Token": ("x", "")})
     if rng.random() < 0.3:
         made["DNS"] = {"TTL": rng.choice(TTLS)}
-    return odd(rng, made) if rng.random() < 0.1 else made
+    return mutate(rng, made) if rng.random() < 0.1 else made
 
 
 def _some(rng: random.Random, fields: dict[str, tuple[Any, ...]]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -57,7 +57,7 @@ def _session(rng: random.Random) -> Any:
     """Return a session that is usually valid for an external node, which has no `serfHealth` check."""
     made = {"Node": rng.choice(NODES), "NodeChecks": rng.choice(([], ["c1"]))}
     made |= {name: rng.choice(values) for name, values in FIELDS.items() if rng.random() < 0.25}
-    return odd(rng, made) if rng.random() < 0.1 else made
+    return mutate(rng, made) if rng.random() < 0.1 else made
 
 
 def _register(status: str, of_service: str = "passing") -> Step:

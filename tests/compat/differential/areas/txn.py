@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-from tests.compat.differential.odd import odd
+from tests.compat.differential.json_mutations import mutate
 from tests.compat.differential.steps import Step
 
 __all__ = ["steps"]
@@ -51,7 +51,7 @@ def _step(rng: random.Random) -> Step:
             kinds = rng.choice(((_kv,), (_kv,), (_node, _service, _check), (_kv, _node, _service, _check)))
             body = [rng.choice(kinds)(rng) for _ in range(rng.choice((0, 1, 1, 1, 2, 2, 3, 5)))]
             path = f"txn{rng.choice(('', '', '', '?stale', '?consistent', '?index=1&wait=1ms'))}"
-            return Step("PUT", path, odd(rng, body) if rng.random() < 0.2 else body)
+            return Step("PUT", path, mutate(rng, body) if rng.random() < 0.2 else body)
 
 
 def _kv(rng: random.Random) -> Any:

@@ -13,7 +13,7 @@ import pytest
 
 from coordd.services.check_kinds import KINDS
 from tests.support import fork_server
-from tests.support.mounts import ask_names_at
+from tests.support.mounts import with_name_server
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 from tests.unit.agent.support.processes import HOST, AgentProcess
@@ -52,7 +52,7 @@ def start(directory: Path, extra: str = "") -> AgentProcess:
 def test_unresponsive_name_server_delays_neither_other_checks_nor_shutdown(tmp_path: Path, web: str) -> None:
     class WithOwnResolvConf(AgentProcess):
         def start(self, log: int) -> "subprocess.Popen[bytes]":
-            command = [*ask_names_at(NAME_SERVER, tmp_path / "resolv.conf"), *self.command()]
+            command = [*with_name_server(NAME_SERVER, tmp_path / "resolv.conf"), *self.command()]
             with (tmp_path / "resolv.conf").open("a") as file:
                 file.write("options timeout:30 attempts:5\n")
             return subprocess.Popen(command, stderr=log)

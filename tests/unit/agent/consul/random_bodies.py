@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from coordd_agent.consul.endpoint import Endpoint
-from tests.compat.differential.odd import VALUES, odd
+from tests.compat.differential.json_mutations import VALUES, mutate
 
 ENDLESS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")
 """These endpoints stream until the client disconnects."""
@@ -44,4 +44,4 @@ def body_for(endpoint: Endpoint, rng: random.Random) -> bytes:
     if endpoint.takes is None or rng.random() < 0.2:
         return rng.choice([b"", b"x", b"\xff", b"null", b"[]", b"[" * 5000, b'{"a":' * 5000, b"1e999"])
     document = example_of(endpoint.takes, rng)
-    return json.dumps(odd(rng, document) if rng.random() < 0.5 else document).encode()
+    return json.dumps(mutate(rng, document) if rng.random() < 0.5 else document).encode()

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.internal_errors import INTERNAL_ERRORS
-from tests.support.odd import STRINGS
+from tests.support.edge_cases import STRINGS
 from tests.unit.agent.consul.random_bodies import ENDLESS, body_for
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import UnitCluster

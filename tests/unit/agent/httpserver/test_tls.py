@@ -16,7 +16,7 @@ from coordd_agent.httpserver.server import HttpServer, bind
 from coordd_agent.httpserver.tls import Certificates, warning
 from coordd_agent.settings import HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import Written, create_authority, create_certificate
-from tests.support.certificates import sign_itself
+from tests.support.certificates import self_sign
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
@@ -29,7 +29,7 @@ def issue(directory: Path, authority: Written, name: str, *, client: bool = Fals
 
 def self_signed_rsa(directory: Path) -> Written:
     written = Written(directory / "rsa.pem", directory / "rsa-key.pem")
-    sign_itself(written.certificate, written.key, "rsa", "localhost", with_rsa=True)
+    self_sign(written.certificate, written.key, "rsa", "localhost", with_rsa=True)
     return written
 
 

@@ -15,7 +15,7 @@ from coordd.client import Client
 from coordd.testing.programs import LocalProgram
 from coordd_cli.dev import cluster as dev_cluster
 from coordd_cli.render import Renderer
-from tests.support.dev_ports import dev_ports, told_by
+from tests.support.dev_ports import dev_ports, read_addresses
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
@@ -34,7 +34,7 @@ def test_dev_serves_clients_and_cleans_up_on_a_signal(
         text=True,
     )
     try:
-        addresses = told_by(process)
+        addresses = read_addresses(process)
         with Client(agent=addresses["agent"], timeout=TIMEOUT_S) as client:
             assert client.kv_put("hello", b"world").ok
         host, port = addresses["dns"].split(":")
@@ -173,7 +173,7 @@ def test_dev_runs_on_an_ipv6_only_host(environment: dict[str, str], short_dir: P
         text=True,
     )
     try:
-        addresses = told_by(process)
+        addresses = read_addresses(process)
         assert addresses["server"].startswith("[::1]:")
         with Client(agent=addresses["agent"], timeout=TIMEOUT_S) as client:
             assert client.kv_put("hello", b"world").ok

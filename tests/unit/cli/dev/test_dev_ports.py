@@ -11,7 +11,7 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConfigError
 from coordd_cli.dev import cluster as dev_cluster
-from tests.support.dev_ports import dev_ports, told_by
+from tests.support.dev_ports import dev_ports, read_addresses
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import COORDCTL
 
@@ -26,7 +26,7 @@ def dev(environment: dict[str, str], directory: Path, *options: str) -> Iterator
         text=True,
     ) as process:
         try:
-            yield told_by(process)
+            yield read_addresses(process)
         finally:
             process.terminate()
 

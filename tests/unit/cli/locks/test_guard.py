@@ -19,7 +19,7 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.processes import guarded
 from coordd.processes.children import GUARD, program, wait_for
 from coordd.processes.guarded import FORWARD_DELAY_SECONDS, SignalFilter
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 from tests.unit.cli.small_cluster import SmallCluster
 
 PARENT, GROUP, ALL = SignalFilter.PARENT, SignalFilter.GROUP, SignalFilter.ALL

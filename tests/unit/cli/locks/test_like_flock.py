@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from coordd.client import Client
-from tests.support.ended import has_ended
+from tests.support.processes import has_ended
 from tests.unit.cli.locks.shell import PROMPT, TIMEOUT, Shell
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL

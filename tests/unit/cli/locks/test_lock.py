@@ -15,8 +15,8 @@ import pytest
 from coordd.client import Client
 from coordd.messages.client import RenewSession
 from coordd.messages.command import KvPut
-from tests.support.ended import has_ended
 from tests.support.mounts import OWN_MOUNTS
+from tests.support.processes import has_ended
 from tests.support.runner.needs import control_groups
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster

@@ -13,7 +13,7 @@ from coordd.messages.command import AclBootstrap, Command, KvPut, RaiseFeatureLe
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet
 from coordd.raft.output import LogEvent
-from tests.support.odd import of_type
+from tests.support.edge_cases import of_type
 from tests.unit.server.acl_setup import hashed
 from tests.unit.server.builders import write
 from tests.unit.server.support import RequestHarness, run_until

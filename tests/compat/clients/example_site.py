@@ -1,7 +1,7 @@
 """The example site of `tests/compat/consul_fixtures`: its data, and the queries compared before and after a
 migration.
 
-    python -m tests.compat.clients.team before|after FILE
+    python -m tests.compat.clients.example_site before|after FILE
 
 Both use Consul's default ports. `before` fills Consul and saves its responses in FILE. `after` exits with 1 if
 coordd's responses differ.

@@ -11,10 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-__all__ = ["LeftBehind"]
+__all__ = ["LeakDetector"]
 
 
-class LeftBehind:
+class LeakDetector:
     """Records after which test each thread of this process appeared."""
 
     def __init__(self, timeout_s: float = 20.0) -> None:

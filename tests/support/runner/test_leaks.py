@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.runner.left_behind import LeftBehind
+from tests.support.runner.leaks import LeakDetector
 
 
-def end(left: LeftBehind, test: str, *, last: bool = False) -> None:
+def end(left: LeakDetector, test: str, *, last: bool = False) -> None:
     after = left.pytest_runtest_teardown(SimpleNamespace(nodeid=test), None if last else SimpleNamespace())
     next(after)
     with pytest.raises(StopIteration):
@@ -18,7 +18,7 @@ def end(left: LeftBehind, test: str, *, last: bool = False) -> None:
 
 
 def test_busy_thread_is_reported_with_its_test() -> None:
-    left, ended = LeftBehind(timeout_s=0.3), threading.Event()
+    left, ended = LeakDetector(timeout_s=0.3), threading.Event()
 
     def spin() -> None:
         while not ended.is_set():
@@ -36,11 +36,11 @@ def test_busy_thread_is_reported_with_its_test() -> None:
 
 
 def test_busy_child_process_is_reported() -> None:
-    left = LeftBehind(timeout_s=0.3)
+    left = LeakDetector(timeout_s=0.3)
     with subprocess.Popen([sys.executable, "-c", "print(flush=True)\nwhile True: pass"], stdout=-1) as program:
         assert program.stdout is not None
         program.stdout.readline()
         with pytest.raises(pytest.fail.Exception, match=f"pid={program.pid}"):
             end(left, "the only one", last=True)
         program.kill()
-    end(LeftBehind(), "the next", last=True)
+    end(LeakDetector(), "the next", last=True)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from typing import TypeVar
 
-from tests.compat.differential.odd import places
+from tests.compat.differential.json_mutations import elements
 from tests.compat.differential.steps import Step
 
 __all__ = ["shorten", "simplify"]
@@ -34,7 +34,7 @@ def simplify(steps: list[Step], shows: Callable[[list[Step]], bool]) -> list[Ste
         left = 0
         while True:
             body = [deepcopy(steps[number].body)]
-            parts = list(places(body))[1:]
+            parts = list(elements(body))[1:]
             if left >= len(parts):
                 break
             holder, key = parts[left]
