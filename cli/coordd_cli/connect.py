@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 _MAX_IN_FLIGHT = 64
 """Maximum number of writes in flight."""
-SERVER_TIMEOUT_SECONDS = 1.5
+SERVER_TIMEOUT_S = 1.5
 """Timeout per server, so that unreachable servers don't delay `coordctl members` for long."""
 
 
@@ -136,7 +136,7 @@ class Link:
         unreachable servers."""
         if not servers:
             return {}
-        direct = self._direct(servers, SERVER_TIMEOUT_SECONDS)
+        direct = self._direct(servers, SERVER_TIMEOUT_S)
         try:
             pending: dict[str, Future[Info]] = {
                 server.public_key: direct.start(request_types.info(server.client_address)) for server in servers
@@ -255,7 +255,7 @@ def _require_http(resolved: Resolved, path: Path) -> None:
     listens there."""
     client = _client(resolved)
     try:
-        client.ask(replace(request_types.info(""), token="", timeout=SERVER_TIMEOUT_SECONDS))
+        client.ask(replace(request_types.info(""), token="", timeout=SERVER_TIMEOUT_S))
     except TransportError as error:
         raise TransportError(
             f"only root and the agent's user may use {path}. To ask over HTTP, switch on [http] in the agent's file, "

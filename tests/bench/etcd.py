@@ -17,7 +17,7 @@ import grpc
 
 from tests.support.ports import own_ports
 
-START_SECONDS = 30.0
+START_S = 30.0
 PUT, RANGE, STATUS = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status"
 
 
@@ -80,7 +80,7 @@ def etcd_servers(program: Path | str = "etcd") -> Iterator[list[EtcdServer]]:
 
 def leader_first(servers: list[EtcdServer]) -> list[EtcdServer]:
     """Wait until a server's status has its own id as the leader (fields 4 and 1.2), and sort that server first."""
-    deadline = time.monotonic() + START_SECONDS
+    deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:
         for server in servers:
             with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(server.address) as channel:
@@ -143,7 +143,7 @@ def _until_written(leader: EtcdServer, others: list[EtcdServer], value: bytes) -
     with contextlib.ExitStack() as stack:
         channels = [stack.enter_context(grpc.insecure_channel(other.address)) for other in others]
         for channel in channels:
-            grpc.channel_ready_future(channel).result(START_SECONDS)
+            grpc.channel_ready_future(channel).result(START_S)
         killed = time.perf_counter()
         leader.kill()
         while not acknowledged.wait(0.02):
@@ -156,7 +156,7 @@ def _until_written(leader: EtcdServer, others: list[EtcdServer], value: bytes) -
 def _wait_for_all(servers: list[EtcdServer]) -> None:
     """Wait until every server knows a leader (field 4 of its status)."""
     for server in servers:
-        deadline = time.monotonic() + START_SECONDS
+        deadline = time.monotonic() + START_S
         while time.monotonic() < deadline:
             with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(server.address) as channel:
                 if _decode(channel.unary_unary(STATUS)(b"", timeout=1)).get(4):

@@ -24,7 +24,7 @@ from tests.e2e.agents import coordctl
 from tests.e2e.groups.cluster import GroupCluster
 
 PREFIX = "flood/"
-_MARGIN_SECONDS = 2.0
+_MARGIN_S = 2.0
 """How long the flood runs before and after a measurement."""
 
 
@@ -49,8 +49,8 @@ def _measure(label: str, cluster: GroupCluster, clients: int, seconds: float) ->
     with cluster.client(timeout=30) as client, ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         pool.submit(_flood, servers, 1, 0.1).result()  # start the process before anything is measured
         _print(f"{label}, idle", _lock_latencies(client, seconds), 0)
-        flood = pool.submit(_flood, servers, clients, seconds + 2 * _MARGIN_SECONDS)
-        time.sleep(_MARGIN_SECONDS)
+        flood = pool.submit(_flood, servers, clients, seconds + 2 * _MARGIN_S)
+        time.sleep(_MARGIN_S)
         _print(f"{label}, flooded", _lock_latencies(client, seconds), flood.result())
 
 

@@ -15,7 +15,7 @@ from coordd.errors import CoorddError
 from coordd.messages.query import KvPair
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-PAUSE_SECONDS = 0.01
+PAUSE_S = 0.01
 """The delay between writes. Eight writers then keep some write in flight without saturating the CPU."""
 _CHAIN_LENGTH = 150
 
@@ -154,7 +154,7 @@ class Writers:
         servers: list[tuple[str, str]],
         each: int = 4,
         prefix: str = "",
-        pause: float = PAUSE_SECONDS,
+        pause: float = PAUSE_S,
         size: int = 0,
     ) -> None:
         """Create `each` writers of each kind. `size` is the length of the values that are overwritten."""

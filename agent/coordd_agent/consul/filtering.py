@@ -24,7 +24,7 @@ T = TypeVar("T")
 _CACHED = 512
 _SHORT = 256
 """Length in characters of the longest expression that is evaluated on the event loop."""
-MAX_SECONDS = 1.0
+MAX_S = 1.0
 """CPU time limit for one document."""
 
 
@@ -81,7 +81,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
         return keep_items(document)
 
     def keep_items(items: Json) -> Json:
-        end = time.thread_time() + MAX_SECONDS
+        end = time.thread_time() + MAX_S
 
         def fits(item: Json) -> bool:
             if time.thread_time() > end:

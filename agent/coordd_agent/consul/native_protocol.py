@@ -24,7 +24,7 @@ from coordd_agent.consul.host.access import READ
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
 
-LONGEST_S = 900.0
+MAX_S = 900.0
 _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
 """Requests that are not allowed over HTTP, because they need a persistent connection or come only
 from agents."""
@@ -48,7 +48,7 @@ async def _request(request: Request) -> Answer:
 
 async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
     """Answer the native request in the HTTP body. Raises: RequestError."""
-    request.cluster.allow(min(max(0, call.budget_ms) / 1000, LONGEST_S))
+    request.cluster.allow(min(max(0, call.budget_ms) / 1000, MAX_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.
     if isinstance(call.body, InfoRequest | TraceQuestion):

@@ -8,7 +8,7 @@ from coordd.messages.client import Consistency
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import JsonError, parse_duration, parse_int
 
-DEFAULT_WAIT_S, LONGEST_WAIT_S = 300.0, 600.0
+DEFAULT_WAIT_S, MAX_WAIT_S = 300.0, 600.0
 _HIGHEST_INDEX, _MAX_UINT64 = (1 << 63) - 1, (1 << 64) - 1
 _DIGITS = 20
 
@@ -76,7 +76,7 @@ def waiting(parameters: Parameters) -> tuple[int, float]:
     index = _first(parameters, "index")
     if index and not (index.isascii() and index.isdigit() and int(index[: _DIGITS + 1]) <= _MAX_UINT64):
         raise HttpError(400, "Invalid index")
-    return min(int(index or 0), _HIGHEST_INDEX), min(wait_s, LONGEST_WAIT_S) if wait_s else DEFAULT_WAIT_S
+    return min(int(index or 0), _HIGHEST_INDEX), min(wait_s, MAX_WAIT_S) if wait_s else DEFAULT_WAIT_S
 
 
 def cache_control(header: str) -> CacheControl:

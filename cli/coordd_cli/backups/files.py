@@ -30,7 +30,7 @@ from coordd_cli.files import replace_with, temporary_for
 
 _KEPT = re.compile(r"state-(?P<time>\d{8}T\d{6}Z)(-(?P<index>\d+))?\.(snap|partial)")
 _PARTIAL = ".partial"
-_ABANDONED_SECONDS = 24 * 3600.0
+_ABANDONED_S = 24 * 3600.0
 """A temporary file that is older than this was left by a save that was killed."""
 
 
@@ -141,7 +141,7 @@ def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:
             log.unlink(missing_ok=True)
             mark_of(log).unlink(missing_ok=True)
     for temporary in directory.glob(".state*"):
-        if temporary.stat().st_mtime < time.time() - _ABANDONED_SECONDS:
+        if temporary.stat().st_mtime < time.time() - _ABANDONED_S:
             temporary.unlink(missing_ok=True)
 
 

@@ -23,12 +23,12 @@ from coordd_cli.backups.groups import places
 from coordd_cli.connect import Link
 from coordd_cli.render import Renderer
 
-_PAUSE_SECONDS = 1.0
-_POLL_SECONDS = 5.0
+_PAUSE_S = 1.0
+_POLL_S = 5.0
 """How often to poll for new groups."""
-_RETRY_SECONDS = 30.0
+_RETRY_S = 30.0
 """How long to wait before retrying an unreachable group."""
-_BETWEEN_SECONDS = 600.0
+_BETWEEN_S = 600.0
 """Minimum time between two backups with no log entry in between, so that they can't fill the
 disk."""
 
@@ -90,7 +90,7 @@ class LogFollower:
                 if self._group or not any(exists(log_of(backup)) for backup in kept_in(self._directory)):
                     raise
                 self._wait(f"the log can't be followed for now: {error}")
-                time.sleep(_PAUSE_SECONDS)
+                time.sleep(_PAUSE_S)
 
     def _own_backups(self) -> Iterator[Path]:
         """Yield the backups of this cluster and the damaged ones, newest first."""
@@ -114,7 +114,7 @@ class LogFollower:
         if self._log.index == index and time.monotonic() < again_at:
             return self._wait(
                 f"the servers compact their log before a backup is ready ({reason}): raise their trailing_entries;"
-                f" the next try is {_BETWEEN_SECONDS / 60:.0f} minutes after the last"
+                f" the next try is {_BETWEEN_S / 60:.0f} minutes after the last"
             )
         self._render.note(f"a gap after entry {self._log.index}, so a new backup begins: {reason}")
         self._log.close()
@@ -149,7 +149,7 @@ class LogFollower:
         start = _start(backup, self._cluster.id, self._group)
         if start is None:
             raise InvalidError("the servers' version does not support following the log: upgrade them first")
-        self._own = start.index, time.monotonic() + _BETWEEN_SECONDS
+        self._own = start.index, time.monotonic() + _BETWEEN_S
         return BackupLog(log_of(backup, self._group), start)
 
 
@@ -191,7 +191,7 @@ class Followers:
             if time.monotonic() >= group.again_at:
                 news = group.follower.run_once() or news
                 if group.follower.trouble:  # it must not hold up the others
-                    group.again_at = time.monotonic() + _RETRY_SECONDS
+                    group.again_at = time.monotonic() + _RETRY_S
         return news
 
     def _look(self) -> float:
@@ -200,7 +200,7 @@ class Followers:
         try:
             shard_map = places(self._link)
             if shard_map is None:
-                return _BETWEEN_SECONDS
+                return _BETWEEN_S
             wanted = {group.cluster_id: shard_map.groups[group.name] for group in shard_map.with_keys}
             for ended in self._groups.keys() - wanted.keys():
                 self._groups.pop(ended).link.close()
@@ -212,9 +212,9 @@ class Followers:
             if str(error) != self._trouble:
                 self._trouble = str(error)
                 self._render.note(f"groups can't be followed for now: {error}")
-            return _RETRY_SECONDS
+            return _RETRY_S
         self._trouble = ""
-        return _POLL_SECONDS
+        return _POLL_S
 
     def _begin(self, group: GroupInfo) -> None:
         link = self._link.to_group(group)

@@ -37,7 +37,7 @@ Of = Annotated[
     str,
     typer.Option("--cluster", metavar="NAME|ID", help="With --at: the cluster to use, if several back up to FILE."),
 ]
-_PAUSE_SECONDS = 1.0
+_PAUSE_S = 1.0
 
 
 @backup.command("save")
@@ -168,7 +168,7 @@ def follow(
         follower = Followers(call.link, folder, call.render)
         while True:
             if not follower.run_once():
-                time.sleep(_PAUSE_SECONDS)
+                time.sleep(_PAUSE_S)
     except OSError as error:
         raise CoorddError(f"the log can't be written to {folder}: {error.strerror or error}") from error
 

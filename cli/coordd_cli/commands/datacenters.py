@@ -55,7 +55,7 @@ T = TypeVar("T")
 
 app = noun("Join remote datacenters, and show the state of their WAN links.")
 
-_LINK_TIMEOUT_SECONDS = 30.0
+_LINK_TIMEOUT_S = 30.0
 """How long `join` waits for the WAN link."""
 _LARGEST_FILE = 64 * 1024
 
@@ -204,7 +204,7 @@ def _join_with_new_tokens(
         shown_hash=_hashed(outgoing_token) if invitation.lets_draw else b"",
     )
     try:
-        _request_remote(call, name, request_types.write(back, numbered=False, timeout=_LINK_TIMEOUT_SECONDS / 3))
+        _request_remote(call, name, request_types.write(back, numbered=False, timeout=_LINK_TIMEOUT_S / 3))
     except (ConflictError, DeniedError, InvalidError) as error:
         if not is_known:
             call.link.write(LeaveDatacenter(name), Done)
@@ -249,7 +249,7 @@ def _knows(call: Call, name: str, cluster_id: str) -> bool:
     """Return whether the remote cluster has already joined this one."""
     from coordd.client import request_types
 
-    request = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_SECONDS / 3)
+    request = request_types.request(DatacentersRequest(), _LINK_TIMEOUT_S / 3)
     datacenters = request_types.expect(_request_remote(call, name, request), Datacenters)
     return any(remote.cluster_id == cluster_id for remote in datacenters.joined)
 
@@ -260,7 +260,7 @@ def _request_remote(call: Call, name: str, request: "ClientRequest[T]") -> T:
     from coordd.client import request_types
 
     remote = replace(request_types.forward_to_datacenter(name, request), token="")
-    deadline = time.monotonic() + _LINK_TIMEOUT_SECONDS
+    deadline = time.monotonic() + _LINK_TIMEOUT_S
     retry = RetryPolicy(NoPathError)
     while True:
         try:

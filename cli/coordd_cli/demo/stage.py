@@ -28,8 +28,8 @@ from coordd_cli.demo.report import Report
 
 T = TypeVar("T")
 
-_COMMAND_SECONDS = 20.0
-_POLL_SECONDS = 0.1
+_COMMAND_S = 20.0
+_POLL_S = 0.1
 INITIAL_SERVERS = ("s1", "s2", "s3")
 ROOT = "root"
 """Name of the management token."""
@@ -113,10 +113,10 @@ class Stage:
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
-                timeout=_COMMAND_SECONDS,
+                timeout=_COMMAND_S,
             )
         except subprocess.TimeoutExpired as error:
-            raise CommandError(f"coordctl {' '.join(arguments)} took longer than {_COMMAND_SECONDS} s") from error
+            raise CommandError(f"coordctl {' '.join(arguments)} took longer than {_COMMAND_S} s") from error
         finished = Finished(process.returncode, process.stdout, process.stderr, time.monotonic() - started)
         if status is not None and finished.status != status:
             raise CommandError(f"exit code {finished.status} instead of {status}: {finished.errors.strip()}")
@@ -137,9 +137,9 @@ class Stage:
 
     def finish(self, process: "subprocess.Popen[str]") -> Finished:
         try:
-            output, errors = process.communicate(timeout=_COMMAND_SECONDS)
+            output, errors = process.communicate(timeout=_COMMAND_S)
         except subprocess.TimeoutExpired as error:
-            raise CommandError(f"a command took longer than {_COMMAND_SECONDS} s") from error
+            raise CommandError(f"a command took longer than {_COMMAND_S} s") from error
         self.commands.remove(process)
         return Finished(process.returncode, output, errors, 0.0)
 
@@ -152,7 +152,7 @@ class Stage:
             finished = self._run(arguments, None)
             return look(finished.json()) if finished.status == 0 else None
 
-        return wait_for(what, attempt, timeout, _POLL_SECONDS)
+        return wait_for(what, attempt, timeout, _POLL_S)
 
     # --- who is asked, and as whom
 

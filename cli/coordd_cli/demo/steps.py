@@ -18,14 +18,14 @@ from coordd.testing.programs import LocalServer
 from coordd_cli.demo.report import Report
 from coordd_cli.demo.stage import INITIAL_SERVERS, ROOT, Stage, UnmetError
 
-_CATCH_UP_SECONDS = 10.0
-_DROP_SECONDS = 10.0
-_CRITICAL_SECONDS = 5.0
-_CALM_SECONDS = 1.0
+_CATCH_UP_S = 10.0
+_DROP_S = 10.0
+_CRITICAL_S = 5.0
+_CALM_S = 1.0
 """How long a removed server is watched: several election timeouts, in case it campaigns."""
-_PASSING_SECONDS = 8.0
-_DNS_SECONDS = 5.0
-_GRANT_SECONDS = 20.0
+_PASSING_S = 8.0
+_DNS_S = 5.0
+_GRANT_S = 20.0
 
 
 @dataclass(frozen=True)
@@ -128,9 +128,7 @@ def register(stage: Stage) -> None:
     def passing(instances: list[dict[str, Any]]) -> list[dict[str, Any]] | None:
         return instances if [instance["status"] for instance in instances] == ["passing"] else None
 
-    listed = stage.poll(
-        "the check passing", passing, _PASSING_SECONDS, *stage.via_agent("h2"), "services", "list", "web"
-    )
+    listed = stage.poll("the check passing", passing, _PASSING_S, *stage.via_agent("h2"), "services", "list", "web")
     stage.expect(listed[0]["node"] == "h1", "web on h1 is passing, as h2 sees it")
 
 
@@ -157,7 +155,7 @@ def until_dns(stage: Stage, host: str, name: str, kind: str, wanted: Callable[[D
         answer = stage.ask_dns(host, name, kind, printed=False)
         return answer if wanted(answer) else None
 
-    return wait_for(f"the answer to {name} {kind} on {host}", look, _DNS_SECONDS)
+    return wait_for(f"the answer to {name} {kind} on {host}", look, _DNS_S)
 
 
 HOLD = ["sh", "-c", "echo $COORD_LOCK_TOKEN; exec sleep 600"]
@@ -166,11 +164,11 @@ HOLD = ["sh", "-c", "echo $COORD_LOCK_TOKEN; exec sleep 600"]
 def queue_for_lock(stage: Stage) -> None:
     lock = [*stage.via_agent("h1", "backup"), "lock", "backup", "--ttl", "10s"]
     first = stage.start(*lock, "--", *HOLD)
-    stage.poll("the first being granted", held_by("backup"), _GRANT_SECONDS, *stage.via_agent("h2"), "lock", "list")
+    stage.poll("the first being granted", held_by("backup"), _GRANT_S, *stage.via_agent("h2"), "lock", "list")
     other = [*stage.via_agent("h2", "backup"), "lock", "backup", "--ttl", "10s", "--wait", "30s"]
     second = stage.start(*other, "--", "sh", "-c", "echo $COORD_LOCK_TOKEN")
     queue = held_by("backup", waiting=1)
-    stage.poll("the second waiting", queue, _GRANT_SECONDS, *stage.via_agent("h2"), "lock", "list")
+    stage.poll("the second waiting", queue, _GRANT_S, *stage.via_agent("h2"), "lock", "list")
     first.terminate()
     tokens = [int(stage.finish(process).output or 0) for process in (first, second)]
     stage.show(f"tokens: first {tokens[0]}, then {tokens[1]}")
@@ -181,7 +179,7 @@ def hold_lock(stage: Stage) -> None:
     """Take a lock for the rest of the demo. It must stay, although leaders will fail."""
     lock = [*stage.as_token("backup"), "lock", "backup-long", "--ttl", "15s"]
     stage.notes["holder"] = stage.start(*lock, "--", *HOLD)
-    held = stage.poll("being granted", held_by("backup-long"), _GRANT_SECONDS, *stage.as_token(), "lock", "list")
+    held = stage.poll("being granted", held_by("backup-long"), _GRANT_S, *stage.as_token(), "lock", "list")
     stage.notes["token"] = held["token"]
     fence = ["--fence", f"backup-long:{held['token']}"]
     stage.run(*stage.as_token("backup"), "kv", "put", "backup/done", "yesterday", *fence)
@@ -235,7 +233,7 @@ def restart_server(stage: Stage) -> None:
         return True if matches.get(host.name, 0) >= max(matches.values(), default=1) else None
 
     arguments = [*stage.as_token(), "operator", "raft", "list-peers"]
-    stage.poll(f"{host.name} catching up", caught_up, _CATCH_UP_SECONDS, *arguments)
+    stage.poll(f"{host.name} catching up", caught_up, _CATCH_UP_S, *arguments)
     stale = ["--server", host.address, *stage.as_token(), "--consistency", "stale"]
     value = stage.run(*stale, "kv", "get", "survivor").output
     stage.show(f"{host.name} itself says of the key written while it was away: {value!r}")
@@ -244,7 +242,7 @@ def restart_server(stage: Stage) -> None:
 
 def stop_http(stage: Stage) -> None:
     stage.notes["http"].stop()
-    seconds = until_dropped(stage, "web.service.coord", _CRITICAL_SECONDS)
+    seconds = until_dropped(stage, "web.service.coord", _CRITICAL_S)
     api = stage.ask_dns("h2", "api.service.coord", "A")
     stage.show(f"h2's DNS dropped web after {seconds:.2f} s")
     stage.expect(bool(api.answers), "web is gone from h2's DNS, and api on the same host is not")
@@ -252,9 +250,9 @@ def stop_http(stage: Stage) -> None:
 
 def kill_agent(stage: Stage) -> None:
     stage.kill(stage.agents["h1"])
-    seconds = until_dropped(stage, "api.service.coord", 2 * _DROP_SECONDS)
+    seconds = until_dropped(stage, "api.service.coord", 2 * _DROP_S)
     stage.show(f"h2's DNS dropped api after {seconds:.2f} s")
-    stage.expect(seconds <= _DROP_SECONDS, f"h2's DNS dropped the services of h1 within {_DROP_SECONDS:g} s")
+    stage.expect(seconds <= _DROP_S, f"h2's DNS dropped the services of h1 within {_DROP_S:g} s")
 
 
 def until_dropped(stage: Stage, name: str, timeout: float) -> float:
@@ -305,7 +303,7 @@ def add_server(stage: Stage) -> None:
     def voting(peers: list[dict[str, Any]]) -> bool:
         return any(peer["name"] == host.name and peer["role"] == "voter" for peer in peers)
 
-    stage.poll("s4 becoming a voter", lambda peers: voting(peers) or None, _CATCH_UP_SECONDS, *arguments, "list-peers")
+    stage.poll("s4 becoming a voter", lambda peers: voting(peers) or None, _CATCH_UP_S, *arguments, "list-peers")
     stage.expect(len(peers_of(stage)) == 4, "s4 is a voter")
 
 
@@ -316,9 +314,9 @@ def remove_server(stage: Stage) -> None:
     removed = stage.servers[name]
     term = term_of(stage, leader)
     stage.run(*stage.as_token(), "operator", "raft", "remove-peer", name)
-    logged = stage.until_logged(removed, "removed", _CATCH_UP_SECONDS)
+    logged = stage.until_logged(removed, "removed", _CATCH_UP_S)
     stage.show(f"{name} logs: {logged['event']} ({logged.get('advice', '')})")
-    time.sleep(_CALM_SECONDS)
+    time.sleep(_CALM_S)
     removed.stop()
     undisturbed = term_of(stage, leader) == term
     left = peers_of(stage)

@@ -12,12 +12,12 @@ from coordd.client import Client, request_types
 from coordd.errors import ConfigError, CoorddError, DeniedError
 from coordd.messages.acl import AclConfigure, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import Command
-from coordd.processes.children import READY_SECONDS
+from coordd.processes.children import READY_S
 from coordd.processes.file_access import exists
 from coordd.testing.programs import LocalServer
 from coordd_cli.files import write_new
 
-RETRY_SECONDS = 0.05
+RETRY_S = 0.05
 
 
 def agent_token_file(directory: Path) -> Path:
@@ -55,7 +55,7 @@ def begin(server: LocalServer, node: str, datacenter: str, management: str, toke
         AclSetToken(str(uuid.uuid4()), hash_of(secret), f"The agent of node {node}", grants=permissions, method=AGENT),
         first_token(str(uuid.uuid4()), management, "Initial Management Token") if management else AclConfigure("deny"),
     ]
-    with Client([server.address], token=token, timeout=READY_SECONDS, name="coordctl dev") as client:
+    with Client([server.address], token=token, timeout=READY_S, name="coordctl dev") as client:
         try:
             for command in commands:
                 _write(client, command)
@@ -68,7 +68,7 @@ def begin(server: LocalServer, node: str, datacenter: str, management: str, toke
 def _write(client: Client, command: Command) -> None:
     """Write a command, and try again until the cluster is ready. A new cluster reaches the feature
     level of these commands a moment after its start."""
-    until = time.monotonic() + READY_SECONDS
+    until = time.monotonic() + READY_S
     while True:
         try:
             client.ask(request_types.write(command))
@@ -78,4 +78,4 @@ def _write(client: Client, command: Command) -> None:
         except CoorddError:
             if time.monotonic() > until:
                 raise
-            time.sleep(RETRY_SECONDS)
+            time.sleep(RETRY_S)

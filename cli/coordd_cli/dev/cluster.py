@@ -22,7 +22,7 @@ from typing import Any
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.children import (
-    READY_SECONDS,
+    READY_S,
     SINGLE_SERVER_RAFT,
     ProcessError,
     free_ports,
@@ -39,7 +39,7 @@ from coordd_cli.signals import handled
 RAFT_PORT, CLIENT_PORT, DNS_PORT, HTTP_PORT, ETCD_PORT = 8310, 8311, 8600, 8500, 2379
 NODE = "dev"
 _CONSUL_DOMAIN = "consul"
-_POLL_SECONDS = 0.2
+_POLL_S = 0.2
 _PORT_TRIES = 5
 IN_USE = 4
 """Exit code of the server and the agent if a port is taken."""
@@ -258,7 +258,7 @@ def _wait_for_node(place: _DevCluster, running: list[LocalProgram]) -> None:
             complete = (entry for entry in catalog.entries if entry.node.tagged_addresses)
             return any(info.check.status == "passing" for entry in complete for info in entry.checks)
 
-        wait_for("registering the node", look, READY_SECONDS)
+        wait_for("registering the node", look, READY_S)
 
 
 def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None:
@@ -298,7 +298,7 @@ def _wait_for_signal(running: list[LocalProgram], verbose: bool) -> None:
                     print(f"{program.role}: {line}", file=sys.stderr)
                 shown[number] = len(lines)
             program.check_alive()
-        time.sleep(_POLL_SECONDS)
+        time.sleep(_POLL_S)
 
 
 def _end(running: list[LocalProgram]) -> None:

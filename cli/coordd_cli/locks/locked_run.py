@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from coordd.client import Lock
 
 GRACE_SHARE = 0.15
-LONGEST_GRACE_SECONDS = 2.0
+MAX_GRACE_S = 2.0
 """Upper bound of the grace period between SIGTERM and SIGKILL, which is otherwise `GRACE_SHARE` of
 the TTL. The period ends before another client can acquire the lock."""
-_MIN_RELEASE_SECONDS = 0.5
-_SILENT_SECONDS = 2.0
-_LONGEST_SILENCE_SECONDS = 60.0
-"""The queue is first polled after `_SILENT_SECONDS`, then with exponential backoff up to this
+_MIN_RELEASE_S = 0.5
+_SILENT_S = 2.0
+_MAX_SILENCE_S = 60.0
+"""The queue is first polled after `_SILENT_S`, then with exponential backoff up to this
 interval."""
 
 
@@ -58,7 +58,7 @@ def run_locked(
     is released. systemd counts that as a clean stop, and a shell leaves its loop. A signal during the
     wait gives the exit code 128 + number.
     """
-    supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, LONGEST_GRACE_SECONDS))
+    supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, MAX_GRACE_S))
     with handled(not_ignored(TERMINATING), _end_wait):
         try:
             with supervisor:
@@ -106,7 +106,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
 def _release(call: Call, held: "Lock") -> None:
     """Release the lock, retrying for at most the TTL, after which it expires anyway."""
     client = call.link.client
-    client.timeout = max(_MIN_RELEASE_SECONDS, min(client.timeout, held.left))
+    client.timeout = max(_MIN_RELEASE_S, min(client.timeout, held.left))
     with contextlib.suppress(CoorddError):
         held.release()
 
@@ -117,7 +117,7 @@ def _explained(call: Call, held: "Lock") -> Iterator[None]:
     over = threading.Event()
 
     def report_position() -> None:
-        reported, backoff = "", Backoff(_SILENT_SECONDS, _LONGEST_SILENCE_SECONDS)
+        reported, backoff = "", Backoff(_SILENT_S, _MAX_SILENCE_S)
         while not over.wait(backoff.next()):
             with contextlib.suppress(CoorddError):
                 sentence = _queue_sentence(call, held)

@@ -27,12 +27,12 @@ from typing import Self
 
 from coordd.errors import CoorddError
 from coordd.processes import guarded
-from coordd.processes.children import GUARD, READY_SECONDS, describe_exit
+from coordd.processes.children import GUARD, READY_S, describe_exit
 from coordd_cli.signals import handled
 
 _PYTHON = (sys.executable, "-I", "-S")
 _WITNESS = Path(__file__).with_name("witness.py")
-_MAX_POLL_SECONDS = 0.25
+_MAX_POLL_S = 0.25
 """Maximum interval between checks of the remaining time, which can shrink at any moment."""
 _DEADLINE_PRECISION = 0.001
 
@@ -130,7 +130,7 @@ class Supervisor:
         self._wait_for_report()
 
     def _wait_for_report(self) -> None:
-        guarded.wait_readable([self._reports.descriptor], READY_SECONDS)
+        guarded.wait_readable([self._reports.descriptor], READY_S)
         if not self._reports.read():
             reason = f"has exited ({describe_exit(self._guard.wait())})" if self._reports.at_eof else "does not respond"
             raise CoorddError(f"can't run {self._arguments[0]}: its guard process {reason}")
@@ -146,7 +146,7 @@ class Supervisor:
             if left <= self._grace:
                 self._guard.send_signal(signal.SIGCONT)  # its timer is late for a lock that was revoked
             # A renewal must reach the guard well before the grace period begins.
-            timeout = min(max((left - self._grace) / 4, 0.01), _MAX_POLL_SECONDS)
+            timeout = min(max((left - self._grace) / 4, 0.01), _MAX_POLL_S)
             guarded.wait_readable([signals, self._reports.descriptor], timeout)
             self._forward(signals)
             for word, rest in self._reports.read():

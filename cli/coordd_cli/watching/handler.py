@@ -16,16 +16,16 @@ from coordd.errors import CoorddError
 from coordd.processes.children import describe_exit
 from coordd_cli.call import UsageError
 
-_MIN_BACKOFF_SECONDS = 1.0
-_MAX_BACKOFF_SECONDS = 60.0
+_MIN_BACKOFF_S = 1.0
+_MAX_BACKOFF_S = 60.0
 _FULL = (errno.ENOSPC, errno.EDQUOT)
-_GRACE_SECONDS = 5.0
+_GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL."""
 
 
 def retry_backoff() -> Backoff:
     """Return the backoff for retries, which grows from a second to a minute."""
-    return Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+    return Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
 
 
 def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
@@ -40,7 +40,7 @@ def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
             if error.errno not in _FULL:
                 raise
             seconds = pause.next()
-            if seconds == _MIN_BACKOFF_SECONDS:
+            if seconds == _MIN_BACKOFF_S:
                 note(f"the output can't be written: {os.strerror(error.errno).lower()}; waiting for free space")
             time.sleep(seconds)
 
@@ -56,7 +56,7 @@ def run_handler(arguments: Sequence[str], document: bytes = b"") -> CoorddError 
     except BaseException:
         process.terminate()
         try:
-            process.wait(_GRACE_SECONDS)
+            process.wait(_GRACE_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

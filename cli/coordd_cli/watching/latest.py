@@ -31,7 +31,7 @@ from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
 if TYPE_CHECKING:
     from coordd.client.long_poll import LongPoll
 
-_POLL_SECONDS = 2.0
+_POLL_S = 2.0
 """How often to check the connection to the agent or server, and to call `is_due`."""
 
 
@@ -135,7 +135,7 @@ class Latest:
                 left = None if deadline is None else deadline - time.monotonic()
                 if left is not None and left <= 0:
                     break
-                self._changed.wait(_POLL_SECONDS if left is None else min(_POLL_SECONDS, left))
+                self._changed.wait(_POLL_S if left is None else min(_POLL_S, left))
                 self._check_connection()
                 if is_due():
                     break

@@ -12,7 +12,7 @@ from coordd.messages.query import Query
 from coordd.types import Index
 from coordd_cli.watching.topology import TopologyQuery
 
-_WAIT_SECONDS = 50.0
+_WAIT_S = 50.0
 
 
 class RemoteQuery(NamedTuple):
@@ -32,6 +32,6 @@ def subscribe_remote(
 
 
 def _read(client: AnyClient, remote: RemoteQuery, index: Index) -> ReadResult:
-    wait = _WAIT_SECONDS if index else 0.0
+    wait = _WAIT_S if index else 0.0
     read = request_types.read(remote.query, consistency="stale", index=index, wait=wait)
     return client.ask(request_types.forward_to_datacenter(remote.datacenter, read))

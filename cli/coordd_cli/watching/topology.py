@@ -20,7 +20,7 @@ from coordd.services.server_instances import SERVERS, server_entry
 from coordd.types import Index, server_name
 
 T = TypeVar("T")
-POLL_SECONDS = 10.0
+POLL_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | Coo
 def _read(client: AnyClient, query: TopologyQuery, index: Index) -> ReadResult:
     """Return the result with a checksum as its index, so that only a changed result is reported."""
     if index:
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_S)
     value: Any = _servers(client, query.datacenter) if isinstance(query, ServerInstances) else _datacenters(client)
     return ReadResult(zlib.crc32(msgspec.msgpack.encode(value)) + 1, value)
 

@@ -42,10 +42,10 @@ _NAMES = {name.lower(): name for name in (*_LISTS, *_MAPS, *_STRINGS, *_LEEWAYS)
 """The settings by their names in lower case: Ansible's module writes `JWTValidationPubkeys`."""
 _DEFAULT_LEEWAY_S = 60.0
 _NANOSECONDS = 10**9
-_MAX_SECONDS = 10**6
+_MAX_S = 10**6
 """A leeway above this number is in nanoseconds, as Consul's own clients write it."""
 _MAX_KEYS = 16
-_LONGEST_TOKEN = 16 * 1024
+_MAX_TOKEN = 16 * 1024
 
 SELECTOR_SHAPE: Shape = {"value": Map(Text), "list": Map(Strings)}
 """For selectors such as `value.team == web and "admins" in list.groups`."""
@@ -105,7 +105,7 @@ def _seconds(value: object) -> float | None:
             return None
     if not isinstance(value, int | float):
         return None
-    return max(0.0, value / _NANOSECONDS if value > _MAX_SECONDS else value)
+    return max(0.0, value / _NANOSECONDS if value > _MAX_S else value)
 
 
 def public_key(text: str) -> Any:
@@ -125,7 +125,7 @@ def identity_of(method: AuthMethodInfo, bearer: str) -> Identity:
     except ImportError as error:
         raise InvalidError("PyJWT is missing on the servers: pip install 'coordd[jwt]' there") from error
     config = check_config(method.config)
-    if len(bearer) > _LONGEST_TOKEN:
+    if len(bearer) > _MAX_TOKEN:
         raise DeniedError("permission denied: the token is too long")
     audiences = config.get("BoundAudiences") or None
     reason = "no key fits"

@@ -57,11 +57,11 @@ from coordd.types import Index
 
 T = TypeVar("T")
 
-_ANSWER_SECONDS = 5.0
-_STEP_SECONDS = 15.0
-_SAVE_PAUSE_SECONDS = 20.0
+_ANSWER_S = 5.0
+_STEP_S = 15.0
+_SAVE_PAUSE_S = 20.0
 """How long a pause of commits outlasts a caller that dies. A save starts over if its pause lapses."""
-_RESTORE_PAUSE_SECONDS = _STEP_SECONDS + archives.CHUNK_SECONDS
+_RESTORE_PAUSE_S = _STEP_S + archives.CHUNK_S
 """Covers a renewal and the root cluster's switch, after which a lapse can't be detected."""
 _ATTEMPTS = 3
 _NO_SHARD_MAP = "the servers did not report their groups: try again"
@@ -92,7 +92,7 @@ def shard_map(ask: Ask, *, stale: bool = False) -> ShardMap | None:
     """Fetch the shard map. Return None if the servers are too old to report it."""
     consistency: Consistency = "stale" if stale else "default"
     try:
-        result = ask(request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_SECONDS))
+        result = ask(request_types.read(ListGroups(), consistency=consistency, timeout=_ANSWER_S))
     except TimedOutError:
         return None
     reply = request_types.expect(result.value, Groups)
@@ -192,9 +192,7 @@ class _CommitPause:
 
     def _write(self, command: Command) -> None:
         if self.is_active:
-            done = self._ask(
-                request_types.write(command, timeout=_ANSWER_SECONDS if self._is_optional else _STEP_SECONDS)
-            )
+            done = self._ask(request_types.write(command, timeout=_ANSWER_S if self._is_optional else _STEP_S))
             self.has_lapsed |= not getattr(done, "ok", False)
 
 
@@ -217,7 +215,7 @@ class _Download:
     def __init__(self, ask: Ask, group: GroupInfo | None, request: SaveRequest, spool: IO[bytes]) -> None:
         self._ask, self._group, self._stale = ask, group, request.stale
         self._number = 0
-        self._chunk: StateChunk = ask(replace_field(archives.chunk_request(request), timeout=_STEP_SECONDS), group)
+        self._chunk: StateChunk = ask(replace_field(archives.chunk_request(request), timeout=_STEP_S), group)
         self.info = self._chunk.info
         self.writer = ArchiveWriter(spool)
         self.writer.cluster_id = self._chunk.cluster_id
@@ -312,11 +310,11 @@ def _open_snapshots(
     groups = [shards.groups[group.name] for group in shards.with_keys]
     for group in groups:  # a group that is down must not prolong the pause
         try:
-            ask(request_types.read(ListGroups(), timeout=_STEP_SECONDS), group)
+            ask(request_types.read(ListGroups(), timeout=_STEP_S), group)
         except CoorddError as error:
             errors[group.name] = error
     downloads = {}
-    with _CommitPause(ask, _SAVE_PAUSE_SECONDS, is_needed=bool(groups), is_optional=request.stale) as pause:
+    with _CommitPause(ask, _SAVE_PAUSE_S, is_needed=bool(groups), is_optional=request.stale) as pause:
         # A lagging server could lack a transaction that the groups have.
         downloads[""] = _Download(ask, None, replace(request, stale=request.stale and not pause.is_active), new_file())
         for group in (group for group in groups if group.name not in errors):
@@ -387,13 +385,13 @@ def _switch(ask: Ask, staged: list[tuple[GroupInfo | None, FinishRestore]], shar
     if shards.groups and (shard_map(ask) or ShardMap()).layout != shards.layout:
         raise ConflictError("keys were moved to another cluster during the restore: try again")
     index = 0
-    with _CommitPause(ask, _RESTORE_PAUSE_SECONDS, is_needed=bool(shards.with_keys)) as pause:
+    with _CommitPause(ask, _RESTORE_PAUSE_S, is_needed=bool(shards.with_keys)) as pause:
         for group, finish in staged:
             try:
                 pause.renew()
                 if pause.has_lapsed:
                     raise BusyError("transactions could not be paused until all clusters were restored")
-                index = ask(request_types.write(finish, timeout=archives.CHUNK_SECONDS), group).index
+                index = ask(request_types.write(finish, timeout=archives.CHUNK_S), group).index
             except RequestError as error:
                 if not index:
                     raise

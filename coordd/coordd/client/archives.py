@@ -25,7 +25,7 @@ from coordd.messages.archive import (
 )
 from coordd.types import Index
 
-CHUNK_SECONDS = 30.0
+CHUNK_S = 30.0
 
 
 def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> Steps[ArchiveInfo]:
@@ -43,9 +43,7 @@ def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> 
 
 
 def chunk_request(body: SaveRequest) -> request_types.ClientRequest[StateChunk]:
-    return request_types.ClientRequest(
-        body, lambda reply: request_types.expect(reply, StateChunk), timeout=CHUNK_SECONDS
-    )
+    return request_types.ClientRequest(body, lambda reply: request_types.expect(reply, StateChunk), timeout=CHUNK_S)
 
 
 def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
@@ -54,7 +52,7 @@ def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
     step."""
     finish = yield from stage(info, portions)
     try:
-        done = yield request_types.write(finish, timeout=CHUNK_SECONDS)
+        done = yield request_types.write(finish, timeout=CHUNK_S)
     except CoorddError:
         yield from clear_if_possible()
         raise
@@ -66,11 +64,11 @@ def stage(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[FinishRestore]:
     Raises: RequestError."""
     name = uuid.uuid4().hex
     yield from _clear()
-    yield request_types.write(BeginRestore(name, info), timeout=CHUNK_SECONDS)
+    yield request_types.write(BeginRestore(name, info), timeout=CHUNK_S)
     number = 0
     try:
         for number, data in enumerate(portions, start=1):
-            yield request_types.write(RestoreRows(name, number - 1, data), timeout=CHUNK_SECONDS)
+            yield request_types.write(RestoreRows(name, number - 1, data), timeout=CHUNK_S)
     except CoorddError:
         yield from clear_if_possible()
         raise
@@ -80,7 +78,7 @@ def stage(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[FinishRestore]:
 def _clear() -> Steps[None]:
     more = True
     while more:
-        more = (yield request_types.write(ClearRestore(), timeout=CHUNK_SECONDS)).ok
+        more = (yield request_types.write(ClearRestore(), timeout=CHUNK_S)).ok
 
 
 def clear_if_possible() -> Steps[None]:

@@ -20,7 +20,7 @@ from coordd.messages.command import Done
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
 from coordd.types import Index
 
-_WAIT_SECONDS = 30.0
+_WAIT_S = 30.0
 """Duration of a blocking read. Servers keep events for at least a minute: none is missed."""
 
 
@@ -69,7 +69,7 @@ class Following:
         return self._cluster_id
 
     def next(self) -> ClientRequest[ReadResult]:
-        return request_types.read(self._query, index=self._index, wait=_WAIT_SECONDS)
+        return request_types.read(self._query, index=self._index, wait=_WAIT_S)
 
     def take(self, answer: ReadResult) -> Iterator[Changes]:
         """Yield the changes on a page, holding back a write that continues on the next page.

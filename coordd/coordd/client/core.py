@@ -39,7 +39,7 @@ from coordd.client.fleet import Fleet
 from coordd.client.placement import Placement
 from coordd.client.probes import Prober
 from coordd.client.sequencing import Numbering
-from coordd.client.servers import ASK_SECONDS, ClusterSwitch, ServerList
+from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
 from coordd.messages.client import (
@@ -69,19 +69,19 @@ requests an agent forwards with the tokens of their senders, its own heartbeats 
 MAX_SUBSCRIPTIONS = 16_384
 ATTEMPT_TIMEOUT_S = 1.0
 
-_REGISTER_SECONDS = 5.0
-_REGISTER_BACKOFF_SECONDS = 600.0
+_REGISTER_S = 5.0
+_REGISTER_BACKOFF_S = 600.0
 """How long after a rejected registration writes with `or_once` skip registering. While the servers
-are at their client limit, each attempt delays such a write by up to `_REGISTER_SECONDS`."""
-_REGISTER_DENIED_SECONDS = 30.0
+are at their client limit, each attempt delays such a write by up to `_REGISTER_S`."""
+_REGISTER_DENIED_S = 30.0
 """The same after a permission error, which costs a write one round trip. The token may be created
 later."""
-_KEEPALIVE_SECONDS = 10.0
-_MAX_KEEPALIVE_SECONDS = 20.0
+_KEEPALIVE_S = 10.0
+_MAX_KEEPALIVE_S = 20.0
 """The interval in a large fleet."""
-_LIST_SECONDS = 30.0
-_LIST_RETRY_SECONDS = 0.5
-_LIST_LEADERLESS_SECONDS = 2.0
+_LIST_S = 30.0
+_LIST_RETRY_S = 0.5
+_LIST_LEADERLESS_S = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
 
@@ -127,10 +127,10 @@ class ClientCore:
         self._logged_unregistered = False
         # An agent forwards everything, so the servers' addresses are not needed.
         self._list_at = math.inf if self.servers.agent else now
-        self._listed_at = now - _LIST_SECONDS
-        self._list_backoff = _LIST_RETRY_SECONDS
+        self._listed_at = now - _LIST_S
+        self._list_backoff = _LIST_RETRY_S
         """Backoff for server list requests while no listed server is reachable."""
-        self._keepalive_at = now + _KEEPALIVE_SECONDS
+        self._keepalive_at = now + _KEEPALIVE_S
         self._switch = ClusterSwitch()
         self._heartbeat_at = now
         """When the agent's last heartbeat was started."""
@@ -266,7 +266,7 @@ class ClientCore:
             self._list_at = now
         self.servers.connected(server)
         if self.servers.reaches_listed:
-            self._list_backoff = _LIST_RETRY_SECONDS
+            self._list_backoff = _LIST_RETRY_S
         self._exchange.connected(now)
         self.tick(now)
 
@@ -310,7 +310,7 @@ class ClientCore:
             self._placement.tick(now)
             if self._exchange.list_wanted and not self.servers.agent:
                 self._exchange.list_wanted = False
-                self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_RETRY_SECONDS))
+                self._list_at = min(self._list_at, max(now, self._listed_at + _LIST_RETRY_S))
             if self._list_at <= now:
                 self._request_list(now)
             if self._keepalive_at <= now:
@@ -397,9 +397,7 @@ class ClientCore:
             # The timeout must not exceed the writes' deadlines: an agent reports a failure's cause
             # only on timeout.
             longest = max(call.deadline for call in self._numbering.waiting) - now
-            self._start_internal(
-                body, now, partial(self._registered, self.token), timeout=min(_REGISTER_SECONDS, longest)
-            )
+            self._start_internal(body, now, partial(self._registered, self.token), timeout=min(_REGISTER_S, longest))
 
     def _registered(self, token: str, result: Result, now: float) -> None:
         self._registering = False
@@ -432,9 +430,7 @@ class ClientCore:
     def _send_once(self, error: RequestError, now: float) -> None:
         """Send the waiting `or_once` writes without deduplication, and skip registration for such
         writes for a while."""
-        self._unregistered_until = now + (
-            _REGISTER_DENIED_SECONDS if isinstance(error, DeniedError) else _REGISTER_BACKOFF_SECONDS
-        )
+        self._unregistered_until = now + (_REGISTER_DENIED_S if isinstance(error, DeniedError) else _REGISTER_BACKOFF_S)
         self._registration_error = error.text
         for call in [call for call in self._numbering.waiting if call.or_once]:
             self._log_unregistered()
@@ -449,8 +445,8 @@ class ClientCore:
             )
 
     def _request_list(self, now: float) -> None:
-        self._listed_at, self._list_at = now, now + _LIST_SECONDS * self.fleet.slowdown
-        self._start_internal(ServersRequest(), now, self._on_list, timeout=_LIST_SECONDS / 2)
+        self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown
+        self._start_internal(ServersRequest(), now, self._on_list, timeout=_LIST_S / 2)
 
     def _on_list(self, result: Result, now: float) -> None:
         if isinstance(result, Servers) and self.servers.is_foreign(result):
@@ -458,23 +454,23 @@ class ClientCore:
             self.servers.ask_all = True
             for server in sorted(self.servers.up):
                 self._start_internal(
-                    ServersRequest(), now, partial(self._on_foreign_list, server), timeout=ASK_SECONDS, server=server
+                    ServersRequest(), now, partial(self._on_foreign_list, server), timeout=ASK_S, server=server
                 )
-            self._list_at = now + ASK_SECONDS
+            self._list_at = now + ASK_S
             return
         if isinstance(result, Servers):
             self._switch.close()
             self.servers.ask_all = False
             dropped = self.servers.targets.keys() - {server.client_address for server in result.servers}
             if self._exchange.awaits_once(dropped):  # a leader that removes itself must still answer that
-                self._list_at = now + _LIST_RETRY_SECONDS
+                self._list_at = now + _LIST_RETRY_S
                 return
             self.servers.follow(result)
         if not self.servers.reaches_listed:
             # All servers have moved and the list is outdated, or the cluster is not bootstrapped
             # yet.
             self._list_at = min(self._list_at, now + self._list_backoff)
-            maximum = _LIST_SECONDS if self.servers.named else _LIST_LEADERLESS_SECONDS
+            maximum = _LIST_S if self.servers.named else _LIST_LEADERLESS_S
             self._list_backoff = doubled(self._list_backoff, maximum)
 
     def _on_foreign_list(self, server: str, result: Result, now: float) -> None:
@@ -504,11 +500,11 @@ class ClientCore:
 
     def _keep_alive(self, now: float) -> None:
         """Renew the registration at the leader."""
-        self._keepalive_at = now + min(_KEEPALIVE_SECONDS * self.fleet.slowdown, _MAX_KEEPALIVE_SECONDS)
+        self._keepalive_at = now + min(_KEEPALIVE_S * self.fleet.slowdown, _MAX_KEEPALIVE_S)
         self._placement.check_leader()
         if client := self._numbering.client:
             # If the registration has expired, the next write finds out.
-            self._start_internal(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_SECONDS)
+            self._start_internal(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_S)
 
     def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float) -> None:
         self.fleet.observe(reply)

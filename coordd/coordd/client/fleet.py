@@ -13,8 +13,8 @@ _FULL_RATE_AGENTS = 2_500
 _MAX_SLOWDOWN = 8.0
 _RECONNECTS_PER_SECOND = 2_000
 """The window for reconnects is thus no longer than a heartbeat interval."""
-_MAX_RECONNECT_SECONDS = 10.0
-_REBALANCE_SECONDS = 30.0
+_MAX_RECONNECT_S = 10.0
+_REBALANCE_S = 30.0
 _TOLERATED_SHARE, _TOLERATED_AGENTS = 1.2, 20
 """A server may have this multiple of an even share, and this many agents more."""
 
@@ -40,7 +40,7 @@ class Fleet:
     @property
     def reconnect_window(self) -> float:
         """Seconds over which the fleet spreads its reconnects."""
-        return min(self._agents / _RECONNECTS_PER_SECOND, _MAX_RECONNECT_SECONDS)
+        return min(self._agents / _RECONNECTS_PER_SECOND, _MAX_RECONNECT_S)
 
     def reconnect_delay(self) -> float:
         return self._rng.uniform(0.0, self.reconnect_window) if self._agents else 0.0
@@ -50,7 +50,7 @@ class Fleet:
         if self._agents <= _TOLERATED_AGENTS or (self._rebalance_at is not None and now < self._rebalance_at):
             return False
         is_due = self._rebalance_at is not None
-        self._rebalance_at = now + _REBALANCE_SECONDS * self._rng.uniform(0.5, 1.5)
+        self._rebalance_at = now + _REBALANCE_S * self._rng.uniform(0.5, 1.5)
         return is_due
 
     def should_leave(self, local_agents: int, servers: int) -> bool:

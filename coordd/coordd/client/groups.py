@@ -46,9 +46,9 @@ from coordd.messages.groups import GroupInfo, Groups, ListGroups
 from coordd.messages.query import Query
 from coordd.types import Index
 
-_LOOKUP_SECONDS = 1.0
+_LOOKUP_S = 1.0
 """Timeout of `ListGroups`, after which the cached shard map is used."""
-_REFRESH_SECONDS = 30.0
+_REFRESH_S = 30.0
 
 
 class _RoutedCall:
@@ -354,7 +354,7 @@ class CoreWithGroups:
             if isinstance(result, ReadResult) and isinstance(result.value, Groups):
                 self._update_shard_map(result.value, result.index, now)
             elif self._refresh_at <= now:
-                self._refresh_at = now + _REFRESH_SECONDS
+                self._refresh_at = now + _REFRESH_S
             for item in due:
                 if isinstance(item, Subscription):
                     if item in self._moving:
@@ -363,7 +363,7 @@ class CoreWithGroups:
                     self._dispatch(item, routed, now)
 
         self._is_refreshing = True
-        deadline = now + max(0.0, min([_LOOKUP_SECONDS, *left]))
+        deadline = now + max(0.0, min([_LOOKUP_S, *left]))
         # Without a token, because one that does not exist would be refused, although this needs no permission.
         self.root.start(Call(Read(ListGroups()), Policy.REPEAT, "", deadline, ATTEMPT_TIMEOUT_S), now, done)
 
@@ -371,7 +371,7 @@ class CoreWithGroups:
         self._refreshed_at = now
         self._router.learn(groups, index)
         self._drop_removed_groups(now)
-        self._refresh_at = now + _REFRESH_SECONDS if self._router.groups or self.groups else math.inf
+        self._refresh_at = now + _REFRESH_S if self._router.groups or self.groups else math.inf
         for info in groups.groups:
             group = self.groups.get(info.cluster_id)
             if group is not None and not group.core.servers.up and not self.root.servers.agent:
@@ -398,12 +398,12 @@ class CoreWithGroups:
         """Return whether the group may have been removed: none of its servers is connected, and the
         shard map is not fresh."""
         group = self.groups.get(info.cluster_id)
-        return (group is None or not group.core.servers.up) and now - self._refreshed_at > _LOOKUP_SECONDS
+        return (group is None or not group.core.servers.up) and now - self._refreshed_at > _LOOKUP_S
 
     def _refresh_soon(self, now: float) -> None:
         """Refresh the shard map soon, because a group has no connected server and may have been
         removed."""
-        self._refresh_at = min(self._refresh_at, max(now, self._refreshed_at + _LOOKUP_SECONDS))
+        self._refresh_at = min(self._refresh_at, max(now, self._refreshed_at + _LOOKUP_S))
 
     def _drop_removed_groups(self, now: float) -> None:
         """Drop removed groups. Calls that may have taken effect there keep waiting for their

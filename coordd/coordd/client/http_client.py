@@ -48,9 +48,9 @@ from coordd.types import Index
 T = TypeVar("T")
 
 PATH = "/v1/coordd/request"
-WAIT_SECONDS = 30.0
+WAIT_S = 30.0
 """Duration of one blocking read of a subscription."""
-ANSWER_SECONDS = 1.0
+ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 AT_ONCE = 8
 
@@ -192,7 +192,7 @@ class HttpClient(AnyClient):
             body = wrap_for_forwarding(self._datacenter, body)
         frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
         headers = self._headers | ({"X-Consul-Token": token} if token else {})
-        connection = self._connection(timeout + ANSWER_SECONDS)
+        connection = self._connection(timeout + ANSWER_S)
         try:
             connection.connect()
         except OSError as error:
@@ -242,7 +242,7 @@ class HttpClient(AnyClient):
         self._check_process()
 
         def read(index: Index) -> ReadResult:
-            wanted = request_types.read(query, index=index, wait=WAIT_SECONDS if index else 0.0)
+            wanted = request_types.read(query, index=index, wait=WAIT_S if index else 0.0)
             return self.ask(replace(wanted, token=token))
 
         subscribed = HttpSubscribed(read, callback)

@@ -22,7 +22,7 @@ from coordd.client.transactions import delete
 from coordd.messages.command import Fence, KvPut, Step
 
 LOCK = "/.lock"
-LONGEST_PAUSE_SECONDS = 300.0
+MAX_PAUSE_S = 300.0
 _JOB = re.compile(r"([0-9]{20})-(r?)[0-9a-f]{7,8}")
 _NS = 1_000_000_000
 
@@ -41,13 +41,13 @@ def new_key(name: str, now_ns: int, random: str) -> str:
 def ready(name: str, keys: Set[str], now_ns: int) -> Ready:
     """Return the jobs that can be taken, given all keys below the queue's name. If a failed job
     should wait for longer than the longest pause, a clock was wrong, and the job can be taken now."""
-    free, next_s = [], LONGEST_PAUSE_SECONDS
+    free, next_s = [], MAX_PAUSE_S
     for key in keys:
         job = _JOB.fullmatch(key, len(name) + 1)
         if job is None or key + LOCK in keys:
             continue
         left_s = (int(job[1]) - now_ns) / _NS if job[2] else 0.0
-        if 0 < left_s <= LONGEST_PAUSE_SECONDS:
+        if 0 < left_s <= MAX_PAUSE_S:
             next_s = min(next_s, left_s)
         else:
             free.append(key)
@@ -58,7 +58,7 @@ def try_again(
     name: str, key: str, value: bytes, fence: Fence, failures: int, pause: float, now_ns: int
 ) -> tuple[Step, ...]:
     """Return the transaction that reschedules a failed job. The delay doubles with each failure."""
-    pause = doubled(pause, LONGEST_PAUSE_SECONDS, failures - 1)
+    pause = doubled(pause, MAX_PAUSE_S, failures - 1)
     later = f"{name}/{now_ns + int(pause * _NS):020}-r{key[-7:]}"
     return delete(key, fence=fence), Step(change=KvPut(later, value, failures))
 

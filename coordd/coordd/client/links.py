@@ -26,11 +26,11 @@ _log = logging.getLogger(__name__)
 
 _SLICE = 256
 _ROUNDS = 64
-_REOPEN_SECONDS = 0.1
-_UNUSABLE_SECONDS = 30.0
-_RESOLVE_SECONDS = 0.02
+_REOPEN_S = 0.1
+_UNUSABLE_S = 30.0
+_RESOLVE_S = 0.02
 """Pause between two attempts to resolve the names of servers, while no server is connected."""
-_POLL_ALL_SECONDS = 0.25
+_POLL_ALL_S = 0.25
 """Interval at which all connections are checked, even if their descriptors report nothing."""
 
 
@@ -86,7 +86,7 @@ class Links:
         other objects."""
         every = now >= self._poll_all_at
         if every:
-            self._poll_all_at = now + _POLL_ALL_SECONDS
+            self._poll_all_at = now + _POLL_ALL_S
         for link in self._links.values():
             link.quiet = link.quiet and not every and link.connection not in woken
         self._note_rejections()
@@ -140,7 +140,7 @@ class Links:
         if not servers.names or (servers.up and not servers.ask_all):
             self._resolve_at = None
             return
-        self._resolve_at = now + _RESOLVE_SECONDS
+        self._resolve_at = now + _RESOLVE_S
         resolved: dict[str, str] = {}
         for address, key in servers.names.items():
             self._resolver.failed(address, "")
@@ -175,7 +175,7 @@ class Links:
         up = link.connection.up
         if link.connection.lost:
             self._drop(address)
-            self._reopen_at[address] = now + _REOPEN_SECONDS + self._core.fleet.reconnect_delay()
+            self._reopen_at[address] = now + _REOPEN_S + self._core.fleet.reconnect_delay()
             self._core.lost(address, now)
             return True
         if up and not link.up:
@@ -209,7 +209,7 @@ class Links:
                 )
         except CoorddError:
             # One unusable address in the list of servers must not keep the client from using the others.
-            self._reopen_at[address] = now + _UNUSABLE_SECONDS
+            self._reopen_at[address] = now + _UNUSABLE_S
             return
         self._links[address], self._keys[address] = _Link(connection), key
         self._watch(connection)

@@ -33,7 +33,7 @@ from coordd.messages.query import ListLocks, Locks
 from coordd.types import Index
 
 _FOREVER_MS = 10 * 365 * 86_400_000
-_MAX_WAIT_SECONDS = 30.0
+_MAX_WAIT_S = 30.0
 _MAX_NAME_LENGTH = 128
 """Longest name of a host and of a user, in characters."""
 _MAX_TITLE_LENGTH = 256
@@ -236,7 +236,7 @@ def _time_left(hold: Hold, deadline: float | None, clock: Callable[[], float]) -
     settings = hold.settings
     if hold.guard.lost:
         raise LockLostError(f"lock {settings.name!r}: the session expired while waiting")
-    left = _MAX_WAIT_SECONDS if deadline is None else min(_MAX_WAIT_SECONDS, deadline - clock())
+    left = _MAX_WAIT_S if deadline is None else min(_MAX_WAIT_S, deadline - clock())
     if left <= 0:
         raise LockTakenError(f"lock {settings.name!r} was not granted before the wait timed out")
     return left

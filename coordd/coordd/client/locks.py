@@ -30,9 +30,9 @@ from coordd.messages.command import Fence
 from coordd.messages.lock import WantedLock
 from coordd.types import Index
 
-MIN_TTL_SECONDS = 1.0
+MIN_TTL_S = 1.0
 """The shortest TTL that the servers accept for a session."""
-PAUSE_SECONDS = 1.0
+PAUSE_S = 1.0
 """Delay between attempts."""
 SILENCE = "no renewal was answered in time"
 
@@ -70,8 +70,8 @@ class LockSettings:
     def __post_init__(self) -> None:
         if self.places < 1:
             raise InvalidError(f"lock {self.name!r}: limit must be at least 1, not {self.places}")
-        if not MIN_TTL_SECONDS <= self.ttl < math.inf:
-            raise InvalidError(f"lock {self.name!r}: TTL must be at least {MIN_TTL_SECONDS} s, not {self.ttl} s")
+        if not MIN_TTL_S <= self.ttl < math.inf:
+            raise InvalidError(f"lock {self.name!r}: TTL must be at least {MIN_TTL_S} s, not {self.ttl} s")
         if self.wait is not None and not self.wait >= 0:
             raise InvalidError(f"lock {self.name!r}: wait must be at least 0 s, not {self.wait} s")
         if self.session and self.as_consul:
@@ -320,7 +320,7 @@ class Attempts:
 
     @property
     def _has_time(self) -> bool:
-        return self._deadline is None or self._deadline - self._clock() > PAUSE_SECONDS
+        return self._deadline is None or self._deadline - self._clock() > PAUSE_S
 
     def pause_after(self, error: CoorddError) -> float:
         """Return the seconds until the next attempt. Raises: an error if there is to be none."""
@@ -330,7 +330,7 @@ class Attempts:
         if not self._reached or wait == 0 or not (error.retryable or isinstance(error, LockLostError)):
             raise error
         if self._has_time:
-            return PAUSE_SECONDS
+            return PAUSE_S
         if isinstance(error, LockLostError) and self._hold is not None and self._hold.guard.why == SILENCE:
             raise NoAnswerError(f"lock {name!r} was not granted within {wait} s: {SILENCE}") from error
         if isinstance(error, LockLostError | LockTakenError):

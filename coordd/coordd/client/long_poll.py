@@ -9,7 +9,7 @@ from coordd.errors import CoorddError, NoPathError
 from coordd.messages.client import ReadResult, View
 from coordd.types import Index
 
-PAUSE_SECONDS = MAX_RETRY_S
+PAUSE_S = MAX_RETRY_S
 """The longest delay after a failed read, as in `RetryPolicy`."""
 
 

@@ -35,10 +35,10 @@ _BATCH_WINDOW_FRACTION = 1 / 6
 """Sessions that are due within this fraction of their TTL join the current batch."""
 _MAX_REQUESTS = 8
 """Number of renewals that may be under way at the same time."""
-_MAX_TIMEOUT_SECONDS = 30.0
+_MAX_TIMEOUT_S = 30.0
 """Maximum timeout of a renewal. After this a new request is better, because retries of the old one
 keep backing off."""
-_RETRY_SECONDS = 0.2
+_RETRY_S = 0.2
 _ENDED = "its session has ended"
 
 
@@ -138,8 +138,8 @@ class Renewals:
 
     def ask(self, holds: list[Hold]) -> ClientRequest[Renewed]:
         """Return the request that renews the sessions of these locks. Its timeout ends when none of
-        them could be saved any more, and after `_MAX_TIMEOUT_SECONDS` at the latest."""
-        longest = min(max(min(hold.guard.left, hold.settings.ttl) for hold in holds), _MAX_TIMEOUT_SECONDS)
+        them could be saved any more, and after `_MAX_TIMEOUT_S` at the latest."""
+        longest = min(max(min(hold.guard.left, hold.settings.ttl) for hold in holds), _MAX_TIMEOUT_S)
         sessions = dict.fromkeys(hold.session for hold in holds)
         return request_types.renew_sessions(list(sessions), timeout=max(longest, 0.01))
 
@@ -158,7 +158,7 @@ class Renewals:
                 self._lose(hold, _ENDED)
             return
         if isinstance(answer, BaseException):
-            self._renewal_at += _RETRY_SECONDS
+            self._renewal_at += _RETRY_S
             if isinstance(answer, DeniedError):  # the permission may be restored in time
                 for hold in holds:
                     hold.guard.doubt(f"its renewals are refused: {answer.text}")

@@ -54,7 +54,7 @@ from coordd.types import Index
 
 T = TypeVar("T")
 
-_LEAVE_SECONDS = 0.2
+_LEAVE_S = 0.2
 _encoder = msgspec.msgpack.Encoder()
 _reads = msgspec.msgpack.Decoder(Read)
 
@@ -221,7 +221,7 @@ def renew_sessions(sessions: Sequence[str], timeout: float | None = None) -> Cli
 def leave(client: int) -> ClientRequest[ReplyBody]:
     """Release the client's registration. The timeout is short, because the registration expires
     anyway."""
-    return request(Keepalive(client, leaving=True), _LEAVE_SECONDS)
+    return request(Keepalive(client, leaving=True), _LEAVE_S)
 
 
 def servers() -> ClientRequest[Servers]:

@@ -29,8 +29,8 @@ from coordd.types import Index
 
 FLAGS = 0xE0F69A2BAA414DE0
 """Flags by which Consul's clients recognize the keys of a semaphore."""
-_MAX_WAIT_SECONDS = 30.0
-_RETRY_SECONDS = 1.0
+_MAX_WAIT_S = 30.0
+_RETRY_S = 1.0
 """Maximum wait for a change after failing to acquire a slot that seemed free, as happens for a
 while after a restore."""
 _TRIES = 100
@@ -51,7 +51,7 @@ def take(
     have expired."""
     deadline = None if wait is None else clock() + wait
     yield request_types.kv_put(f"{name}/{session}", b"", flags=FLAGS, acquire=session)
-    index, longest, tries = 0, _MAX_WAIT_SECONDS, _TRIES
+    index, longest, tries = 0, _MAX_WAIT_S, _TRIES
     while True:
         left = longest if deadline is None else min(longest, deadline - clock())
         answer = yield request_types.read(KvList(f"{name}/"), index=index, wait=max(0.0, left) if index else 0.0)
@@ -67,13 +67,13 @@ def take(
             done = yield _write(name, places, holders | {session}, lock)
             if done.ok:
                 return request_types.expect(done, Done).index
-            index, longest = answer.index, _RETRY_SECONDS  # another client has changed the list first
+            index, longest = answer.index, _RETRY_S  # another client has changed the list first
         elif wait == 0:
             raise ConflictError(f"all {places} slots of {name!r} are taken")
         elif left <= 0:
             raise LockTakenError(f"no slot of {name!r} became free within {wait} s")
         else:
-            index, longest = answer.index, _MAX_WAIT_SECONDS
+            index, longest = answer.index, _MAX_WAIT_S
 
 
 def has_slot(name: str, session: str, places: int, pairs: tuple[KvPair, ...]) -> bool:

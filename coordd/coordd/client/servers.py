@@ -32,7 +32,7 @@ from coordd.messages.client import ServerInfo, Servers
 MAX_SERVERS = 32
 """More than a cluster ever has, including some servers that were replaced."""
 
-_SUSPICION_SECONDS = 5.0
+_SUSPICION_S = 5.0
 
 
 class ServerList:
@@ -156,7 +156,7 @@ class ServerList:
 
     def suspect(self, address: str, now: float) -> None:
         """Prefer other servers for 5 s: this one did not answer in time, or refused a request."""
-        self._suspect[address] = now + _SUSPICION_SECONDS
+        self._suspect[address] = now + _SUSPICION_S
         self._forget(address)
 
     def is_foreign(self, servers: Servers) -> bool:
@@ -225,9 +225,9 @@ class ServerList:
             self._sticky = ""
 
 
-ASK_SECONDS = 1.0
+ASK_S = 1.0
 """Interval at which all connected servers are polled while the cluster's identity is in doubt."""
-_SWITCH_AFTER_SECONDS = 5.0
+_SWITCH_AFTER_S = 5.0
 
 
 class ClusterSwitch:
@@ -256,7 +256,7 @@ class ClusterSwitch:
         """Return the newest list of the cluster to switch to, or None. `count` is the number of
         seeds (`given`), including unresolved names. `known` are the servers of the client's
         cluster."""
-        if self._since is None or now - self._since < _SWITCH_AFTER_SECONDS:
+        if self._since is None or now - self._since < _SWITCH_AFTER_S:
             return None
         voters = sum(entry.voter for entry in known)
         for newest in sorted(self._lists.values(), key=lambda entry: entry.index, reverse=True):
@@ -271,7 +271,7 @@ class ClusterSwitch:
     def report(self, now: float) -> str:
         """Return a log message, once, if only servers of another cluster have responded for a long
         time."""
-        if self._reported or self._since is None or now - self._since < 2 * _SWITCH_AFTER_SECONDS or not self._lists:
+        if self._reported or self._since is None or now - self._since < 2 * _SWITCH_AFTER_S or not self._lists:
             return ""
         self._reported = True
         return (

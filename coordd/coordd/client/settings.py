@@ -16,7 +16,7 @@ IPC = "ipc://"
 Addresses: TypeAlias = Iterable[tuple[str, str] | str]
 """Servers, each as `host:port@KEY` or as a pair of address and public key."""
 
-_MAX_SECONDS = 1e10
+_MAX_S = 1e10
 
 
 def clock() -> float:
@@ -26,7 +26,7 @@ def clock() -> float:
 
 def seconds(value: object) -> float:
     """Return a number of seconds. Raises: InvalidError if the client's thread can't use it."""
-    if not isinstance(value, int | float) or not abs(value) <= _MAX_SECONDS:
+    if not isinstance(value, int | float) or not abs(value) <= _MAX_S:
         raise InvalidError(f"a duration must be a number of seconds, not {value!r}")
     return value
 

@@ -12,7 +12,7 @@ import regex
 from coordd.errors import InvalidError
 from coordd.expressions.pattern_syntax import translate
 
-MAX_SECONDS = 0.01
+MAX_S = 0.01
 """CPU time limit for one search, measured per thread. Matching a name takes microseconds."""
 MAX_LENGTH = 1024
 _REFERENCE = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\})")
@@ -20,7 +20,7 @@ _SLOW = "the regular expression takes too long: write it without nested repetiti
 
 
 class Pattern:
-    def __init__(self, text: str, max_seconds: float = MAX_SECONDS) -> None:
+    def __init__(self, text: str, max_seconds: float = MAX_S) -> None:
         """Compile an expression. Raises: InvalidError."""
         self._max_seconds = max_seconds
         if len(text) > MAX_LENGTH:
@@ -87,7 +87,7 @@ def _referred(match: regex.Match[str], reference: re.Match[str]) -> str:
     return ""
 
 
-def compile_pattern(text: str, max_seconds: float = MAX_SECONDS) -> Pattern:
+def compile_pattern(text: str, max_seconds: float = MAX_S) -> Pattern:
     """Compile an expression, with caching. Raises: InvalidError."""
     known = _compile_cached(text, max_seconds)
     if isinstance(known, str):

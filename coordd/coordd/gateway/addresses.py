@@ -21,9 +21,9 @@ from coordd.messages.client import Write
 from coordd.messages.command import encode
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, RenewDatacenter
 
-_CHECK_SECONDS = 5.0
-_BUDGET_SECONDS = 5.0
-_REPEAT_SECONDS = 60.0
+_CHECK_S = 5.0
+_BUDGET_S = 5.0
+_REPEAT_S = 60.0
 """The remote side stores an announcement, so an identical one is rarely repeated."""
 
 
@@ -36,14 +36,14 @@ class AddressAnnouncer:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_CHECK_SECONDS)
+            await asyncio.sleep(_CHECK_S)
             if self._server.leads:
                 await asyncio.gather(*(self._announce_if_lost(link) for link in list(self._links.values()) if link.up))
 
     async def _announce_if_lost(self, link: WanLink) -> None:
         with suppress(CoorddError):  # the next check retries; older datacenters refuse
             token, now = link.joined.token, time.monotonic()
-            reply = await link.forward(DatacentersRequest(), token, _BUDGET_SECONDS)
+            reply = await link.forward(DatacentersRequest(), token, _BUDGET_S)
             joined = request_types.expect(reply, Datacenters).joined
             servers = await self._server.servers()
             for datacenter in joined:
@@ -54,5 +54,5 @@ class AddressAnnouncer:
                     and not datacenter.up
                     and (announcement != previous or now >= until)
                 ):
-                    self._announced[link.joined.name] = announcement, now + _REPEAT_SECONDS
-                    await link.forward(Write(msgspec.Raw(encode(announcement))), token, _BUDGET_SECONDS)
+                    self._announced[link.joined.name] = announcement, now + _REPEAT_S
+                    await link.forward(Write(msgspec.Raw(encode(announcement))), token, _BUDGET_S)

@@ -12,7 +12,7 @@ from coordd.messages.command import Command, Done, LockGrant, encode
 from coordd.messages.query import Query
 from coordd.transport.pipe import Pipe
 
-_ANSWER_SECONDS = 35.0
+_ANSWER_S = 35.0
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -51,7 +51,7 @@ class LocalServer:
                 gateway.encode_gateway(gateway.GatewayRequest(request_id, msgspec.Raw(_encoder.encode(body))))
             ):
                 raise NoLeaderError("the pipe to the local server is full")
-            async with asyncio.timeout(_ANSWER_SECONDS):
+            async with asyncio.timeout(_ANSWER_S):
                 answer: ReplyBody = await reply
         except TimeoutError:
             raise OutcomeUnknownError("the local server did not respond in time") from None

@@ -33,9 +33,9 @@ from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
 from coordd.transport.pipe import Pipe, wait_for_hangup
 
-_REPORT_SECONDS = 1.0
-_SAVE_SECONDS = 10.0
-_GRACE_SECONDS = 5.0
+_REPORT_S = 1.0
+_SAVE_S = 10.0
+_GRACE_S = 5.0
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -69,12 +69,12 @@ class Gateway:
         while not self._ended.is_set():
             self._report_links()
             self._cache.tick()
-            if time.monotonic() - saved_at >= _SAVE_SECONDS:
+            if time.monotonic() - saved_at >= _SAVE_S:
                 self._cache.save()
                 saved_at = time.monotonic()
             for _ in range(10):
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_REPORT_SECONDS / 10):
+                    async with asyncio.timeout(_REPORT_S / 10):
                         await self._ended.wait()
                 up = [link.up for link in self._links.values()]
                 if up != reported:
@@ -194,7 +194,7 @@ def main() -> None:
 def _exit_with_server(end: int) -> None:
     """Exit a few seconds after the server, even if the event loop hangs."""
     wait_for_hangup(end)
-    time.sleep(_GRACE_SECONDS)
+    time.sleep(_GRACE_S)
     os._exit(1)
 
 

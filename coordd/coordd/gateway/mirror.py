@@ -27,22 +27,22 @@ from coordd.messages.groups import EndMove
 from coordd.messages.mirror import MAX_TROUBLE, CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, ReadCopy, YieldKeys
 
 BYTES_PER_SECOND = 16 << 20
-_POLL_SECONDS = 0.5
+_POLL_S = 0.5
 """Interval between two reads of the list of mirrors."""
-_WAIT_SECONDS = 15.0
+_WAIT_S = 15.0
 """How long the remote side waits for a change. Its response also shows that it is alive."""
-_BUDGET_SECONDS = 15.0
-_CLAIM_SECONDS = 5.0
+_BUDGET_S = 15.0
+_CLAIM_S = 5.0
 _MORE_TO_DELETE, _NOTHING_LEFT = 1, 2
 """Results of an ownership claim within the same servers, in `Done.version`."""
-_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.5, 8.0
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
 _encoder = msgspec.msgpack.Encoder()
 
 
 def throttle_delay(size: int, worked: float) -> float:
     """Return the seconds to wait after a chunk, so that the remote side has half of its time for
     other work, and the link carries at most `BYTES_PER_SECOND`."""
-    return max(size / BYTES_PER_SECOND, min(worked, _MAX_BACKOFF_SECONDS))
+    return max(size / BYTES_PER_SECOND, min(worked, _MAX_BACKOFF_S))
 
 
 class _RemoteError(Exception):
@@ -65,7 +65,7 @@ class Mirror:
             while True:
                 with suppress(CoorddError):  # the server does not respond: it may be shutting down
                     self._sync_tasks(await self._list_mirrors() if self._server.leads else ())
-                await asyncio.sleep(_POLL_SECONDS)
+                await asyncio.sleep(_POLL_S)
         finally:
             self._sync_tasks(())
 
@@ -87,7 +87,7 @@ class Mirror:
             await self._steps(prefix)
 
     async def _steps(self, prefix: str) -> None:
-        index, backoff = 0, Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        index, backoff = 0, Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
         while (mirrors := await self._list_mirrors(prefix)) and not mirrors[0].stopped:
             mirror = mirrors[0]
             try:
@@ -96,7 +96,7 @@ class Mirror:
                     if outcome == _NOTHING_LEFT:
                         await self._server.write(EndMove(prefix))
                     if outcome != _MORE_TO_DELETE:
-                        await asyncio.sleep(_CLAIM_SECONDS)
+                        await asyncio.sleep(_CLAIM_S)
                 else:
                     index = await self._pull_chunk(mirror, index if mirror.whole else 0)
                 backoff.reset()
@@ -111,10 +111,10 @@ class Mirror:
         next call. Raises: _RemoteError."""
         if not index:
             await asyncio.sleep(max(0.0, self._throttled_until - time.monotonic()))
-        wait = _WAIT_SECONDS if index else 0.0
+        wait = _WAIT_S if index else 0.0
         started = time.monotonic()
         body = Read(ReadCopy(mirror.prefix, mirror.position), index=index, wait_ms=int(wait * 1000))
-        reply = await self._request(mirror.datacenter, body, wait + _BUDGET_SECONDS)
+        reply = await self._request(mirror.datacenter, body, wait + _BUDGET_S)
         if not (isinstance(reply, ReadResult) and isinstance(part := reply.value, CopyPart)):
             raise _RemoteError("the source sent an invalid response")
         now, link = time.monotonic(), self._links.get(mirror.datacenter)
@@ -126,14 +126,14 @@ class Mirror:
     async def _claim_ownership(self, mirror: MirrorInfo, claim: YieldKeys) -> int:
         """Announce that this side owns the prefix. A cluster on the same servers deletes its old
         keys in batches, and the result reports its progress. Raises: _RemoteError."""
-        reply = await self._request(mirror.datacenter, Write(msgspec.Raw(encode(claim))), _BUDGET_SECONDS)
+        reply = await self._request(mirror.datacenter, Write(msgspec.Raw(encode(claim))), _BUDGET_S)
         result = reply.result if isinstance(reply, Written) else None
         if not (isinstance(result, Done) and result.ok):
             later = f"{mirror.datacenter} knows of a later promotion"
             raise _RemoteError(
                 _remote_message(mirror.datacenter, result.text) if isinstance(result, Failure) else later
             )
-        if mirror.trouble or time.time() - mirror.heard_at / 1e9 > 2 * _WAIT_SECONDS:
+        if mirror.trouble or time.time() - mirror.heard_at / 1e9 > 2 * _WAIT_S:
             await self._server.write(CopyKeys(mirror.prefix, mirror.datacenter, at=time.time_ns()))
         return result.version
 

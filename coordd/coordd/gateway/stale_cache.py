@@ -39,9 +39,9 @@ MAX_BYTES = 32 * 1024 * 1024
 _OVERHEAD_BYTES = 8 * 1024
 _OF_TOKEN = Share(1 / 4, "with this token", binds_trusted=True)
 _OF_EMPTY = Share(1 / 16, "without content", binds_trusted=True)
-_UNUSED_SECONDS = 600.0
+_UNUSED_S = 600.0
 """How long an unused result is kept. It does not expire during a partition."""
-_FILE_TTL_SECONDS = 7 * 24 * 3600.0
+_FILE_TTL_S = 7 * 24 * 3600.0
 """How long a result stays in the file without an update."""
 _encoder = msgspec.msgpack.Encoder()
 _health = msgspec.msgpack.Decoder(Health)
@@ -139,7 +139,7 @@ class StaleCache:
     def tick(self) -> None:
         now = time.monotonic()
         for entry in list(self._entries.values()):
-            if now - entry.used_at < _UNUSED_SECONDS:
+            if now - entry.used_at < _UNUSED_S:
                 break
             if entry.link is not None and entry.link.up:
                 self._evict(entry)
@@ -149,7 +149,7 @@ class StaleCache:
         if self._path is None or not self._is_dirty:
             return
         self._is_dirty = False
-        oldest = time.time() - _FILE_TTL_SECONDS
+        oldest = time.time() - _FILE_TTL_S
         saved, remaining = list[Saved](), MAX_BYTES
         for record in (
             *filter(None, map(_as_saved, reversed(self._entries.values()))),

@@ -34,11 +34,11 @@ T = TypeVar("T")
 
 NO_PATH = "No path to datacenter"
 """Consul's error text, which its clients match."""
-_STEP_SECONDS, _PROBE_SECONDS, _PROBE_TIMEOUT_SECONDS = 0.1, 2.0, 3.0
-_FIRST_SECONDS = 3.0
+_STEP_S, _PROBE_S, _PROBE_TIMEOUT_S = 0.1, 2.0, 3.0
+_FIRST_S = 3.0
 """How long a request waits for the first connection after a start."""
 _ROUND_TRIPS = 16
-_LONGEST_REGISTRATION = 2_048
+_MAX_REGISTRATION = 2_048
 _BOUND_TO_A_SERVER = (Subscribe, Credit, Unsubscribe, AgentBeat, SaveRequest, FollowLog)
 """Requests that depend on a connection to one server, and so can't be forwarded."""
 
@@ -101,7 +101,7 @@ class WanLink:
         """Wait after a start until it is known whether there is a path."""
         if not self._settled.is_set():
             try:
-                async with asyncio.timeout(min(budget, _FIRST_SECONDS)):
+                async with asyncio.timeout(min(budget, _FIRST_S)):
                     await self._settled.wait()
             except TimeoutError:
                 self._settled.set()
@@ -127,20 +127,20 @@ class WanLink:
                 self._probe_at = 0.0
             if (probe is None or probe.done()) and time.monotonic() >= self._probe_at:
                 probe = asyncio.get_running_loop().create_task(self._probe())
-            await asyncio.sleep(_STEP_SECONDS)
+            await asyncio.sleep(_STEP_S)
 
     async def _probe(self) -> None:
         """Request the server list, which shows whether the datacenter responds, how fast, and which
         cluster it is. While no server is connected, the request waits for the first one."""
         started, connected = time.monotonic(), bool(self.client.connected)
         try:
-            reply = await self.client.ask(request_types.request(ServersRequest(), _PROBE_TIMEOUT_SECONDS))
+            reply = await self.client.ask(request_types.request(ServersRequest(), _PROBE_TIMEOUT_S))
             servers = request_types.expect(reply, Servers)
         except CoorddError as error:
             self._set_state(False, str(error))
             return
         self._contact = time.monotonic()
-        self._probe_at = self._contact + _PROBE_SECONDS
+        self._probe_at = self._contact + _PROBE_S
         self.cluster_id = self.cluster_id or servers.cluster_id
         if servers.cluster_id:
             self._reported_cluster_id = servers.cluster_id
@@ -169,5 +169,5 @@ class WanLink:
 
 def _registers(body: Write) -> bool:
     """Return whether the write registers a client, which has no sequence number yet."""
-    is_short = len(body.command) <= _LONGEST_REGISTRATION
+    is_short = len(body.command) <= _MAX_REGISTRATION
     return is_short and isinstance(command_decoder.decode(body.command), RegisterClient)

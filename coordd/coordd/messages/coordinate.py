@@ -17,7 +17,7 @@ from coordd.messages.shapes import CommandOfLevel2, Wire
 DIMENSIONS = 8
 MAX_ERROR = 1.5
 MIN_HEIGHT = 10e-6
-LONGEST_ROUND_TRIP = 10.0
+MAX_ROUND_TRIP = 10.0
 """Seconds. A longer round trip says nothing about the distance."""
 _ERROR_WEIGHT = _POSITION_WEIGHT = 0.25
 _SMALLEST = 1e-6
@@ -77,7 +77,7 @@ def round_trip(one: Coordinate, other: Coordinate) -> float:
 def moved(own: Coordinate, other: Coordinate, seconds: float, uniform: Callable[[float, float], float]) -> Coordinate:
     """Return the new position of `own` after a round trip to `other` took `seconds`. `uniform` is a
     random function, which separates two nodes at the same place."""
-    if coordinate_problem(other) is not None or not 0 < seconds <= LONGEST_ROUND_TRIP:
+    if coordinate_problem(other) is not None or not 0 < seconds <= MAX_ROUND_TRIP:
         return own
     distance = math.dist(own.vector, other.vector)
     guessed = distance + own.height + other.height

@@ -28,7 +28,7 @@ from coordd.messages.timeline import Timeline
 from coordd.messages.usage import Usage
 from coordd.types import Index
 
-LONGEST_REASON = 500
+MAX_REASON = 500
 """Longest reason in a list, in characters."""
 
 # --- rows --------------------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ def trouble_of(name: str, statuses: Sequence[str], reason: str, since: Sequence[
         status = "warning" if "warning" in statuses else worst_of(statuses)
     times = [time for instance_status, time in zip(statuses, since, strict=False) if instance_status != "passing"]
     began = (min if serving else max)(times, default=0)
-    return Trouble(name, status, reason[:LONGEST_REASON], serving, len(statuses), began)
+    return Trouble(name, status, reason[:MAX_REASON], serving, len(statuses), began)
 
 
 class Troubles(Row, frozen=True):

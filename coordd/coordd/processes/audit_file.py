@@ -29,9 +29,9 @@ from coordd.settings.config import setting, table
 
 _MIB = 1024 * 1024
 MAX_WAITING_BYTES = 4 * 1024 * 1024
-RETRY_SECONDS = 1.0
+RETRY_S = 1.0
 """Interval between attempts to write the count of dropped lines while no new line arrives."""
-_CLOSE_SECONDS = 2.0
+_CLOSE_S = 2.0
 
 _encode = msgspec.json.Encoder().encode
 
@@ -112,12 +112,12 @@ class AuditFile:
         with self._changed:
             self._closed = True
             self._changed.notify()
-        self._thread.join(_CLOSE_SECONDS)
+        self._thread.join(_CLOSE_S)
 
     def _run(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._waiting or self._closed, RETRY_SECONDS if self._lost else None)
+                self._changed.wait_for(lambda: self._waiting or self._closed, RETRY_S if self._lost else None)
                 lines, lost = list(self._waiting), self._lost
                 self._waiting.clear()
                 self._waiting_bytes = 0

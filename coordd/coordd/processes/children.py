@@ -2,7 +2,7 @@
 tests.
 
     daemon = Daemon.start("s1", daemon_command("coordd", config), log, environment)
-    daemon.wait_ready(READY_SECONDS)
+    daemon.wait_ready(READY_S)
     ...
     daemon.stop()
 
@@ -35,9 +35,9 @@ PYTHON = (sys.executable, "-P")
 GUARD = Path(__file__).with_name("guarded.py")
 SINGLE_SERVER_RAFT = {"heartbeat_ms": 30, "election_ms": 100}
 """[raft] settings for a single-server cluster, where short timeouts are safe."""
-READY_SECONDS = 60.0
+READY_S = 60.0
 """Generous, because the machine may be busy. A program that exits is detected immediately."""
-_POLL_SECONDS = 0.01
+_POLL_S = 0.01
 _LOWEST_PORT = 15_000
 TEST_PORTS = range(10_000, _LOWEST_PORT)
 """Ports for test clusters, below the ranges that `free_ports` and the kernel choose from."""
@@ -160,7 +160,7 @@ def write_toml(path: Path, values: Mapping[str, Any]) -> Path:
     return path
 
 
-def wait_for(what: str, poll: Callable[[], T | None], timeout: float, interval: float = _POLL_SECONDS) -> T:
+def wait_for(what: str, poll: Callable[[], T | None], timeout: float, interval: float = _POLL_S) -> T:
     """Return the first result of `poll` that is neither None nor False. Raises: ProcessError after
     `timeout` seconds."""
     deadline = time.monotonic() + timeout

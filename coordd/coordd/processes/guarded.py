@@ -67,15 +67,15 @@ TERMINATING = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
 FORWARDED = {*TERMINATING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
 """Signals to the parent that are meant for the command."""
 MAX_SCANS = 20
-KILL_SECONDS = 5.0
+KILL_S = 5.0
 """How long a killed process may take to exit. It may hang in a system call to a dead disk."""
-FORWARD_DELAY_SECONDS = 0.25
+FORWARD_DELAY_S = 0.25
 """How long a sender may take between signalling the parent and signalling the other processes."""
-_COPY_TTL_SECONDS = 5.0
+_COPY_TTL_S = 5.0
 """How long a busy parent may take to report a signal that other processes received as well."""
-_REMAINING_DELAY_SECONDS = 0.5
+_REMAINING_DELAY_S = 0.5
 """Processes that outlive the command are reported after this time. A signal may be on its way."""
-_MAX_WAIT_SECONDS = 0.25
+_MAX_WAIT_S = 0.25
 """Maximum time between clock checks. Timeouts don't advance while the host is suspended."""
 
 
@@ -303,22 +303,22 @@ class SignalFilter:
         return min(self._due.values(), default=math.inf)
 
     def add_report(self, number: int, at: float) -> None:
-        self._due.setdefault(number, at + FORWARD_DELAY_SECONDS)
+        self._due.setdefault(number, at + FORWARD_DELAY_S)
 
     def add_copy(self, number: int, scope: int, at: float) -> None:
-        self._copies[number, scope] = at, at + _COPY_TTL_SECONDS
+        self._copies[number, scope] = at, at + _COPY_TTL_S
 
     def pop_due(self, at: float) -> Iterator[tuple[int, int]]:
         """Yield the number and the scope of each reported signal whose delay is over."""
         for number in [number for number, due in self._due.items() if due <= at]:
-            reported_at = self._due.pop(number) - FORWARD_DELAY_SECONDS
+            reported_at = self._due.pop(number) - FORWARD_DELAY_S
             widest = self.PARENT
             for scope in (self.GROUP, self.ALL):
                 arrived_at, expires_at = self._copies.get((number, scope), (0.0, -math.inf))
                 if reported_at <= expires_at:
                     widest = scope
                     # The copy is used up, unless it belongs to a repetition that is not reported yet.
-                    self._copies[number, scope] = arrived_at, arrived_at + FORWARD_DELAY_SECONDS
+                    self._copies[number, scope] = arrived_at, arrived_at + FORWARD_DELAY_S
             yield number, widest
 
 
@@ -367,7 +367,7 @@ class Watch:
                 break
             urgent = self._killing_since is not None or self._empty_scans
             until_next = self._deadline - now() - (0.0 if self._expired else self._grace)
-            self._receive(0.01 if urgent else min(max(until_next, 0.0), _MAX_WAIT_SECONDS))
+            self._receive(0.01 if urgent else min(max(until_next, 0.0), _MAX_WAIT_S))
         return 1 if self._status is None else self._status
 
     def _receive(self, timeout: float) -> None:
@@ -390,7 +390,7 @@ class Watch:
             if ended == self._command and self._status is None:
                 code = os.waitstatus_to_exitcode(status)
                 self._status = code if code >= 0 else 128 - code
-                self._report_remaining_at = now() + _REMAINING_DELAY_SECONDS
+                self._report_remaining_at = now() + _REMAINING_DELAY_S
 
     def _enforce_deadline(self) -> None:
         left = self._deadline - now()
@@ -439,7 +439,7 @@ class Watch:
             self._report("remaining", remaining)
 
     def _out_of_reach(self) -> bool:
-        if self._killing_since is not None and time.monotonic() - self._killing_since > KILL_SECONDS:
+        if self._killing_since is not None and time.monotonic() - self._killing_since > KILL_S:
             return True
         none_reachable = self._signalled_by_us and not any(map(may_signal, processes_below(os.getpid())))
         self._empty_scans = self._empty_scans + 1 if none_reachable else 0
@@ -591,7 +591,7 @@ def may_signal(process: int) -> bool:
 
 def kill_orphans(guard: int) -> None:
     """Kill the processes that a killed guard left behind. This process must be their subreaper."""
-    deadline = time.monotonic() + KILL_SECONDS
+    deadline = time.monotonic() + KILL_S
     group = ControlGroup(guard)
     with contextlib.suppress(ChildProcessError):
         while time.monotonic() < deadline:

@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Callable
 
 MAX_WAITING_BYTES = 1024 * 1024
-RETRY_SECONDS = 1.0
+RETRY_S = 1.0
 """Interval between attempts to write the count of dropped lines while no new line arrives."""
-_DRAIN_SECONDS = 5.0
+_DRAIN_S = 5.0
 """How long to wait at exit for pending lines. They explain the exit, and a busy disk may take
 seconds."""
 
@@ -55,7 +55,7 @@ class LogStream(io.TextIOBase):
                 self._add(whole + newline)
         return len(text)
 
-    def drain(self, seconds: float = _DRAIN_SECONDS) -> None:
+    def drain(self, seconds: float = _DRAIN_S) -> None:
         """Wait up to `seconds` until all pending lines are written."""
         with self._changed:
             if self._unfinished:
@@ -76,7 +76,7 @@ class LogStream(io.TextIOBase):
             with self._changed:
                 self._writing = False
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._waiting, RETRY_SECONDS if self._lost else None)
+                self._changed.wait_for(lambda: self._waiting, RETRY_S if self._lost else None)
                 lines = self._waiting.popleft() if self._waiting else b""
                 self._waiting_bytes -= len(lines)
                 lost = self._lost
@@ -97,7 +97,7 @@ class LogStream(io.TextIOBase):
                     rest = rest[os.write(self._descriptor, rest) :]
                     self._torn = bool(rest)
                 except BlockingIOError:  # another program has made our shared pipe non-blocking
-                    select.select([], [self._descriptor], [], RETRY_SECONDS)
+                    select.select([], [self._descriptor], [], RETRY_S)
                     time.sleep(0.01)  # `select` also returns if there is room for only a few bytes
         except OSError:
             return False

@@ -26,7 +26,7 @@ _JITTER = 0.001
 """Scheduling delay, in seconds, that is not counted as queueing."""
 _SHRINK = 0.75
 _GROW = 1.125
-_MEMORY_SECONDS = 10.0
+_MEMORY_S = 10.0
 """An RTT sample expires after ten to twenty seconds, because network paths change."""
 _NEVER = float("inf")
 
@@ -129,7 +129,7 @@ class Window:
         elif held and quickest <= _NEAR * self._base + _JITTER:
             self._set(self.limit * (2.0 if self._doubling else _GROW) + (0 if self._doubling else 1))
         if now >= self._forget_at:
-            self._forget_at = now + _MEMORY_SECONDS
+            self._forget_at = now + _MEMORY_S
             self._base, self._newest_base = self._newest_base, _NEVER
             self._resume = self.limit
             self._set(self.minimum)

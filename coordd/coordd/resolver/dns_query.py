@@ -15,7 +15,7 @@ import dnslib
 
 from coordd.errors import InvalidError, TimedOutError, TransportError
 
-_RETRY_SECONDS = 1.0
+_RETRY_S = 1.0
 _EDNS_BYTES = 1232
 _MALFORMED = (dnslib.DNSError, RecursionError, UnicodeDecodeError)
 """What dnslib raises for malformed responses. A loop of compression pointers causes
@@ -94,7 +94,7 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
         channel.connect((host, port))
         packet = question.pack()
         while (left := deadline - time.monotonic()) > 0:
-            channel.settimeout(min(left, _RETRY_SECONDS))
+            channel.settimeout(min(left, _RETRY_S))
             try:
                 channel.send(packet)
                 return _receive_matching(channel, question)

@@ -42,11 +42,11 @@ MAX_ADDRESSES = 32
 """Maximum addresses per name."""
 
 _MAX_THREADS = 8
-_UNUSED_SECONDS = 60.0
+_UNUSED_S = 60.0
 _MIN_BACKOFF, _MAX_BACKOFF = 1.0, 10.0
 _BACKOFF_FRACTION = 1 / 8
-_FRESH_SECONDS = 30.0
-_SRV_SECONDS = 2.0
+_FRESH_S = 30.0
+_SRV_S = 2.0
 """Timeout per name server."""
 _RESOLV_CONF = Path("/etc/resolv.conf")
 _MAX_NAME_SERVERS, _MAX_DOMAINS = 3, 32
@@ -180,13 +180,13 @@ class Resolver:
         if name is None:
             oldest = next(iter(self._names), None)
             if oldest is not None and len(self._names) >= MAX_NAMES:
-                if now - self._names[oldest].used_at < _UNUSED_SECONDS:
+                if now - self._names[oldest].used_at < _UNUSED_S:
                     return None
                 del self._names[oldest]
             name = _Name(failing_since=now)
         name.used_at = now
         self._names[host] = name
-        self._look_up_again(address, name, _FRESH_SECONDS if name.addresses else self._backoff(name))
+        self._look_up_again(address, name, _FRESH_S if name.addresses else self._backoff(name))
         return name
 
     def _backoff(self, name: _Name) -> float:
@@ -258,7 +258,7 @@ def _srv_targets(name: str, name_servers: Sequence[tuple[str, int]], domains: Se
     for full in (name, *(f"{name}.{domain}" for domain in domains if not name.endswith("."))):
         for host, port in name_servers:
             try:
-                answer = query(host, port, full, "SRV", _SRV_SECONDS)
+                answer = query(host, port, full, "SRV", _SRV_S)
             except CoorddError as error:
                 errors.append(str(error))
                 continue

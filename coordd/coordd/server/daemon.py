@@ -73,16 +73,16 @@ from coordd.transport.clients import Poller, Wakeup
 from coordd.transport.pipe import Pipe
 
 _APPLY_ENTRIES = 512
-_TICK_SECONDS = 0.1
-_LONGEST_SLEEP = 0.1
-_PUSH_SECONDS = 0.002
+_TICK_S = 0.1
+_MAX_SLEEP = 0.1
+_PUSH_S = 0.002
 """Poll interval for a snapshot connection whose send buffer is full."""
-_SLICE_WAIT_SECONDS = 0.015
+_SLICE_WAIT_S = 0.015
 _RECONNECT_STORM = 10
 """New clients per tick from which the server counts as behind: more agents are probably in their
 handshakes, and can't send heartbeats yet."""
-_HANDOVER_SECONDS = 1.5
-_GROUPS_SECONDS = 2.0
+_HANDOVER_S = 1.5
+_GROUPS_S = 2.0
 """How long the Raft group servers on this host may take to exit before they are killed."""
 
 
@@ -197,7 +197,7 @@ class Daemon:
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
-        self._budget = Budget(cpu_clock=time.thread_time, max_wait=_SLICE_WAIT_SECONDS)
+        self._budget = Budget(cpu_clock=time.thread_time, max_wait=_SLICE_WAIT_S)
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._polling_clients = True
         self._admitted = 0
@@ -397,14 +397,14 @@ class Daemon:
             return 0.0
         if self._clients.has_backlog:
             return 0.0
-        due = min(self._node.next_deadline, self._tick_at, self._maintenance.scrubbing.next_at, now + _LONGEST_SLEEP)
+        due = min(self._node.next_deadline, self._tick_at, self._maintenance.scrubbing.next_at, now + _MAX_SLEEP)
         if behind:
             due = min(due, self._apply_schedule.due_at)
         if self._gateway.unsent:
             self._gateway.flush()
-            due = min(due, now + _PUSH_SECONDS)
+            due = min(due, now + _PUSH_S)
         if self._snapshots.active and self._snapshots.pushing:
-            due = min(due, now + max(_PUSH_SECONDS, self._snapshots.quota.pause(now)))
+            due = min(due, now + max(_PUSH_S, self._snapshots.quota.pause(now)))
         return max(0.0, due - now)
 
     def _run_once(self, ready: Collection[object]) -> None:
@@ -456,7 +456,7 @@ class Daemon:
         if now >= self._maintenance.scrubbing.next_at:
             self._maintenance.run_once(now)
         if now >= self._tick_at:
-            self._tick_at = now + _TICK_SECONDS
+            self._tick_at = now + _TICK_S
             self._tick(now)
         if self._client_socket.unsent:
             self._client_socket.flush()
@@ -519,11 +519,11 @@ class Daemon:
         transfer timed out. The Raft group servers on this host shut down in parallel."""
         now = clock()
         self._groups.stop(now)
-        return self._handed_over(since, now) and (self._groups.ended or now - since > _GROUPS_SECONDS)
+        return self._handed_over(since, now) and (self._groups.ended or now - since > _GROUPS_S)
 
     def _handed_over(self, since: float, now: float) -> bool:
         leading = self._node.raft.replica.leading
-        if leading is None or not leading.peers or now - since > _HANDOVER_SECONDS:
+        if leading is None or not leading.peers or now - since > _HANDOVER_S:
             return True
         if leading.transfer is None:
             self._node.transfer(None, now)

@@ -42,10 +42,10 @@ NO_PATH = "No path to datacenter"
 """Consul's error text, which its clients match on."""
 MAX_REQUESTS, MAX_WAITING = 2_048, 8_192
 """Limits per remote datacenter: requests in flight, and blocking queries."""
-_SILENT_SECONDS = 15.0
+_SILENT_S = 15.0
 """A gateway that is silent for this long is considered hung."""
-_RENEW_SECONDS, _RENEW_COLOCATED_SECONDS = 10.0, 1.0
-_PROPOSAL_SECONDS = 30.0
+_RENEW_S, _RENEW_COLOCATED_S = 10.0, 1.0
+_PROPOSAL_S = 30.0
 
 
 class _Traffic:
@@ -313,7 +313,7 @@ class GatewayProcess:
             return
         if self._process is not None and self._process.poll() is not None:
             self._restart_later(now, "it exited")
-        elif now - self._status_at > _SILENT_SECONDS:
+        elif now - self._status_at > _SILENT_S:
             self._restart_later(now, "it does not respond")
         late = [number for number, pending in self._waiting.items() if pending.waiter.deadline <= now]
         for number in late:
@@ -389,7 +389,7 @@ class GatewayProcess:
         elapsed = now - self._renewed_at
         for name, (row, known) in self._joined.items():
             link, is_colocated = self._link_statuses.get(name), self._node.machine.is_colocated_with(name)
-            if link is None or elapsed < (_RENEW_COLOCATED_SECONDS if is_colocated else _RENEW_SECONDS):
+            if link is None or elapsed < (_RENEW_COLOCATED_S if is_colocated else _RENEW_S):
                 continue
             cluster_id = link.cluster_id or row.cluster_id
             # A link that is down knows only old addresses, unless another cluster answers there.
@@ -401,7 +401,7 @@ class GatewayProcess:
                 self._renewed_at = now
                 renewed = RenewDatacenter(name, cluster_id, servers)
                 with suppress(RequestError):  # the next round tries again
-                    self._propose(renewed, Waiter(b"", 0, now + _RENEW_SECONDS, then=lambda body: None), now)
+                    self._propose(renewed, Waiter(b"", 0, now + _RENEW_S, then=lambda body: None), now)
 
     def _handle_own_request(self, number: int, raw: msgspec.Raw, now: float) -> None:
         """Handle a request from the gateway itself, which may read the state and propose
@@ -419,7 +419,7 @@ class GatewayProcess:
                 case ServersRequest():
                     answer(self._servers())
                 case Write(encoded) if type(command := command_decoder.decode(encoded)) in PROPOSED:
-                    self._propose(command, Waiter(b"", 0, now + _PROPOSAL_SECONDS, then=answer), now)
+                    self._propose(command, Waiter(b"", 0, now + _PROPOSAL_S, then=answer), now)
                 case _:
                     raise InvalidError("the gateway is not allowed to send this request")
         except Exception as error:

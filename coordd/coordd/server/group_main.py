@@ -19,7 +19,7 @@ from coordd.transport.pipe import Pipe, wait_for_hangup
 if TYPE_CHECKING:
     from coordd.server.daemon import Daemon
 
-GRACE_SECONDS = 5.0
+GRACE_S = 5.0
 """How long after its parent's exit a hung server is terminated."""
 
 
@@ -37,7 +37,7 @@ class _Lifeline:
     def _watch(self, end: int) -> None:
         wait_for_hangup(end)
         self._stop()
-        time.sleep(GRACE_SECONDS)
+        time.sleep(GRACE_S)
         os._exit(1)
 
 

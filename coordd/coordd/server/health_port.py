@@ -18,13 +18,13 @@ from coordd.errors import ConfigError, InUseError
 from coordd.server.consensus.role import Role
 from coordd.settings.formats import split_address
 
-CURRENT_SECONDS = 5.0
+CURRENT_S = 5.0
 """Maximum age of a state that counts as caught up. Subscribers leave a server at the same age."""
 _CONNECTIONS = 32
 _BACKLOG = 128
 """Connections that the kernel holds while the loop is busy or has not started yet."""
 _MAX_BYTES = 2048
-_REQUEST_TIMEOUT_SECONDS = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 
 
 def find_obstacle(node: Role, now: float) -> str:
@@ -40,7 +40,7 @@ def find_obstacle(node: Role, now: float) -> str:
     if replica.resyncing or not node.has_state:
         return "is resyncing from the other servers"
     age = node.age(now)
-    if age is None or age > CURRENT_SECONDS:
+    if age is None or age > CURRENT_S:
         return "has not caught up with a leader"
     return "" if member.voter or member.standby is True else "has no vote yet"
 
@@ -100,7 +100,7 @@ class HealthPort:
         try:
             chunk = caller.connection.recv(_MAX_BYTES)
         except BlockingIOError:
-            return now - caller.since > _REQUEST_TIMEOUT_SECONDS
+            return now - caller.since > _REQUEST_TIMEOUT_S
         except OSError:
             return True
         caller.heard.extend(chunk)

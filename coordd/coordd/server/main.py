@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _EXAMPLE_KEY = "replace-by-"
 """Prefix of the placeholder public keys in configs/server.toml."""
-_SWITCH_SECONDS = 0.0005
+_SWITCH_S = 0.0005
 """How long a helper thread may hold the GIL while the loop waits for it."""
 
 
@@ -110,7 +110,7 @@ def run(
         return _refuse(error)
     _install_signal_handlers(daemon, manager)
     created(daemon)
-    sys.setswitchinterval(_SWITCH_SECONDS)
+    sys.setswitchinterval(_SWITCH_S)
     tune_gc()
     try:
         daemon.run()

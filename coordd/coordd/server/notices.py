@@ -10,12 +10,12 @@ from coordd.server.requests.operator import Operator
 from coordd.server.settings import ServerSettings
 from coordd.types import Configuration, ServerId, server_name
 
-_ANSWER_SECONDS = 3.0
+_ANSWER_S = 3.0
 """How long after startup peers have to report whether a cluster already exists."""
-_LEADERLESS_SECONDS = 5.0
+_LEADERLESS_S = 5.0
 """How long this server may lack a leader before it is logged. Most elections take less."""
-_AGAIN_SECONDS = 60.0
-_NAME_CHECK_SECONDS = 10.0
+_AGAIN_S = 60.0
+_NAME_CHECK_S = 10.0
 """Interval between checks of the servers' host names."""
 
 
@@ -55,18 +55,18 @@ class Notices:
         if self._has_tokens and self._node.machine.acl_enabled != self._access_on:
             self._warn_if_acl_disabled()
         if now >= self._check_names_at:
-            self._check_names_at = now + _NAME_CHECK_SECONDS
+            self._check_names_at = now + _NAME_CHECK_S
             self._warn_unresolved_names()
         configuration = self._node.configuration
         if configuration is not None and not misses_leader(self._node.raft.replica, now):
             self._since = None
             return
         if self._since is None:
-            self._since, self._warn_at = now, now + _LEADERLESS_SECONDS
+            self._since, self._warn_at = now, now + _LEADERLESS_S
         if configuration is None:
             self._log_next_step(now - self._since)
         elif now >= self._warn_at and configuration.member(self._node.raft.replica.me):
-            self._warn_at = now + _AGAIN_SECONDS
+            self._warn_at = now + _AGAIN_S
             self._warn_unreachable([member.id for member in configuration.members])
 
     def _warn_if_acl_disabled(self) -> None:
@@ -91,7 +91,7 @@ class Notices:
     def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
         has_advice = self._operator.knows_cluster or self._operator.bootstrap_refusal
-        if not has_advice and (self._operator.bootstrap_asked or waited < _ANSWER_SECONDS):
+        if not has_advice and (self._operator.bootstrap_asked or waited < _ANSWER_S):
             return
         if (text := self._operator.next_step()) != self._next_step:
             self._next_step = text

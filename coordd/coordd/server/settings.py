@@ -21,7 +21,7 @@ MIB = 1024 * KIB
 _HEARTBEATS_PER_ELECTION = 3
 """Minimum number of heartbeats per election timeout: one may be lost, and the next late."""
 
-_NOTICE_SECONDS = 0.003
+_NOTICE_S = 0.003
 """Delay before a leader sends a separate commit notification. The next append usually carries the
 commit index sooner. Followers lag by at most this delay."""
 
@@ -513,7 +513,7 @@ def core_settings(raft: RaftSettings) -> CoreSettings:
         lease_duration=0.8 * election,
         priority=raft.priority,
         priority_hold=raft.priority_hold_ms / 1000,
-        notice_delay=_NOTICE_SECONDS,
+        notice_delay=_NOTICE_S,
         max_append_bytes=raft.max_append_bytes,
         max_inflight_messages=raft.max_inflight_messages,
         max_inflight_bytes=raft.max_inflight_bytes,

@@ -13,7 +13,7 @@ from coordd.processes.log_output import Log
 from coordd.resolver.hosts import LookUp, is_numeric, is_wildcard, look_up
 from coordd.settings.formats import split_address, with_port
 
-_RETRY_SECONDS = 1.0
+_RETRY_S = 1.0
 _ROUTE_UP = 1
 
 
@@ -30,7 +30,7 @@ def await_bind_address(
             if (reason := str(error)) != logged_reason:
                 logged_reason = reason
                 log.warning("can't listen yet", reason=reason, advice="correct the name, or listen on 0.0.0.0")
-            pause(_RETRY_SECONDS)
+            pause(_RETRY_S)
             continue
         if resolved != address and _is_loopback(resolved) and not address.startswith("localhost"):
             log.warning("listening on loopback only", name=address, address=resolved, advice="listen on 0.0.0.0")

@@ -14,7 +14,7 @@ MAX_TIME = (1 << 63) - 1
 """The largest time that SQLite can store. Later times are clamped to it."""
 MAX_FAILURE_TEXT = 400
 """In characters. It limits the size of a client's row, together with the number of results there."""
-_LONGEST_LOCK_DELAY_MS = 60_000
+_MAX_LOCK_DELAY_MS = 60_000
 
 
 class Limits(msgspec.Struct, frozen=True):
@@ -75,4 +75,4 @@ def later(time: int, milliseconds: int) -> int:
 
 def lock_delay_end(now: int, lock_delay_ms: int) -> int:
     """Return when the lock delay of a session that ends now is over, or 0. It is a minute at most."""
-    return later(now, min(lock_delay_ms, _LONGEST_LOCK_DELAY_MS)) if lock_delay_ms > 0 else 0
+    return later(now, min(lock_delay_ms, _MAX_LOCK_DELAY_MS)) if lock_delay_ms > 0 else 0

@@ -28,7 +28,7 @@ T = TypeVar("T")
 _NAME = "reserve"
 _SHARE = 8
 """The reserve takes at most 1/_SHARE of the disk."""
-_RETRY_SECONDS = 1.0
+_RETRY_S = 1.0
 _BLOCK_BYTES = 512
 """The unit of `st_blocks` on every file system."""
 
@@ -78,7 +78,7 @@ class Reserve:
             self.whole = self.has_free(self.size // 2)
         if self.whole or now < self._not_before:
             return
-        self._not_before = now + _RETRY_SECONDS
+        self._not_before = now + _RETRY_S
         try:
             self.whole = self._allocate()
         except OSError as error:

@@ -66,7 +66,7 @@ class Work:
         return not self._pace.stopped
 
 
-_BURST_SECONDS = 0.05
+_BURST_S = 0.05
 """The burst size, in seconds at the full rate."""
 
 
@@ -75,7 +75,7 @@ class Budget:
 
     def __init__(self, bytes_per_second: float, minimum: int) -> None:
         self._rate = bytes_per_second
-        self._maximum = max(minimum, bytes_per_second * _BURST_SECONDS)
+        self._maximum = max(minimum, bytes_per_second * _BURST_S)
         self._left = self._maximum
         self._at = 0.0
 

@@ -19,7 +19,7 @@ _OLDEST_SQLITE = (3, 37, 0)
 """The first version with STRICT tables."""
 _MAX_IN_MEMORY = 64 * 1024 * 1024
 
-_READERS_SECONDS = 0.5
+_READERS_S = 0.5
 """How long `shrink` waits for readers to finish."""
 _INCREMENTAL = 2
 """The value of `PRAGMA auto_vacuum` for a file that supports incremental vacuum."""
@@ -49,9 +49,7 @@ def shrink(path: Path) -> bool:
     """
     with (
         storing(path),
-        closing(
-            sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, timeout=_READERS_SECONDS)
-        ) as connection,
+        closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=rw", uri=True, timeout=_READERS_S)) as connection,
     ):
         connection.isolation_level = None
 

@@ -33,7 +33,7 @@ _MAX_JOBS = 100_000
 """A longer queue indicates a bug, since the core limits uncommitted bytes."""
 _MAX_GROUP_BYTES = 8 * 1024 * 1024
 _MAX_GROUP_WRITES = 4096
-RETRY_SECONDS = 0.2
+RETRY_S = 0.2
 """Delay between retries on a full disk."""
 _SMOOTHING = 32
 """A slower write moves `usual_seconds` by 1/_SMOOTHING of the difference."""
@@ -131,7 +131,7 @@ class LogWriter:
         store: LogStore,
         wake: Callable[[], None],
         clock: Callable[[], float] = time.monotonic,
-        retry_seconds: float = RETRY_SECONDS,
+        retry_seconds: float = RETRY_S,
     ) -> None:
         """Start the thread. It calls `wake` after each completion."""
         self._store = JournaledLog(store)

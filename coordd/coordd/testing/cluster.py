@@ -15,7 +15,7 @@ from coordd.errors import CoorddError, NotFoundError
 from coordd.messages.command import Deregister
 from coordd.messages.query import ListNodes, ListSessions, Nodes, Sessions
 from coordd.processes.children import (
-    READY_SECONDS,
+    READY_S,
     SINGLE_SERVER_RAFT,
     TEST_PORTS,
     ProcessError,
@@ -27,7 +27,7 @@ from coordd.testing.links import Link, Links
 from coordd.testing.programs import LocalAgent, LocalServer
 
 _MULTI_SERVER_RAFT = {"heartbeat_ms": 50, "election_ms": 500}
-_ANSWER_SECONDS = 1.0
+_ANSWER_S = 1.0
 _GROUPS = range(10, 90, 10)
 """Port offsets of the Raft groups from their server's ports (docs/groups.md)."""
 
@@ -115,9 +115,9 @@ class Cluster:
     def client(self, *, token: str = "", timeout: float = 10.0) -> Client:
         return Client(self.addresses, token=token, timeout=timeout)
 
-    def leader(self, timeout: float = READY_SECONDS) -> Server:
+    def leader(self, timeout: float = READY_S) -> Server:
         """Wait until a reachable server is leader, and return it. Raises: ProcessError."""
-        with Client(self.addresses, timeout=_ANSWER_SECONDS) as client:
+        with Client(self.addresses, timeout=_ANSWER_S) as client:
             return wait_for("the election of a leader", lambda: self._find_leader(client), timeout)
 
     @contextlib.contextmanager
@@ -137,14 +137,14 @@ class Cluster:
         """Undo all injected faults, and wait until every server responds and one is leader."""
         for server in self.servers:
             server.heal()
-        with self.client(timeout=READY_SECONDS) as client:
+        with self.client(timeout=READY_S) as client:
             for server in self.servers:
                 client.info(server.client_address)
         self.leader()
 
     def clear(self) -> None:
         """Remove all sessions with their locks, all keys, and all nodes with their services."""
-        with self.client(timeout=READY_SECONDS) as client:
+        with self.client(timeout=READY_S) as client:
             sessions = client.read(ListSessions()).value
             for session in sessions.sessions if isinstance(sessions, Sessions) else ():
                 with contextlib.suppress(NotFoundError):

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any, ClassVar
 
 from coordd.processes.children import (
-    READY_SECONDS,
+    READY_S,
     Daemon,
     ProcessError,
     clean_environment,
@@ -99,7 +99,7 @@ class LocalProgram:
             environment = clean_environment(self.directory)
             self._daemon = Daemon.start(self._display_name, command, self.log_file, environment, guarded=guarded)
 
-    def wait_ready(self, timeout: float = READY_SECONDS) -> None:
+    def wait_ready(self, timeout: float = READY_S) -> None:
         """Wait until the program serves requests. Raises: ProcessError on timeout or if it
         exits."""
         self.daemon.wait_ready(timeout)

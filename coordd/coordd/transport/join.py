@@ -12,7 +12,7 @@ from coordd.transport.security import Gate, KeyPair
 from coordd.transport.sockets import Context, Socket, open_socket, set_io_thread
 
 _QUEUE = 16
-_REPORT_SECONDS = 60.0
+_REPORT_S = 60.0
 
 
 class JoinSocket(ClientSocket):
@@ -44,5 +44,5 @@ class JoinSocket(ClientSocket):
         saw, self._guarded.wrong_key = self._guarded.wrong_key, False
         if not saw or now < self._next_report_at:
             return False
-        self._next_report_at = now + _REPORT_SECONDS
+        self._next_report_at = now + _REPORT_S
         return True

@@ -44,7 +44,7 @@ from coordd.transport.sockets import Context, Socket
 Domain: TypeAlias = Literal["raft", "client"]
 
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
-_REFUSAL_LOG_SECONDS = 60.0
+_REFUSAL_LOG_S = 60.0
 _MAX_REFUSALS_LOGGED = 16
 """Refused keys that are logged in that interval. A caller could generate any number of keys."""
 _KEY_LENGTH = 40
@@ -312,7 +312,7 @@ class Gate:
 
     def _log_refusal(self, domain: str, key: str) -> None:
         now = time.monotonic()
-        self._logged_at = {known: at for known, at in self._logged_at.items() if now - at < _REFUSAL_LOG_SECONDS}
+        self._logged_at = {known: at for known, at in self._logged_at.items() if now - at < _REFUSAL_LOG_S}
         if self._refused is None or key in self._logged_at or len(self._logged_at) >= _MAX_REFUSALS_LOGGED:
             return
         self._logged_at[key] = now

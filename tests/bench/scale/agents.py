@@ -41,7 +41,7 @@ from tests.bench.scale.report import TARGET_FLEET
 _BATCH = 64
 _MAX_WAIT = 0.05
 _COORDINATE = Coordinate((0.001,) * 8)
-_COORDINATE_SECONDS = TARGET_FLEET / heartbeats.REPORTS_PER_SECOND
+_COORDINATE_S = TARGET_FLEET / heartbeats.REPORTS_PER_SECOND
 """A real agent reports its coordinate when that has moved. This is its highest rate in the target fleet."""
 
 
@@ -175,7 +175,7 @@ class SimulatedAgent:
             (SyncSettings().interval_s * slowdown, Read(NodeCatalog(self._name))),
             (tokens._ASK_EVERY_S * slowdown, Read(ResolveToken())),
             (host._DUPLICATE_CHECK_S, Read(ListNodes(address=hosts.address_of(self.number)))),
-            (_COORDINATE_SECONDS, _write(UpdateCoordinates(((self._name, _COORDINATE),)))),
+            (_COORDINATE_S, _write(UpdateCoordinates(((self._name, _COORDINATE),)))),
         )
         for seconds, body in requests:
             self._loop.call_at(now + random.uniform(0, seconds), partial(self._repeat, seconds, body))

@@ -183,14 +183,14 @@ class MeasuredCluster(contextlib.ExitStack):
     def measure(self) -> Iterator[Cost]:
         """Measure a block. The result is complete after it, and omits the CPU time of killed servers."""
         for counters in self._counters:
-            counters[Counter.LONGEST_TURN] = 0
+            counters[Counter.MAX_TURN] = 0
         before = {counter: self.total(counter) for counter in Counter}
         cpu = {program.pid: cpu_seconds(program.pid) for program in self._programs()}
         started, real_start, cost = self.clock.now(), time.monotonic(), Cost()
         yield cost
         cost.seconds, cost.real_seconds = self.clock.now() - started, time.monotonic() - real_start
         cost.cpu = {program.name: cpu_seconds(program.pid) - cpu.get(program.pid, 0) for program in self._programs()}
-        cost.longest_turn = max(counters[Counter.LONGEST_TURN] for counters in self._counters)
+        cost.longest_turn = max(counters[Counter.MAX_TURN] for counters in self._counters)
         added = {counter: int(self.total(counter) - before[counter]) for counter in Counter}
         cost.sent_bytes, cost.elections = added[Counter.SENT_BYTES], added[Counter.ELECTIONS]
         cost.failed_doomed, cost.failed_others = added[Counter.FAILED_DOOMED], added[Counter.FAILED_OTHERS]

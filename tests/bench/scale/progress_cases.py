@@ -28,8 +28,8 @@ from tests.bench.scale.report import Row, Sizes, ms
 from tests.bench.scale.server import Counter
 
 _CHANGES_PER_SECOND = 100
-_PAUSE_SECONDS = 3.0
-_POLL_SECONDS = 0.01
+_PAUSE_S = 3.0
+_POLL_S = 0.01
 _WRITERS = 32
 _PROBE_HOST = 0
 
@@ -80,7 +80,7 @@ def _seconds_until(agent: LocalAgent, tag: str, *, resolves: bool = True) -> flo
         return response.rcode() != dns.rcode.SERVFAIL and bool(response.answer) == resolves
 
     started = time.monotonic()
-    wait_for(f"DNS to {'gain' if resolves else 'lose'} the tag {tag}", is_reached, TIMEOUT, _POLL_SECONDS)
+    wait_for(f"DNS to {'gain' if resolves else 'lose'} the tag {tag}", is_reached, TIMEOUT, _POLL_S)
     return time.monotonic() - started
 
 
@@ -89,14 +89,14 @@ def _commit_to_dns(cluster: MeasuredCluster, agent: LocalAgent, probes: int) -> 
     for number in range(probes):
         cluster.write([_instance(_PROBE_HOST, f"probe{number}")])
         delays.append(_seconds_until(agent, f"probe{number}"))
-        time.sleep(_POLL_SECONDS * (number % 7))
+        time.sleep(_POLL_S * (number % 7))
     return delays
 
 
 def _after_pause(cluster: MeasuredCluster, agent: LocalAgent) -> float:
     os.kill(agent.pid, signal.SIGSTOP)
     try:
-        time.sleep(_PAUSE_SECONDS)
+        time.sleep(_PAUSE_S)
         cluster.write([_instance(_PROBE_HOST, "latest")])
     finally:
         os.kill(agent.pid, signal.SIGCONT)
@@ -129,7 +129,7 @@ def churn(sizes: Sizes) -> Iterator[Row]:
                 slow <= 1.0,
             )
             seconds = _after_pause(cluster, agent)
-            yield Row(f"an agent catches up after a pause of {_PAUSE_SECONDS:g} s", ms(seconds), "5 s", seconds <= 5)
+            yield Row(f"an agent catches up after a pause of {_PAUSE_S:g} s", ms(seconds), "5 s", seconds <= 5)
             seconds = _seconds_until(cluster.start_agent("new"), "latest")
             yield Row("a new agent resolves the service", ms(seconds), "5 s", seconds <= 5)
             snapshots = _snapshots_for_rack(cluster, agent, rack)

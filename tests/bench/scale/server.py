@@ -16,7 +16,7 @@ from tests.bench.scale.hosts import SHARED_SERVICE, is_doomed, number_of
 
 
 class Counter(enum.IntEnum):
-    LONGEST_TURN = 0
+    MAX_TURN = 0
     SENT_BYTES = 1
     ELECTIONS = 2
     FAILED_DOOMED = 3
@@ -78,8 +78,8 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
         turn(daemon, ready)
         spent = time.thread_time() - started
         # Time slices don't end while the clock is paused.
-        if spent > counters[Counter.LONGEST_TURN] and not (clock and clock.is_paused):
-            counters[Counter.LONGEST_TURN] = spent
+        if spent > counters[Counter.MAX_TURN] and not (clock and clock.is_paused):
+            counters[Counter.MAX_TURN] = spent
 
     _observe(ClientSocket, "send", sent)
     _observe(LeaderDuties, "_start_term", elected)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 __all__ = ["run_pytest", "suite_environment"]
 
-TEST_SECONDS = 300
+TEST_S = 300
 """The timeout of a test includes coordd's start, which can take half a minute on a busy machine."""
 
 
@@ -23,6 +23,6 @@ def suite_environment(**more: str) -> dict[str, str]:
 
 def run_pytest(python: Path, directory: Path, options: list[str], **settings: str) -> bool:
     """Run the suite in `directory`, and return whether it passed."""
-    common = ["-m", "pytest", "--override-ini", "addopts=", "--timeout", str(TEST_SECONDS), "-q", "--durations", "5"]
+    common = ["-m", "pytest", "--override-ini", "addopts=", "--timeout", str(TEST_S), "-q", "--durations", "5"]
     done = subprocess.run([python, *common, *options], cwd=directory, env=suite_environment(**settings), check=False)
     return done.returncode == 0

@@ -20,7 +20,7 @@ from tests.compat.differential.shrinking import shorten, simplify
 from tests.compat.differential.side import Side
 from tests.compat.differential.steps import Step
 
-SETTLED_SECONDS = 5.0
+SETTLED_S = 5.0
 """How long a request is repeated if its response is eventually consistent or randomized."""
 
 
@@ -47,7 +47,7 @@ class Pair:
         return len(steps), []
 
     def _new_differences(self, step: Step, known: set[str]) -> list[Difference]:
-        until = time.monotonic() + SETTLED_SECONDS
+        until = time.monotonic() + SETTLED_S
         while True:
             new = [
                 each

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.correctness.sim.simulation import Simulation
 
 
-SILENT_SECONDS = 1.0
+SILENT_S = 1.0
 """Replaces the 10 s after which a server's previous ID counts as lost. Simulated leaders rarely last that long."""
 
 

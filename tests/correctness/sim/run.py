@@ -8,7 +8,7 @@ from unittest import mock
 
 from coordd.server.leader import auto_join
 from tests.correctness.sim.checkers.violation import Violation
-from tests.correctness.sim.disk_wipes import SILENT_SECONDS
+from tests.correctness.sim.disk_wipes import SILENT_S
 from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.simulation import Simulation, memory_directory
 from tests.correctness.sim.summary import Summary
@@ -35,8 +35,8 @@ def run(options: Options, trace_file: TextIO | None = None, simulation_class: ty
     """Run a seed. An exception of a simulated server is reported as a failure, not raised."""
     started = time.process_time()
     failure = report = ""
-    silent = SILENT_SECONDS if options.admit else auto_join.SILENT_SECONDS
-    with memory_directory() as directory, gc_disabled(), mock.patch.object(auto_join, "SILENT_SECONDS", silent):
+    silent = SILENT_S if options.admit else auto_join.SILENT_S
+    with memory_directory() as directory, gc_disabled(), mock.patch.object(auto_join, "SILENT_S", silent):
         sim = simulation_class(options, directory, trace_file)
         try:
             sim.run()

@@ -57,7 +57,7 @@ RULES = (
     '{"service": {"web": "read"}, "node_prefix": {"": "read", "n1": "deny"}}',
     '{"service_prefix": {"": "read", "web": "deny"}, "node": {"n2": "read", "n3": "read"}}',
 )
-KEEPALIVE_SECONDS = 0.5
+KEEPALIVE_S = 0.5
 
 
 def _hashed(secret: str) -> bytes:
@@ -163,7 +163,7 @@ class Subscriber(_Client):
             self._subscribe()
         self._heard = False
         self.send(self.server, "", Keepalive())
-        self.env.schedule.after(KEEPALIVE_SECONDS, self.begin)
+        self.env.schedule.after(KEEPALIVE_S, self.begin)
 
     def _subscribe(self) -> None:
         if self.server:

@@ -105,7 +105,7 @@ def sites(round_trips: dict[tuple[str, str], float]) -> Iterator[ThreeSites]:
 
 @pytest.fixture(autouse=True)
 def _short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "LASTING_SECONDS", HOLD_S)
+    monkeypatch.setattr(placement, "LASTING_S", HOLD_S)
 
 
 def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
@@ -120,7 +120,7 @@ def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
         assert f"from s3 to {name}: {name} reaches a quorum in 5 ms" in advice
         assert 0.040 < before < 0.045
         assert 0.005 < cluster.write_seconds() < 0.010
-        cluster.run(placement.INTERVAL_SECONDS + HOLD_S)
+        cluster.run(placement.INTERVAL_S + HOLD_S)
         assert cluster.leader.term == term
 
 

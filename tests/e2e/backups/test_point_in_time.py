@@ -28,7 +28,7 @@ from tests.e2e.cluster import ServerCluster, get_value, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECONDS = float(os.environ.get("COORDD_BACKUP_SECONDS", "3"))
-APART_SECONDS = 2.5
+APART_S = 2.5
 """Twice the largest clock error that a stalled server can fail to detect (`ClockSteps`)."""
 
 
@@ -54,9 +54,9 @@ def wait_for_writes(written: list[int]) -> None:
 def write_two_marks(client: Client) -> str:
     """Write the key `mark` twice, and return a time that is safely between the writes."""
     put(client, "mark", b"first")
-    time.sleep(APART_SECONDS / 2)
+    time.sleep(APART_S / 2)
     between = datetime.now(UTC).isoformat()
-    time.sleep(APART_SECONDS / 2)
+    time.sleep(APART_S / 2)
     put(client, "mark", b"second")
     return between
 

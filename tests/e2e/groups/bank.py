@@ -49,7 +49,7 @@ ACCOUNTS = tuple(f"bank/{place}/{number}" for place in (*GROUPS, "root", "moving
 TOTAL = 100 * len(ACCOUNTS)
 FENCED = "bank/a/fenced"
 FAULTS = ("kill", "pause", "partition")
-FAULT_SECONDS = 3.0
+FAULT_S = 3.0
 UNAVAILABLE = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError, UnknownClientError)
 RULES = {"key_prefix": {"bank/": "write"}, "lock_prefix": {"": "write"}, "session_prefix": {"": "write"}}
 EVERYTHING = (Step(look=Look("key", "bank/", prefix=True)),)
@@ -216,7 +216,7 @@ class Bank:
         """Call this in the main thread: a server exits with the thread that has started it."""
         server = wait_for(self._leader, "a leader") if at_leader else self.rng.choice(self.cluster.servers)
         getattr(server, fault)()
-        time.sleep(FAULT_SECONDS)
+        time.sleep(FAULT_S)
         server.heal()
 
 

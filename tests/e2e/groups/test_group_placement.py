@@ -10,7 +10,7 @@ from tests.support.waiting import wait_for
 
 FAST_PLACEMENT = [
     "from coordd.server.leader import placement as p",
-    "p.LASTING_SECONDS = p.INTERVAL_SECONDS = 3.0",
+    "p.LASTING_S = p.INTERVAL_S = 3.0",
     "p.BUSY_WRITES_PER_SECOND = 1.0",
 ]
 

@@ -18,7 +18,7 @@ from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster, ServerProcess, get_value, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-WRITE_SECONDS = TIMEOUT_S
+WRITE_S = TIMEOUT_S
 """Longer than a leader change takes, even on a busy machine."""
 
 
@@ -88,9 +88,9 @@ def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> N
     errors: list[CoorddError] = []
     with agent:
         agent.start()
-        local = Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS)
+        local = Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_S)
         with (
-            cluster.client(timeout=WRITE_SECONDS) as direct,
+            cluster.client(timeout=WRITE_S) as direct,
             local,
             writing(direct, "direct", errors),
             writing(local, "through the agent", errors),
@@ -112,7 +112,7 @@ def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> N
 
         agent.stop()
         agent.start()  # its file still has the old keys
-        with Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_SECONDS) as local:
+        with Client(agent=f"ipc://{agent.directory / 'agent.sock'}", timeout=WRITE_S) as local:
             local.kv_put("after", b"x")
 
 
@@ -156,7 +156,7 @@ def test_server_with_a_lost_key_pair_rejoins_with_its_data(cluster: ServerCluste
     wait_for(lambda: keys(cluster, lost) == (lost.keys.public, ""), f"{lost.name} to have the new key alone")
     assert cluster.members()[lost.name].id == identity
     others[0].kill()
-    with cluster.client(timeout=WRITE_SECONDS) as client:
+    with cluster.client(timeout=WRITE_S) as client:
         client.kv_put("by its vote", b"x")
 
 
@@ -179,5 +179,5 @@ def test_servers_that_all_lost_their_key_pairs_reconnect_by_their_files(tmp_path
         for server in cluster.servers:
             assert server.stop() == 0
             server.start()
-        with cluster.client(timeout=WRITE_SECONDS) as client:
+        with cluster.client(timeout=WRITE_S) as client:
             assert get_value(client, "before") == b"x"

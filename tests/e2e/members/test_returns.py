@@ -8,7 +8,7 @@ from coordd.messages.client import RemoveServersRequest
 from tests.e2e.cluster import ServerCluster, ServerProcess, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-LONG_TIMEOUT = "import coordd.server.notices as notices; notices._ANSWER_SECONDS = 600.0"
+LONG_TIMEOUT = "import coordd.server.notices as notices; notices._ANSWER_S = 600.0"
 """Makes a server wait for its peers' replies before it logs advice, even on a slow machine."""
 
 

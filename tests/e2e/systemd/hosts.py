@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.mounts import OWN_MOUNTS
 
-BOOT_SECONDS = 300.0
+BOOT_S = 300.0
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The PATH of a root login, without a developer's additions."""
 
@@ -85,7 +85,7 @@ class Container:
 
     def wait(self) -> None:
         """Wait until systemd has started, then open the shell and configure the network."""
-        deadline = time.monotonic() + BOOT_SECONDS
+        deadline = time.monotonic() + BOOT_S
         while (init := self._init()) is None or not self._has_booted(init):
             assert self._container.poll() is None, self._log.read_text(errors="replace")[-4000:]
             assert time.monotonic() < deadline, self._log.read_text(errors="replace")[-4000:]

@@ -17,8 +17,8 @@ VIEWS = {
     "happened": "happened",
 }
 SIZES = {"": (1280, 640), "-phone": (390, 640)}
-WRITING_SECONDS = 60
-DRAWN_SECONDS = 2
+WRITING_S = 60
+DRAWN_S = 2
 
 
 def fill(cluster: DevCluster) -> None:
@@ -49,7 +49,7 @@ def main() -> None:
             resize(driver, width, height, phone=bool(kind))
             driver.get("about:blank")
             driver.get(f"{cluster.page}#/{view}")
-            time.sleep(DRAWN_SECONDS)
+            time.sleep(DRAWN_S)
             driver.save_screenshot(str(DIRECTORY / f"{name}{kind}.png"))
 
 
@@ -57,9 +57,9 @@ def _write(agent: str) -> None:
     """Write at an increasing rate, to give the plots some data."""
     began = time.monotonic()
     with Client(agent=agent) as client:
-        while (passed := time.monotonic() - began) < WRITING_SECONDS:
+        while (passed := time.monotonic() - began) < WRITING_S:
             client.kv_put("counter", str(passed).encode())
-            time.sleep(0.1 - 0.09 * passed / WRITING_SECONDS)
+            time.sleep(0.1 - 0.09 * passed / WRITING_S)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ PATIENT = """
 from coordd.client import request_types
 from coordd_cli import connect
 from coordd_cli.parsing import completion
-completion.SECONDS = connect.SERVER_TIMEOUT_SECONDS = request_types._LEAVE_SECONDS = 60.0
+completion.SECONDS = connect.SERVER_TIMEOUT_S = request_types._LEAVE_S = 60.0
 """
 """Code that runs before coordctl and lengthens its timeouts, which are too short for a busy machine."""
 

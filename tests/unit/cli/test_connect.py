@@ -56,7 +56,7 @@ def link(monkeypatch: pytest.MonkeyPatch, address: str, environ: dict[str, str],
     monkeypatch.setattr(connect, "default_agent_socket", lambda environ: Path("/default.sock"))
     monkeypatch.setattr(connect, "_socket_fault", lambda path: PermissionError(13, os.strerror(13)))
     monkeypatch.setattr(connect, "DEFAULT_HTTP", f"http://{address}")
-    monkeypatch.setattr(connect, "SERVER_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(connect, "SERVER_TIMEOUT_S", 60.0)
     return connect.Link(resolve({"timeout_s": 60.0}, environ, NOWHERE, NOWHERE), lasting=lasting)
 
 

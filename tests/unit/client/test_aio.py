@@ -41,13 +41,13 @@ from tests.support.garbage import no_collector
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.unit.client.fake_server import FakeWrites, fake_server, listing
 
-DEADLINE_SECONDS = 4 * TIMEOUT_S
+DEADLINE_S = 4 * TIMEOUT_S
 """The limit for a whole test, which may wait several times."""
 
 
 def run(work: Callable[[], Awaitable[None]], uv: bool) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop if uv else None) as runner:
-        runner.run(asyncio.wait_for(work(), DEADLINE_SECONDS))
+        runner.run(asyncio.wait_for(work(), DEADLINE_S))
 
 
 both_loops = pytest.mark.parametrize("uv", [False, True])
@@ -107,11 +107,11 @@ def test_client_refuses_a_second_live_event_loop() -> None:
 @both_loops
 def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A send may swallow the socket's edge trigger, leaving a reply unread until a retry. Retries are disabled here."""
-    monkeypatch.setattr(aio, "ATTEMPT_TIMEOUT_S", 2 * DEADLINE_SECONDS)
+    monkeypatch.setattr(aio, "ATTEMPT_TIMEOUT_S", 2 * DEADLINE_S)
     sizes = [1, 2, 1, 50, 1, 300] * 10
 
     async def work() -> None:
-        async with AsyncClient([server.target], timeout=DEADLINE_SECONDS) as client:
+        async with AsyncClient([server.target], timeout=DEADLINE_S) as client:
             for size in sizes:
                 await asyncio.gather(*(client.kv_get(str(n)) for n in range(size)))
                 await asyncio.sleep(0)

@@ -249,7 +249,7 @@ def test_client_reconnects_to_a_restarted_server() -> None:
 
 
 def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core, "_KEEPALIVE_SECONDS", 3600.0)  # or a late keepalive reply would cause a resubscription
+    monkeypatch.setattr(core, "_KEEPALIVE_S", 3600.0)  # or a late keepalive reply would cause a resubscription
     indexes = iter((7, 21, 22))
 
     def answer(request: Request) -> ReplyBody | None:

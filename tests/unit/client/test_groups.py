@@ -744,7 +744,7 @@ def test_next_page_of_a_list_is_requested_at_once(
 ) -> None:
     """The group's page is empty, and no timer would wake the client in time."""
     monkeypatch.setattr(groups, "ATTEMPT_TIMEOUT_S", 1000.0)
-    monkeypatch.setattr("coordd.client.core._KEEPALIVE_SECONDS", 1000.0)
+    monkeypatch.setattr("coordd.client.core._KEEPALIVE_S", 1000.0)
     main, group = servers
     move(main, group)
     main.keys["z"] = KvPair("z", b"", 0, 1, 1, 0, 1)

@@ -701,9 +701,9 @@ def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.Mo
 
     with fake_server(script) as server, Client([server.target]) as client, client.lock("job", ttl=86_400.0):
         clock.now += 30_000
-        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 0.2)
+        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_S", 0.2)
         wait_for(lambda: has_renewed(2))  # each renewal is retried long before the lock is lost
-        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_SECONDS", 3600.0)
+        monkeypatch.setattr(renewals, "_MAX_TIMEOUT_S", 3600.0)
         wait_for(lambda: has_renewed(4))  # waiting for the last one would take an hour
     assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
@@ -757,7 +757,7 @@ async def test_async_waiter_whose_session_expired_queues_again() -> None:
 def test_waiter_stays_queued_during_an_outage_longer_than_its_ttl(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_steps, "_MAX_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(lock_steps, "_MAX_WAIT_S", 0.1)
     script, back = LockServer(), threading.Event()
     script.granted = script.renew = False
 

@@ -158,7 +158,7 @@ async def test_answers_are_bounded_and_expire_when_unused(monkeypatch: pytest.Mo
     assert 70 < len(cache._entries) < 80
     await link.send(view(6, bytes(10**6)))  # the last one grows
     assert cache._quota.taken <= module.MAX_BYTES
-    monkeypatch.setattr(module, "_UNUSED_SECONDS", -1.0)
+    monkeypatch.setattr(module, "_UNUSED_S", -1.0)
     link.up = False
     cache.tick()
     assert cache._entries  # they could not be fetched again

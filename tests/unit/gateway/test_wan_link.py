@@ -84,7 +84,7 @@ class FakeRemote:
 async def remote(monkeypatch: pytest.MonkeyPatch) -> FakeRemote:
     remote = FakeRemote()
     monkeypatch.setattr(module, "AsyncClient", remote)
-    monkeypatch.setattr(module, "_PROBE_SECONDS", 0.05)
+    monkeypatch.setattr(module, "_PROBE_S", 0.05)
     return remote
 
 

@@ -24,8 +24,8 @@ from tests.unit.raft.cluster import RaftCluster, RaftServer, command
 
 seeds = pytest.mark.parametrize("seed", range(int(os.environ.get("COORDD_LAB_SEEDS", "5"))))
 
-DISK_SECONDS = 0.002
-REPEAT_SECONDS = 0.5
+DISK_S = 0.002
+REPEAT_S = 0.5
 
 
 class LinkQuality(NamedTuple):
@@ -81,7 +81,7 @@ class LabCluster(RaftCluster):
         for progress in leading.peers.values() if leading else ():
             if progress.state is not ProgressState.SNAPSHOT:
                 self.announced.pop((server.id, progress.peer), None)
-            elif self.now >= self.announced.setdefault((server.id, progress.peer), self.now) + REPEAT_SECONDS:
+            elif self.now >= self.announced.setdefault((server.id, progress.peer), self.now) + REPEAT_S:
                 self.announced[server.id, progress.peer] = self.now
                 base = server.replica.log.base_index
                 server.wanted_snapshots.append(SendSnapshot(progress.peer, progress.session, server.replica.term, base))
@@ -89,7 +89,7 @@ class LabCluster(RaftCluster):
     def _perform(self, server: RaftServer, output: Output) -> None:
         super()._perform(server, output)
         if server.jobs:
-            self.disk_due.setdefault(str(server.id), self.now + DISK_SECONDS)
+            self.disk_due.setdefault(str(server.id), self.now + DISK_S)
 
     def _run_server(self, server: RaftServer) -> None:
         """Do the work that is due at one server."""

@@ -8,7 +8,7 @@ import pytest
 from coordd.messages.client import PROTOCOL_VERSION, Body, Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.codec import decode_reply, encode_request
 from coordd.messages.query import KvList
-from coordd.server.consensus.apply_schedule import DELAY_SECONDS, MAX_DELAYED_ENTRIES
+from coordd.server.consensus.apply_schedule import DELAY_S, MAX_DELAYED_ENTRIES
 from coordd.transport.clients import Connection
 from coordd.transport.security import generate
 from tests.bench import calls
@@ -63,8 +63,8 @@ def client() -> Iterator[FollowerClient]:
 
 
 def test_follower_applies_after_a_delay_or_when_many_entries_wait(client: FollowerClient) -> None:
-    assert client.follower.daemon._sleep() <= DELAY_SECONDS + 1e-6
-    client.cluster._clock.advance(DELAY_SECONDS)
+    assert client.follower.daemon._sleep() <= DELAY_S + 1e-6
+    client.cluster._clock.advance(DELAY_S)
     client.follower.run_once(0.0, time_passed=True)
     assert client.delayed == 0
     applied = client.node.machine.applied

@@ -11,7 +11,7 @@ import pytest
 
 from coordd.errors import InUseError
 from coordd.server.consensus.node import Node
-from coordd.server.health_port import CURRENT_SECONDS, HealthPort, find_obstacle
+from coordd.server.health_port import CURRENT_S, HealthPort, find_obstacle
 from tests.support.ports import own_ports
 from tests.unit.server.support import NodeHarness
 
@@ -62,7 +62,7 @@ def test_server_is_ready_while_it_is_caught_up(tmp_path: Path) -> None:
     harness.become_leader()
     assert find_obstacle(harness.node, harness.now) == ""
     harness.peers_respond = False
-    assert find_obstacle(harness.node, harness.now + CURRENT_SECONDS + 1) == "has not caught up with a leader"
+    assert find_obstacle(harness.node, harness.now + CURRENT_S + 1) == "has not caught up with a leader"
 
 
 @pytest.mark.parametrize(("standby", "obstacle"), [(True, ""), (msgspec.UNSET, "has no vote yet")])

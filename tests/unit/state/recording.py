@@ -302,7 +302,7 @@ GRANTS = a.Grants(
     (a.ServiceIdentity("web"), a.ServiceIdentity("db", ("dc9",), here=False)),
     (a.NodeIdentity("n1", "dc1"),),
 )
-LONGEST_TOKEN = a.AclSetToken("t5", b"\7" * 32, "all", False, GRANTS, ("r1",), True, 9 * 10**18, "", "sealed", "key")
+MAX_TOKEN = a.AclSetToken("t5", b"\7" * 32, "all", False, GRANTS, ("r1",), True, 9 * 10**18, "", "sealed", "key")
 CONSUL_ACL: list[c.Command] = [
     a.AclConfigure("allow"),
     a.AclConfigure(),
@@ -315,7 +315,7 @@ CONSUL_ACL: list[c.Command] = [
     a.AclSetRole("r1", "role", "a role", GRANTS),
     a.AclSetRole("r2", "role"),
     a.AclSetRole("r2", "other", grants=a.Grants(("missing",))),
-    LONGEST_TOKEN,
+    MAX_TOKEN,
     a.AclSetToken("t5", b"", "changed", grants=a.Grants(("p-new",)), roles=("r1",)),
     a.AclSetToken("j1", b"\x0d" * 32, method="builtin/join-once"),
     a.AclEnrol("e1", b"\x0e" * 32, "n77", "dc1", by="j1"),
@@ -372,7 +372,7 @@ STORY += [
 ]
 STORY += [
     a.AclStart("root3", b"\x0b" * 32, reset=index_of(c.AclBootstrap("root", b"\2" * 32))),
-    a.AclExpireTokens(2, (("t5", index_of(LONGEST_TOKEN)), ("t9", 1))),
+    a.AclExpireTokens(2, (("t5", index_of(MAX_TOKEN)), ("t9", 1))),
     a.AclSetToken("j2", b"\x11" * 32, method="builtin/join"),
     a.AclEnrol("e3", b"\x12" * 32, "N77", "dc1", by="j2"),
     c.Register("n77", "10.1.0.77", run=c.AgentRun("run77")),

@@ -378,7 +378,7 @@ def test_file_without_wal_support_is_refused() -> None:
 def test_file_locked_by_another_process_is_not_reported_as_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "_BUSY_SECONDS", 0.0)
+    monkeypatch.setattr(connections, "_BUSY_S", 0.0)
     path = tmp_path / "state.db"
     state = filled(str(path))
     state.close()

@@ -30,7 +30,7 @@ from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Paramet
 from coordd_agent.httpserver.errors import HttpError
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
-_LONGEST_NAME = {"Policy": 128, "Role": 256}
+_MAX_NAME = {"Policy": 128, "Role": 256}
 
 
 # --- policies -----------------------------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
 def _check_name(what: str, name: str) -> None:
     if not name:
         raise HttpError(400, f"Invalid {what}: no Name is set")
-    if len(name) > _LONGEST_NAME[what] or not _NAME.fullmatch(name):
+    if len(name) > _MAX_NAME[what] or not _NAME.fullmatch(name):
         raise HttpError(400, f"Invalid {what}: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
 
 

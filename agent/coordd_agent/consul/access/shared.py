@@ -39,7 +39,7 @@ def unknown(text: str = NOT_FOUND, status: int = 403) -> Answer:
 
 
 _IDENTITY = re.compile(r"[a-z0-9]([a-z0-9_-]*[a-z0-9])?")
-_LONGEST_IDENTITY = 256
+_MAX_IDENTITY = 256
 _NOT_HASHED = ("SecretID", "Hash", "CreateIndex", "ModifyIndex")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -135,7 +135,7 @@ def _templated(given: AclTemplatedPolicy, datacenter: str) -> TemplatedPolicy:
 
 
 def _fits(name: str) -> bool:
-    return len(name) <= _LONGEST_IDENTITY and _IDENTITY.fullmatch(name) is not None
+    return len(name) <= _MAX_IDENTITY and _IDENTITY.fullmatch(name) is not None
 
 
 async def stored_policies(request: Request, *matching: str) -> tuple[PolicyInfo, ...]:

@@ -26,7 +26,7 @@ from coordd_agent.services.consul_json import JsonError, decode
 
 MAX_OPERATIONS = 128
 MAX_BYTES = 512 * 1024
-_LONGEST_REASON = 1024
+_MAX_REASON = 1024
 _ATTEMPTS = 3
 _SESSION = re.compile(r"invalid session '(.*)'")
 
@@ -118,7 +118,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
 def _reason(result: Transacted) -> dict[str, str]:
     """Return a header that names the missing permission of the first denied step."""
     text = next((error.text for error in result.errors if error.code == "denied"), "")
-    return {REASON: text[:_LONGEST_REASON]} if text else {}
+    return {REASON: text[:_MAX_REASON]} if text else {}
 
 
 def _document(request: Request, operations: list[Operation], result: Transacted) -> tuple[dict[str, Json], int]:

@@ -20,12 +20,12 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
 
 SECOND, MILLISECOND = 10**9, 10**6
-MIN_TTL_NS, LONGEST_TTL_NS = 10 * SECOND, 86_400 * SECOND
-_LONGEST_NS = (1 << 63) - 1
+MIN_TTL_NS, MAX_TTL_NS = 10 * SECOND, 86_400 * SECOND
+_MAX_NS = (1 << 63) - 1
 """The longest lock delay that Go programs can parse. Other clients may set a longer one, which acts
 as one minute and is reported as this value."""
 _LOOKUP = "failed session lookup: index error: "
-_DELAY_IN_SECONDS = 1000
+_DELAY_IN_S = 1000
 """A lock delay below this number is in seconds, any other in nanoseconds."""
 _UUID_LENGTH, _UUID_HYPHENS = 36, 4
 _NO_NODE = "missing node registration"
@@ -56,7 +56,7 @@ async def _create(request: Request) -> Answer[Identity]:
         raise HttpError(400, "Must provide Node")
     if wanted.behavior not in ("", "release", "delete"):
         raise HttpError(400, f"Invalid Behavior setting '{wanted.behavior}'")
-    delay = wanted.lock_delay * SECOND if abs(wanted.lock_delay) < _DELAY_IN_SECONDS else wanted.lock_delay
+    delay = wanted.lock_delay * SECOND if abs(wanted.lock_delay) < _DELAY_IN_S else wanted.lock_delay
     session = str(uuid.uuid4())
     ttl_ms = _ttl(wanted.ttl) // MILLISECOND
     command = CreateSession(
@@ -108,7 +108,7 @@ def _ttl(text: str) -> int:
         ttl = parse_duration(text) if text else 0
     except JsonError as error:
         raise HttpError(400, f"Session TTL '{text}' invalid: {error}") from error
-    if ttl and not MIN_TTL_NS <= ttl <= LONGEST_TTL_NS:
+    if ttl and not MIN_TTL_NS <= ttl <= MAX_TTL_NS:
         # Patroni looks for this text in a 500.
         raise HttpError(500, f"Invalid Session TTL '{ttl}', must be between [10s=24h0m0s]")
     return ttl
@@ -119,7 +119,7 @@ def _session(session: SessionInfo) -> Session:
         "ID": session.id,
         "Name": session.name,
         "Node": session.node,
-        "LockDelay": max(-_LONGEST_NS, min(session.lock_delay_ms * MILLISECOND, _LONGEST_NS)),
+        "LockDelay": max(-_MAX_NS, min(session.lock_delay_ms * MILLISECOND, _MAX_NS)),
         "Behavior": session.behavior,
         "TTL": session.ttl or _seconds(session.ttl_ms),
         "NodeChecks": session.node_checks,

@@ -32,27 +32,27 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, MirrorInfo, Mirrors, UnfollowKeys
 from coordd.messages.query import Query
 from coordd.types import ServerId, server_name
-from coordd_cli.connect import SERVER_TIMEOUT_SECONDS
+from coordd_cli.connect import SERVER_TIMEOUT_S
 
 if TYPE_CHECKING:
     from coordd_cli.call import Call
 
 T = TypeVar("T")
 
-STALL_TIMEOUT_SECONDS = 60.0
+STALL_TIMEOUT_S = 60.0
 """How long to wait without progress before timing out."""
-_DELETION_SECONDS = 600.0
+_DELETION_S = 600.0
 """The timeout while old keys are deleted, since their number is unknown."""
-_ANSWER_SECONDS = 5.0
-_PAUSE_SECONDS = 0.2
-_SILENCE_SECONDS = 3.0
+_ANSWER_S = 5.0
+_PAUSE_S = 0.2
+_SILENCE_S = 3.0
 """How long to wait before reporting what the command is waiting for."""
 
 
 def wait(call: "Call", missing: Callable[[], str], stall_timeout_s: float | None = None) -> None:
     """Wait until `missing` returns "". Raises: TimedOutError if its result stays the same for too
     long."""
-    stall_timeout_s = STALL_TIMEOUT_SECONDS if stall_timeout_s is None else stall_timeout_s
+    stall_timeout_s = STALL_TIMEOUT_S if stall_timeout_s is None else stall_timeout_s
     progress_at = reported_at = time.monotonic()
     last = reported = error_note = ""
     retry = RetryPolicy(NoPathError)  # all commands here are idempotent
@@ -73,10 +73,10 @@ def wait(call: "Call", missing: Callable[[], str], stall_timeout_s: float | None
                 f"timed out after {stall_timeout_s:.0f} s without progress: {last}{error_note}. "
                 "Run the same command again to resume"
             )
-        if now - reported_at > _SILENCE_SECONDS and last + error_note != reported:
+        if now - reported_at > _SILENCE_S and last + error_note != reported:
             reported, reported_at = last + error_note, now
             call.render.note(f"waiting: {reported}")
-        time.sleep(_PAUSE_SECONDS)
+        time.sleep(_PAUSE_S)
 
 
 class Side:
@@ -91,19 +91,19 @@ class Side:
         return self._call.link.client.ask(ask if self._first else request_types.forward_to_datacenter(self.name, ask))
 
     def read(self, query: Query, kind: type[T]) -> T:
-        return request_types.expect(self._retrying(request_types.read(query, timeout=_ANSWER_SECONDS)).value, kind)
+        return request_types.expect(self._retrying(request_types.read(query, timeout=_ANSWER_S)).value, kind)
 
     def write(self, command: Command) -> Done:
-        ask = request_types.write(command, numbered=False, timeout=_ANSWER_SECONDS)
+        ask = request_types.write(command, numbered=False, timeout=_ANSWER_S)
         return request_types.expect(self._retrying(ask), Done)
 
-    def servers(self, timeout: float = _ANSWER_SECONDS) -> Servers:
+    def servers(self, timeout: float = _ANSWER_S) -> Servers:
         """Return the servers. The request is not retried, so this may raise NoPathError."""
         return request_types.expect(self.ask(request_types.request(ServersRequest(), timeout)), Servers)
 
     def copies(self) -> tuple[MirrorInfo, ...]:
         """Return all prefixes that this cluster mirrors. Like `servers`, this does not retry."""
-        result = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_SECONDS)).value
+        result = self.ask(request_types.read(ListCopies(), timeout=_ANSWER_S)).value
         return request_types.expect(result, Mirrors).copies
 
     def home(self, prefix: str) -> PrefixOwner:
@@ -115,7 +115,7 @@ class Side:
         return next(iter(self.read(ListCopies(prefix), Mirrors).copies), None)
 
     def _retrying(self, ask: ClientRequest[T]) -> T:
-        deadline = time.monotonic() + STALL_TIMEOUT_SECONDS / 2
+        deadline = time.monotonic() + STALL_TIMEOUT_S / 2
         retry = RetryPolicy(NoPathError, MovedError)  # a write that meets an intent gets `moved`
         while True:
             try:
@@ -200,7 +200,7 @@ class Clusters:
     def _arrive(self, prefix: str, source: Side, target: Side) -> None:
         """Wait until the new owner has taken over and the previous owner has deleted its keys."""
         wait(self._call, lambda: _to_take(prefix, source, target))
-        wait(self._call, lambda: _to_delete(prefix, source, target), _DELETION_SECONDS)
+        wait(self._call, lambda: _to_delete(prefix, source, target), _DELETION_S)
 
     def _stop_copying(self, prefix: str, home: Side, target: Side) -> None:
         """Stop mirrors that an earlier command started for a different target."""
@@ -217,7 +217,7 @@ class Clusters:
 
 def _groups(call: "Call", own: Servers) -> Groups:
     """Return the groups and the shard map. Servers of earlier versions don't support this query."""
-    ask = request_types.read(ListGroups(), timeout=max(_ANSWER_SECONDS, call.settings.timeout_s))
+    ask = request_types.read(ListGroups(), timeout=max(_ANSWER_S, call.settings.timeout_s))
     try:
         return request_types.expect(call.link.client.ask(ask).value, Groups)
     except TimedOutError as error:
@@ -247,7 +247,7 @@ def groups_beside(call: "Call", first: Sequence[ServerInfo], answers: Mapping[st
     levels = [info.figures.get("feature_level", AddGroup.introduced) for info in answers.values()]
     if all(isinstance(level, int) and level < AddGroup.introduced for level in levels):
         return []  # servers of earlier versions would not answer
-    timeout = min(SERVER_TIMEOUT_SECONDS, call.settings.timeout_s)
+    timeout = min(SERVER_TIMEOUT_S, call.settings.timeout_s)
     groups: tuple[GroupInfo, ...] = ()
     for consistency in ("default", "stale"):  # a server that has lost its data would know none
         with suppress(RequestError):

@@ -17,7 +17,7 @@ from coordd_cli.render import escaped, visible
 from coordd_cli.signals import exit_on_sigterm
 from coordd_cli.watching.handler import print_when_possible
 
-WAIT_SECONDS, ANSWER_SECONDS = 10, 10
+WAIT_S, ANSWER_S = 10, 10
 """How long the agent waits for a new log line, and how long after that its answer may take."""
 
 
@@ -91,8 +91,8 @@ def monitor(
     exit_on_sigterm()
     as_json, after = log_json or call.render.json, 0
     while True:
-        request = ReadLog(after, log_level.lower(), as_json, WAIT_SECONDS * 1000)
-        reply = call.link.local(request, Ok, WAIT_SECONDS + ANSWER_SECONDS)
+        request = ReadLog(after, log_level.lower(), as_json, WAIT_S * 1000)
+        reply = call.link.local(request, Ok, WAIT_S + ANSWER_S)
         after = reply.index
         lines = [escaped(line) if as_json else visible(line) for line in reply.text.split("\n") if line]
         text = "".join(f"{line}\n" for line in lines)

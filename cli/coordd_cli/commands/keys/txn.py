@@ -17,7 +17,7 @@ from coordd_cli.render import shortened
 
 State: TypeAlias = tuple[bool | None, int | None]
 
-_LONGEST_NAMED = 200
+_MAX_NAMED = 200
 """How many characters of a step an error shows. A value may have half a megabyte."""
 
 _WORD = re.compile(r"""(?=["'])(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\])+(?!\S)|\S+""", re.DOTALL)
@@ -144,7 +144,7 @@ def _on_node(name: str) -> tuple[str, str]:
 
 
 def _named(line: str) -> str:
-    return repr(line if len(line) <= _LONGEST_NAMED else f"{line[:_LONGEST_NAMED]}…")
+    return repr(line if len(line) <= _MAX_NAMED else f"{line[:_MAX_NAMED]}…")
 
 
 def _words(line: str) -> list[str]:

@@ -13,7 +13,7 @@ from coordd_cli.parsing.command_groups import noun
 
 app = noun("Hold an upgrade open so that it can be rolled back, and finalize it.")
 
-_RISE_SECONDS, _POLL_SECONDS = 30.0, 0.1
+_RISE_S, _POLL_S = 30.0, 0.1
 _LEVEL_KEYS = ("feature_level", "feature_level_supported")
 
 
@@ -111,11 +111,11 @@ def finalize(call: Call) -> None:
         raise ConflictError(f"cannot finalize before all servers support feature level {target}: upgrade {behind}")
     able = [server for server, status in zip(servers, statuses, strict=True) if status.holds is not None]
     call.link.send_to_each(able, UpgradeRequest(hold=False))
-    deadline = time.monotonic() + _RISE_SECONDS
+    deadline = time.monotonic() + _RISE_S
     while any(status.level != target for status in _statuses(call, servers)):
         if time.monotonic() > deadline:
             raise TimedOutError(
                 "the hold has ended, but the level has not risen yet: see `coordctl operator upgrade status`"
             )
-        time.sleep(_POLL_SECONDS)
+        time.sleep(_POLL_S)
     call.render.done(f"The cluster is at feature level {target}.", feature_level=target)

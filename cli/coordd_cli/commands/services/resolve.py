@@ -18,7 +18,7 @@ from coordd_cli.render import as_object
 
 _DEFAULT_ADDRESS = "127.0.0.1:8600"
 _DEFAULT_DOMAIN = "coord"
-_INFO_SECONDS = 1.0
+_INFO_S = 1.0
 
 
 @command
@@ -142,6 +142,6 @@ def _dns_endpoint(call: Call) -> tuple[str, str]:
     metrics: Mapping[str, object] = {}
     if not call.resolved.direct:
         with contextlib.suppress(CoorddError):
-            metrics = call.link.request(InfoRequest(), Info, _INFO_SECONDS).figures
+            metrics = call.link.request(InfoRequest(), Info, _INFO_S).figures
     address = call.settings.dns_address or metrics.get("dns_address", _DEFAULT_ADDRESS)
     return str(address), str(metrics.get("dns_domain", _DEFAULT_DOMAIN))

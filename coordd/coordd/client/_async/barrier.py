@@ -19,7 +19,7 @@ from coordd.errors import ConflictError, CoorddError, InvalidError, TimedOutErro
 from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.types import Index
 
-_MAX_WAIT_SECONDS = 30.0
+_MAX_WAIT_S = 30.0
 
 
 class _Round(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class AsyncBarrier:
         own_round = await self._change(arrive=True)
         index: Index = 0
         while True:
-            left = _MAX_WAIT_SECONDS if deadline is None else min(_MAX_WAIT_SECONDS, deadline - clock())
+            left = _MAX_WAIT_S if deadline is None else min(_MAX_WAIT_S, deadline - clock())
             result = await self._client.read(KvGet(self.name), index=index, wait=max(left, 0.0) if index else 0.0)
             pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
             if _round_in(self.name, pair).round != own_round:

@@ -17,7 +17,7 @@ from typing import Self
 from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests
 from coordd.client._async.shell import Event, Worker, start, wait
-from coordd.client.locks import MIN_TTL_SECONDS
+from coordd.client.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
 from coordd.errors import ConfigError, ConflictError, CoorddError, InvalidError, NotFoundError
@@ -37,8 +37,8 @@ class _AsyncEphemeral(ABC):
     its TTL, and recreates it if it is gone."""
 
     def __init__(self, client: AsyncRequests, ttl: float) -> None:
-        if not MIN_TTL_SECONDS <= ttl <= 86_400:
-            raise InvalidError(f"TTL must be between {MIN_TTL_SECONDS:g} s and one day, not {ttl} s")
+        if not MIN_TTL_S <= ttl <= 86_400:
+            raise InvalidError(f"TTL must be between {MIN_TTL_S:g} s and one day, not {ttl} s")
         self._client = client
         self._ttl = ttl
         self._ended = Event()

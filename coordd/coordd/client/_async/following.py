@@ -10,7 +10,7 @@ from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult
 from coordd.messages.query import Query
 
-_MAX_WAIT_SECONDS = 30.0
+_MAX_WAIT_S = 30.0
 
 
 async def retry_transient(
@@ -32,7 +32,7 @@ async def results(
     Raises: permanent errors, such as DeniedError, or TransportError after `close`."""
     index = 0
     while True:
-        wait = _MAX_WAIT_SECONDS if index else 0.0
+        wait = _MAX_WAIT_S if index else 0.0
         result = await retry_transient(ask, request_types.read(query, index=index, wait=wait))
         if result.index != index:
             yield result

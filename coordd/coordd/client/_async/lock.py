@@ -102,7 +102,7 @@ class AsyncLock(LockState):
         try:
             while not await self._is_granted(hold, attempts):
                 self._client.agent_is_current = False
-                await sleep(locks.PAUSE_SECONDS)
+                await sleep(locks.PAUSE_S)
         except BaseException:
             self._client.renewer.remove(hold)
             await run_to_completion(self._run_ignoring_errors, lock_steps.give_up(hold))

@@ -18,7 +18,7 @@ from coordd.client._async.shell import Worker, sleep, start
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
-_WATCH_SECONDS = 10.0
+_WATCH_S = 10.0
 
 
 class AsyncRateLimit:
@@ -67,7 +67,7 @@ class AsyncRateLimit:
         retry = RetryPolicy(CoorddError)
         while self._group.lock.left:
             try:
-                self.members = max(1, len(await self._group.watch(_WATCH_SECONDS)))
+                self.members = max(1, len(await self._group.watch(_WATCH_S)))
                 retry.reset()
             except CoorddError as error:
                 await sleep(retry.delay_after(error))

@@ -20,7 +20,7 @@ from coordd.messages.command import Fence
 Begin: TypeAlias = Callable[[ClientRequest[Renewed]], Future[Renewed]]
 """A function that begins a request and returns its future. May raise a CoorddError."""
 
-_MAX_SLEEP_SECONDS = 1.0
+_MAX_SLEEP_S = 1.0
 """Timers stop while the host is suspended, but TTLs don't, so the clock is checked at least this
 often."""
 
@@ -85,7 +85,7 @@ class AsyncRenewer:
             if holds:
                 self._renew(holds)
             else:
-                await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_SECONDS))
+                await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_S))
 
     def _renew(self, holds: list[Hold]) -> None:
         """Send a renewal without waiting for its answer: others may be due meanwhile."""

@@ -21,8 +21,8 @@ from coordd.client._async.requests import AsyncRequests
 from coordd.errors import ConflictError, CoorddError, RequestError
 from coordd.types import Index
 
-_WATCH_SECONDS = 5.0
-_HAND_OVER_SECONDS = 0.5
+_WATCH_S = 5.0
+_HAND_OVER_S = 0.5
 """Pause between attempts to take a shard that its old owner has not released yet."""
 
 
@@ -86,7 +86,7 @@ class AsyncShards:
             except RequestError as error:
                 if not error.retryable:
                     raise
-                wait = _HAND_OVER_SECONDS
+                wait = _HAND_OVER_S
                 continue
             over = [shard for shard, lock in self._held.items() if shard not in wanted or lock.lost.is_set()]
             gained = {shard: token for shard, token in taken.items() if shard not in over}
@@ -97,7 +97,7 @@ class AsyncShards:
             for shard in over:
                 with suppress(CoorddError):
                     await self._held.pop(shard).release()
-            wait = _HAND_OVER_SECONDS if wanted - self._held.keys() else _WATCH_SECONDS
+            wait = _HAND_OVER_S if wanted - self._held.keys() else _WATCH_S
 
     async def _take(self, shard: int) -> Index:
         """Try to take a shard. Returns its generation, or 0 if another process still has it."""

@@ -22,7 +22,7 @@ from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
 from coordd.messages.query import Keys, KvList
 
-_MAX_WAIT_SECONDS, _MIN_WAIT_SECONDS = 30.0, 0.01
+_MAX_WAIT_S, _MIN_WAIT_S = 30.0, 0.01
 _MAX_NAME_LENGTH = 98
 """Longest name of a queue. The key of each job contains it and is also the name of a lock, which
 has up to 128 characters."""
@@ -89,10 +89,8 @@ class AsyncWorkQueue:
             raise InvalidError(f"a queue name must have at most {_MAX_NAME_LENGTH} characters, not {len(name)}")
         if tries is not None and tries < 1:
             raise InvalidError(f"queue {name!r}: tries must be at least 1, not {tries}")
-        if not 0 <= backoff <= jobs.LONGEST_PAUSE_SECONDS:
-            raise InvalidError(
-                f"queue {name!r}: backoff must be 0 to {jobs.LONGEST_PAUSE_SECONDS:g} s, not {backoff} s"
-            )
+        if not 0 <= backoff <= jobs.MAX_PAUSE_S:
+            raise InvalidError(f"queue {name!r}: backoff must be 0 to {jobs.MAX_PAUSE_S:g} s, not {backoff} s")
         self.name = name
         self._client = client
         self._ttl = ttl
@@ -112,10 +110,10 @@ class AsyncWorkQueue:
         """Wait for a job. Raises: NoJobError after `wait` seconds; NoAnswerError or NoLeaderError
         if the cluster can't be reached."""
         deadline = None if wait is None else clock() + wait
-        index, delay = 0, _MAX_WAIT_SECONDS
+        index, delay = 0, _MAX_WAIT_S
         while True:
-            left = _MAX_WAIT_SECONDS if deadline is None else deadline - clock()
-            longest = max(min(left, delay, _MAX_WAIT_SECONDS), _MIN_WAIT_SECONDS)
+            left = _MAX_WAIT_S if deadline is None else deadline - clock()
+            longest = max(min(left, delay, _MAX_WAIT_S), _MIN_WAIT_S)
             query = KvList(f"{self.name}/", keys_only=True)
             result = await self._client.read(query, index=index, wait=longest if index else 0.0)
             free, delay = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())

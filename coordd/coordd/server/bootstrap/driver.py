@@ -32,7 +32,7 @@ from coordd.storage.recovery import Recovered
 from coordd.transport.security import KeyPair
 from coordd.types import Configuration, Member, ServerId, server_name
 
-_RESEND_SECONDS = 0.5
+_RESEND_S = 0.5
 
 
 def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> BootstrapRecord:
@@ -120,7 +120,7 @@ class BootstrapDriver:
         if self._join_port is not None:
             self._join_port.run_once(now, alone=alone)
         elif alone and now >= self._resend_at:
-            self._resend_at = now + _RESEND_SECONDS
+            self._resend_at = now + _RESEND_S
             self._send(self._participant.run_once())
         self._advance()
 

@@ -43,10 +43,10 @@ from coordd.types import server_name
 
 _MESSAGES, _BYTES = 64, 1024 * 1024
 """Maximum messages and bytes received per loop iteration."""
-_RESEND_SECONDS = 1.0
+_RESEND_S = 1.0
 _MAX_CONNECTIONS = 32
 """Maximum number of outgoing connections."""
-_ANSWER_SECONDS = 3.0
+_ANSWER_S = 3.0
 _WARN_AFTER, _WARN_INTERVAL = 5.0, 60.0
 
 
@@ -135,7 +135,7 @@ class JoinPort:
         elif self._alone_since is None:
             self._alone_since = self._resend_at = now
         if now >= self._resend_at:
-            self._resend_at = now + _RESEND_SECONDS
+            self._resend_at = now + _RESEND_S
             self._resend(now, alone=alone)
         for address, call in list(self._connections.items()):
             self._advance(address, call, now)
@@ -271,7 +271,7 @@ class JoinPort:
             connection.close()
             self._resolver.failed(call.seed, address)
             return
-        elif now - call.begun > _ANSWER_SECONDS:
+        elif now - call.begun > _ANSWER_S:
             self._errors[call.seed] = f"no response from {address}"
             self._resolver.failed(call.seed, address)
         for frame in connection.receive(_MESSAGES):
@@ -305,7 +305,7 @@ class JoinPort:
             self._unlisted_leader = name, f"{host}:{port}"
 
     def _warn_of_unreachable_leader(self, now: float) -> None:
-        if self._unlisted_leader is None or now > self._leader_at + 2 * _RESEND_SECONDS:  # it may have failed
+        if self._unlisted_leader is None or now > self._leader_at + 2 * _RESEND_S:  # it may have failed
             return
         name, address = self._unlisted_leader
         if (error := self._errors.get(address)) and error != self._last_warning:

@@ -1,7 +1,7 @@
 """Decides when a server applies its committed entries.
 
 Applying has a fixed cost for each batch, and a row that several entries change is written only once.
-So a follower collects entries for up to `DELAY_SECONDS`, unless a client depends on its state:
+So a follower collects entries for up to `DELAY_S`, unless a client depends on its state:
 
 - A leader never delays, and neither does a follower at which a read or a subscription waits.
 - When a request arrives, the follower applies a time slice of delayed entries before it handles it.
@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from coordd.server.consensus.node import Node
 
-DELAY_SECONDS = 0.02
+DELAY_S = 0.02
 MAX_DELAYED_ENTRIES = 128
 
 
@@ -48,4 +48,4 @@ class ApplySchedule:
         """Record that a batch was applied."""
         node = self._node
         if node.machine.applied >= node.committed and not node.leading:
-            self.due_at = now + DELAY_SECONDS
+            self.due_at = now + DELAY_S

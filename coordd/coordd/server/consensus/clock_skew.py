@@ -17,7 +17,7 @@ from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.types import ServerId
 
-MAX_SECONDS = 5.0
+MAX_S = 5.0
 """The skew that triggers a warning. It includes message latency."""
 _SAMPLES = 16
 """Samples kept per server. Only the least delayed one is used."""
@@ -66,7 +66,7 @@ class Clocks:
             return None
         clocks = {peer: max(answers) for peer, answers in self._answers.items()}
         ahead = clocks.get(server, 0.0) - median_low([0.0, *clocks.values()])
-        return ahead if abs(ahead) >= MAX_SECONDS else 0.0
+        return ahead if abs(ahead) >= MAX_S else 0.0
 
     def _update_skew(self, ahead: float | None) -> None:
         if ahead is None:

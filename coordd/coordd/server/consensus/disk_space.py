@@ -40,7 +40,7 @@ def successor(replica: Replica, now: float) -> ServerId | None:
     return replica.best_successor([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
 
 
-_RETRY_SECONDS = 0.2
+_RETRY_S = 0.2
 
 
 class StateSpace:
@@ -62,7 +62,7 @@ class StateSpace:
         if not self.lacking:
             self._on_disk_full(error)
         self.lacking = self.pausing = True
-        self._retry_at = now + _RETRY_SECONDS
+        self._retry_at = now + _RETRY_S
 
     def recovered(self) -> None:
         self.lacking = self.pausing = False

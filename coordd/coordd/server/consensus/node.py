@@ -42,7 +42,7 @@ from coordd.server.consensus.long_entry import LongEntry
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
 from coordd.server.deps import AppliedBatch, Deps
-from coordd.server.runtime.metrics import SLOW_WRITE_SECONDS
+from coordd.server.runtime.metrics import SLOW_WRITE_S
 from coordd.server.runtime.query_runner import QueryRunner
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.server.snapshots.resync import Resync, has_other_voter
@@ -202,9 +202,7 @@ class Node(Role):
         match completion:
             case WritesDone(sequence=sequence, seconds=seconds):
                 self.observed.fsync_seconds = seconds
-                if (seconds >= SLOW_WRITE_SECONDS or self.observed.slow_writes) and (
-                    event := self.observed.written(seconds)
-                ):
+                if (seconds >= SLOW_WRITE_S or self.observed.slow_writes) and (event := self.observed.written(seconds)):
                     self.on_event(event)
                 self._persisted = sequence
                 self._step(events.Persisted(sequence), now)

@@ -16,11 +16,11 @@ from coordd.server.groups.settings import GroupSettings
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Waiter
 
-_CHECK_SECONDS = 1.0
-_PROPOSAL_SECONDS = 10.0
-_HAND_OVER_SECONDS = 10.0
+_CHECK_S = 1.0
+_PROPOSAL_S = 10.0
+_HAND_OVER_S = 10.0
 """Interval between leadership transfer attempts. The other servers may be cut off too."""
-_STALE_SECONDS = 20.0
+_STALE_S = 20.0
 """How long a leader's parent may lack the root cluster's current membership."""
 
 
@@ -48,11 +48,11 @@ class ParentLink:
     def _hand_over_if_stale(self, view: RootView, now: float) -> None:
         """Let another server lead if this one can't follow the root cluster's membership. Each
         server does so once per outage, because the root cluster may have no quorum at all."""
-        if now - view.current_at < _STALE_SECONDS:
+        if now - view.current_at < _STALE_S:
             self._stale_since, self._has_handed_over = None, False
         elif self._stale_since is None:
             self._stale_since = now
-        elif now - self._stale_since >= _HAND_OVER_SECONDS and self._node.ready and not self._has_handed_over:
+        elif now - self._stale_since >= _HAND_OVER_S and self._node.ready and not self._has_handed_over:
             self._has_handed_over = True
             self._node.transfer(None, now)
 
@@ -80,9 +80,9 @@ class RootRegistration:
         """Check once a second, if this server is leader."""
         if now < self._check_at or not self._node.ready:
             return
-        self._check_at = now + _CHECK_SECONDS
+        self._check_at = now + _CHECK_S
         if self._delegated_acl.is_silent and now >= self._hand_over_at:
-            self._hand_over_at = now + _HAND_OVER_SECONDS
+            self._hand_over_at = now + _HAND_OVER_S
             self._node.transfer(None, now)
             return
         command, machine = self._command, self._node.machine
@@ -90,7 +90,7 @@ class RootRegistration:
             return
         known = {(row.name, row.cluster_id, row.token) for row, _ in machine.datacenters()}
         if (command.name, command.cluster_id, command.token) not in known:
-            waiter = Waiter(b"", 0, now + _PROPOSAL_SECONDS, then=lambda body: None)
+            waiter = Waiter(b"", 0, now + _PROPOSAL_S, then=lambda body: None)
             with suppress(RequestError):  # retried at the next check
                 self._propose(SetHistory(first_use=True), waiter, now)  # mirroring keys from this group needs history
                 self._propose(command, waiter, now)

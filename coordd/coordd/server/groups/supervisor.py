@@ -35,7 +35,7 @@ from coordd.server.deps import Deps
 from coordd.server.groups.pipe_messages import decode_status, encode_report
 from coordd.server.groups.settings import DIRECTORY
 from coordd.server.rpc.delegated_acl import REPORT_MARKER
-from coordd.server.runtime.child_process import MAX_BACKOFF_SECONDS, Process, Restarts, start_child
+from coordd.server.runtime.child_process import MAX_BACKOFF_S, Process, Restarts, start_child
 from coordd.server.runtime.worker_thread import WorkerThread
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe
@@ -48,13 +48,13 @@ from coordd.types import Member, server_name
 
 _LEADS, _FOLLOWS = 200, 100
 """The priorities of the server that should lead a group, and of the others."""
-_END_SECONDS = 10.0
+_END_S = 10.0
 """How long a child may take to exit. It terminates itself after five seconds."""
-_REPORT_SECONDS, _FRESH_SECONDS = 0.5, 3.0
+_REPORT_S, _FRESH_S = 0.5, 3.0
 """The interval between reports to a child, and how long its reply is used."""
-_REMOVED_SECONDS = 60.0
+_REMOVED_S = 60.0
 """How long a removed server's last membership counts as current, so that its groups can follow."""
-_LEADERLESS_SECONDS = 10.0
+_LEADERLESS_S = 10.0
 """How long a child may lack a leader before it is restarted with newer join addresses."""
 
 
@@ -214,7 +214,7 @@ class _Server:
         """Ask the child to transfer leadership and exit."""
         if self.child is not None and self.kill_at is None:
             self.release_child(self.child)
-            self.kill_at = now + _END_SECONDS
+            self.kill_at = now + _END_S
 
     def release_child(self, child: Child) -> None:
         self._watch(child.pipe, False)
@@ -287,13 +287,13 @@ class Groups:
                 server.child.pipe.flush()
             self._supervise(directory, server, now)
         if now >= self._report_at:
-            self._report_at = now + _REPORT_SECONDS
+            self._report_at = now + _REPORT_S
             for server in self.servers.values():
                 self._send_view(server, now)
 
     def statuses(self, now: float) -> tuple[ClusterStatus, ...]:
         """Return the status of each child that has reported recently."""
-        recent = (server for server in self.servers.values() if now - server.reported_at < _FRESH_SECONDS)
+        recent = (server for server in self.servers.values() if now - server.reported_at < _FRESH_S)
         return tuple(server.status for server in recent if server.status is not None and server.runs)
 
     def transfer(self, group: str, target: str, now: float) -> None:
@@ -312,7 +312,7 @@ class Groups:
         connected = {member.id for member in configuration.members}
         if replica.me in connected:
             connected = {replica.me, *self._links.connected(list(connected))}
-        elif age is not None and age < _REMOVED_SECONDS:  # the members refuse a removed server's connections
+        elif age is not None and age < _REMOVED_S:  # the members refuse a removed server's connections
             age = 0.0
         view = RootView(
             tuple(sorted(voters)),
@@ -329,7 +329,7 @@ class Groups:
         server.status, server.reported_at = status, now
         if status.leader:
             server.had_leader_at = now
-        is_lost = now - max(server.had_leader_at, server.started_at) >= _LEADERLESS_SECONDS
+        is_lost = now - max(server.had_leader_at, server.started_at) >= _LEADERLESS_S
         if is_lost and server.join_addresses != server.plan.join_addresses:
             server.end(now)  # the servers that it knows may all have left
 
@@ -411,7 +411,7 @@ class Groups:
         if status is None:
             if server.kill_at is not None and now >= server.kill_at:
                 server.child.process.kill()
-            elif now - server.started_at >= MAX_BACKOFF_SECONDS:
+            elif now - server.started_at >= MAX_BACKOFF_S:
                 server.restarts.reset()
             return
         server.release_child(server.child)

@@ -36,9 +36,9 @@ from coordd.server.peers.key_rotation import keys_of
 from coordd.server.rpc.validation import require_newcomer
 from coordd.types import Member, ServerId, server_name
 
-SILENT_SECONDS = 10.0
+SILENT_S = 10.0
 """How long an earlier incarnation must be silent before it is replaced. A restart takes less."""
-_UNHEALTHY_SECONDS = 1.0
+_UNHEALTHY_S = 1.0
 """How long a voter may be silent, or its disk full, and still count as healthy."""
 _MAX_SERVERS = 32
 """Cluster size at which the leader stops admitting new names automatically."""
@@ -76,7 +76,7 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
         reason = "is not admitted automatically: autopilot's setting Admit is off"
     elif cluster.root_members is not None and name not in cluster.root_members:
         return Decision(f"server {name} is not a member of the root cluster")
-    elif cluster.root_members is None and here.cluster_id and all(peer.silent < SILENT_SECONDS for peer in earlier):
+    elif cluster.root_members is None and here.cluster_id and all(peer.silent < SILENT_S for peer in earlier):
         reason = "was removed from this cluster: stop it"
     elif obstacle := _obstacle(name, earlier, cluster):
         reason = f"is not admitted yet: {obstacle}"
@@ -88,16 +88,16 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
 
 def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
     """Return what the server has to wait for, or ""."""
-    if any(peer.silent < SILENT_SECONDS for peer in earlier):
-        heard = f"the {name} that the cluster knows was heard less than {SILENT_SECONDS:.0f} s ago"
+    if any(peer.silent < SILENT_S for peer in earlier):
+        heard = f"the {name} that the cluster knows was heard less than {SILENT_S:.0f} s ago"
         return f"{heard}; if both run, one of them needs another name"
     if any(peer.id in cluster.connected for peer in earlier):
         return f"a peer is connected with the key of the {name} that the cluster knows"
     voters = [peer for peer in cluster.servers if peer.voter]
-    healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_SECONDS]
+    healthy = [peer for peer in voters if peer not in earlier and max(peer.silent, peer.full) < _UNHEALTHY_S]
     if 2 * len(healthy) <= len(voters):
         return "the other healthy voters are no majority"
-    if any(peer.joining and peer not in earlier and peer.silent < SILENT_SECONDS for peer in cluster.servers):
+    if any(peer.joining and peer not in earlier and peer.silent < SILENT_S for peer in cluster.servers):
         return "another server is about to become a voter"
     if not earlier and len(cluster.servers) >= _MAX_SERVERS:
         return f"the cluster has {len(cluster.servers)} servers"
@@ -137,9 +137,9 @@ def most_are_lost(voters: Iterable[ServerId], greeted: Iterable[JoinRequest]) ->
 
 _MAX_GREETINGS = 16
 """Maximum number of tracked servers, by name."""
-_FORGET_SECONDS = 10.0
+_FORGET_S = 10.0
 """After this long without a greeting, a server has either joined or gone."""
-_LOG_INTERVAL_SECONDS = 600.0
+_LOG_INTERVAL_S = 600.0
 
 
 class Admissions:
@@ -188,12 +188,12 @@ class Admissions:
         new, self._unheard = self._unheard, {}
         self._greeted |= {name: (here, now) for name, here in new.items()}
         for name, (here, at) in list(self._greeted.items()):
-            if now - at > _FORGET_SECONDS:
+            if now - at > _FORGET_S:
                 del self._greeted[name]
                 self._reasons.pop(name, None)
             elif self._node.leading and any(member.id == here.member.id for member in self._node.members):
                 self._reasons.pop(name, None)  # a member no longer requests admission
-        self._logged = {text: at for text, at in self._logged.items() if now - at < _LOG_INTERVAL_SECONDS}
+        self._logged = {text: at for text, at in self._logged.items() if now - at < _LOG_INTERVAL_S}
         for here in new.values():
             if self._node.leading:
                 self._decide(here, now)

@@ -28,7 +28,7 @@ from coordd.messages.diagnosis import span
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
 from coordd.types import ServerId, server_name
 
-REPLACED_SECONDS, DEAD_SECONDS = 60.0, 3 * 86_400.0
+REPLACED_S, DEAD_S = 60.0, 3 * 86_400.0
 """Seconds of silence before removing a voter whose replacement has joined, and before removing any
 server."""
 MIN_SILENCE = 5.0
@@ -141,7 +141,7 @@ def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) 
 
 
 def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
-    dead = [server for server in voters if server.silent >= (REPLACED_SECONDS if server.followed else DEAD_SECONDS)]
+    dead = [server for server in voters if server.silent >= (REPLACED_S if server.followed else DEAD_S)]
     if not dead:
         return
     others = [server for server in voters if server not in dead]
@@ -166,7 +166,7 @@ def _report_pending_removal(
 ) -> Iterator[Advice]:
     """Report when a silent voter will be removed from a cluster without standbys."""
     for server in voters:
-        due = REPLACED_SECONDS if server.followed else DEAD_SECONDS
+        due = REPLACED_S if server.followed else DEAD_S
         if MIN_SILENCE <= server.silent < due and not standbys and settings.cleanup_dead_servers:
             after = f"after {span(due)}" + ("" if server.followed else ", or a minute after another voter has joined")
             yield Advice(f"{server.name} has been silent for {span(server.silent)}: it is removed {after}")
@@ -174,7 +174,7 @@ def _report_pending_removal(
 
 def _remove_standbys(standbys: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:
     for server in standbys:
-        if settings.cleanup_dead_servers and server.silent >= DEAD_SECONDS:
+        if settings.cleanup_dead_servers and server.silent >= DEAD_S:
             yield Advice(
                 f"standby {server.name} has been silent for {span(server.silent)}: it is removed",
                 RemoveServers((server.id,)),

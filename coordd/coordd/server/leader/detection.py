@@ -22,13 +22,13 @@ import math
 from coordd.messages import levels
 from coordd.server.settings import ClientSettings
 
-GRACE_SECONDS = 0.5
+GRACE_S = 0.5
 """A backlog of up to this age is ordinary queueing."""
-_MAX_PAUSE_SECONDS = 20.0 - GRACE_SECONDS
+_MAX_PAUSE_S = 20.0 - GRACE_S
 _OVERLOADED_SPEED = 1 / 4
 _REFILL_RATE = 1 / _OVERLOADED_SPEED - 1
 """Seconds of pause that each second without a backlog earns."""
-_MAX_STEP_SECONDS = 0.2
+_MAX_STEP_S = 0.2
 """An overloaded server reads the clock on every tick. After a longer gap the process was suspended."""
 
 _SMALL_FLEET_RATE = 500
@@ -36,7 +36,7 @@ _SMALL_FLEET_RATE = 500
 _LARGE_FLEET_RATE = 2_000
 """Heartbeats per second in the cluster above which the timeout grows too."""
 _INTERVALS_PER_TIMEOUT = 3
-_MAX_INTERVAL_SECONDS = 60.0
+_MAX_INTERVAL_S = 60.0
 """Agents never wait longer."""
 
 
@@ -46,17 +46,17 @@ class DetectorClock:
     def __init__(self) -> None:
         self._caught_up_at = self._read_at = -math.inf
         self._paused = 0.0
-        self._allowance = _MAX_PAUSE_SECONDS
+        self._allowance = _MAX_PAUSE_S
         """Seconds for which the clock may still stop completely."""
 
     def read(self, now: float) -> float:
         """Return the detectors' time. It equals `now` until the server first falls behind."""
         if now > self._read_at:
-            late = now - max(self._read_at, self._caught_up_at + GRACE_SECONDS) if self.is_behind(now) else 0.0
-            allowance = min(_MAX_PAUSE_SECONDS, self._allowance + (now - self._read_at - late) * _REFILL_RATE)
+            late = now - max(self._read_at, self._caught_up_at + GRACE_S) if self.is_behind(now) else 0.0
+            allowance = min(_MAX_PAUSE_S, self._allowance + (now - self._read_at - late) * _REFILL_RATE)
             stopped = min(late, allowance)
             self._allowance = allowance - stopped
-            self._paused += late - min(late - stopped, _MAX_STEP_SECONDS) * _OVERLOADED_SPEED
+            self._paused += late - min(late - stopped, _MAX_STEP_S) * _OVERLOADED_SPEED
             self._read_at = now
         return self._read_at - self._paused
 
@@ -67,14 +67,14 @@ class DetectorClock:
         self._caught_up_at = max(self._caught_up_at, min(now, waiting_since))
 
     def is_behind(self, now: float) -> bool:
-        return GRACE_SECONDS < now - self._caught_up_at < math.inf
+        return GRACE_S < now - self._caught_up_at < math.inf
 
 
 def heartbeat_interval(settings: ClientSettings, agents: int, feature_level: int) -> float:
     """Return the seconds between an agent's heartbeats in a fleet of this size."""
     within_timeout = min(agents / _SMALL_FLEET_RATE, settings.heartbeat_timeout_ms / 1000 / _INTERVALS_PER_TIMEOUT)
     beyond_timeout = agents / _LARGE_FLEET_RATE if feature_level >= levels.GROWING_HEARTBEAT_TIMEOUT else 0.0
-    return min(max(settings.heartbeat_interval_ms / 1000, within_timeout, beyond_timeout), _MAX_INTERVAL_SECONDS)
+    return min(max(settings.heartbeat_interval_ms / 1000, within_timeout, beyond_timeout), _MAX_INTERVAL_S)
 
 
 class HeartbeatTimeout:
@@ -90,7 +90,7 @@ class HeartbeatTimeout:
     def granted(self, interval: float, now: float) -> None:
         """Record that some server gives agents this interval."""
         if interval >= self._interval or now >= self._valid_until:
-            self._interval = min(interval, _MAX_INTERVAL_SECONDS)
+            self._interval = min(interval, _MAX_INTERVAL_S)
             self._valid_until = now + _INTERVALS_PER_TIMEOUT * self._interval
 
     def seconds(self, settings: ClientSettings) -> float:

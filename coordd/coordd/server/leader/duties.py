@@ -56,18 +56,18 @@ T = TypeVar("T")
 _CLIENT_SCANS = 8
 """How many times per expiry period the registered clients are scanned."""
 _CROWDED_SHARE = 1 / 4
-"""Fraction of the client limit above which `_CROWDED_EXPIRY_SECONDS` applies."""
-_CROWDED_EXPIRY_SECONDS = 60.0
+"""Fraction of the client limit above which `_CROWDED_EXPIRY_S` applies."""
+_CROWDED_EXPIRY_S = 60.0
 """Six times a client's keepalive interval."""
 _ROWS_PER_TICK = 500
 """Maximum nodes, and maximum sessions, read from the state per tick."""
-_CRITICAL_SECONDS = 10.0
+_CRITICAL_S = 10.0
 """Interval between scans for critical services that no agent will deregister."""
 _CLOCK_NOTED_NS = 5 * 10**9
 """Drift between the wall clock and the replicated time at which the clock is recorded again."""
 _NO_TICK = (0, 0)
 _MAX_EXPIRED_TOKENS = 1_000
-_FOLLOWER_REPORT_SECONDS = 1.0
+_FOLLOWER_REPORT_S = 1.0
 """How long a follower counts as behind after it has reported that."""
 
 
@@ -271,12 +271,12 @@ class LeaderDuties:
         self._read_sessions(islice(self._unread_sessions, _ROWS_PER_TICK))
         registered, maximum = self._node.machine.clients.usage
         crowded = registered > _CROWDED_SHARE * maximum
-        self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_SECONDS if crowded else math.inf)
+        self._clients.expiry = min(self._settings.expiry_s, _CROWDED_EXPIRY_S if crowded else math.inf)
         if now - self._clients_read_at >= self._clients.expiry / _CLIENT_SCANS:
             self._clients_read_at = now
             self._scan(Machine.clients_alive, self._sync_clients)
             self._scan(Machine.session_ids, self._session_shares.sync)  # the state may have refused some
-        if now - self._critical_read_at >= _CRITICAL_SECONDS or self._critical.is_due(now):
+        if now - self._critical_read_at >= _CRITICAL_S or self._critical.is_due(now):
             self._critical_read_at = now
             self._scan(Machine.critical_services, self._sync_critical)
 
@@ -420,7 +420,7 @@ class LeaderDuties:
             self._heartbeats.heard(node, detector_time)
         self._timeout.granted(heartbeats.interval_ms / 1000, detector_time)
         if heartbeats.behind:
-            self._follower_behind_until = now + _FOLLOWER_REPORT_SECONDS
+            self._follower_behind_until = now + _FOLLOWER_REPORT_S
 
     def is_behind(self, now: float) -> bool:
         """Return whether this server has a backlog of client requests."""

@@ -303,7 +303,7 @@ class CriticalServiceTimers:
         return [service for service, since in self._since.items() if now - since >= max(MIN_S, service.after_s)]
 
 
-ABANDONED_SECONDS = 600.0
+ABANDONED_S = 600.0
 """A restore is abandoned after this long without a new chunk."""
 
 
@@ -322,6 +322,6 @@ class RestoreLeftovers:
             return None
         if leftovers != self._found:
             self._found, self._since = leftovers, now
-        if leftovers.restore and now - self._since < ABANDONED_SECONDS:
+        if leftovers.restore and now - self._since < ABANDONED_S:
             return None
         return ClearRestore(leftovers.restore)

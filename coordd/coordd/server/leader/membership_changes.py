@@ -30,9 +30,9 @@ from coordd.server.leader.group_voters import removal_obstacle
 from coordd.server.leader.reports import Reports
 from coordd.types import Member
 
-_PRECISION_SECONDS = 1.0
+_PRECISION_S = 1.0
 """How much earlier than a change the timeline may date it."""
-_SILENT_PRECISION_SECONDS = 10.0
+_SILENT_PRECISION_S = 10.0
 """The same for the promotion of a learner that was unresponsive until then."""
 
 
@@ -49,7 +49,7 @@ class MembershipChanges:
     def request(self, change: Change, now: float, *, force: bool = False) -> Accepted | Refusal:
         """Start a change. `force` skips the quorum check, and the wait for the groups."""
         self._follow_groups()
-        self._advance_time(now, _PRECISION_SECONDS)
+        self._advance_time(now, _PRECISION_S)
         return self._node.change(ChangeRequested(change, force), now)
 
     def run_once(self, now: float) -> None:
@@ -60,8 +60,8 @@ class MembershipChanges:
             return
         for member in self._node.members:
             if member.promote and (progress := leading.peers.get(member.id)):
-                is_silent = now - progress.contact > _SILENT_PRECISION_SECONDS
-                self._advance_time(now, _SILENT_PRECISION_SECONDS if is_silent else _PRECISION_SECONDS)
+                is_silent = now - progress.contact > _SILENT_PRECISION_S
+                self._advance_time(now, _SILENT_PRECISION_S if is_silent else _PRECISION_S)
         if released := tuple(member.id for member in self._departing() if not self.obstacle(member, now)):
             self.request(RemoveServers(released), now, force=True)
 

@@ -26,14 +26,14 @@ from coordd.messages.reports import ClusterStatus, LeaderMove, ServerCondition
 Rule = Literal["priority", "health", "latency", "load"]
 RULES: tuple[Rule, ...] = ("priority", "health", "latency", "load")
 
-LASTING_SECONDS = 120.0
-INTERVAL_SECONDS = 60.0
-NO_RETURN_SECONDS = 3600.0
+LASTING_S = 120.0
+INTERVAL_S = 60.0
+NO_RETURN_S = 3600.0
 BUSY_WRITES_PER_SECOND = 20.0
 REPEATED_FAILURES = 3
 _PRIORITY_INTERVAL = 6
 """The interval before a move by priority, in multiples of `priority_hold`: a minute by default."""
-_MIN_GAIN_SECONDS, _MIN_GAIN_SHARE = 0.010, 0.25
+_MIN_GAIN_S, _MIN_GAIN_SHARE = 0.010, 0.25
 """A latency gain is clear if it is at least this long, and this share of the shortest round trip."""
 
 
@@ -78,7 +78,7 @@ def place(
     def is_due(gain: Gain) -> bool:
         if gain.rule == "priority":
             return now - gains[gain] >= priority_hold and now - last_move >= _PRIORITY_INTERVAL * priority_hold
-        return now - gains[gain] >= LASTING_SECONDS and now - last_move >= INTERVAL_SECONDS
+        return now - gains[gain] >= LASTING_S and now - last_move >= INTERVAL_S
 
     due = next((move for gain, move in wanted if is_due(gain)), None)
     return Decision(due, gains, [move for _, move in wanted if move is not due])
@@ -97,7 +97,7 @@ def _choose(cluster: ClusterStatus, seen: Observation, now: float) -> tuple[Gain
     healthy = [name for name in names if not _fault(name, seen.servers)] or names
     latency = {name: _quorum_round_trip(name, cluster.voters, seen.servers) for name in healthy}
     shortest = min(latency.values())
-    margin = max(_MIN_GAIN_SECONDS, _MIN_GAIN_SHARE * shortest)
+    margin = max(_MIN_GAIN_S, _MIN_GAIN_SHARE * shortest)
     near = [name for name in healthy if latency[name] <= shortest + margin / 2]
     load = Counter(other.leader for other in seen.clusters if other is not cluster and _is_busy(other))
     target = min(near, key=lambda name: (load[name], latency[name], name))
@@ -117,7 +117,7 @@ def _choose(cluster: ClusterStatus, seen: Observation, now: float) -> tuple[Gain
 
 
 def _bars_return(move: LeaderMove, cluster: ClusterStatus, age: float) -> bool:
-    return move.group == cluster.group and age < NO_RETURN_SECONDS
+    return move.group == cluster.group and age < NO_RETURN_S
 
 
 def _is_busy(cluster: ClusterStatus) -> bool:

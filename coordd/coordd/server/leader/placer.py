@@ -26,10 +26,10 @@ from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
 from coordd.types import Index, server_name
 
-_INTERVAL_SECONDS = 0.5
-_RATE_SECONDS = 10.0
+_INTERVAL_S = 0.5
+_RATE_S = 10.0
 """The time constant of the moving average of the write rate."""
-_START_SECONDS = 2.0
+_START_S = 2.0
 """A move that its source learns of later than this is not started."""
 _SHOWN_MOVES = 5
 _ENABLED_RULES: Mapping[str, tuple[Rule, ...]] = {"auto": RULES, "priority": ("priority",), "off": ()}
@@ -61,7 +61,7 @@ class StatusSampler:
             self._rate = 0.0
             return status
         if elapsed > 0:
-            self._rate += ((self._commit - earlier_commit) / elapsed - self._rate) * min(1.0, elapsed / _RATE_SECONDS)
+            self._rate += ((self._commit - earlier_commit) / elapsed - self._rate) * min(1.0, elapsed / _RATE_S)
         priorities = {status.leader: replica.settings.priority}
         if leading.transfer is None and replica.configuration_index <= replica.log.commit:
             # Under load no follower has every entry, so the entries of the last sample suffice.
@@ -105,7 +105,7 @@ class Placer:
         self._start_moves(now)  # first: a transfer would reject the timeline entry of a move decided in this tick
         if now < self._decide_at:
             return
-        self._decide_at = now + _INTERVAL_SECONDS
+        self._decide_at = now + _INTERVAL_S
         root = self._sampler.sample("", now)
         if not self._node.ready:
             self._decision = Decision(None, {})
@@ -143,7 +143,7 @@ class Placer:
         return move
 
     def _start_moves(self, now: float) -> None:
-        recent = [move for move, at in self._reports.moves.items() if now - at < _START_SECONDS]
+        recent = [move for move, at in self._reports.moves.items() if now - at < _START_S]
         for move in recent:
             if move in self._started or move.source != self._name:
                 continue

@@ -20,11 +20,11 @@ from coordd.server.deps import Deps
 from coordd.server.leader.group_voters import newest_status
 from coordd.types import server_name
 
-MEMORY_SECONDS = 3600.0
+MEMORY_S = 3600.0
 """How long failures and leader moves are remembered."""
-_INTERVAL_SECONDS = 1.0
-_FRESH_SECONDS = 3.0
-_SILENT_SECONDS = 10.0
+_INTERVAL_S = 1.0
+_FRESH_S = 3.0
+_SILENT_S = 10.0
 _MIN_SAMPLES, _MAX_SAMPLES = 10, 30
 _MAX_FAILURES = 16
 _MAX_MOVES = 64
@@ -59,7 +59,7 @@ class Reports:
         """Send this server's report if it is due."""
         if now < self._send_at:
             return
-        self._send_at = now + _INTERVAL_SECONDS
+        self._send_at = now + _INTERVAL_S
         names = {member.name for member in self._node.members}
         self._peers = {name: peer for name, peer in self._peers.items() if name in names}
         self._count_silences(now)
@@ -71,10 +71,10 @@ class Reports:
         if (report.sender, report.boot) != (peer.report.sender, peer.report.boot) and not peer.is_down:
             peer.failed_at.append(now)
         peer.report, peer.received_at, peer.is_down = report, now, False
-        if report.echo and 0 <= now - report.echo < _SILENT_SECONDS:  # else it echoes an earlier boot's clock
+        if report.echo and 0 <= now - report.echo < _SILENT_S:  # else it echoes an earlier boot's clock
             peer.round_trips.append(now - report.echo)
         for move, age in report.moves[:_MAX_MOVES]:
-            if 0 <= age < MEMORY_SECONDS - _SILENT_SECONDS:  # the margin keeps an expired move from returning
+            if 0 <= age < MEMORY_S - _SILENT_S:  # the margin keeps an expired move from returning
                 self.moves.setdefault(move, now - age)
 
     def announce(self, move: LeaderMove, now: float) -> None:
@@ -84,7 +84,7 @@ class Reports:
 
     def conditions(self, now: float) -> dict[str, ServerCondition]:
         """Return the condition of this server and of the peers that have reported recently."""
-        fresh = {name: peer for name, peer in self._peers.items() if now - peer.received_at < _FRESH_SECONDS}
+        fresh = {name: peer for name, peer in self._peers.items() if now - peer.received_at < _FRESH_S}
         return {name: peer.report.condition for name, peer in fresh.items()} | {server_name(self._me): self._own(now)}
 
     def groups(self, now: float) -> list[ClusterStatus]:
@@ -101,22 +101,22 @@ class Reports:
         return ServerCondition(
             bool(self._node.observed.disk_slow_seconds),
             {name: min(peer.round_trips) for name, peer in peers if len(peer.round_trips) >= _MIN_SAMPLES},
-            {name: sum(now - at < MEMORY_SECONDS for at in peer.failed_at) for name, peer in peers if peer.failed_at},
+            {name: sum(now - at < MEMORY_S for at in peer.failed_at) for name, peer in peers if peer.failed_at},
             self.local_groups(now),
         )
 
     def _count_silences(self, now: float) -> None:
         age = self._node.age(now)
-        if age is None or max(age, now - self._ticked_at) > _FRESH_SECONDS:
+        if age is None or max(age, now - self._ticked_at) > _FRESH_S:
             self._connected_since = now  # this server may be the one that was cut off or suspended
         self._ticked_at = now
         for peer in self._peers.values():
-            if not peer.is_down and now - max(peer.received_at, self._connected_since) >= _SILENT_SECONDS:
+            if not peer.is_down and now - max(peer.received_at, self._connected_since) >= _SILENT_S:
                 peer.is_down = True
                 peer.failed_at.append(now)
 
     def _forget_moves(self, now: float) -> None:
-        recent = sorted((item for item in self.moves.items() if now - item[1] < MEMORY_SECONDS), key=lambda m: m[1])
+        recent = sorted((item for item in self.moves.items() if now - item[1] < MEMORY_S), key=lambda m: m[1])
         self.moves = dict(recent[-_MAX_MOVES:])
 
     def _send(self, now: float) -> None:
@@ -127,6 +127,6 @@ class Reports:
         moves = tuple((move, now - at) for move, at in self.moves.items())
         for member in receivers:
             peer = self._peers.get(member.name)
-            is_fresh = peer is not None and now - peer.received_at < _FRESH_SECONDS
+            is_fresh = peer is not None and now - peer.received_at < _FRESH_S
             echo = peer.report.sent_at + now - peer.received_at if peer is not None and is_fresh else 0.0
             self._links.send(ServerReport(self._me, member.id, boot, now, echo, condition, moves))

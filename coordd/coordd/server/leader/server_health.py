@@ -16,12 +16,12 @@ from coordd.messages.client import ClusterHealth, ServerHealth
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.reports import RootView
 from coordd.server.consensus.node import Node
-from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_SECONDS, Advice, Server, advise
+from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_S, Advice, Server, advise
 from coordd.server.leader.group_voters import follow_root
 from coordd.server.members.feature_levels import Levels
 from coordd.types import Index, Member, ServerId, Term
 
-_DOWN_SECONDS = 3.0
+_DOWN_S = 3.0
 """Silence after which operations no longer wait for a server. It is longer than an election and
 shorter than the usual deadline of a request."""
 
@@ -86,12 +86,12 @@ class HealthWatch:
     def is_down(self, server: ServerId) -> bool:
         """Return whether a server had been silent for several seconds at the last update."""
         member = next((member for member in self._node.members if member.id == server), None)
-        return member is not None and self._seen(member, self._ticked_at).contact >= _DOWN_SECONDS
+        return member is not None and self._seen(member, self._ticked_at).contact >= _DOWN_S
 
     def current_root(self, now: float) -> RootView | None:
         """Return the root cluster's membership, if this is a Raft group and it is known to be current."""
         view = self.root_view
-        return view if view is not None and now - view.current_at < _DOWN_SECONDS else None
+        return view if view is not None and now - view.current_at < _DOWN_S else None
 
     def healthy_voters(self, now: float) -> tuple[str, ...]:
         settings = self.info.settings
@@ -136,14 +136,14 @@ class HealthWatch:
             return []
         servers = self.servers(now)
         if not servers:
-            return [Advice(f"the leader was suspended: autopilot resumes after {REPLACED_SECONDS:.0f} s")]
+            return [Advice(f"the leader was suspended: autopilot resumes after {REPLACED_S:.0f} s")]
         if self.root_view is not None:
             return follow_root(servers, self.current_root(now))
         return advise(servers, self.info.settings)
 
     def servers(self, now: float) -> list[Server]:
         """Return the leader's view of each member, or nothing while it can't assess them."""
-        if not self._can_assess or now - self._awake_since < REPLACED_SECONDS:
+        if not self._can_assess or now - self._awake_since < REPLACED_S:
             return []  # This server was suspended, so it could not hear the others.
         return [self._autopilot_server(member, now) for member in self._node.members]
 

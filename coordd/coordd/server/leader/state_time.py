@@ -11,11 +11,11 @@ days. `Calendar` decides which dates have passed despite that.
 """
 
 _SLEW = 0.01
-_STEP_SECONDS = 0.001
+_STEP_S = 0.001
 """Granularity of the time. All commands within one step get the same timestamp."""
-DOUBTED_SECONDS = 60.0
+DOUBTED_S = 60.0
 """Offset between replicated time and wall clocks above which dates follow the clocks."""
-_JUMP_SECONDS = 1.0
+_JUMP_S = 1.0
 """If a clock's offset from the replicated time changes by this much between checks, the clock was
 set."""
 
@@ -31,7 +31,7 @@ class StateTime:
 
     def at(self, now: float, wall: float) -> int:
         """Return the time for a command that is proposed now."""
-        if now - self._since < _STEP_SECONDS:
+        if now - self._since < _STEP_S:
             return self._last
         passed = int((now - self._since) * 1e9)
         self._since = now
@@ -59,17 +59,17 @@ class Calendar:
         """Return the date for something new, such as a token: `time`, or what the clocks show if they
         differ by more than a minute. `over` explains the parameters."""
         clocks = int(wall * 1e9)
-        return time if abs(clocks - time) <= DOUBTED_SECONDS * 1e9 else clocks
+        return time if abs(clocks - time) <= DOUBTED_S * 1e9 else clocks
 
     def over(self, time: int, now: float, wall: float) -> int:
         """Return the latest date that has definitely passed. `time` is the replicated time, and
         `wall` the time on the majority of the servers' clocks."""
         lag, before = wall - time / 1e9, self._lag
         self._lag = lag
-        if abs(lag) <= DOUBTED_SECONDS:
+        if abs(lag) <= DOUBTED_S:
             self._since, self.lag = None, 0.0
             return time
-        if self._since is None or abs(lag - before) > _JUMP_SECONDS:
+        if self._since is None or abs(lag - before) > _JUMP_S:
             self._since = now
-        self.lag = lag if now - self._since >= DOUBTED_SECONDS else 0.0
+        self.lag = lag if now - self._since >= DOUBTED_S else 0.0
         return int(wall * 1e9) if self.lag else min(time, int(wall * 1e9))

@@ -14,7 +14,7 @@ from coordd.errors import BusyError
 from coordd.quotas import Quota, Share
 
 _OF_TOKEN = Share(1 / 4, "with this token")
-_EVENT_SECONDS = 10.0
+_EVENT_S = 10.0
 """Time within which programs that wait for events have read them."""
 
 T = TypeVar("T", int, str)
@@ -69,10 +69,10 @@ class EventShares:
 
     def take(self, accessor: str, now: float) -> None:
         """Count an event of a token without operator:write. Raises: BusyError."""
-        while self._fired and self._fired[0][0] <= now - _EVENT_SECONDS:
+        while self._fired and self._fired[0][0] <= now - _EVENT_S:
             self._counts[self._fired.popleft()[1]] -= 1
         self._counts += Counter()  # removes the tokens whose count is 0
         if self._counts[accessor] >= _OF_TOKEN.part * self._maximum:
-            raise BusyError(f"{self._counts[accessor]} events in {_EVENT_SECONDS:g} s is the limit for one token")
+            raise BusyError(f"{self._counts[accessor]} events in {_EVENT_S:g} s is the limit for one token")
         self._fired.append((now, accessor))
         self._counts[accessor] += 1

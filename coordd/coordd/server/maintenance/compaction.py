@@ -37,15 +37,15 @@ from coordd.errors import BusyError, DamagedError, DiskFullError
 from coordd.raft.snapshots import follower_positions
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.maintenance.vacuum_schedule import DELAY_SECONDS, STEP_BYTES, VacuumSchedule
+from coordd.server.maintenance.vacuum_schedule import DELAY_S, STEP_BYTES, VacuumSchedule
 from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_growth, shrink_wal
 from coordd.storage import vacuum
 from coordd.types import Index
 
 _MAX_PASSES = 5
-_RETRY_SECONDS = 5.0
+_RETRY_S = 5.0
 """Delay after a checkpoint hit a full disk, and between attempts to free space."""
-_COMMIT_SECONDS = 1.0
+_COMMIT_S = 1.0
 """Under continuous writes, the maximum delay before a change is visible to other readers of the
 file."""
 _MARKS = 16
@@ -160,13 +160,13 @@ class Compaction:
         """Run a step of the vacuum, if one is due. All applied entries must be committed."""
         machine = self._node.machine
         self._vacuum.observe(machine.file_usage(), now)
-        is_idle = now - self._written_at >= DELAY_SECONDS
+        is_idle = now - self._written_at >= DELAY_S
         if not (self._vacuum.is_active or (is_idle and log_bytes(machine) > self._wal_limit)):
             return
         try:
             machine.release_pages(STEP_BYTES)
         except DiskFullError as error:
-            self._wait(error, _RETRY_SECONDS)
+            self._wait(error, _RETRY_S)
             return
         self._vacuum.observe(machine.file_usage(), now)
         self._vacuum_steps += 1
@@ -176,7 +176,7 @@ class Compaction:
         """Return whether to delay the next commit, to coalesce changes to the same page. Never
         delay while a checkpoint needs the commit, or while the disk is full."""
         before, self._ticked_at = self._ticked_at, self._position()
-        soon = before == self._ticked_at or now - self._committed_at >= _COMMIT_SECONDS
+        soon = before == self._ticked_at or now - self._committed_at >= _COMMIT_S
         return not (soon or self._passes or self._due(now) or self._node.disk_full or self._vacuum.is_active)
 
     def _follow_state(self) -> None:
@@ -308,7 +308,7 @@ class Compaction:
         """
         name = self._node.state_file
         path = self._store.path(name)
-        self._shrink_at = now + _RETRY_SECONDS
+        self._shrink_at = now + _RETRY_S
         self._running = self._node.holding = True
 
         def ended(is_more_due: bool) -> None:
@@ -428,9 +428,9 @@ class Compaction:
         if isinstance(error, DamagedError):
             self._node.lose_state(str(error), self._clock())
         elif isinstance(error, DiskFullError):
-            self._wait(error, 0.0 if self._node.reserve.give_up() else _RETRY_SECONDS)
+            self._wait(error, 0.0 if self._node.reserve.give_up() else _RETRY_S)
         elif isinstance(error, BusyError):
-            self._wait(error, _RETRY_SECONDS)
+            self._wait(error, _RETRY_S)
         else:
             raise error
 

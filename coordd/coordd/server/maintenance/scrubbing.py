@@ -18,8 +18,8 @@ from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
 
-_SLICE_SECONDS = 0.0015
-_PAUSE_SECONDS = 0.01
+_SLICE_S = 0.0015
+_PAUSE_S = 0.01
 """Delay between time slices, and between polls of SQLite's check."""
 _INTEGRITY_TIMEOUT = 60.0
 """Timeout of SQLite's check, in seconds."""
@@ -65,7 +65,7 @@ class Scrubbing:
         if not self._state_file:
             self._begin(now)
             return
-        self.next_at = now + _PAUSE_SECONDS
+        self.next_at = now + _PAUSE_S
         if self._inspection is not None:
             if self._replaced or self._has_timed_out(now):
                 self._inspection.stop()
@@ -94,7 +94,7 @@ class Scrubbing:
         self.next_at = now + self._interval
         if not self._node.has_state:
             return
-        self._state_file, self.next_at = self._node.state_file, now + _PAUSE_SECONDS
+        self._state_file, self.next_at = self._node.state_file, now + _PAUSE_S
         path = self._path(self._state_file)
         self._inspection = inspection = Inspection(path)
 
@@ -120,7 +120,7 @@ class Scrubbing:
 
     def _advance(self, scrub: Scrub) -> None:
         try:
-            problem = scrub.step(begin_slice(self._clock, _SLICE_SECONDS))
+            problem = scrub.step(begin_slice(self._clock, _SLICE_S))
         except CoorddError as error:
             self._failed(error)
             return

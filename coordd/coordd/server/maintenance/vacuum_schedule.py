@@ -9,7 +9,7 @@ import math
 from coordd.state.file.free_pages import FileUsage
 
 STEP_BYTES = 2 * 1024 * 1024
-DELAY_SECONDS = 10.0
+DELAY_S = 10.0
 _MIN_BYTES = 2 * 1024 * 1024
 _MIN_SHARE = 1 / 4
 """Free pages are kept up to this fraction of the bytes in use."""
@@ -23,7 +23,7 @@ class VacuumSchedule:
 
     def observe(self, usage: FileUsage, now: float) -> None:
         if usage.reclaimable > (0 if self.is_active else max(_MIN_BYTES, usage.used * _MIN_SHARE)):
-            self._starts_at = min(self._starts_at, now + DELAY_SECONDS)
+            self._starts_at = min(self._starts_at, now + DELAY_S)
         else:
             self._starts_at = math.inf
         self.is_active = now >= self._starts_at

@@ -28,8 +28,8 @@ from coordd.server.members.server_discovery import ServerDiscovery, misses_leade
 from coordd.server.settings import ServerSettings
 from coordd.types import ServerId
 
-_EVERY_SECONDS = 0.25
-_HOLD_SECONDS = 1.0
+_EVERY_S = 0.25
+_HOLD_S = 1.0
 
 
 def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
@@ -75,7 +75,7 @@ class Handshake:
         """Send the hellos that are due."""
         self._now = now
         if now >= self._greet_at:
-            self._greet_at = now + _EVERY_SECONDS
+            self._greet_at = now + _EVERY_S
             for key in self._to_greet(now):
                 self._links.send_to_key(key, self._hello(key, answer=False))
         self._discovery.run_once(now)
@@ -87,7 +87,7 @@ class Handshake:
         if announced != self._announced_hold or not self._roster.configured or misses_leader(replica, now):
             return known
         if now >= self._repeat_hold_at and self._levels.holds_current_upgrade:
-            self._repeat_hold_at = now + _HOLD_SECONDS
+            self._repeat_hold_at = now + _HOLD_S
             return known
         silent_keys = [key for server in silent(replica, now) for key in self._roster.keys_of(server)]
         wanted = {*self._levels.to_ask(), *silent_keys}

@@ -31,7 +31,7 @@ from coordd.types import Index, Member
 
 _TIMEOUTS = 3
 """How many election timeouts without a leader must pass before others are asked."""
-_ROUND_SECONDS = 2.0
+_ROUND_S = 2.0
 """Minimum delay between query rounds; jitter adds up to the same again."""
 _ROUNDS_AMONG_MEMBERS = 2
 _SILENT_ROUNDS = 2
@@ -115,7 +115,7 @@ class ServerDiscovery:
         if not misses_leader(self._node.raft.replica, now):
             self._rounds = 0
             return
-        self._ask_at = now + _ROUND_SECONDS * (1 + self._rng.random())
+        self._ask_at = now + _ROUND_S * (1 + self._rng.random())
         self._warn_if_silent()
         for address, numeric, key in islice(self._resolved_targets(), _MAX_QUERIES):
             try:
@@ -152,7 +152,7 @@ class ServerDiscovery:
         connection = question.connection
         if not question.sent and connection.up:
             question.sent = connection.send(
-                encode_request(Request(PROTOCOL_VERSION, 1, "", int(1000 * _ROUND_SECONDS), ServersRequest()))
+                encode_request(Request(PROTOCOL_VERSION, 1, "", int(1000 * _ROUND_S), ServersRequest()))
             )
         for frame in connection.receive(_REPLY_MESSAGES):
             self._silent = 0

@@ -24,8 +24,8 @@ _MIN_TIMEOUT, _MAX_TIMEOUT = 1.0, 3.0
 """Seconds for which one candidate is tried. A handshake may take over a second."""
 _TIMEOUT_FRACTION = 0.5
 """The timeout per candidate, as a fraction of the time without a connection."""
-_SETTLED_SECONDS = 1.0
-_WARN_AFTER_SECONDS = 10.0
+_SETTLED_S = 1.0
+_WARN_AFTER_S = 10.0
 """How long a peer may be unreachable before a warning. Restarts take a few seconds."""
 
 
@@ -130,7 +130,7 @@ class PeerAddresses:
         """Return the peers to report as unreachable now. Each is returned once per outage."""
         unreachable = []
         for key, peer in self._peers.items():
-            if peer.lost_since is not None and now - peer.lost_since >= _WARN_AFTER_SECONDS and not peer.reported:
+            if peer.lost_since is not None and now - peer.lost_since >= _WARN_AFTER_S and not peer.reported:
                 peer.reported = True
                 unreachable.append(UnreachablePeer(key, peer.address, *self._explain(peer)))
         return unreachable
@@ -138,7 +138,7 @@ class PeerAddresses:
     def stable_address(self, key: str, now: float) -> str:
         """Return the numeric address at which this key has been reached for a second, or ""."""
         peer = self._peers.get(key)
-        return peer.current if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_SECONDS else ""
+        return peer.current if peer and peer.up_since is not None and now - peer.up_since >= _SETTLED_S else ""
 
     def _candidates(self, key: str, peer: _PeerAddress) -> list[str]:
         candidates = list(self._resolver.addresses(peer.address))

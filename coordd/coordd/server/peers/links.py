@@ -21,7 +21,7 @@ from coordd.transport.security import Gate
 from coordd.types import Member, ServerId
 
 _BULK = (SnapshotChunk, SnapshotCredit)
-_REFRESH_SECONDS = 5.0
+_REFRESH_S = 5.0
 _BEFORE_CLUSTER = (Hello, BootstrapEnvelope)
 
 
@@ -138,7 +138,7 @@ class PeerLinks:
         """Return the address at which peers most likely reach this server. Its host may have
         changed address, or had none at bootstrap."""
         if now >= self._refresh_at or known != self._own_address[0]:
-            self._refresh_at = now + _REFRESH_SECONDS
+            self._refresh_at = now + _REFRESH_S
             port = known.rpartition(":")[2]
             addresses = [address for host in self._own_hosts for address in self._resolver.addresses(f"{host}:{port}")]
             self._own_address = known, readvertise_address(known, [split_address(place)[0] for place in addresses])

@@ -53,11 +53,11 @@ from coordd.server.rpc.quotas import check_lengths, memory_of
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
 
-_LONGEST_BUDGET_MS = 3_600_000
+_MAX_BUDGET_MS = 3_600_000
 _TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
 _MAX_HELD_REQUEST_BYTES = 16 * 1024
 """Maximum size in bytes of a request that is held until an election ends."""
-_CUT_OFF_SECONDS = 5.0
+_CUT_OFF_S = 5.0
 """State age at which subscribers are redirected to another server. `client.core` relies on this
 value."""
 _WITH_QUERY = (wire.Read, wire.Subscribe)
@@ -142,7 +142,7 @@ class Api:
             request = decode_request(frame)
         except TransportError:
             return
-        size, deadline = len(frame), now + min(request.budget_ms, _LONGEST_BUDGET_MS) / 1000
+        size, deadline = len(frame), now + min(request.budget_ms, _MAX_BUDGET_MS) / 1000
         waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
         source = self.inbox.sender() if self._audit else ""
         try:
@@ -342,7 +342,7 @@ class Api:
     def _require_contact(self, now: float) -> None:
         """Raise NoLeaderError if the local state may be stale, or is empty."""
         age = self._node.age(now)
-        if age is None or age > _CUT_OFF_SECONDS:
+        if age is None or age > _CUT_OFF_S:
             raise NoLeaderError(
                 "this server is cut off from the leader and may have missed changes: try another server"
             )

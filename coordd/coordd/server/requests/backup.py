@@ -18,7 +18,7 @@ from coordd.state.backups.export import Export
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
 
 MOST = 2
-IDLE_SECONDS, LONGEST_SECONDS = 30.0, 600.0
+IDLE_S, MAX_S = 30.0, 600.0
 
 
 @dataclass(slots=True)
@@ -80,8 +80,8 @@ class Saving:
         """Abort reads that are idle or take too long."""
         for name, save in list(self._saves.items()):
             grown = wal_bytes(save.path) - save.wal
-            idle = 1.0 if not save.last else IDLE_SECONDS
-            if now - save.heard > idle or now - save.began > LONGEST_SECONDS or grown > SOURCE_WAL_LIMIT_BYTES:
+            idle = 1.0 if not save.last else IDLE_S
+            if now - save.heard > idle or now - save.began > MAX_S or grown > SOURCE_WAL_LIMIT_BYTES:
                 self._end(name)
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ from coordd.server.runtime.fair_queue import FairQueue, Owner
 from coordd.server.runtime.time_slices import begin_slice, until
 from coordd.types import Index
 
-_ELECTION_SECONDS = 0.5
+_ELECTION_S = 0.5
 """How long a request waits for a leader. Clients try another server after one second."""
 REAUTHORIZE_TIMEOUT_S = 5.0
 """How long a denied request waits for a newer state. Then its client is sent to another server."""
@@ -100,14 +100,14 @@ class ReadBarrier:
 
     def await_leader(self, waiter: Waiter, then: Callable[[float], ReplyBody | None], now: float) -> bool:
         """Answer with the result of `then(now)` once there is a leader, or after
-        `_ELECTION_SECONDS`. Returns False if there is no election, or if too many requests wait."""
+        `_ELECTION_S`. Returns False if there is no election, or if too many requests wait."""
         if self._is_election_over:
             return False
         try:
             waiting = self.admit(HeldRequest(waiter, then))
         except BusyError:
             return False
-        self.awaiting_leader.append((min(waiter.deadline, now + _ELECTION_SECONDS), waiting))
+        self.awaiting_leader.append((min(waiter.deadline, now + _ELECTION_S), waiting))
         return True
 
     @property

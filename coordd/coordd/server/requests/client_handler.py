@@ -33,7 +33,7 @@ from coordd.server.requests.writes import Writes
 from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.runtime.metrics import ServerMetrics
-from coordd.server.runtime.time_slices import SLICE_SECONDS
+from coordd.server.runtime.time_slices import SLICE_S
 from coordd.server.settings import LimitSettings
 from coordd.state.topics import Topic
 from coordd.transport.clients import ClientSocket
@@ -44,7 +44,7 @@ P = ParamSpec("P")
 _MESSAGES, _BYTES = 256, 1024 * 1024
 """Maximum messages and bytes read per loop iteration. Fewer are read if the time slice ends
 first."""
-_BACKPRESSURE_SECONDS = 1.0
+_BACKPRESSURE_S = 1.0
 """How long backpressure leaves requests unread while nothing commits. After that, reads are served
 again and new writes are rejected."""
 
@@ -53,7 +53,7 @@ _MAX_WATCHES_FIRST = 8
 _REPLIES_FIRST_FACTOR = 20
 """If notifying watches first took longer than a time slice, writers get their replies first for
 this multiple of that time."""
-_CONNECTION_CHECK_SECONDS, _CHECKS_PER_TICK = 2.0, 256
+_CONNECTION_CHECK_S, _CHECKS_PER_TICK = 2.0, 256
 
 
 class SocketReplies:
@@ -171,7 +171,7 @@ class ClientHandler:
     def receive(self, clock: Callable[[], float]) -> None:
         """Handle received requests, propose their writes as one batch, and start their reads."""
         inbox = self._inbox
-        end = clock() + SLICE_SECONDS
+        end = clock() + SLICE_S
         if inbox or self.full:
             self._handle_urgent(clock)
             if not self.full:
@@ -199,7 +199,7 @@ class ClientHandler:
     def _handle(self, requests: Iterable[tuple[bytes, bytes]], clock: Callable[[], float]) -> None:
         """Handle requests for one time slice. The clock is read for each request: a lease that was
         valid before the request arrived proves nothing (rule 60)."""
-        end = clock() + SLICE_SECONDS
+        end = clock() + SLICE_S
         for connection, frame in requests:
             now = clock()
             self.api.handle(connection, frame, now)
@@ -234,7 +234,7 @@ class ClientHandler:
         if len(self.watches.due.owners) <= _MAX_WATCHES_FIRST and began >= self._replies_first_until:
             self.reads.serve_watches(clock)
             now = clock()
-            if now - began > SLICE_SECONDS:
+            if now - began > SLICE_S:
                 self._replies_first_until = now + _REPLIES_FIRST_FACTOR * (now - began)
         self.proposals.applied(batch, now)
 
@@ -262,7 +262,7 @@ class ClientHandler:
         applied = self._node.machine.applied
         if applied != self._last_progress[0] or len(self.proposals) < self.proposals.limit:
             self._last_progress = applied, now
-        self._stuck = now - self._last_progress[1] >= _BACKPRESSURE_SECONDS
+        self._stuck = now - self._last_progress[1] >= _BACKPRESSURE_S
         caught_up, self.caught_up = self.caught_up, False
         self._renewals.expire(now)
         waiting_since = min(self._inbox.urgent_since, self._renewals.waiting_since)
@@ -281,7 +281,7 @@ class ClientHandler:
 
     def _drop_disconnected(self, now: float) -> None:
         """Drop the pending requests of disconnected clients. Connections are checked in batches."""
-        if not self._unchecked and now - self._checked_at >= _CONNECTION_CHECK_SECONDS:
+        if not self._unchecked and now - self._checked_at >= _CONNECTION_CHECK_S:
             self._checked_at = now
             self._unchecked = [*self.watches.suspect_connections(now).union(self.gateway.waiting.connections)]
         looked_for, self._unchecked = self._unchecked[:_CHECKS_PER_TICK], self._unchecked[_CHECKS_PER_TICK:]

@@ -24,7 +24,7 @@ _MAX_BYTES = 1024 * 1024
 _OPERATOR, _FOLLOWER, _OLDEST = ServerId("log"), ServerId("follower"), ServerId("oldest")
 """Requester tags for log reads, used in place of a server name."""
 _OLDEST_BYTES = 64 * 1024
-_CHECK_SECONDS = 1.0
+_CHECK_S = 1.0
 
 
 class LogReader:
@@ -107,7 +107,7 @@ class LogReader:
         log = self._node.raft.replica.log
         known = self._looked_behind == log.base_index and self._written_at is not None
         if not known and now >= self._check_at and log.durable > log.base_index:
-            self._check_at, self._looked_behind = now + _CHECK_SECONDS, log.base_index
+            self._check_at, self._looked_behind = now + _CHECK_S, log.base_index
             self._submit(ReadLog(_OLDEST, 0, log.base_index + 1, _OLDEST_BYTES))
 
     def metrics(self) -> dict[str, int | float]:

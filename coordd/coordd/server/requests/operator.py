@@ -59,9 +59,9 @@ from coordd.settings.host_address import is_reachable
 from coordd.types import Configuration, Member, ServerId, server_name
 
 _MAX_WAITING = 64
-_ANSWER_SECONDS = 5.0
+_ANSWER_S = 5.0
 """How long a server waits for the leader to report why it is not admitted."""
-_ADMISSION_SECONDS = 10.0
+_ADMISSION_S = 10.0
 """Handshake timeout for a server that the leader admits automatically."""
 
 
@@ -256,7 +256,7 @@ class Operator:
             raise BusyError("the leader has just been elected and is catching up: try again")
 
     def _admit(self, request: wire.AddServerRequest, then: Callable[[wire.ReplyBody], None], now: float) -> None:
-        self._add(request, Waiter(b"", 0, now + _ADMISSION_SECONDS, then=then), automatic=True)
+        self._add(request, Waiter(b"", 0, now + _ADMISSION_S, then=then), automatic=True)
 
     def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, automatic: bool = False) -> None:
         self.require_leader()
@@ -464,7 +464,7 @@ class Operator:
         self.admissions.run_once(now)
         if self._roster.vouched:
             self._admission_requested_at = min(self._admission_requested_at, now)
-            if self._refusal is None and now - self._admission_requested_at >= _ANSWER_SECONDS:
+            if self._refusal is None and now - self._admission_requested_at >= _ANSWER_S:
                 self._refusal = ""
         for adding in list(self._adding):
             try:

@@ -27,14 +27,14 @@ from coordd.server.requests.results import Outcome, Results
 from coordd.server.requests.views import Views
 from coordd.server.requests.watches import BlockedRead, Subscription, Watch, Watches
 from coordd.server.rpc.replies import Waiter
-from coordd.server.runtime.time_slices import SLICE_SECONDS, begin_slice, until
+from coordd.server.runtime.time_slices import SLICE_S, begin_slice, until
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import QueryAnswer
 from coordd.types import Index
 
 _MAX_WATCHES_PER_SLICE = 256
 """Maximum watches evaluated per loop iteration."""
-_EXPENSIVE_WORK, _CONTENDED_SECONDS = 2_000, 0.1
+_EXPENSIVE_WORK, _CONTENDED_S = 2_000, 0.1
 """After a read that took this much work, new reads are queued for this long instead of being served
 on arrival. Otherwise heartbeats would wait in the socket behind expensive reads."""
 
@@ -86,7 +86,7 @@ class Reads:
         self._barrier.advance(clock)
         # Each step has a time slice of its own, so that many reads can't delay watches. If the steps
         # overrun, the next loop iteration begins with the one that was left out.
-        for step in until(begin_slice(clock, 2 * SLICE_SECONDS), tuple(self._steps)):
+        for step in until(begin_slice(clock, 2 * SLICE_S), tuple(self._steps)):
             self._steps.rotate(-1)
             step(clock)
         return self.unfinished
@@ -173,7 +173,7 @@ class Reads:
             answer = error.text
         finally:
             if machine.meter.used - used > _EXPENSIVE_WORK:
-                self._contended_until = now + _CONTENDED_SECONDS
+                self._contended_until = now + _CONTENDED_S
         if under_lease and not self._node.lease_still_valid():
             self._barrier.await_read_index(self._wait(pending))
             return None

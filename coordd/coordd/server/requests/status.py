@@ -15,7 +15,7 @@ from coordd.server.requests.log_reader import LogReader
 from coordd.types import Member, ServerId
 from coordd.version import version
 
-SAMPLE_SECONDS = 5.0
+SAMPLE_S = 5.0
 MAX_SAMPLES = 120
 """Number of samples, which cover ten minutes."""
 
@@ -30,7 +30,7 @@ class History:
         self._samples: deque[tuple[float, Sample]] = deque(maxlen=MAX_SAMPLES)
 
     def run_once(self, now: float) -> None:
-        if self._samples and now - self._samples[-1][0] < SAMPLE_SECONDS:
+        if self._samples and now - self._samples[-1][0] < SAMPLE_S:
             return
         if not self._up_to_date(now):
             return
@@ -42,7 +42,7 @@ class History:
         """Return whether this server leads, or lags the commit index by only seconds."""
         replica = self._node.raft.replica
         known = replica.freshness
-        return self._node.leading or (now - known.at < SAMPLE_SECONDS and replica.log.last >= known.commit)
+        return self._node.leading or (now - known.at < SAMPLE_S and replica.log.last >= known.commit)
 
     def samples(self, now: float) -> tuple[Sample, ...]:
         """Return the samples, the oldest first."""

@@ -32,7 +32,7 @@ from coordd.server.requests.filtered_index import RestrictedIndexes
 from coordd.server.requests.watches import BatchCursor, StreamState, Subscription, Watches, owner_of
 from coordd.server.rpc import answer_cache
 from coordd.server.rpc.answer_cache import Cached, encode_query
-from coordd.server.runtime.query_runner import LONGEST_SECONDS, Job
+from coordd.server.runtime.query_runner import MAX_S, Job
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
 from coordd.state.queries import is_common
@@ -45,7 +45,7 @@ MIN_PAGE_BYTES = 8 * 1024
 """A smaller page counts as this much, which limits the number of snapshots too."""
 MAX_BATCH_BYTES = answer_cache.MAX_BYTES // 2
 """A batch ends with the chunk that reaches this size."""
-_PAGE_REUSE_SECONDS = 1.0
+_PAGE_REUSE_S = 1.0
 """How long an outdated page is still sent. Otherwise a service that keeps changing would be read
 again for each new subscriber."""
 
@@ -175,7 +175,7 @@ class Stream:
         return _Next(cached.item[0], machine.applied, reader.version)
 
     def _is_recent_page(self, cached: Cached, state: StreamState) -> bool:
-        is_recent = cached.applied >= state.restarted_at and self._cache.now - cached.built_at < _PAGE_REUSE_SECONDS
+        is_recent = cached.applied >= state.restarted_at and self._cache.now - cached.built_at < _PAGE_REUSE_S
         return is_recent and state.cursor is not None
 
     def _attempt(self, reader: _Reader, state: StreamState) -> _Batch | None:
@@ -211,7 +211,7 @@ class Stream:
             return read
 
         then = partial(self._finish, watch, state, key, None if age is None else now - age)
-        self._node.queries.defer(Job(prepare, then, owner_of(watch), now + LONGEST_SECONDS, (key, max_bytes)))
+        self._node.queries.defer(Job(prepare, then, owner_of(watch), now + MAX_S, (key, max_bytes)))
 
     def _finish(
         self, watch: Subscription, state: StreamState, key: _Key, current_at: float | None, batch: _Batch | RequestError

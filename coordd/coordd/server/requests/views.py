@@ -17,7 +17,7 @@ from coordd.server.requests.results import Outcome, Results
 from coordd.server.requests.stream import Stream
 from coordd.server.requests.watches import Subscription, Watches
 from coordd.server.rpc.replies import Waiter, error_body
-from coordd.server.runtime.query_runner import LONGEST_SECONDS
+from coordd.server.runtime.query_runner import MAX_S
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import QueryAnswer
 from coordd.types import Index
@@ -95,7 +95,7 @@ class Views:
         try:
             answer = self._results.get(watch.token, query, shown=watch.shown if watch.sent else None)
         except OverBudgetError:
-            waiter = watch.waiter._replace(deadline=now + LONGEST_SECONDS)
+            waiter = watch.waiter._replace(deadline=now + MAX_S)
             self._blocking.defer(
                 waiter, watch.token, query, watch, partial(self._finish_view, watch, self.current_at(now))
             )

@@ -42,8 +42,8 @@ _MANY_TOPICS = 2_000
 """If more topics change at once, they are not matched to prefixes: all watches of prefixes wake."""
 MAX_WOKEN = 1_024
 """How many watches one call wakes. That takes about 3 ms."""
-_TIMELINE_INTERVAL_SECONDS = 1.0
-_SILENT_SECONDS = 12.0
+_TIMELINE_INTERVAL_S = 1.0
+_SILENT_S = 12.0
 """Clients send a keepalive every 10 seconds."""
 
 
@@ -310,7 +310,7 @@ class Watches:
 
     def suspect_connections(self, now: float) -> set[bytes]:
         """Return the connections that may be lost: with blocking reads, or without a keepalive."""
-        silent = (connection for connection, client in self._clients.items() if now - client.heard > _SILENT_SECONDS)
+        silent = (connection for connection, client in self._clients.items() if now - client.heard > _SILENT_S)
         return {*self._blocked.connections, *silent}
 
     def gone(self, connection: bytes) -> None:
@@ -463,7 +463,7 @@ class Watches:
                     self.make_due(blocked)
         if self._later and self._later_at <= now:
             later, self._later = self._later, {}
-            self._later_at = now + _TIMELINE_INTERVAL_SECONDS
+            self._later_at = now + _TIMELINE_INTERVAL_S
             self._wake_groups((later,))
         self._wake_backlog()
         for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:

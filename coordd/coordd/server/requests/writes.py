@@ -426,7 +426,7 @@ def _require_few_parts(command: Command) -> None:
 
 
 RESET_FILE = "acl-bootstrap-reset"
-_LONGEST_INDEX = 32
+_MAX_INDEX = 32
 
 
 def reset_index(directory: Path) -> Index:
@@ -438,7 +438,7 @@ def reset_index(directory: Path) -> Index:
     """
     try:
         with (directory / RESET_FILE).open("rb") as file:
-            text = file.read(_LONGEST_INDEX).strip()
+            text = file.read(_MAX_INDEX).strip()
     except OSError:
         return 0
     return int(text) if text.isdigit() and len(text) < 19 else 0

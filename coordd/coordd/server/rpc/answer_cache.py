@@ -26,7 +26,7 @@ from coordd.types import Index
 
 MAX_BYTES = 16 << 20
 """Limit for the encoded results. As objects they take up to six times as much."""
-IDLE_SECONDS = 2.0
+IDLE_S = 2.0
 _MAX_QUERY_BYTES = 1024
 _OVERHEAD_BYTES = 512
 
@@ -107,7 +107,7 @@ class AnswerCache:
     def expire(self, now: float) -> None:
         """Drop unused results. To be called regularly."""
         self.now = now
-        self.lru.evict_while(lambda cached: cached.used_at <= now - IDLE_SECONDS)
+        self.lru.evict_while(lambda cached: cached.used_at <= now - IDLE_S)
 
     def clear(self) -> None:
         self.lru = LruCache[Hashable, Cached](MAX_BYTES, lambda _, cached: cached.size, self._drop_encodings)

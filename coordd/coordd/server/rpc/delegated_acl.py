@@ -6,7 +6,7 @@ pipe:
     Read(ResolveToken(), "stale")         resolve a token in the parent's local state
     Read(ResolveToken(), "consistent")    the same before a denial: that state may lack a new policy
 
-A result is cached for `KEPT_SECONDS`, and refreshed after half that time while in use. Requests
+A result is cached for `KEPT_S`, and refreshed after half that time while in use. Requests
 wait here for about a millisecond until their token is resolved. On a timeout they are redirected to
 another server, and this server transfers leadership (`root_link.py`).
 
@@ -31,11 +31,11 @@ from coordd.transport.pipe import Pipe
 
 REPORT_MARKER = b"\xc1"
 """Starts the pipe's frames that are not lookups (`groups/pipe_messages.py`). MessagePack never uses this byte."""
-KEPT_SECONDS = 5.0
-_RENEWED_AFTER_SECONDS = KEPT_SECONDS / 2
-_FAILED_LOOKUP_SECONDS = 0.5
+KEPT_S = 5.0
+_RENEWED_AFTER_S = KEPT_S / 2
+_FAILED_LOOKUP_S = 0.5
 """How long an invalid token or a timed-out lookup is cached."""
-_ANSWER_SECONDS = 5.0
+_ANSWER_S = 5.0
 """How long requests wait for an answer."""
 _OLDEST_STATE_MS = 3_600_000
 """How long a partitioned server keeps resolving tokens. Until it has heard from a leader it
@@ -96,14 +96,14 @@ class DelegatedAcl:
     def is_silent(self) -> bool:
         """Return whether the parent has been silent for so long that cached permissions have
         expired."""
-        return self.clock() - self._heard_at > KEPT_SECONDS
+        return self.clock() - self._heard_at > KEPT_S
 
     def of(self, token: str) -> tuple[str, Authorizer] | None:
         """Return a token's accessor and authorizer, or None if there is no such token. Raises:
         NoLeaderError if the token is not resolved."""
         valid, failed = self._valid.get(token), self._failed.entries.get(token)
         # The request may have waited for something else since its token was resolved.
-        oldest = self.clock() - KEPT_SECONDS - _ANSWER_SECONDS
+        oldest = self.clock() - KEPT_S - _ANSWER_S
         if valid is not None and valid.resolved_at >= oldest:
             return valid.rules.accessor, valid.authorizer
         if valid is None and failed is not None and failed.is_known and failed.at >= oldest:
@@ -120,12 +120,12 @@ class DelegatedAcl:
         """Return whether a request of this `size` can proceed. If not, `then` is called later.
         Raises: BusyError."""
         now, valid = self.clock(), self._valid.get(token)
-        if valid is not None and now - valid.resolved_at <= KEPT_SECONDS:
-            if now - valid.resolved_at > _RENEWED_AFTER_SECONDS:
+        if valid is not None and now - valid.resolved_at <= KEPT_S:
+            if now - valid.resolved_at > _RENEWED_AFTER_S:
                 self.ask(token, linearizable=False)
             return True
         failed = self._failed.entries.get(token)
-        if failed is not None and now - failed.at <= _FAILED_LOOKUP_SECONDS:
+        if failed is not None and now - failed.at <= _FAILED_LOOKUP_S:
             return True
         self.ask(token, connection, then, size, linearizable=False)
         return False
@@ -159,7 +159,7 @@ class DelegatedAcl:
     def tick(self) -> None:
         """Time out overdue lookups."""
         self.knows("")  # so `is_silent` is known without requests, too
-        late = self.clock() - _ANSWER_SECONDS
+        late = self.clock() - _ANSWER_S
         for number in [number for number, (_, lookup) in self._in_flight.items() if lookup.at <= late]:
             self._answered(*self._in_flight.pop(number), None)
         for connection, queued in list(self._next.items()):
@@ -180,7 +180,7 @@ class DelegatedAcl:
             key = next(iter(queued))
             self._number += 1
             body = Read(ResolveToken(), "consistent" if key.linearizable else "stale", _OLDEST_STATE_MS)
-            request = Request(PROTOCOL_VERSION, self._number, key.token, int(1000 * _ANSWER_SECONDS), body)
+            request = Request(PROTOCOL_VERSION, self._number, key.token, int(1000 * _ANSWER_S), body)
             if not self.pipe.send(encode_request(request)):
                 return
             self._in_flight[self._number] = key, queued.pop(key)

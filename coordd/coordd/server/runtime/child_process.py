@@ -8,8 +8,8 @@ from typing import Protocol
 from coordd.backoff import Backoff
 from coordd.processes.children import PYTHON, unset_environment
 
-MAX_BACKOFF_SECONDS = 60.0
-_MIN_BACKOFF_SECONDS = 1.0
+MAX_BACKOFF_S = 60.0
+_MIN_BACKOFF_S = 1.0
 
 
 class Process(Protocol):
@@ -44,7 +44,7 @@ class Restarts(Backoff):
     """Schedules restarts of a child process, with backoff from one second to one minute."""
 
     def __init__(self) -> None:
-        super().__init__(_MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+        super().__init__(_MIN_BACKOFF_S, MAX_BACKOFF_S)
         self._start_at = float("-inf")
 
     def are_due(self, now: float) -> bool:

@@ -18,7 +18,7 @@ T = TypeVar("T", bound=Hashable)
 Owner: TypeAlias = tuple[str, bytes]
 """A token and a connection. Unauthenticated clients must share one token, such as ""."""
 
-_MIN_SECONDS = 1e-6
+_MIN_S = 1e-6
 """The cost of taking an item. With a frozen clock, owners are served round-robin."""
 
 
@@ -111,7 +111,7 @@ class FairQueue(Generic[T]):
         item = next(iter(self._root.least_served().least_served().items))
         owner = self.owners[item]
         self.discard(item)
-        self.charge(owner, _MIN_SECONDS)
+        self.charge(owner, _MIN_S)
         return item, owner
 
     def charge(self, owner: Owner, seconds: float) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 
 from coordd.server.runtime.worker_thread import WorkerThread
 
-_INTERVAL_SECONDS = 10.0
+_INTERVAL_S = 10.0
 
 
 def _find_trim() -> Callable[[], object] | None:
@@ -27,12 +27,12 @@ class HeapTrimmer:
     def __init__(self, worker: WorkerThread, now: float) -> None:
         self._worker = worker
         self._trim = _find_trim()
-        self._due_at = now + _INTERVAL_SECONDS
+        self._due_at = now + _INTERVAL_S
         self._is_running = False
 
     def tick(self, now: float) -> None:
         if self._trim is not None and now >= self._due_at and not self._is_running:
-            self._due_at, self._is_running = now + _INTERVAL_SECONDS, True
+            self._due_at, self._is_running = now + _INTERVAL_S, True
             self._worker.run(self._trim, self._finished, self._finished)
 
     def _finished(self, outcome: object) -> None:

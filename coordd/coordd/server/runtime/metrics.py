@@ -8,10 +8,10 @@ from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
 from coordd.storage.latency import Latency
 
-SLOW_WRITE_SECONDS = 0.25
+SLOW_WRITE_S = 0.25
 """Threshold for a slow disk write. Fast disks take a few milliseconds."""
 _SLOW_IN_A_ROW = 3
-_WINDOW_SECONDS = 1.0
+_WINDOW_S = 1.0
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class ServerMetrics:
     def written(self, seconds: float) -> LogEvent | None:
         """Record a write's duration. Return a log event if the disk became slow or recovered."""
         before = self.disk_slow_seconds
-        self.slow_writes = self.slow_writes + 1 if seconds >= SLOW_WRITE_SECONDS else 0
+        self.slow_writes = self.slow_writes + 1 if seconds >= SLOW_WRITE_S else 0
         self.disk_slow_seconds = seconds if self.slow_writes >= _SLOW_IN_A_ROW else 0.0
         if bool(before) is bool(self.disk_slow_seconds):
             return None
@@ -102,7 +102,7 @@ class IterationTimer:
     def iteration_ended(self, now: float) -> None:
         if now >= self._window_ends:
             self._metrics.turn_cpu_recent_ms, self._longest = self._longest, 0.0
-            self._window_ends = now + _WINDOW_SECONDS
+            self._window_ends = now + _WINDOW_S
         before, self._used = self._used, self._cpu_clock()
         self._durations.add(self._used - before)
         milliseconds = 1000 * (self._used - before)

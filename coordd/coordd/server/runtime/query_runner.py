@@ -31,10 +31,10 @@ T = TypeVar("T")
 
 MAX_RUNS = 4
 """Open snapshots. Each takes a thread, two file descriptors and the memory of its result."""
-LONGEST_SECONDS = 60.0
-CHECKPOINT_SECONDS, CHECKPOINT_EVERY_SECONDS = 1.0, 5.0
+MAX_S = 60.0
+CHECKPOINT_S, CHECKPOINT_EVERY_S = 1.0, 5.0
 """How long, and how often, queries wait so that a blocked checkpoint can complete."""
-MAX_CHECKPOINT_SECONDS = 10.0
+MAX_CHECKPOINT_S = 10.0
 """The longest wait for a checkpoint that began during that pause."""
 SERVER: Owner = ("server", b"")
 """The owner of the server's own queries."""
@@ -100,7 +100,7 @@ class QueryRunner:
         try:
             result: T | RequestError = self.attempt(work)
         except OverBudgetError:
-            self.defer(Job(lambda: work, then, owner, self._clock() + LONGEST_SECONDS))
+            self.defer(Job(lambda: work, then, owner, self._clock() + MAX_S))
             return
         except Exception as error:
             result = self._state.to_request_error(error)
@@ -168,7 +168,7 @@ class QueryRunner:
     def _follow_checkpoints(self, now: float) -> None:
         if not self._state.checkpoint_blocked:
             self._draining = False
-        elif self._runs and now - self._paused_at >= CHECKPOINT_EVERY_SECONDS:
+        elif self._runs and now - self._paused_at >= CHECKPOINT_EVERY_S:
             self._draining = True
         if self._draining and not self._runs:
             self._draining, self._paused_at = False, now
@@ -179,8 +179,8 @@ class QueryRunner:
     def _is_paused(self, now: float) -> bool:
         if not self._state.checkpoint_blocked:
             return False
-        is_attempted = self._state.checkpoint_began_at < self._paused_at + CHECKPOINT_SECONDS
-        seconds = MAX_CHECKPOINT_SECONDS if is_attempted else CHECKPOINT_SECONDS
+        is_attempted = self._state.checkpoint_began_at < self._paused_at + CHECKPOINT_S
+        seconds = MAX_CHECKPOINT_S if is_attempted else CHECKPOINT_S
         return self._draining or now - self._paused_at < seconds
 
     def _start(self, job: Job[Any], now: float) -> None:

@@ -13,7 +13,7 @@ from coordd.types import LogWrite
 
 _MAX_ENTRIES = 8
 _MAX_BYTES = 32 * 1024
-_SLOW_SECONDS = 0.002
+_SLOW_S = 0.002
 
 
 class SmallWrites:
@@ -52,7 +52,7 @@ class SmallWrites:
         """Make the waiting writes durable. If the disk is slow or full, or the writer thread is
         busy, pass them to that thread. Returns True if they were written here: `completions` of the
         writer report them."""
-        if self._writer.usual_seconds > _SLOW_SECONDS:
+        if self._writer.usual_seconds > _SLOW_S:
             self.pass_on()
             return False
         taken, self.waiting, self._entries, self._bytes = self.waiting, [], 0, 0

@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-HUNG_SECONDS = 10.0
+HUNG_S = 10.0
 
 
 @dataclass(kw_only=True)
@@ -57,7 +57,7 @@ class Task(Generic[T]):
         if not self._in_slice:
             self._in_slice, self._slice_began = True, began
             self._begin_slice()
-        hangs = began - self._slice_began >= HUNG_SECONDS
+        hangs = began - self._slice_began >= HUNG_S
         if self._paused.acquire(timeout=None if hangs else self._budget.max_wait):
             self._in_slice, self._done = False, self._outcome.done()
             self._budget.waited += min(self._cpu - self._cpu_seen, time.monotonic() - began)

@@ -5,11 +5,11 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-SLICE_SECONDS = 0.005
+SLICE_S = 0.005
 """Length of a time slice. A loop iteration has several, and a heartbeat is due every 60 ms."""
 
 
-def begin_slice(clock: Callable[[], float], seconds: float = SLICE_SECONDS) -> Callable[[], bool]:
+def begin_slice(clock: Callable[[], float], seconds: float = SLICE_S) -> Callable[[], bool]:
     """Start a time slice. Returns a function that is true once the slice is used up."""
     end = clock() + seconds
     return lambda: clock() >= end

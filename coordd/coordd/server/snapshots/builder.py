@@ -23,9 +23,9 @@ from coordd.storage.snapshot_store import SnapshotFile
 from coordd.storage.writer import ChainFound, FindChain
 from coordd.types import Index, ServerId, SnapshotMeta
 
-_RETRY_SECONDS = 5.0
+_RETRY_S = 5.0
 """Delay after a failed build. An immediate retry would hardly find more space."""
-_CHECK_SECONDS, _CHECK_PAUSE_SECONDS = 0.0015, 0.01
+_CHECK_S, _CHECK_PAUSE_S = 0.0015, 0.01
 """Length of one verification time slice, and the delay until the next."""
 
 
@@ -146,9 +146,9 @@ class SnapshotBuilder:
                 self._store.remove(built.name)
 
     def _check(self, draft: _Draft, chain: int, now: float) -> None:
-        draft.check_at = now + _CHECK_PAUSE_SECONDS
+        draft.check_at = now + _CHECK_PAUSE_S
         try:
-            problem = draft.check.step(begin_slice(self._clock, _CHECK_SECONDS))
+            problem = draft.check.step(begin_slice(self._clock, _CHECK_S))
         except StorageError as error:
             self._abort(error)
             return
@@ -174,7 +174,7 @@ class SnapshotBuilder:
         self._report("snapshot built", f"index {position.applied}, {file.size} bytes")
 
     def _abort(self, error: Exception) -> None:
-        self._copying, self._not_before = None, self._clock() + _RETRY_SECONDS
+        self._copying, self._not_before = None, self._clock() + _RETRY_S
         self._drop_draft()
         self._report("snapshot failed", str(error))
         # If the state was replaced meanwhile, the new one is not suspect.

@@ -34,16 +34,16 @@ from coordd.storage.snapshot_store import IncomingSnapshot
 from coordd.storage.throttle import Budget
 from coordd.types import Index, ServerId, SnapshotMeta, Term
 
-_GIVE_WAY_SECONDS = 2.0
+_GIVE_WAY_S = 2.0
 """Idle timeout of a transfer while others are queued, whose snapshots may be needed for commits.
 The transfer resumes later where it stopped."""
-_REPEAT_SECONDS = 0.5
+_REPEAT_S = 0.5
 """Time without a credit after which the announcement is repeated."""
-_KEEP_PART_SECONDS = 600.0
+_KEEP_PART_S = 600.0
 """How long an abandoned partial snapshot is kept."""
-_REFUSE_SECONDS = 5.0
+_REFUSE_S = 5.0
 """How long a server ignores announcements after one that did not fit on its disk."""
-_FULL_SECONDS = 1.0
+_FULL_S = 1.0
 """Delay between attempts to open an installed state on a full disk. Each attempt reads the whole
 file."""
 
@@ -178,7 +178,7 @@ class Snapshots:
         if self._opening_again is not None and now >= self._opening_again[0]:
             (_, attempt), self._opening_again = self._opening_again, None
             attempt()
-        if now - self._arrived_at > _KEEP_PART_SECONDS:
+        if now - self._arrived_at > _KEEP_PART_S:
             self._forget_part()
         self.builder.run_once(
             now, [transfer.built for transfer in self._transfers.values() if transfer.built is not None]
@@ -186,7 +186,7 @@ class Snapshots:
         if not self._transfers:
             return
         others_wait = len(self._unsent()) > self._receivers
-        idle_timeout = min(self._idle_seconds, _GIVE_WAY_SECONDS) if others_wait else self._idle_seconds
+        idle_timeout = min(self._idle_seconds, _GIVE_WAY_S) if others_wait else self._idle_seconds
         for peer, transfer in self._running():
             self._advance(peer, transfer, idle_timeout, now)
         for peer, transfer in list(self._transfers.items()):
@@ -207,7 +207,7 @@ class Snapshots:
     def _push(self, peer: ServerId, transfer: _Transfer, built: BuiltSnapshot, now: float) -> None:
         order, snapshot = transfer.order, built.snapshot
         if transfer.announced_at < transfer.began or (
-            now - max(transfer.announced_at, transfer.progress_at) >= _REPEAT_SECONDS
+            now - max(transfer.announced_at, transfer.progress_at) >= _REPEAT_S
         ):
             transfer.announced_at = now
             transfer.sent = transfer.stored
@@ -265,12 +265,12 @@ class Snapshots:
         except DiskFullError as error:
             self._expected = None
             if not self._free_space(error):
-                self._refusing_until = now + _REFUSE_SECONDS
+                self._refusing_until = now + _REFUSE_S
             return
         except StorageError as error:
             if not lacks_descriptor(error):
                 raise
-            self._expected, self._refusing_until = None, now + _REFUSE_SECONDS
+            self._expected, self._refusing_until = None, now + _REFUSE_S
             self._report("snapshot failed", str(error))
             return
         self._report("receiving snapshot", f"index {snapshot.index}, {snapshot.size} bytes")
@@ -397,7 +397,7 @@ class Snapshots:
                 full(error)
             elif not (lacks_descriptor(error) and exists(self._store.path(state_file))):
                 raise error
-            self._opening_again = self._clock() + _FULL_SECONDS, attempt
+            self._opening_again = self._clock() + _FULL_S, attempt
 
         attempt()
 

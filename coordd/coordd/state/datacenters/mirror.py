@@ -42,7 +42,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
 MAX_MIRRORS = 64
-_LONGEST_NAME = 256
+_MAX_NAME = 256
 _PAGE_BYTES, _MAX_BYTES = 1 << 20, 4 << 20
 """Maximum size of a page, and of one revision's changes. Only a write that deletes thousands of
 very long keys is larger."""
@@ -271,7 +271,7 @@ def copy_keys(rows: Rows, command: m.CopyKeys) -> Done:
 
 
 def _check_chunk(rows: Rows, prefix: str, part: m.CopyPart) -> None:
-    if max(len(part.holder), len(part.to.lineage)) > _LONGEST_NAME:
+    if max(len(part.holder), len(part.to.lineage)) > _MAX_NAME:
         raise Refused(Invalid.CHUNK_MALFORMED)
     for change in part.changes:
         if not change.key.startswith(prefix):

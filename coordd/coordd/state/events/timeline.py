@@ -48,8 +48,8 @@ from coordd.types import Configuration, server_name
 
 TOPIC = "timeline"
 _DROPPED_AT_ONCE = 256
-_LONGEST_TEXT = 200
-_LONGEST_BEFORE = 4096
+_MAX_TEXT = 200
+_MAX_BEFORE = 4096
 _KINDS = frozenset(("node", "service", "check", "server", "lock", "key"))
 _KEYS_SEARCHED = 10_000
 _LAST = 1 << 62
@@ -79,7 +79,7 @@ def note(rows: Rows, kind: str, name: str, what: str, *, node: str = "", service
     if rows.feature_level < levels.TIMELINE:
         return
     rows.happened += 1
-    text = text[:_LONGEST_TEXT]
+    text = text[:_MAX_TEXT]
     rows.timeline.add(TimelineRow(rows.index, rows.happened, rows.now, kind, node, service, name, what, text))
     _drop_old(rows)
 
@@ -112,7 +112,7 @@ def import_timeline(rows: Rows, command: BringPast) -> Done:
     rows."""
     for place, event in enumerate(command.rows, command.first):
         strings = (event.kind, event.node, event.service, event.name, event.what, event.text)
-        if event.kind not in _KINDS or max(map(len, strings)) > _LONGEST_BEFORE:
+        if event.kind not in _KINDS or max(map(len, strings)) > _MAX_BEFORE:
             raise Refused(Invalid.UNREADABLE_TIMELINE_ROW)
         rows.timeline.put(TimelineRow(0, place, event.time, *strings))
     _drop_old(rows)

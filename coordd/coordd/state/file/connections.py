@@ -23,7 +23,7 @@ LASTING = (CoorddError, sqlite3.Error, UnicodeDecodeError, MemoryError)
 """Errors that affect more than the current command. Any other exception is a bug in coordd."""
 _NO_SPACE = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
 """`SQLITE_IOERR_SHMSIZE` is about the log's index, which is never synced. The disk is not failing."""
-_BUSY_SECONDS = 5.0
+_BUSY_S = 5.0
 _LOST = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_ERROR", "SQLITE_IOERR_READ")
 """Errors of a file that holds no usable state. `SQLITE_IOERR_READ` comes from reading its first
 page."""
@@ -61,7 +61,7 @@ def connect(path: str, cache_mib: int) -> sqlite3.Connection:
     try:
         # The connection may be opened in one thread and handed to another, which then uses it
         # alone.
-        connection = sqlite3.connect(path, isolation_level=None, timeout=_BUSY_SECONDS, check_same_thread=False)
+        connection = sqlite3.connect(path, isolation_level=None, timeout=_BUSY_S, check_same_thread=False)
     except sqlite3.Error as error:
         raise StorageError(f"{path} can't be opened: {error}") from error
     with closed_on_error(path, connection):
@@ -129,7 +129,7 @@ def closed_on_error(path: str, connection: sqlite3.Connection) -> Iterator[None]
 
 def undo_journal(path: str) -> None:
     """Let SQLite roll back an unfinished transaction. A read-only connection may not do that."""
-    connection = sqlite3.connect(path, isolation_level=None, timeout=_BUSY_SECONDS)
+    connection = sqlite3.connect(path, isolation_level=None, timeout=_BUSY_S)
     with closed_on_error(path, connection):
         connection.execute("SELECT 1 FROM sqlite_schema").fetchone()
     connection.close()

@@ -20,7 +20,7 @@ STATEMENT, ROW_READ, ROW_HASHED, ROW_CHANGED, ROW_CACHED = 3, 1, 5, 4, 1
 """The cost of each kind of work, including the typical work of the caller."""
 BYTES_PER_UNIT = 512
 _STEPS, _STEPS_COST = 256, 10
-_UNIT_SECONDS = 1e-6
+_UNIT_S = 1e-6
 
 
 class OverBudgetError(Exception):
@@ -111,7 +111,7 @@ class Meter:
             return False
         now = self._cpu_clock()
         if self._cpu_end is None:  # most work ends before the first look at the clock
-            self._cpu_end = now + self._granted * _UNIT_SECONDS
+            self._cpu_end = now + self._granted * _UNIT_S
         return now > self._cpu_end
 
     def _may_continue(self) -> bool:

@@ -25,7 +25,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import KV
 
 DELETED, MOVED = 1, 2
-_LONGEST_MS = _MAX_BYTES = 1 << 40
+_MAX_MS = _MAX_BYTES = 1 << 40
 
 
 # --- changes ------------------------------------------------------------------------------------------------------------
@@ -74,8 +74,8 @@ def configure(rows: Rows, command: SetHistory) -> Done:
     at = rows.key_history.get(KEYS)
     if command.first_use and at is not None:
         return Done(rows.index, ok=bool(at.enabled))
-    if not 0 <= command.keep_ms <= _LONGEST_MS:
-        raise Refused(Invalid.HISTORY_AGE_RANGE, _LONGEST_MS)
+    if not 0 <= command.keep_ms <= _MAX_MS:
+        raise Refused(Invalid.HISTORY_AGE_RANGE, _MAX_MS)
     if not MIN_BYTES <= command.keep_bytes <= _MAX_BYTES:
         raise Refused(Invalid.HISTORY_SIZE_RANGE, MIN_BYTES, _MAX_BYTES)
     if at is None and rows.feature_level >= levels.FIFO_ETCD_CLAIMS:

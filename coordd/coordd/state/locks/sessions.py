@@ -31,10 +31,10 @@ from coordd.state.services import prepared_queries, session_checks
 from coordd.types import Index
 
 _SHORTEST_TTL_MS = 1_000
-_LONGEST_TTL_MS = 24 * 3600 * 1_000
-_LONGEST_TTL_TEXT = 64
+_MAX_TTL_MS = 24 * 3600 * 1_000
+_MAX_TTL_TEXT = 64
 _MAX_CHECKS = 64
-_LONGEST_DELAY_MS = 1 << 53
+_MAX_DELAY_MS = 1 << 53
 _UNAWARE_MS = 15_000
 """How long the holder of a session without a TTL may take to notice that it was ended early."""
 
@@ -53,10 +53,10 @@ def create(rows: Rows, command: CreateSession) -> Done:
     check_name("session id", command.id, strict=True)
     check_text("session name", command.name, 512)
     is_lease = rows.feature_level >= levels.ETCD_LIMITS and command.id.startswith(LEASE) and not command.node
-    max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _LONGEST_TTL_MS
+    max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _MAX_TTL_MS
     if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:
         raise Refused(Invalid.SESSION_TTL_RANGE, _SHORTEST_TTL_MS, command.ttl_ms)
-    if abs(command.lock_delay_ms) > _LONGEST_DELAY_MS:
+    if abs(command.lock_delay_ms) > _MAX_DELAY_MS:
         raise Refused(Invalid.LOCK_DELAY_RANGE)
     if len(command.node_checks) + len(command.service_checks) > _MAX_CHECKS:
         raise Refused(Invalid.TOO_MANY_SESSION_CHECKS, _MAX_CHECKS)
@@ -66,7 +66,7 @@ def create(rows: Rows, command: CreateSession) -> Done:
     if rows.sessions.count >= rows.limits.sessions + reserve:
         raise Refused(Busy.TOO_MANY_SESSIONS)
     check_text("owner", command.owner, 128)
-    check_text("TTL", command.ttl, _LONGEST_TTL_TEXT)
+    check_text("TTL", command.ttl, _MAX_TTL_TEXT)
     _check_alive(rows, command)
     rows.sessions.put(
         SessionRow(

@@ -12,7 +12,7 @@ from coordd.messages.durations import parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.node_check import ALIVE
 from coordd.messages.refusals import Invalid, Refused
-from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, trouble_of
+from coordd.messages.results import MAX_REASON, Trouble, Troubles, trouble_of
 from coordd.messages.validation import MAX_OUTPUT, check_refusal
 from coordd.state.access import visible
 from coordd.state.events.wall_clock import WallClock
@@ -201,7 +201,7 @@ def troubles(rows: Rows, authorizer: Authorizer) -> Troubles:
         return Troubles()
     clock = WallClock(rows)
     nodes = [
-        Trouble(node, _status(checks), _reason(checks)[:LONGEST_REASON], since=clock(_since(checks)))
+        Trouble(node, _status(checks), _reason(checks)[:MAX_REASON], since=clock(_since(checks)))
         for (node, service_id), checks in own.items()
         if not service_id and authorizer.allows("node", node, "read")
     ]

@@ -36,7 +36,7 @@ from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
 from coordd.state.topics import fold
 
 _MAX_VALUES = 128
-_LONGEST_TEXT = 1024
+_MAX_TEXT = 1024
 _FOR_ONE_TOKEN = 1 / 4
 _FOR_ALL_BUT_MANAGEMENT = 15 / 16
 _NAMED = "WHERE template = 0 AND name <> '' AND name = ? COLLATE NOCASE"
@@ -157,9 +157,9 @@ def _check(rows: Rows, query: PreparedQuery) -> None:
         check_name("prepared query name", query.name)
     elif not query.session and not query.template:
         raise Refused(Invalid.QUERY_WITHOUT_SESSION)
-    check_name("service name", query.service, length=_LONGEST_TEXT)
+    check_name("service name", query.service, length=_MAX_TEXT)
     for text in (query.near, query.ttl, query.regexp, *query.tags, *query.ignore_checks, *query.datacenters):
-        check_text("a text of the prepared query", text, _LONGEST_TEXT)
+        check_text("a text of the prepared query", text, _MAX_TEXT)
     if max(map(len, (query.tags, query.ignore_checks, query.datacenters))) > _MAX_VALUES:
         raise Refused(Invalid.QUERY_LIST_TOO_LONG, _MAX_VALUES)
     refuse_for(map_refusal(query.node_meta) or map_refusal(query.service_meta))

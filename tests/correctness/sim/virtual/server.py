@@ -60,7 +60,7 @@ ALL_BYTES = 1 << 40
 """More bytes than any log here has."""
 ROUNDING = 1e-7
 """Seconds added to a deadline, so that the server's own clock, whose rate is not 1, has certainly passed it."""
-_SLICE_SECONDS = 0.002
+_SLICE_S = 0.002
 TICK_S = 0.25
 
 
@@ -559,7 +559,7 @@ class VirtualServer:
             self._tick(now)
         if self.env.options.budgets and self._reads.unfinished and not self._continues:
             self._continues = True
-            self.later(self._rng.expovariate(1.0) * _SLICE_SECONDS, self._continue)
+            self.later(self._rng.expovariate(1.0) * _SLICE_S, self._continue)
         self._set_timer()
 
     def _continue(self) -> None:

@@ -13,7 +13,7 @@ from coordd.errors import DiskFullError, StorageError
 from coordd.storage.journaled_log import JournaledLog
 from coordd.storage.log_store import LogStore
 from coordd.storage.writer import (
-    RETRY_SECONDS,
+    RETRY_S,
     BaseInstalled,
     ChainFound,
     CompactLog,
@@ -130,7 +130,7 @@ class VirtualWriter:
                 if isinstance(job, Reading):
                     self._queue.remove((job, since))
                     self.submit(job)
-        self._env.schedule.after(RETRY_SECONDS, self._retry)
+        self._env.schedule.after(RETRY_S, self._retry)
 
     def _retry(self) -> None:
         if self._ended:

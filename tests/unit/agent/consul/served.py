@@ -159,7 +159,9 @@ class ConsulApi:
         digests = [cluster.digests() for cluster in (self.cluster, *self.remotes)]
         return digests, registry.registered, results, tuple(self.agent.control.calls)
 
-    async def ask(self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None) -> Response:
+    async def ask(
+        self, method: str, target: str, body: object = b"", headers: Mapping[str, str] | None = None
+    ) -> Response:
         """Send a request. A body other than bytes is sent as JSON."""
         path, _, query = target.partition("?")
         content = body if isinstance(body, bytes) else json.dumps(body).encode()

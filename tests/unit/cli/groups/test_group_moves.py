@@ -108,7 +108,7 @@ class GroupedCluster:
 
 @pytest.fixture(autouse=True)
 def without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moves, "_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(moves, "_PAUSE_S", 0.0)
 
 
 def test_move_waits_for_an_intent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,7 +194,7 @@ def test_servers_that_know_no_groups_are_named() -> None:
 def test_stalled_move_times_out_and_names_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
     grouped = GroupedCluster()
     grouped.copies = False
-    monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(moves, "STALL_TIMEOUT_S", 0.05)
     with pytest.raises(TimedOutError, match="metrics copies m/ from main"):
         MOVES["metrics"](grouped.clusters())
 
@@ -202,7 +202,7 @@ def test_stalled_move_times_out_and_names_its_step(monkeypatch: pytest.MonkeyPat
 def test_move_times_out_if_the_mirror_never_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
     grouped = GroupedCluster()
     late = replace(copy_of(grouped), whole=True, heard_at=2, current_at=1)
-    monkeypatch.setattr(moves, "STALL_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(moves, "STALL_TIMEOUT_S", 0.05)
     monkeypatch.setattr(moves.Side, "copy", lambda self, prefix: late if self.name == "metrics" else None)
     with pytest.raises(TimedOutError, match="has not caught up with the writes under m/"):
         MOVES["metrics"](grouped.clusters())

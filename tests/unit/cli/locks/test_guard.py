@@ -18,7 +18,7 @@ from coordd.client import Client
 from coordd.messages.query import ListLocks, Locks
 from coordd.processes import guarded
 from coordd.processes.children import GUARD, program, wait_for
-from coordd.processes.guarded import FORWARD_DELAY_SECONDS, SignalFilter
+from coordd.processes.guarded import FORWARD_DELAY_S, SignalFilter
 from tests.support.processes import has_ended
 from tests.unit.cli.small_cluster import SmallCluster
 
@@ -95,7 +95,7 @@ def test_scope_of_a_signal_follows_from_its_copies(copies: list[tuple[int, int, 
     for copy in copies:
         signals.add_copy(*copy)
     assert list(signals.pop_due(100.2)) == []
-    assert list(signals.pop_due(100.0 + FORWARD_DELAY_SECONDS)) == [(TERM, scope)]
+    assert list(signals.pop_due(100.0 + FORWARD_DELAY_S)) == [(TERM, scope)]
 
 
 @pytest.mark.parametrize(("copies", "scope"), [([100.0], PARENT), ([100.0, 100.24], GROUP)])

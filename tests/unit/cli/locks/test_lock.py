@@ -180,9 +180,7 @@ def test_command_is_terminated_before_the_ttl_expires(
 ) -> None:
     """The release gets no response either, and coordctl waits for it no longer than the TTL."""
     environment["COORD_TIMEOUT_S"] = "600"
-    long_grace = (
-        "from coordd_cli.locks import locked_run as run\nrun.GRACE_SHARE, run.LONGEST_GRACE_SECONDS = 0.5, 60.0"
-    )
+    long_grace = "from coordd_cli.locks import locked_run as run\nrun.GRACE_SHARE, run.MAX_GRACE_S = 0.5, 60.0"
     script = "trap 'echo asked; exit 0' TERM; echo up; while :; do sleep 0.05; done"
     process = start("a", "--ttl", "12s", "--", "sh", "-c", script, first=long_grace)
     assert first_line(process) == "up"

@@ -24,7 +24,7 @@ def first_views(query: topology.TopologyQuery, count: int, *replies: Any) -> lis
 
 
 def test_only_changes_of_the_datacenters_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(topology, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr(topology, "POLL_S", 0.001)
     alone, joined, busier, lost = (
         Datacenters("dc1", "c1", infos)
         for infos in (

@@ -7,7 +7,7 @@ from coordd.messages.client import Read
 from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import RootRegistration
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
+from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
 from tests.unit.server.support import MakeServer, raise_level
 
 ROOT_CLUSTER = FirstCluster(
@@ -48,6 +48,6 @@ def test_leader_cut_off_from_the_root_cluster_transfers_leadership(make_server: 
     leading = server.node.raft.replica.leading
     assert leading is not None
     assert leading.transfer is None
-    server.advance(2 * KEPT_SECONDS)
+    server.advance(2 * KEPT_S)
     registration.tick(server.now)
     assert leading.transfer is not None

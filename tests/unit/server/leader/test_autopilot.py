@@ -4,15 +4,15 @@ import pytest
 
 from coordd.messages.autopilot import Autopilot
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
-from coordd.server.leader.autopilot import DEAD_SECONDS, REPLACED_SECONDS, Server, advise
+from coordd.server.leader.autopilot import DEAD_S, REPLACED_S, Server, advise
 from tests.unit.server.builders import sid
 
-STABLE_SECONDS = 100.0
+STABLE_S = 100.0
 """The default for how long a server has been healthy."""
 
 
 def server(name: str, **given: object) -> Server:
-    known = Server(sid(name), voter=True, stable=STABLE_SECONDS)._replace(**given)  # type: ignore[arg-type]
+    known = Server(sid(name), voter=True, stable=STABLE_S)._replace(**given)  # type: ignore[arg-type]
     return known._replace(stable=0.0) if known.silent else known
 
 
@@ -73,33 +73,33 @@ def test_swap_prefers_the_same_zone_and_then_an_unused_one() -> None:
 
 def test_dead_voter_is_removed_after_another_has_joined_or_after_days() -> None:
     others = A, B, server("d")
-    assert change(*others, server("c", silent=REPLACED_SECONDS, followed=True)) == RemoveServers((sid("c"),))
-    assert change(*others, server("c", silent=REPLACED_SECONDS)) is None
-    assert "after 3 days" in advice_text(*others, server("c", silent=REPLACED_SECONDS))
-    assert change(*others, server("c", silent=DEAD_SECONDS)) == RemoveServers((sid("c"),))
+    assert change(*others, server("c", silent=REPLACED_S, followed=True)) == RemoveServers((sid("c"),))
+    assert change(*others, server("c", silent=REPLACED_S)) is None
+    assert "after 3 days" in advice_text(*others, server("c", silent=REPLACED_S))
+    assert change(*others, server("c", silent=DEAD_S)) == RemoveServers((sid("c"),))
 
 
 def test_removal_keeps_three_healthy_voters_and_min_quorum() -> None:
-    gone = server("c", silent=DEAD_SECONDS)
+    gone = server("c", silent=DEAD_S)
     assert change(A, B, gone) is None
     assert "3 must be left" in advice_text(A, B, gone)
     assert change(A, B, server("d"), gone, min_quorum=4) is None
-    assert change(A, B, server("d", silent=DEAD_SECONDS), gone) is None
+    assert change(A, B, server("d", silent=DEAD_S), gone) is None
     assert change(A, B, server("d", stable=5.0), gone) is None
     assert change(A, B, server("d"), gone, cleanup_dead_servers=False) is None
 
 
 def test_removal_needs_healthy_voters_even_without_a_stabilization_time() -> None:
-    servers = A, B, server("d"), server("e", silent=20.0), server("c", silent=DEAD_SECONDS)
+    servers = A, B, server("d"), server("e", silent=20.0), server("c", silent=DEAD_S)
     assert change(*servers, stabilization_ms=0) is None
     assert change(A, B, server("d"), servers[-1], stabilization_ms=0) == RemoveServers((sid("c"),))
 
 
 def test_dead_standby_is_removed_after_days() -> None:
-    gone = standby("d", silent=DEAD_SECONDS)
+    gone = standby("d", silent=DEAD_S)
     assert change(A, B, C, gone) == RemoveServers((sid("d"),))
     assert change(A, B, C, gone, cleanup_dead_servers=False) is None
-    assert change(A, B, C, standby("d", silent=DEAD_SECONDS - 1)) is None
+    assert change(A, B, C, standby("d", silent=DEAD_S - 1)) is None
 
 
 # --- more voters, or better ones --------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.messages.reports import ClusterStatus, LeaderMove, ServerCondition
-from coordd.server.leader.placement import LASTING_SECONDS, Gain, Observation, place
+from coordd.server.leader.placement import LASTING_S, Gain, Observation, place
 
 NAMES = ("s1", "s2", "s3")
 HOLD = 10.0
@@ -58,11 +58,11 @@ class Model:
 
 def test_latency_gain_must_last() -> None:
     model = Model(cluster("s3"), servers=conditions(5, 40, 80))
-    model.run(LASTING_SECONDS)
+    model.run(LASTING_S)
     model.servers = conditions()
     model.run(5)
     model.servers = conditions(5, 40, 80)
-    model.run(LASTING_SECONDS)
+    model.run(LASTING_S)
     assert not model.moves
     model.run(7200)
     assert model.reasons == ["s1 reaches a quorum in 5 ms, s3 in 40 ms"]

@@ -5,7 +5,7 @@ import pytest
 from coordd.messages.archive import BeginRestore, FinishRestore, RestoreRows, SaveRequest, StateChunk
 from coordd.messages.client import Error, Renewed, RenewSession, Written
 from coordd.messages.command import CreateSession, Done, Failure, KvPut, LockAcquire
-from coordd.server.leader.expiry import ABANDONED_SECONDS
+from coordd.server.leader.expiry import ABANDONED_S
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import MakeServer, RequestHarness, run_until
 
@@ -56,7 +56,7 @@ def test_renewal_is_busy_while_a_restore_destroys_sessions(server: RequestHarnes
 
 
 def test_abandoned_restore_is_cleared(server: RequestHarness) -> None:
-    server.advance(ABANDONED_SECONDS - 10)
+    server.advance(ABANDONED_S - 10)
     assert has_leftovers(server)
     run_until(server, lambda: not has_leftovers(server), 20.0)
     reply = expect(Written, server.request(write(FinishRestore("r", 1))))

@@ -9,7 +9,7 @@ from coordd.messages.autopilot import Autopilot
 from coordd.messages.peer import RaftMessage
 from coordd.raft.events import AddServer, ChangeRequested, ReplaceVoter
 from coordd.server.consensus.disk_space import without_space
-from coordd.server.leader.autopilot import DEAD_SECONDS, MIN_SILENCE, REPLACED_SECONDS
+from coordd.server.leader.autopilot import DEAD_S, MIN_SILENCE, REPLACED_S
 from tests.unit.server import support
 from tests.unit.server.builders import sid
 from tests.unit.server.leader.health_harness import HealthFixture
@@ -69,7 +69,7 @@ def test_dead_voter_is_removed_after_it_was_replaced(tmp_path: Path) -> None:
     dead = fixture.peers[0]
     fixture.run_for(5, dead)
     fixture.join("s4", dead)
-    fixture.run_for(REPLACED_SECONDS - 20, dead)
+    fixture.run_for(REPLACED_S - 20, dead)
     assert fixture.dead() is None
     fixture.run_for(20, dead)
     assert fixture.dead() == dead
@@ -85,7 +85,7 @@ def test_standby_replaces_only_one_voter(tmp_path: Path) -> None:
     fixture.run_for(5)
     fixture.run_for(5, first, second)
     fixture.node.change(ChangeRequested(ReplaceVoter(first, standby.id)), fixture.now)
-    fixture.run_for(REPLACED_SECONDS + 5, first, second)
+    fixture.run_for(REPLACED_S + 5, first, second)
     assert [server.voter for server in fixture.report().servers] == [True, False] + [True] * 4
     assert fixture.dead() is None, "a removal would leave four of the five voters"
 
@@ -93,10 +93,10 @@ def test_standby_replaces_only_one_voter(tmp_path: Path) -> None:
 def test_dead_voter_without_a_replacement_is_removed_after_days(tmp_path: Path) -> None:
     fixture = HealthFixture(tmp_path, 4)
     dead = fixture.peers[0]
-    fixture.run_for(REPLACED_SECONDS * 2, dead)
+    fixture.run_for(REPLACED_S * 2, dead)
     assert fixture.dead() is None
-    assert fixture.dead_at(fixture.now + DEAD_SECONDS) is None, "the others have not been heard either"
-    fixture.silent_since(dead, DEAD_SECONDS)
+    assert fixture.dead_at(fixture.now + DEAD_S) is None, "the others have not been heard either"
+    fixture.silent_since(dead, DEAD_S)
     assert fixture.dead() == dead
 
 
@@ -117,7 +117,7 @@ def test_dead_voter_stays_if_a_setting_or_the_quorum_forbids_removal(
     dead = fixture.peers[:silent]
     fixture.run_for(20, *dead)
     for server in dead:
-        fixture.silent_since(server, DEAD_SECONDS)
+        fixture.silent_since(server, DEAD_S)
     assert fixture.dead() is None
 
 
@@ -127,7 +127,7 @@ def test_voter_that_dies_as_it_joins_is_not_its_own_replacement(tmp_path: Path) 
     fixture.join("s4")
     joined = sid("s4")
     fixture.silent_since(joined, 5.0)  # its last contact was just before the change
-    fixture.run_for(REPLACED_SECONDS, joined)
+    fixture.run_for(REPLACED_S, joined)
     assert fixture.dead() is None
 
 
@@ -135,10 +135,10 @@ def test_no_server_is_removed_for_the_time_that_the_leader_was_stalled(tmp_path:
     """The leader's host and the others were suspended, and some responses had already arrived."""
     fixture = HealthFixture(tmp_path, 4)
     fixture.run_for(20)
-    fixture.now += DEAD_SECONDS
+    fixture.now += DEAD_S
     for peer in fixture.peers[:2]:
-        fixture.silent_since(peer, -DEAD_SECONDS)
+        fixture.silent_since(peer, -DEAD_S)
     fixture.watch.run_once(fixture.now)
     assert fixture.dead() is None
-    fixture.run_for(REPLACED_SECONDS + 5, fixture.peers[2])
+    fixture.run_for(REPLACED_S + 5, fixture.peers[2])
     assert fixture.dead() == fixture.peers[2]

@@ -4,7 +4,7 @@ import pytest
 
 from coordd.messages.client import Read
 from coordd.messages.query import KvList
-from coordd.server.runtime.query_runner import CHECKPOINT_SECONDS, MAX_CHECKPOINT_SECONDS
+from coordd.server.runtime.query_runner import CHECKPOINT_S, MAX_CHECKPOINT_S
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
 from tests.unit.server.support import MakeServer, RequestHarness
 
@@ -31,7 +31,7 @@ def begin_slow_checkpoint(server: RequestHarness) -> tuple[CompactionFixture, in
     server.clients.tick(server.now)
     fixture.run_once()
     second = server.send(Read(KvList("")), budget_ms=60_000)
-    server.advance(2 * CHECKPOINT_SECONDS)
+    server.advance(2 * CHECKPOINT_S)
     return fixture, second
 
 
@@ -45,5 +45,5 @@ def test_queries_wait_for_a_checkpoint_that_began_during_their_pause(server: Req
 
 def test_queries_do_not_wait_for_a_checkpoint_that_hangs(server: RequestHarness) -> None:
     _, second = begin_slow_checkpoint(server)
-    server.advance(MAX_CHECKPOINT_SECONDS)
+    server.advance(MAX_CHECKPOINT_S)
     assert len(server.replies.to(second)) == 1

@@ -8,7 +8,7 @@ from coordd.errors import DiskFullError
 from coordd.messages.archive import SaveRequest, StateChunk
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import KvPut
-from coordd.server.requests.backup import IDLE_SECONDS, LONGEST_SECONDS, MOST
+from coordd.server.requests.backup import IDLE_S, MAX_S, MOST
 from tests.unit.server.builders import write
 from tests.unit.server.support import MakeServer, RequestHarness, code
 
@@ -44,16 +44,16 @@ def test_concurrent_saves_are_limited(server: RequestHarness) -> None:
     for _ in range(MOST):
         chunk(server.request(SaveRequest()))
     assert code(server.request(SaveRequest())) == "busy"
-    server.now += IDLE_SECONDS + 1
+    server.now += IDLE_S + 1
     server.clients.tick(server.now)
     assert server.request(SaveRequest(stale=True)).save  # type: ignore[union-attr]
 
 
 def test_abandoned_save_expires(server: RequestHarness) -> None:
     save = chunk(server.request(SaveRequest(stale=True))).save
-    for _ in range(int(LONGEST_SECONDS / IDLE_SECONDS) + 1):
+    for _ in range(int(MAX_S / IDLE_S) + 1):
         assert chunk(server.request(SaveRequest(save)))
-        server.now += IDLE_SECONDS
+        server.now += IDLE_S
         server.clients.tick(server.now)
     assert code(server.request(SaveRequest(save))) == "not-found"
 

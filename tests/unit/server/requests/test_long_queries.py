@@ -221,7 +221,7 @@ def test_queries_pause_for_a_blocked_checkpoint_for_a_bounded_time(server: Reque
     second = server.send(Read(KvList("mine/")), token=ROOT, connection=b"b")
     server.advance(0.5)
     assert (sizes(server.replies.to(first)), server.replies.to(second)) == ([KEYS], [])
-    server.advance(query_runner.CHECKPOINT_SECONDS)
+    server.advance(query_runner.CHECKPOINT_S)
     assert sizes(server.replies.to(second)) == [KEYS + 1]
 
 

@@ -157,7 +157,7 @@ def test_cache_is_bounded_in_bytes_and_empties_when_idle(web: RequestHarness) ->
         run(web, c.KvPut(f"k{number}", bytes(10_000)))
         web.request(Read(KvList(f"k{number}")))
     assert 40_000 < cache.lru.size <= 50_000
-    web.advance(answer_cache.IDLE_SECONDS + 0.2)
+    web.advance(answer_cache.IDLE_S + 0.2)
     assert cache.lru.size == 0
 
 

@@ -331,7 +331,7 @@ def test_started_request_frees_its_slot_if_a_callback_is_lost(
     upgrade(root)
     clusters = add_group(root)
     request = root.send(body, budget_ms=200)
-    root.advance(0.4 + participants.TIMEOUT_SECONDS)
+    root.advance(0.4 + participants.TIMEOUT_S)
     assert (clusters.root.codes(request), root.clients.writes.coordinator.admitted) == ([code], {})
     clusters.deliver_all()
     assert (clusters.root.codes(request), clusters.values()) == ([code], [b"old", None])

@@ -14,7 +14,7 @@ from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
-from coordd.server.rpc.delegated_acl import KEPT_SECONDS, DelegatedAcl
+from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
 from coordd.transport.pipe import Pipe
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 from tests.unit.server.builders import expect, write
@@ -57,9 +57,9 @@ def test_everything_is_allowed_until_access_control_is_enabled(
     assert host.code(PUT, "invented") == "Written"
     host.root.request(write(c.AclBootstrap("root", bytes(32))))
     host.root_responds = False
-    host.advance(2 * KEPT_SECONDS)
+    host.advance(2 * KEPT_S)
     number = host.send(PUT, "invented")
-    host.advance(KEPT_SECONDS + 1)
+    host.advance(KEPT_S + 1)
     assert host.group.codes(number) == ["no-leader"], "an expired cache entry allows nothing"
     host.root_responds = True
     host.advance(1)
@@ -71,7 +71,7 @@ def test_deleted_token_is_denied_within_seconds_despite_a_flood(host: GroupAndRo
     host.root.request(write(c.AclDeleteToken("user")), token=ROOT)
     for number in range(100):
         host.send(Read(KvList("mine/"), index=99, wait_ms=60_000), f"invented {number}", b"flood")
-    for _ in range(round(KEPT_SECONDS)):
+    for _ in range(round(KEPT_S)):
         host.advance(1)
         last = host.code(PUT, USER)
     assert last == "denied"
@@ -122,12 +122,12 @@ def test_subscription_gets_no_view_before_its_token_is_resolved(host: GroupAndRo
     host.root_responds = True
     host.run()
     assert host.group.codes(number) == ["View"]
-    host.advance(3 * KEPT_SECONDS)  # the cache entry expires
+    host.advance(3 * KEPT_S)  # the cache entry expires
     assert host.code(PUT, ROOT) == "Written"
     host.advance(0.2)
     assert host.group.codes(number) == ["View", "View"]
     host.root.request(write(c.AclDeleteToken("user")), token=ROOT)
-    host.advance(2 * KEPT_SECONDS)
+    host.advance(2 * KEPT_S)
     assert host.code(write(c.KvPut("mine/a", b"2")), ROOT) == "Written"
     host.advance(0.2)
     assert host.group.codes(number) == ["View", "View", "denied"]

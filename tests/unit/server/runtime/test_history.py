@@ -4,7 +4,7 @@ from pathlib import Path
 
 from coordd.messages.client import Info, InfoRequest
 from coordd.messages.metrics_history import Sample
-from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_SECONDS, History
+from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_S, History
 from tests.unit.server.support import NodeHarness, RequestHarness
 
 
@@ -19,7 +19,7 @@ def test_samples_are_periodic_and_bounded(tmp_path: Path) -> None:
         Sample(age, log.last, term, 1.5, 4.0) for age in (11_000, 6_000, 1_000)
     )
     for number in range(2 * MAX_SAMPLES):
-        history.run_once(harness.now + 10 + number * SAMPLE_SECONDS)
+        history.run_once(harness.now + 10 + number * SAMPLE_S)
     assert len(history.samples(harness.now)) == MAX_SAMPLES
 
 
@@ -38,7 +38,7 @@ def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
     harness.receive_heartbeats(last)
     history.run_once(harness.now)
     assert len(history.samples(harness.now)) == 1
-    history.run_once(harness.now + 3 * SAMPLE_SECONDS)
+    history.run_once(harness.now + 3 * SAMPLE_S)
     assert len(history.samples(harness.now)) == 1, "the server is partitioned"
 
 

@@ -40,10 +40,10 @@ def test_cancel_stops_the_task_at_its_next_pause() -> None:
 
 
 def test_loop_continues_during_a_slow_slice_but_not_during_a_hung_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "HUNG_SECONDS", 3_600.0)
+    monkeypatch.setattr(tasks, "HUNG_S", 3_600.0)
     disk = threading.Event()
     task = Task(lambda pause: disk.wait(), Budget(max_wait=0.0))
     assert [task.resume(), task.resume()] == [False, False]
-    monkeypatch.setattr(tasks, "HUNG_SECONDS", 0.0)
+    monkeypatch.setattr(tasks, "HUNG_S", 0.0)
     threading.Timer(0.02, disk.set).start()
     assert task.resume()

@@ -37,7 +37,7 @@ from tests.unit.storage.support import scribble
 
 LEADER, FOLLOWER, OTHER = sid("s1"), sid("s2"), sid("s3")
 CHUNK = 4096
-IDLE_SECONDS, KEEP_SECONDS = 30.0, 60.0
+IDLE_S, KEEP_S = 30.0, 60.0
 CHAIN = 77
 RAISE = RaiseFeatureLevel(1, 2)
 
@@ -75,8 +75,8 @@ class Endpoint:
             clock=lambda: self.now,
             report=lambda event, text: self.reports.append(f"{event}: {text}"),
             open_state=Machine.open,
-            snapshot_idle_seconds=IDLE_SECONDS,
-            snapshot_keep_seconds=KEEP_SECONDS,
+            snapshot_idle_seconds=IDLE_S,
+            snapshot_keep_seconds=KEEP_S,
         )
         doubt = partial(self.reports.append, "doubt")
         self.snapshots = Snapshots(deps, state=lambda: (self.state_file, 0), on_corrupt=doubt)
@@ -448,7 +448,7 @@ def test_copy_without_space_is_skipped_and_not_retried_at_once(
             pair.run(0.1)
         failed = [report for report in pair.leader.reports if report.startswith("snapshot failed: no space left")]
         assert len(failed) == 1
-    check_arrived(pair, pair.run(2 * copies._RETRY_SECONDS)[1])
+    check_arrived(pair, pair.run(2 * copies._RETRY_S)[1])
 
 
 def test_snapshot_is_refused_until_there_is_space(pair: TransferPair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -461,7 +461,7 @@ def test_snapshot_is_refused_until_there_is_space(pair: TransferPair, monkeypatc
         (report,) = pair.follower.reports
         assert report.startswith("snapshot failed: no space left")
     assert not list(pair.follower.files.directory.glob("incoming-*"))
-    check_arrived(pair, pair.run(2 * module._REFUSE_SECONDS)[1])
+    check_arrived(pair, pair.run(2 * module._REFUSE_S)[1])
 
 
 def test_transfer_fails_if_the_log_was_compacted_meanwhile(pair: TransferPair) -> None:
@@ -492,7 +492,7 @@ def test_snapshot_file_is_shared_until_a_newer_one_is_needed(pair: TransferPair)
 def test_unneeded_file_is_removed(pair: TransferPair) -> None:
     pair.order()
     pair.run()
-    pair.step(KEEP_SECONDS - 1)
+    pair.step(KEEP_S - 1)
     assert list(pair.leader.files.directory.glob("snapshot-*.db"))
     pair.step(2.0)
     assert not list(pair.leader.files.directory.glob("snapshot-*.db"))
@@ -699,14 +699,14 @@ def test_rule_82_snapshot_counts_as_sent_only_once_verified(pair: TransferPair) 
     """Otherwise the core requests the same snapshot again, which is then rebuilt and resent."""
     verifying = PausedVerification(pair)
     chunks = pair.chunks()
-    assert pair.run(IDLE_SECONDS / 2, 0.1) == ([], [])
+    assert pair.run(IDLE_S / 2, 0.1) == ([], [])
     check_verified_without_another(pair, verifying, chunks)
 
 
 def test_slow_verifier_is_asked_again_and_sent_nothing_twice(pair: TransferPair) -> None:
     verifying = PausedVerification(pair)
     chunks = pair.chunks()
-    assert pair.run(IDLE_SECONDS + 1.0, 0.1) == ([SnapshotFailed(FOLLOWER, 1)], [])
+    assert pair.run(IDLE_S + 1.0, 0.1) == ([SnapshotFailed(FOLLOWER, 1)], [])
     pair.order()
     assert pair.run(1.0) == ([], [])
     check_verified_without_another(pair, verifying, chunks)
@@ -717,9 +717,9 @@ def test_verifying_follower_blocks_no_other_transfer(tmp_path: Path) -> None:
     PausedVerification(pair)
     pair.order(peer=OTHER)
     pair.order(peer=sid("s4"))
-    assert pair.run(module._GIVE_WAY_SECONDS / 2) == ([], [])
+    assert pair.run(module._GIVE_WAY_S / 2) == ([], [])
     assert OTHER in announced_to(pair)
-    assert pair.run(module._GIVE_WAY_SECONDS)[0] == [SnapshotFailed(OTHER, 1)]  # the verifying follower keeps its slot
+    assert pair.run(module._GIVE_WAY_S)[0] == [SnapshotFailed(OTHER, 1)]  # the verifying follower keeps its slot
     pair.close()
 
 
@@ -784,7 +784,7 @@ def test_follower_without_space_loses_its_slot(tmp_path: Path, monkeypatch: pyte
     pair = TransferPair(tmp_path, receivers=1)
     pair.order()
     pair.order(peer=OTHER)
-    assert pair.run(3 * module._GIVE_WAY_SECONDS)[0][0] == SnapshotFailed(FOLLOWER, 1)
+    assert pair.run(3 * module._GIVE_WAY_S)[0][0] == SnapshotFailed(FOLLOWER, 1)
     assert pair.chunks().count(0) > 1
     assert OTHER in announced_to(pair)
     pair.close()

@@ -5,7 +5,7 @@ import random
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
-from coordd.messages.results import LONGEST_REASON, Trouble, Troubles, status_of, trouble_of
+from coordd.messages.results import MAX_REASON, Trouble, Troubles, status_of, trouble_of
 from coordd.state.queries import is_common
 from tests.unit.state.harness import StateHarness, with_rules
 from tests.unit.state.random_logs import seeded
@@ -82,12 +82,12 @@ def test_hidden_rows_are_not_counted(state: StateHarness) -> None:
 
 def test_long_reason_is_truncated(state: StateHarness) -> None:
     checks = tuple(
-        CheckDefinition(id, "", "critical", owner, notes="x" * 2 * LONGEST_REASON)
+        CheckDefinition(id, "", "critical", owner, notes="x" * 2 * MAX_REASON)
         for id, owner in (("_node_maintenance", ""), ("_service_maintenance:web", "web"))
     )
     state.done(Register("n1", "10.0.0.1", services=(ServiceDefinition("web", "web"),), checks=checks))
     summary = troubles(state)
-    assert {len(trouble.reason) for trouble in (*summary.nodes, *summary.services)} == {LONGEST_REASON}
+    assert {len(trouble.reason) for trouble in (*summary.nodes, *summary.services)} == {MAX_REASON}
 
 
 def test_summary_index_rises_with_checks_and_instances(state: StateHarness) -> None:

@@ -22,7 +22,7 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.two_phase.commit import Commit, Propose, Run
-from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants
+from coordd.server.requests.two_phase.participants import TIMEOUT_S, Participants
 from coordd.server.requests.two_phase.queue import ConflictQueue, Ticket
 from coordd.server.requests.two_phase.snapshot_read import SnapshotRead, steps_of
 from coordd.server.requests.two_phase.split import as_transaction, split, without_hidden_groups
@@ -34,9 +34,9 @@ from coordd.state.keys import transactions
 from coordd.state.queries import is_restricted
 
 MAX_ADMITTED = 512
-_READ_SLOT_SECONDS = 0.25
+_READ_SLOT_S = 0.25
 """How long a read keeps later transactions waiting. A slower read then continues alongside them."""
-_MAX_RUN_SECONDS = 30.0
+_MAX_RUN_S = 30.0
 """How long a started request may keep its slot, whatever its client's deadline."""
 
 
@@ -237,10 +237,10 @@ class Coordinator:
                 if deadline <= now:
                     text = "the deadline passed while the transaction waited for a backup or for conflicting ones"
                     self._fail(ticket, TimedOutError(text))
-            elif min(deadline + TIMEOUT_SECONDS, ticket.started_at + _MAX_RUN_SECONDS) <= now:
+            elif min(deadline + TIMEOUT_S, ticket.started_at + _MAX_RUN_S) <= now:
                 error = OutcomeUnknownError if ticket.groups else TimedOutError
                 self._fail(ticket, error("the transaction across groups did not finish in time"))
-            elif not ticket.groups and now - ticket.started_at >= _READ_SLOT_SECONDS:
+            elif not ticket.groups and now - ticket.started_at >= _READ_SLOT_S:
                 self._queue.remove(ticket)
         if self._node.ready and (self._is_enabled or self._node.machine.two_phase.has_commits):
             self._sweep.tick(now)

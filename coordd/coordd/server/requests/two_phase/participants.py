@@ -15,7 +15,7 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.rpc.replies import error_body
 from coordd.state.keys.transactions import size_of
 
-TIMEOUT_SECONDS = 3.0
+TIMEOUT_S = 3.0
 """How long a group has to respond. It covers an election, and bounds how long a group that is down
 keeps keys locked in the others."""
 _MAX_RESULT_BYTES = MAX_FRAME_BYTES // 2
@@ -51,7 +51,7 @@ class Participants:
         now = self._clock()
         for group, request in requests.items():
             try:
-                self._gateway.forward_own(group, request, partial(answered, group), now + TIMEOUT_SECONDS, now)
+                self._gateway.forward_own(group, request, partial(answered, group), now + TIMEOUT_S, now)
             except RequestError as error:
                 answered(group, error_body(error))
 

@@ -21,10 +21,10 @@ from coordd.messages.two_phase import ForgetCommits, ListIntents
 from coordd.server.consensus.node import Node
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.two_phase.commit import resolution
-from coordd.server.requests.two_phase.participants import TIMEOUT_SECONDS, Participants, Replies
+from coordd.server.requests.two_phase.participants import TIMEOUT_S, Participants, Replies
 from coordd.server.rpc.replies import Waiter
 
-INTERVAL_SECONDS = 1.0
+INTERVAL_S = 1.0
 
 
 class Sweep:
@@ -50,7 +50,7 @@ class Sweep:
         """Start a sweep if one is due. Only for a ready leader."""
         if now < self._due:
             return
-        self._due = now + INTERVAL_SECONDS
+        self._due = now + INTERVAL_S
         machine = self._node.machine
         commits = machine.two_phase.commit_ids()
         groups = {row.name for row in machine.groups()}
@@ -83,4 +83,4 @@ class Sweep:
                 self._propose(ForgetCommits(group, tuple(sorted(commits))), self._waiter(), self._clock())
 
     def _waiter(self) -> Waiter:
-        return Waiter(b"", 0, self._clock() + TIMEOUT_SECONDS, then=lambda reply: None)
+        return Waiter(b"", 0, self._clock() + TIMEOUT_S, then=lambda reply: None)

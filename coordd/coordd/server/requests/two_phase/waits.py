@@ -1,7 +1,7 @@
 """In a Raft group, requests wait here until the write intents on their keys are resolved.
 
 Linearizable reads wait because the root cluster may have acknowledged the intent's transaction.
-Stale reads and watches don't wait. A request that has waited for `_PRIORITY_SECONDS` keeps new
+Stale reads and watches don't wait. A request that has waited for `_PRIORITY_S` keeps new
 intents off its keys, so a stream of transactions can't starve it.
 """
 
@@ -24,7 +24,7 @@ from coordd.server.runtime.time_slices import begin_slice
 from coordd.state.keys.intents import TOPIC
 
 MAX_WAITING = 2_048
-_PRIORITY_SECONDS = 0.05
+_PRIORITY_S = 0.05
 Resume = Callable[[float], ReplyBody | None]
 """Returns the reply, or None if that follows later. Raises: RequestError."""
 
@@ -66,7 +66,7 @@ class IntentWaits:
 
     def would_starve(self, keys: Footprint, now: float) -> bool:
         """Return whether an intent on these keys would delay a request that has priority."""
-        return any(now - held.since >= _PRIORITY_SECONDS and held.keys.conflicts(keys) for held in self.waiting)
+        return any(now - held.since >= _PRIORITY_S and held.keys.conflicts(keys) for held in self.waiting)
 
     def run_once(self) -> bool:
         """Resume the requests whose keys are free, for one time slice. Return whether more remain
