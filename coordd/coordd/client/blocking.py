@@ -170,7 +170,7 @@ class Client(AnyClient):
                     ask.body,
                     now,
                     timeout=timeout,
-                    attempt_timeout=ATTEMPT_TIMEOUT_S + ask.wait,
+                    patience=ATTEMPT_TIMEOUT_S + ask.wait,
                     numbered=ask.numbered,
                     token=ask.token,
                     server=ask.server,

@@ -107,7 +107,7 @@ class Call(msgspec.Struct, eq=False):
     policy: Policy
     token: str
     deadline: float
-    attempt_timeout: float
+    patience: float
     """Seconds without an answer after which another server is tried as well. Doubles each time."""
     server: str = ""
     """The only server to ask, or "" for any."""
@@ -121,7 +121,7 @@ class Call(msgspec.Struct, eq=False):
     overdue: set[int] = set()
     """Open attempts that took too long, so that another server was tried."""
     tries: int = 0
-    uncertainty: RequestError | None = None
+    doubt: RequestError | None = None
     """Why a closed attempt may have taken effect, or None if certainly none has."""
     refusals: int = 0
     refusal: RequestError | None = None
@@ -150,7 +150,7 @@ class Call(msgspec.Struct, eq=False):
 
     @property
     def may_have_taken_effect(self) -> bool:
-        return self.policy.has_effect and (self.uncertainty is not None or bool(self.attempts))
+        return self.policy.has_effect and (self.doubt is not None or bool(self.attempts))
 
     def awaits(self, server: str) -> bool:
         return any(address == server and request not in self.overdue for request, address in self.attempts.items())

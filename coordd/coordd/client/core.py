@@ -157,7 +157,7 @@ class ClientCore:
         now: float,
         *,
         timeout: float,
-        attempt_timeout: float = ATTEMPT_TIMEOUT_S,
+        patience: float = ATTEMPT_TIMEOUT_S,
         numbered: bool = False,
         or_once: bool = False,
         token: str | None = None,
@@ -166,7 +166,7 @@ class ClientCore:
     ) -> Call:
         """Create a call for `start`. It completes within `timeout` seconds.
 
-        - `attempt_timeout`: seconds without a reply before the request is hedged to another server.
+        - `patience`: seconds without a reply before the request is hedged to another server.
         - `numbered`: deduplicate this write by a sequence number, so that it can be retried safely.
         - `or_once`: if the servers reject this client's registration, send the write once, without
           deduplication.
@@ -183,9 +183,9 @@ class ClientCore:
             numbered = False
             self._log_unregistered()
         policy = Policy.NUMBER if numbered else policy_of(body)
-        attempt_timeout = timeout if server else attempt_timeout
+        patience = timeout if server else patience
         token = self.token if token is None else token
-        call = Call(body, policy, token, now + timeout, attempt_timeout, server, datacenter, context)
+        call = Call(body, policy, token, now + timeout, patience, server, datacenter, context)
         call.or_once = or_once
         return call
 
@@ -378,9 +378,9 @@ class ClientCore:
         server: str = "",
     ) -> None:
         """Send an internal request; with `server`, only to that server."""
-        attempt_timeout = timeout if server else ATTEMPT_TIMEOUT_S
+        patience = timeout if server else ATTEMPT_TIMEOUT_S
         datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
-        self.start(Call(body, Policy.REPEAT, self.token, now + timeout, attempt_timeout, server, datacenter), now, done)
+        self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
 
     def _assign_numbers(self, now: float) -> None:
         """Assign sequence numbers to waiting writes, registering the client first if necessary."""

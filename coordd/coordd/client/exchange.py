@@ -6,7 +6,7 @@ may have taken effect. Each attempt has one of four outcomes:
 - **A result or a permanent error** completes the call.
 - **Rejected without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): retry with a backoff
   of 20 to 250 ms, or immediately if the reply names a leader that was not tried yet.
-- **No reply** after `Call.attempt_timeout` seconds: hedge to another server, and accept the first reply. A
+- **No reply** after `Call.patience` seconds: hedge to another server, and accept the first reply. A
   write without a sequence number is never hedged.
 - **Connection lost**: retry on another server. A write without a sequence number fails with
   OutcomeUnknownError instead, because it may have taken effect.
@@ -113,7 +113,7 @@ class Exchange:
             (attempt, call) for attempt, call in self._attempts.items() if call.attempts[attempt] == server
         ]:
             self._close_attempt(request)
-            call.uncertainty = OutcomeUnknownError(_LOST)
+            call.doubt = OutcomeUnknownError(_LOST)
             call.avoid = server
             self._after_loss(call, now)
 
@@ -243,7 +243,7 @@ class Exchange:
         self._attempts[request] = call
         self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
         if call.policy is not Policy.ONCE:
-            self._at(min(now + call.attempt_timeout, call.deadline), call, request)
+            self._at(min(now + call.patience, call.deadline), call, request)
             self._untimed.pop(call, None)
 
     def send_once(self, call: Call, now: float) -> None:
@@ -287,7 +287,7 @@ class Exchange:
                 call.refusal = _more_informative(call.refusal, error)
                 self._last_refusal = _more_informative(self._last_refusal, error)
             call.refusals += 1
-            if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.uncertainty is None:
+            if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
                 self._numbering.release(call)
             if code == "not-leader":
                 self._redirected(call, error.hint, server, now)
@@ -296,7 +296,7 @@ class Exchange:
                     call.avoid = server  # another server may have a state, know a leader, or be less busy
                 self._retry(call, now)
         elif code == "outcome-unknown" and call.policy is not Policy.ONCE:
-            call.uncertainty = error
+            call.doubt = error
             self._retry(call, now)
         elif call.may_have_taken_effect:
             # This attempt had no effect, but an earlier one may have had.
@@ -310,7 +310,7 @@ class Exchange:
         apply it twice."""
         if call.client == self._numbering.client:
             self._numbering.expired()
-        if call.tries > 1 or call.uncertainty is not None:
+        if call.tries > 1 or call.doubt is not None:
             self.complete(call, OutcomeUnknownError("this client's registration has expired"))
         else:
             call.tries = 0
@@ -347,7 +347,7 @@ class Exchange:
             self.complete(call, NoAnswerError(f"server {server} did not answer"))
             return
         call.overdue.add(request)
-        call.attempt_timeout *= 2
+        call.patience *= 2
         call.avoid = server
         self.dispatch(call, now)
 
@@ -418,7 +418,7 @@ class Exchange:
 
 def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
     """Return the error of a call that may have taken effect; `refusal` answered another attempt."""
-    uncertainty = call.uncertainty.text if call.uncertainty else "no response before the deadline"
+    uncertainty = call.doubt.text if call.doubt else "no response before the deadline"
     another = f"; another attempt was refused: {refusal.text}" if refusal else ""
     return OutcomeUnknownError(f"{uncertainty}; the write may or may not have taken effect{another}")
 

@@ -235,8 +235,8 @@ class CoreWithGroups:
     def _send(self, call: Call, routed: _RoutedCall, route: Route, now: float) -> None:
         core = self.root if route.group is None else self._core_of(route.group, now)
         body = route.body
-        attempt_timeout = ATTEMPT_TIMEOUT_S + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
-        attempt = Call(body, call.policy, call.token, call.deadline, attempt_timeout, datacenter=core.datacenter)
+        patience = ATTEMPT_TIMEOUT_S + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
+        attempt = Call(body, call.policy, call.token, call.deadline, patience, datacenter=core.datacenter)
         attempt.or_once = call.or_once
         routed.core, routed.attempt = core, attempt
 

@@ -126,7 +126,7 @@ def pairs(stored: Iterable[KvRow], following: str = "") -> KvPairs:
 
 def rows_in(rows: Rows, ranges: Iterable[Span], *, values: bool = True) -> list[KvRow]:
     """Return the keys in these ranges, optionally without reading their values. Raises:
-    InvalidError if they are too large."""
+    Refused if they are too large."""
     parts = [key_range("key", low, high) for low, high in ranges]
     size = f"sum({_KEY_BYTES} + length(value) + 64)"
     _check_size(sum(rows.kv.scalar(size, f"WHERE {where}", bounds) for where, bounds in parts))
