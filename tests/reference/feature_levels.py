@@ -22,7 +22,7 @@ _COMMITS = {
     11: "f22c236b",
     12: "1118ba4f, 44653a7d",
     13: "223180bd",
-    14: "16d78f79",
+    14: "b119adf1",
 }
 _NEW_COMMANDS = {
     1: "The first release.",
