@@ -188,6 +188,15 @@ class Requests:
         else:
             self._post(held or self._open.acquire(token, size), body, token, budget_s, then)
 
+    def try_post(
+        self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
+    ) -> bool:
+        """Like `post`, but return False, having sent nothing, if `write` would wait for a slot."""
+        if (held := self._open.try_acquire(token, len(body.command))) is None:
+            return False
+        self._post(held, body, token, budget_s, then)
+        return True
+
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
         """Like `ask` for a write. The write continues if the caller is cancelled."""
         if (held := self._open.try_acquire(token, len(body.command))) is None:
