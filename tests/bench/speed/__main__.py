@@ -2,8 +2,9 @@
 
 Both sides run at the same time on loopback, and take turns. The ratio is the median of the rounds, followed by the lowest and
 the highest. CPU time is in µs per request, for the agent, the leader and each follower, without their idle usage.
+The last column has the cores that the load generator used, for coordd and for the peer. Near 1, it limits the rate.
 
-etcd and Consul come from Debian's packages, and `kube-apiserver` from conda-forge. The Consul suite needs wrk.
+etcd and Consul come from Debian's packages, and `kube-apiserver` from conda-forge. The Consul suites need wrk and dnsperf.
 """
 
 import argparse
@@ -14,12 +15,12 @@ from tests.bench.speed.suites import SUITES
 from tests.compat.clients.packages import LeftOutError
 
 _HEADER = """\
-| Load | coordd, per second | Peer | Ratio | CPU, µs: agent, leader, follower | Peer: leader, follower |
-|---|---|---|---|---|---|"""
+| Load | coordd, per second | Peer | Ratio | CPU, µs: agent, leader, follower | Peer: the same | Generator, cores |
+|---|---|---|---|---|---|---|"""
 
 
-def _cpu(sample: Sample, roles: tuple[str, ...]) -> str:
-    times = [sample.cpu_us.get(role) for role in roles]
+def _cpu(sample: Sample) -> str:
+    times = [sample.cpu_us.get(role) for role in ("agent", "leader", "follower")]
     return ", ".join("-" if us is None else f"{us:.{int(us < 9.95)}f}" for us in times)
 
 
@@ -30,8 +31,9 @@ def _row(result: Result) -> str:
         f"{result.ours.rate:,.0f}",
         f"{result.peer.rate:,.0f}",
         f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-        _cpu(result.ours, ("agent", "leader", "follower")),
-        _cpu(result.peer, ("leader", "follower")),
+        _cpu(result.ours),
+        _cpu(result.peer),
+        ", ".join(f"{sample.generator_us * sample.rate / 1e6:.2f}" for sample in (result.ours, result.peer)),
     )
     return f"| {' | '.join(cells)} |"
 

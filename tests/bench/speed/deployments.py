@@ -1,26 +1,32 @@
 """Starts coordd, etcd and Consul on loopback with their default settings."""
 
+import json
+import subprocess
 import tempfile
+import urllib.error
+import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psutil
 
 from tests.bench.etcd import etcd_servers, leader_first
 from tests.bench.speed.measure import Roles
 from tests.compat.clients.packages import debian_program
-from tests.compat.differential.programs import consul
+from tests.compat.differential.programs import RELEASE, consul
 from tests.e2e.agents import AgentProcess
 from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 class Deployment(NamedTuple):
     address: str
     """For clients of the API under test."""
     roles: Callable[[], Roles]
+    dns_port: int = 0
 
 
 def server_roles(cluster: ServerCluster, token: str = "") -> Roles:
@@ -47,7 +53,9 @@ def coordd_agent(servers: int, *, etcd_api: bool) -> Iterator[Deployment]:
         agent.start()
         try:
             yield Deployment(
-                address if etcd_api else agent.http, lambda: {"agent": [agent.process.pid], **server_roles(cluster)}
+                address if etcd_api else agent.http,
+                lambda: {"agent": [agent.process.pid], **server_roles(cluster)},
+                agent.dns_port,
             )
         finally:
             agent.stop()
@@ -71,3 +79,74 @@ def consul_server(first_port: int) -> Iterator[Deployment]:
     with consul(first_port, access=False, on_disk=True) as (port, _):
         pids = [child.pid for child in psutil.Process().children() if child.name() == "consul"]
         yield Deployment(f"http://127.0.0.1:{port}", lambda: {"leader": pids})
+
+
+class _ConsulProcess(NamedTuple):
+    pid: int
+    ports: dict[str, int]
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.ports['http']}"
+
+    def get(self, path: str) -> Any:
+        """Return the decoded response, or None if the request fails."""
+        url = f"{self.url}/v1/{path}"
+        with suppress(urllib.error.URLError, ConnectionError), urllib.request.urlopen(url, timeout=TIMEOUT_S) as reply:
+            return json.load(reply)
+
+
+@contextmanager
+def _consul_process(name: str, **settings: object) -> Iterator[_ConsulProcess]:
+    names = ("http", "dns", "server", "serf_lan")
+    ports = dict(zip(names, own_ports(len(names)), strict=True))
+    with tempfile.TemporaryDirectory() as directory:
+        config = {
+            "node_name": name,
+            "data_dir": f"{directory}/data",
+            "bind_addr": "127.0.0.1",
+            "client_addr": "127.0.0.1",
+            "ports": ports | {"serf_wan": -1},
+            "disable_update_check": True,
+        }
+        file = Path(directory) / "config.json"
+        file.write_text(json.dumps(config | settings))
+        command = [debian_program("consul", RELEASE), "agent", f"-config-file={file}"]
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        try:
+            started = _ConsulProcess(process.pid, ports)
+            wait_for(lambda: started.get(f"health/node/{name}"), f"Consul's {name} in the catalog")
+            yield started
+        finally:
+            process.kill()  # a client agent would take seconds to leave
+            process.wait()
+
+
+@contextmanager
+def consul_agent() -> Iterator[Deployment]:
+    """Run a client agent of Consul 1.8 with three servers, in the setup that is fastest for Consul.
+
+    A client agent sends all requests to one server, and a follower would forward them. So the agent joins while the
+    leader is the only server, and keeps using it until it rebalances, after two minutes at the earliest. DNS is
+    answered from the agent's cache, as in coordd; by default, Consul asks a server for each query.
+    """
+    with ExitStack() as stack:
+        # Autopilot would wait up to 20 s before it lets a new server vote.
+        autopilot = {"server_stabilization_time": "0s"}
+        leader = stack.enter_context(_consul_process("s1", server=True, bootstrap=True, autopilot=autopilot))
+        join = [f"127.0.0.1:{leader.ports['serf_lan']}"]
+        agent = stack.enter_context(_consul_process("a", retry_join=join, dns_config={"use_cache": True}))
+        servers = [leader]
+        servers += [stack.enter_context(_consul_process(name, server=True, retry_join=join)) for name in ("s2", "s3")]
+
+        def voters() -> int:
+            return sum(server["Voter"] for server in leader.get("operator/raft/configuration")["Servers"])
+
+        wait_for(lambda: voters() == len(servers), "three voters")
+
+        def roles() -> Roles:
+            if agent.get("status/leader") != f"127.0.0.1:{leader.ports['server']}":
+                raise RuntimeError("Consul has elected another leader; run the suite again")
+            return {"agent": [agent.pid], "leader": [leader.pid], "follower": [server.pid for server in servers[1:]]}
+
+        yield Deployment(agent.url, roles, agent.ports["dns"])

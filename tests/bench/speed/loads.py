@@ -5,9 +5,6 @@ Every function returns requests per second. Values have 256 bytes, and keys are 
 
 import asyncio
 import random
-import re
-import subprocess
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
 
@@ -26,12 +23,6 @@ _TXN, _WATCH = "/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"
 _KEYS_PER_TXN = 50
 """A transaction must fit into one HTTP/2 frame."""
 _FOLLOWED_EVENTS = 2_000
-_WRK_SCRIPT = f"""
-local value = string.rep("v", {VALUE_BYTES} - 12)
-request = function()
-  return wrk.format("PUT", "/v1/kv/bench/" .. math.random({KEYS}), nil, value .. math.random(100000000000, 999999999999))
-end
-"""
 
 Cycle = Callable[[], Awaitable[None]]
 
@@ -85,18 +76,6 @@ def etcd_events(address: str, _seconds: float) -> float:
         return len(wire.WatchResponse.FromString(response).events)
 
     return 64 * _FOLLOWED_EVENTS / follow(address, _WATCH, request, 64, count, _FOLLOWED_EVENTS)
-
-
-def consul_puts(url: str, seconds: float, *, connections: int) -> float:
-    with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
-        script.write(_WRK_SCRIPT)
-        script.flush()
-        command = ["wrk", "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "-s", script.name, url]
-        output = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    rate = re.search(r"Requests/sec: +([\d.]+)", output)
-    if "Non-2xx" in output or rate is None:
-        raise RuntimeError(output)
-    return float(rate[1])
 
 
 async def _repeat(cycles: list[Cycle], seconds: float) -> float:

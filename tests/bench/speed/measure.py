@@ -1,5 +1,6 @@
 """Runs a load on coordd and on its peer in alternating rounds, and accounts for their CPU time."""
 
+import resource
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -8,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 WARM_UP_S, IDLE_S = 0.5, 1.0
+_GENERATOR = "generator"
 
 Roles = Mapping[str, Sequence[int]]
 """Process ids by role: agent, leader or follower."""
@@ -31,6 +33,8 @@ class Sample(NamedTuple):
     rate: float
     cpu_us: dict[str, float]
     """CPU time per request of one process of each role, without its idle usage."""
+    generator_us: float
+    """CPU time per request of the load generator: this process, and the programs that it ran."""
 
 
 class Result(NamedTuple):
@@ -50,11 +54,17 @@ def cpu_seconds(pid: int) -> float:
     return total / 1e9
 
 
+def _generator_seconds() -> float:
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
+
+
 def _usage(roles: Roles, action: Callable[[], float | None]) -> tuple[float, dict[str, float]]:
     """Return the action's result, and the share of a core that one process of each role used."""
 
     def read() -> dict[str, float]:
-        return {role: statistics.mean(map(cpu_seconds, pids)) for role, pids in roles.items() if pids}
+        seconds = {role: statistics.mean(map(cpu_seconds, pids)) for role, pids in roles.items() if pids}
+        return seconds | {_GENERATOR: _generator_seconds()}
 
     before, began = read(), time.perf_counter()
     result = action()
@@ -64,7 +74,8 @@ def _usage(roles: Roles, action: Callable[[], float | None]) -> tuple[float, dic
 
 def _sample(target: Target, idle: Mapping[str, float], seconds: float) -> Sample:
     rate, usage = _usage(target.roles(), lambda: target.run(seconds))
-    return Sample(rate, {role: max(0.0, share - idle[role]) / rate * 1e6 for role, share in usage.items()})
+    cpu_us = {role: max(0.0, share - idle[role]) / rate * 1e6 for role, share in usage.items() if role != _GENERATOR}
+    return Sample(rate, cpu_us, usage[_GENERATOR] / rate * 1e6)
 
 
 def idle_usage(target: Target) -> dict[str, float]:
@@ -86,4 +97,5 @@ def compare(case: Case, idle: Sequence[Mapping[str, float]], rounds: int, second
 
 def _median(samples: list[Sample]) -> Sample:
     cpu_us = {role: statistics.median(sample.cpu_us[role] for sample in samples) for role in samples[0].cpu_us}
-    return Sample(statistics.median(sample.rate for sample in samples), cpu_us)
+    generator_us = statistics.median(sample.generator_us for sample in samples)
+    return Sample(statistics.median(sample.rate for sample in samples), cpu_us, generator_us)

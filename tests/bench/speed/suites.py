@@ -11,7 +11,7 @@ from pathlib import Path
 from coordd.messages.client import Consistency
 from tests.bench import api_server
 from tests.bench.load import Load
-from tests.bench.speed import deployments, loads
+from tests.bench.speed import consul_loads, deployments, loads
 from tests.bench.speed.deployments import Deployment
 from tests.bench.speed.measure import Case, Target
 from tests.bench.writes import tokens
@@ -23,6 +23,12 @@ CONSUL_PORT = 20100
 
 def _target(deployment: Deployment, load: Callable[[str, float], float]) -> Target:
     return Target(partial(load, deployment.address), deployment.roles)
+
+
+def _require_programs(*names: str) -> None:
+    for name in names:
+        if shutil.which(name) is None:
+            raise LeftOutError(f"{name} is not installed")
 
 
 def etcd_api() -> Iterator[Case]:
@@ -41,12 +47,45 @@ def etcd_api() -> Iterator[Case]:
 
 def consul_api() -> Iterator[Case]:
     """Compare with one server on each side."""
-    if shutil.which("wrk") is None:
-        raise LeftOutError("wrk is not installed")
+    _require_programs("wrk")
     with deployments.coordd_agent(1, etcd_api=False) as ours, deployments.consul_server(CONSUL_PORT) as peer:
         for name, connections in (("64 connections", 64), ("1 connection", 1)):
-            load = partial(loads.consul_puts, connections=connections)
+            load = partial(consul_loads.puts, connections=connections)
             yield Case(f"Consul PUT, {name}", _target(ours, load), _target(peer, load))
+
+
+def consul_agent_reads() -> Iterator[Case]:
+    """Compare two agents with three servers each. Reads have the default consistency, unless they are cached."""
+    _require_programs("wrk", "dnsperf")
+    with deployments.coordd_agent(3, etcd_api=False) as ours, deployments.consul_agent() as peer:
+        for deployment in (ours, peer):
+            consul_loads.fill_keys(deployment.address)
+            consul_loads.fill_catalog(deployment.address)
+        for name, load in {
+            "GET of a key, 64 connections": partial(consul_loads.gets, connections=64),
+            "GET of a key, 1 connection": partial(consul_loads.gets, connections=1),
+            "health/service, 64 connections": partial(consul_loads.health, connections=64, cached=False),
+            "health/service?cached, 64 connections": partial(consul_loads.health, connections=64, cached=True),
+        }.items():
+            yield Case(f"Consul agent: {name}", _target(ours, load), _target(peer, load))
+        dns = (Target(partial(consul_loads.dns_queries, side.dns_port), side.roles) for side in (ours, peer))
+        yield Case("Consul agent: DNS, 64 queries in flight", *dns)
+
+
+def consul_agent_writes() -> Iterator[Case]:
+    """Compare two agents with three servers each. The deployments are new, because Consul's agent uses the leader
+    only for two minutes."""
+    _require_programs("wrk")
+    with deployments.coordd_agent(3, etcd_api=False) as ours, deployments.consul_agent() as peer:
+        for deployment in (ours, peer):
+            consul_loads.fill_keys(deployment.address)
+        for name, load in {
+            "PUT, 64 connections": partial(consul_loads.puts, connections=64),
+            "PUT, 1 connection": partial(consul_loads.puts, connections=1),
+            "registration, 16 connections": partial(consul_loads.registrations, connections=16),
+            "registration, 1 connection": partial(consul_loads.registrations, connections=1),
+        }.items():
+            yield Case(f"Consul agent: {name}", _target(ours, load), _target(peer, load))
 
 
 def native() -> Iterator[Case]:
@@ -95,6 +134,8 @@ def kubernetes() -> Iterator[Case]:
 SUITES: dict[str, Callable[[], Iterator[Case]]] = {
     "etcd": etcd_api,
     "consul": consul_api,
+    "consul-agent-reads": consul_agent_reads,
+    "consul-agent-writes": consul_agent_writes,
     "native": native,
     "kubernetes": kubernetes,
 }
