@@ -17,7 +17,7 @@ from coordd.messages.footprint import Footprint
 from coordd.messages.levels import FIRST
 from coordd.messages.shard_map import ShardMap
 from coordd.state.file.connections import FAILURES, LASTING, storage_error
-from coordd.state.file.indexes import INDEX_NAMES, INDEXES
+from coordd.state.file.indexes import INDEX_NAMES, INDEXES, OBSOLETE_INDEXES
 from coordd.state.file.meter import CachedAttribute, Meter
 from coordd.state.file.tables import SqlValue, Table, fetch_all
 from coordd.state.keys.range_counts import RangeCounts
@@ -116,7 +116,7 @@ class Rows(Tables):
 
     def create_missing(self) -> None:
         new = self.version() == 0
-        if new or self.missing() or self._lacks_index():
+        if new or self.missing() or self._has_outdated_indexes():
             self.connection.execute("BEGIN IMMEDIATE")
             self._create(new)
             self.connection.execute("COMMIT")
@@ -128,6 +128,8 @@ class Rows(Tables):
         for table in self.missing():
             self.connection.execute(table.create)
             self.connection.execute("INSERT INTO digests VALUES (?, ?)", (table.name, f"{0:032x}"))
+        for name in OBSOLETE_INDEXES:
+            self.connection.execute(f"DROP INDEX IF EXISTS {name}")
         for sql in INDEXES:
             self.connection.execute(sql)
 
@@ -138,16 +140,16 @@ class Rows(Tables):
         there = {str(name).lower() for (name,) in self.connection.execute(created)}
         return [table for table in self.tables if table.name not in there]
 
-    def _lacks_index(self) -> bool:
-        there = self.connection.execute("SELECT name FROM sqlite_schema WHERE type = 'index'")
-        return not {str(name) for (name,) in there} >= INDEX_NAMES
+    def _has_outdated_indexes(self) -> bool:
+        names = {name for (name,) in self.connection.execute("SELECT name FROM sqlite_schema WHERE type = 'index'")}
+        return not (names >= INDEX_NAMES and names.isdisjoint(OBSOLETE_INDEXES))
 
     def leave_out_missing(self) -> bool:
         """Treat tables that an older version did not create as empty, in a file that is only read.
-        Returns whether any table or index is missing."""
+        Returns whether any table or index is missing, or an index is obsolete."""
         absent = {table.name for table in self.missing()} & ADDED
         self.tables = tuple(table for table in self.tables if table.name not in absent)
-        return bool(absent) or self._lacks_index()
+        return bool(absent) or self._has_outdated_indexes()
 
     def load(self, counts: Mapping[str, int]) -> None:
         """Discard what is in memory, after the file was opened or a transaction was rolled back.

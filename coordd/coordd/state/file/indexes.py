@@ -55,7 +55,6 @@ _INDEXES = (
     "CREATE INDEX IF NOT EXISTS kv_held ON kv (key, create_index) WHERE session <> ''",
     f"CREATE INDEX IF NOT EXISTS kv_locked ON kv (key) WHERE {LOCKED_KEY}",
     f"CREATE INDEX IF NOT EXISTS kv_of_bytes ON kv (key) WHERE {HAS_BYTES}",
-    "CREATE INDEX IF NOT EXISTS key_events_by_key ON key_events (key, revision, place, modify_index)",
     f"CREATE INDEX IF NOT EXISTS kv_by_bytes ON kv ({byte_order('key')})",
     f"CREATE INDEX IF NOT EXISTS key_events_by_bytes ON key_events ({byte_order('key')}, key, revision)",
     "CREATE INDEX IF NOT EXISTS merged_ranges ON deleted_ranges (low) WHERE high > low",
@@ -118,3 +117,5 @@ def _of_twin(sql: str) -> Iterator[str]:
 
 INDEXES = (*_INDEXES, *(twin for sql in _INDEXES for twin in _of_twin(sql)))
 INDEX_NAMES = frozenset(sql.partition(" EXISTS ")[2].split()[0] for sql in INDEXES)
+OBSOLETE_INDEXES = frozenset({"key_events_by_key"})
+"""Indexes that this version drops. An earlier version creates them again when it opens the file."""

@@ -39,7 +39,7 @@ from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revision, read_range
-from coordd.state.keys.ranges import is_within, keys_within
+from coordd.state.keys.ranges import is_within, keys_within, narrow_events
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import locks
 from coordd.state.locks import wait_queue as lock_waits
@@ -158,8 +158,9 @@ def _check_work(rows: Rows, operation: Operation, all_parts: Iterable[ReadRange 
             tables.append("key_events")
         if not tables:
             continue
-        where, bounds, _ = keys_within(rows, part.key, part.end, rows.kv)
+        within = keys_within(rows, part.key, part.end, rows.kv)
         for table in tables:
+            where, bounds, _ = within if table == "kv" else narrow_events(within, part.key, part.end)
             sql = f"SELECT count(*), total(size) FROM (SELECT length(value) AS size FROM {table} WHERE {where} LIMIT ?)"  # noqa: S608
             ((count, value_bytes),) = rows.look(sql, (*bounds, keys + 1 if type(operation) is Choice else -1))
             keys -= count if part.end is not None or table != "kv" else 0

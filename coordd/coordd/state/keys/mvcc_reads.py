@@ -17,7 +17,7 @@ from coordd.state.file.indexes import HAS_BYTES
 from coordd.state.file.tables import CACHED_VALUE_BYTES, READ_AT_ONCE, SqlValue
 from coordd.state.keys import deleted_ranges, retention
 from coordd.state.keys.mvcc import position
-from coordd.state.keys.ranges import Keys, keys_by_index, keys_within
+from coordd.state.keys.ranges import Keys, events_by_index, events_of_key, keys_by_index, keys_within
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
 from coordd.state.rows import Rows
 from coordd.state.topics import KV
@@ -253,9 +253,10 @@ def _keys_of_lease(rows: Rows, read: ReadRange, is_past: bool) -> tuple[Keys, Ke
 def _later_events(rows: Rows, read: ReadRange) -> Keys:
     """Return SQL for the events of the range after the revision of `read`."""
     if read.end is None:
-        return Keys("key = ? AND revision > ?", (read.key, read.revision), "key")
+        where, values, order = events_of_key(read.key)
+        return Keys(f"{where} AND revision > ?", (*values, read.revision), order)
     if rows.look("SELECT 1 FROM key_events WHERE revision > ? LIMIT 1 OFFSET ?", (read.revision, _FEW_EVENTS)):
-        where, values, order = keys_by_index(rows, read.key, read.end)
+        where, values, order = events_by_index(rows, read.key, read.end)
         return Keys(f"{where} AND +revision > ?", (*values, read.revision), order)
     # With an index by key, SQLite would read the whole history of these keys.
     where, values, order = keys_within(rows, read.key, read.end, column="+key")
@@ -293,7 +294,6 @@ def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, 
     """Return one page of events, and the position scanned up to, or None at the end."""
     behind = "(revision, place) > (?, ?)" if query.place else "revision > ?"
     since: tuple[SqlValue, ...] = (query.revision, query.place) if query.place else (query.revision,)
-    column = "key"
     if query.end is not None:
         last = rows.look(
             f"SELECT revision, place FROM key_events WHERE {behind} ORDER BY revision, place LIMIT 1 OFFSET ?",  # noqa: S608
@@ -301,10 +301,11 @@ def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, 
         )
         if last:
             behind, since = f"{behind} AND (revision, place) <= (?, ?)", (*since, *last[0])
-        column = "+key"  # otherwise SQLite may read the whole history of these keys
+        # With an index by key, SQLite would read the whole history of these keys.
+        where, bounds, _ = keys_within(rows, query.key, query.end, column="+key")
     else:
         last = []
-    where, bounds, _ = keys_within(rows, query.key, query.end, column=column)
+        where, bounds, _ = events_of_key(query.key)
     matches = rows.look(
         f"SELECT revision, place, key, deleted FROM key_events WHERE {behind} AND {where}"  # noqa: S608
         f" ORDER BY revision, place LIMIT {_MAX_EVENTS + 1}",
@@ -318,10 +319,11 @@ def _scan_events(rows: Rows, query: ListKvEvents) -> tuple[list[tuple[int, int, 
 def _event(rows: Rows, revision: Index, place: int, key: str, deleted: int, previous: bool) -> KvEvent:
     pair, before = KvPair(key, b"", 0, 0, revision, 0, 0), None
     if not deleted:
+        where, values, _ = events_of_key(key)
         following = rows.look(
-            "SELECT revision, place FROM key_events WHERE key = ? AND (revision, place) > (?, ?)"
+            f"SELECT revision, place FROM key_events WHERE {where} AND (revision, place) > (?, ?)"  # noqa: S608
             " ORDER BY revision, place LIMIT 1",
-            (key, revision, place),
+            (*values, revision, place),
         )
         pair = _before(rows, *following[0]) if following else views.pairs([rows.kv.need(key)]).pairs[0]
     if previous:
@@ -335,9 +337,11 @@ def _before(rows: Rows, revision: Index, place: int) -> KvPair:
 
 def _changed_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index:
     """Return the last revision before `at.begins` that may have changed the range."""
-    where, bounds, _ = keys_by_index(rows, query.key, query.end)
-    tail = f"WHERE {where} AND modify_index < ? AND version > 0"
-    written = max(table.scalar("max(modify_index)", tail, (*bounds, at.begins)) for table in (rows.kv, rows.key_events))
+    written = 0
+    for table, by_index in ((rows.kv, keys_by_index), (rows.key_events, events_by_index)):
+        where, bounds, _ = by_index(rows, query.key, query.end)
+        tail = f"WHERE {where} AND modify_index < ? AND version > 0"
+        written = max(written, table.scalar("max(modify_index)", tail, (*bounds, at.begins)))
     if written and query.end is None:  # the key existed, so it was not deleted after that write
         return max(written, rows.restored_at)
     return max(written, _deleted_before(rows, query, at))
@@ -350,7 +354,7 @@ def _deleted_before(rows: Rows, query: ListKvEvents, at: KeyHistoryRow) -> Index
     if tracked or query.revision >= tracked_from:
         return tracked
     # An older deletion has left a tombstone, unless that was removed, or the key was created again.
-    where, bounds, _ = keys_by_index(rows, query.key, query.end)
+    where, bounds, _ = events_by_index(rows, query.key, query.end)
     recreated = rows.key_events.scalar("max(modify_index)", f"WHERE {where} AND modify_index < ?", (*bounds, at.begins))
     where, bounds, _ = keys_within(rows, query.key, query.end, column="name")
     tail = f"WHERE kind = '{KV}' AND {where} AND modify_index < ?"

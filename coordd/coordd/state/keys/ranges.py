@@ -2,17 +2,23 @@
 
 Binary keys are stored as strings that sort differently, so `kv` and `key_events` have a byte-order
 index (`indexes.byte_order`). Below feature level 7, ranges use string order.
+
+`key_events` has no other index by key. A statement that searches it by key must get its condition
+from `events_by_index` or `narrow_events`.
 """
 
 from typing import Any, NamedTuple
 
 from coordd.messages import levels
-from coordd.messages.key_bytes import byte_range, bytes_of, common_prefix, first_text, ordered_part
+from coordd.messages.key_bytes import behind, byte_range, bytes_of, common_prefix, first_text, ordered_part
 from coordd.messages.keyspace import prefix_end
 from coordd.state.file.indexes import HAS_BYTES, byte_order
 from coordd.state.file.tables import SqlValue, Table
 from coordd.state.rows import Rows
 from coordd.state.topics import key_range
+
+_EVENTS_OF_KEY = f"{byte_order('key')} = ? AND key IS ?"
+"""With "key = ?", SQLite would substitute the value in the indexed expression, and then not use the index."""
 
 
 class Keys(NamedTuple):
@@ -24,8 +30,8 @@ class Keys(NamedTuple):
 def keys_by_index(rows: Rows, key: str, end: str | None) -> Keys:
     """Return SQL for the keys from `key` on and below `end`; `topics.key_range` explains `end`.
 
-    The SQL reads only the matching entries of the byte-order index of `kv` or `key_events`. Any
-    column other than the key costs a lookup in the table.
+    The SQL reads only the matching entries of an index of `kv`. Any column other than the key costs
+    a lookup in the table.
     """
     if end is None or rows.feature_level < levels.BYTE_ORDER_RANGES:
         return Keys(*key_range("key", key, end), "key")
@@ -49,6 +55,33 @@ def keys_within(rows: Rows, key: str, end: str | None, table: Table[Any] | None 
     bounds = byte_range(key, end)
     low, high = first_text(bounds.first), first_text(bounds.end) or ""
     return Keys("0", (), column) if low is None else Keys(*key_range(column, low, high), column)
+
+
+def events_by_index(rows: Rows, key: str, end: str | None) -> Keys:
+    """Return SQL for the events of the same keys as `keys_by_index`."""
+    return narrow_events(keys_by_index(rows, key, end), key, end)
+
+
+def events_of_key(key: str) -> Keys:
+    return Keys(_EVENTS_OF_KEY, (bytes_of(key).hex().upper(), key), "key")
+
+
+def narrow_events(keys: Keys, key: str, end: str | None) -> Keys:
+    """Return SQL that selects the same events as `keys`, and can use their index. A range in string
+    order scans the events that share the prefix of its bounds."""
+    if end is None:
+        return events_of_key(key)
+    if keys.order != "key" or len(keys.values) < 2:  # in byte order already, or without a common prefix
+        return keys
+    prefix = ordered_part(_text_prefix(*map(str, keys.values))).encode()
+    where, values = key_range(byte_order("key"), prefix.hex().upper(), behind(prefix).hex().upper())
+    return Keys(f"{keys.where} AND {where}", (*keys.values, *values), keys.order)
+
+
+def _text_prefix(low: str, high: str) -> str:
+    """Return a prefix of all strings from `low` on and below `high`."""
+    length = next((place for place, char in enumerate(low) if high[place : place + 1] != char), len(low))
+    return low[: length + 1] if prefix_end(low[: length + 1]) == high else low[:length]
 
 
 def _in_byte_order(key: str, end: str, column: str, order: str) -> Keys:
