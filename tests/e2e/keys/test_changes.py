@@ -117,7 +117,7 @@ def test_compacted_history_reports_the_first_available_revision(cluster: Cluster
             next(client.changes())
         missed = client.kv_put("old", b"2").index
         begin = client.write(SetHistory()).index
-        with pytest.raises(CompactedError, match=f"from revision {begin + 1} on") as raised:
+        with pytest.raises(CompactedError, match=f"watch from revision {begin + 1}$") as raised:
             next(client.changes(since=missed - 1))
         client.kv_put("old", b"3")
         index = int(raised.value.hint) - 1

@@ -67,7 +67,7 @@ def test_no_leader_before_bootstrap_which_waits_for_all_servers(tmp_path: Path) 
             def only_s3_is_missing() -> bool:
                 with pytest.raises(TRANSIENT_ERRORS) as raised:
                     client.request(BootstrapRequest(), timeout=3.0, server=first.client_address)
-                return "hello of: s3;" in str(raised.value)
+                return "a handshake from s3;" in str(raised.value)
 
             wait_for(only_s3_is_missing, "the bootstrap to wait only for s3")
             with pytest.raises((NoLeaderError, TimedOutError)):

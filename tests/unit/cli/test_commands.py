@@ -478,7 +478,7 @@ def test_acl_commands(cli: Cli, tmp_path: Path) -> None:
     known = next(row["accessor"] for row in made if row["policies"] == ["p"])
     why = json.loads(run(*as_root, "acl", "why", known, "key:a", "write", "--output", "json"))
     assert why == {"allowed": True, "why": 'key "a" = write, by policy p'}
-    assert "none of its rules" in run(*as_root, "acl", "why", known, "operator", "read", status=4)
+    assert "no rule of the token matches" in run(*as_root, "acl", "why", known, "operator", "read", status=4)
     hcl = 'key "a" { policy = "read" }'
     (loss,) = json.loads(run(*as_root, "acl", "policy", "write", "p", hcl, "--dry-run", "--output", "json"))
     assert (loss["accessor"], loss["change"], loss["right"]) == (known, "loses", "key:write a")

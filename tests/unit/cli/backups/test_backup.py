@@ -283,7 +283,7 @@ def test_malformed_entry_empties_no_key(cli: Cli, text: str, message: str) -> No
 def test_import_names_a_refused_key_and_writes_the_others(cli: Cli) -> None:
     pairs = [{"key": key, "value": "MQ=="} for key in ("a", "b" * 3000, "c")]
     message = cli("kv", "import", json.dumps(pairs), status=1)
-    assert ("b" * 3000 + ": a key has 1 to 512 bytes" in message, "Keys written: 2" in message) == (True, True)
+    assert ("b" * 3000 + ": a key has 1 to 2048 bytes" in message, "Keys written: 2" in message) == (True, True)
     assert cli("kv", "get", "c") == "1"
 
 

@@ -157,7 +157,7 @@ def test_keys_of_a_session_stay_and_can_move_later() -> None:
     main = grouped.states["main"]
     main.session("s1")
     main.done(c.KvPut(f"{P}0", b"0", acquire="s1"))
-    with pytest.raises(ConflictError, match=r"m/ stays in main: 'm/0' belongs to a session"):
+    with pytest.raises(ConflictError, match=r"m/ stays in main: key 'm/0' belongs to a session"):
         MOVES["metrics"](grouped.clusters())
     main.done(c.KvPut(f"{P}0", b"0", release="s1"))
     MOVES["metrics"](grouped.clusters())

@@ -165,4 +165,4 @@ def test_missing_or_invalid_file_is_reported(cluster: ServerCluster, tmp_path: P
     assert str(tmp_path) in sql(cluster, "SELECT 1", file=tmp_path, status=3)
     assert str(tmp_path) in sql(cluster, "--log", "SELECT 1", file=tmp_path, status=3)
     (tmp_path / "raft.db").write_text("something else, and long enough to be looked at" * 100)
-    assert "can't be read" in sql(cluster, "--log", "SELECT 1", file=tmp_path, status=2)
+    assert "is not a readable server database" in sql(cluster, "--log", "SELECT 1", file=tmp_path, status=2)

@@ -242,7 +242,10 @@ def make_handler(fixture: LinksFixture) -> tuple[PeerHandler, CallRecorder]:
         me=ONE, links=fixture.links, roster=fixture.roster, server_metrics=fixture.metrics, log=recorder
     )
     parts = cast(
-        Any, SimpleNamespace(node=recorder, snapshots=recorder, care=recorder, heartbeats=recorder, operator=recorder)
+        Any,
+        SimpleNamespace(
+            node=recorder, snapshots=recorder, maintenance=recorder, heartbeats=recorder, operator=recorder
+        ),
     )
     return PeerHandler(parts, deps, recorder, recorder, recorder), recorder
 
