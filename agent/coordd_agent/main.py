@@ -20,8 +20,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError
+from coordd.processes.garbage import GarbageCollector
 from coordd.processes.log_output import open_log, write_in_background
-from coordd.processes.process import begin, tune_gc
+from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
 from coordd.settings.environment import AGENT, has_variables, unknown_variables
 from coordd.version import ShowVersion
@@ -33,6 +34,7 @@ log = logging.getLogger(__name__)
 
 _SWITCH_S = 0.0005
 """How long a helper thread may hold the GIL while the event loop waits for it."""
+_GC_STEP_S = 0.25
 _EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = ((ConfigError, 2), (StorageError, 3), (InUseError, 4))
 
 
@@ -123,12 +125,22 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, shut_down)
     loop.add_signal_handler(signal.SIGHUP, agent.reload)
-    tune_gc()
+    collector = GarbageCollector()
+    collector.start(loop.time())
+    collecting = loop.create_task(_collect_garbage(collector))
     feeding = loop.create_task(_feed_watchdog(manager))
     try:
         await agent.run(stop, manager.ready)
     finally:
         feeding.cancel()
+        collecting.cancel()
+
+
+async def _collect_garbage(collector: GarbageCollector) -> None:
+    loop = asyncio.get_running_loop()
+    while True:
+        await asyncio.sleep(_GC_STEP_S)
+        collector.step(loop.time())
 
 
 async def _feed_watchdog(manager: ServiceManager) -> None:

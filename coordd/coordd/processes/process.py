@@ -1,7 +1,5 @@
-"""Process setup. Call `begin()` before opening any file or socket, and `tune_gc()` before a daemon
-starts serving."""
+"""Process setup. Call `begin()` before opening any file or socket."""
 
-import gc
 import os
 import signal
 import sys
@@ -32,14 +30,6 @@ def begin(*handled_later: signal.Signals) -> None:
         # Use an empty handler, because child processes would inherit SIG_IGN.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, _do_nothing)
-
-
-def tune_gc() -> None:
-    """Freeze the heap and make garbage collection less frequent. Objects loaded so far live
-    forever, and requests create almost no cycles."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
 
 
 def _open_standard_streams() -> None:

@@ -28,6 +28,7 @@ from functools import partial
 import msgspec
 
 from coordd.errors import DamagedError, DiskFullError
+from coordd.processes.garbage import GarbageCollector, thread_time_without_gc
 from coordd.processes.log_output import Log
 from coordd.processes.sd_notify import ServiceManager
 from coordd.raft.core import Raft
@@ -192,12 +193,13 @@ class Daemon:
         log_config_differences(log, settings, self._me, self._pair.public, recovered.newest_configuration)
         self._wakeup = Wakeup()
         self._helper = WorkerThread("helper", self._wakeup.wake)
+        self._collector = GarbageCollector()
         self._heap = HeapTrimmer(self._helper, clock())
         self._flusher = WorkerThread("flusher", self._wakeup.wake)
         self._writer = LogWriter(self._store, self._wakeup.wake, clock)
         self._small_writes = SmallWrites(self._writer)
         self._poller = Poller()
-        self._budget = Budget(cpu_clock=time.thread_time, max_wait=_SLICE_WAIT_S)
+        self._budget = Budget(cpu_clock=thread_time_without_gc, max_wait=_SLICE_WAIT_S)
         self._delegated_acl = DelegatedAcl(parent, clock) if parent is not None else None
         self._polling_clients = True
         self._admitted = 0
@@ -328,6 +330,7 @@ class Daemon:
     def run(self) -> None:
         """Run the loop until `stop` is called and leadership is transferred. Raises: CoorddError if
         the process must exit."""
+        self._collector.start(clock())
         poller = self._poller
         for pollable in (self._peer_sockets, self._client_socket, self._wakeup):
             poller.register(pollable)
@@ -490,6 +493,7 @@ class Daemon:
         if self._listeners.health is not None:
             self._listeners.health.run_once(self._node, now)
         self._maintenance.tick(now)
+        self._collector.step(now)
         self._heap.tick(now)
         self._log_disk_space()
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from coordd.aliases import SERVER_OPTIONS
 from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, UnsupportedError
 from coordd.processes.log_output import open_log, write_in_background
-from coordd.processes.process import begin, tune_gc
+from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
 from coordd.server.settings import ServerSettings
 from coordd.settings.environment import SERVER, has_variables, load_settings, unknown_variables
@@ -111,7 +111,6 @@ def run(
     _install_signal_handlers(daemon, manager)
     created(daemon)
     sys.setswitchinterval(_SWITCH_S)
-    tune_gc()
     try:
         daemon.run()
         daemon.close()

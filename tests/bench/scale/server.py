@@ -77,7 +77,7 @@ def _install_counters(counters: "memoryview[float]", clock: SharedClock | None) 
         started = time.thread_time()
         turn(daemon, ready)
         spent = time.thread_time() - started
-        # Time slices don't end while the clock is paused.
+        # The time slices for requests don't end while the clock is paused.
         if spent > counters[Counter.MAX_TURN] and not (clock and clock.is_paused):
             counters[Counter.MAX_TURN] = spent
 
@@ -100,14 +100,31 @@ def _use_clock(clock: SharedClock) -> None:
     time.time = lambda: 1.8e9 + clock.now()
 
 
-def main() -> None:
-    from coordd.server.main import main as run_server
+def _use_real_time_slices(clock: SharedClock) -> None:
+    """End time slices by the real clock. On the slowed one, they would take longer than in production.
 
+    Call this before the modules that use `time_slices` are imported.
+    """
+    from coordd.server.runtime import time_slices
+
+    begin, default_s = time_slices.begin_slice, time_slices.SLICE_S
+    time_slices.begin_slice = lambda _, seconds=default_s: begin(time.monotonic, seconds)
+
+    from coordd.server.requests import client_handler
+
+    client_handler.SLICE_S = default_s / clock.slowdown  # it compares with the slowed clock itself
+
+
+def main() -> None:
     counters_file, clock_file = sys.argv.pop(1), sys.argv.pop(1)
     clock = SharedClock(Path(clock_file)) if clock_file else None
-    _install_counters(open_counters(Path(counters_file)), clock)
     if clock:
+        _use_real_time_slices(clock)
         _use_clock(clock)
+    _install_counters(open_counters(Path(counters_file)), clock)
+
+    from coordd.server.main import main as run_server
+
     run_server()
 
 

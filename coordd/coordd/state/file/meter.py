@@ -78,7 +78,7 @@ class Meter:
             if not self._aborted:
                 raise
         finally:
-            self._end = math.inf
+            self._end, self._pause = math.inf, None  # `pause` refers to the work, and so to this meter
         raise OverBudgetError
 
     def next_item(self) -> None:
