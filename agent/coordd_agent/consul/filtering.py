@@ -6,7 +6,6 @@ Long expressions and regular expressions can be slow for each item. They run in 
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from types import UnionType
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar, Union, get_args, get_ori
 from coordd.errors import InvalidError
 from coordd.expressions.filters import MAX_LENGTH, compile_expression, load_parser
 from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Text
+from coordd.processes.garbage import thread_time_without_gc
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json, Request
 from coordd_agent.httpserver.errors import HttpError
@@ -81,10 +81,10 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
         return keep_items(document)
 
     def keep_items(items: Json) -> Json:
-        end = time.thread_time() + MAX_S
+        end = thread_time_without_gc() + MAX_S
 
         def fits(item: Json) -> bool:
-            if time.thread_time() > end:
+            if thread_time_without_gc() > end:
                 raise HttpError(400, "the filter takes too long: simplify it, or narrow the query")
             return test(item)
 

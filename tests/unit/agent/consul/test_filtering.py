@@ -161,11 +161,11 @@ async def test_slow_filter_runs_in_a_thread(consul: ConsulApi, path: str, monkey
         threads.add(threading.get_ident())
         return 0.0
 
-    monkeypatch.setattr(filtering.time, "thread_time", thread_time)
+    monkeypatch.setattr(filtering, "thread_time_without_gc", thread_time)
     response = await consul.get(f"{path}?filter={expression}")
     assert (response.status, bool(response.json)) == (200, True)
     assert threads
     assert threading.get_ident() not in threads
-    monkeypatch.setattr(filtering.time, "thread_time", itertools.count(0, 2).__next__)
+    monkeypatch.setattr(filtering, "thread_time_without_gc", itertools.count(0, 2).__next__)
     response = await consul.get(f"{path}?filter={expression}")
     assert (response.status, "takes too long" in response.text) == (400, True)
