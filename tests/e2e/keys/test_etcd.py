@@ -61,7 +61,8 @@ def test_lease_is_a_session_whose_revocation_deletes_its_keys(cluster: ServerClu
 
 @pytest.mark.timeout(300 + CHANGES)
 def test_watch_sends_every_change_once_under_faults() -> None:
-    """The leader is killed or partitioned, and the agent is partitioned or killed. Only the last may break the watch."""
+    """The leader is killed or partitioned, or the agent is partitioned or killed. Only killing the agent may break the
+    watch."""
     seen, breaks = list[tuple[int, str]](), set[int]()
     faults = itertools.cycle(["kill", "cut", "cut from agents"])
     with Cluster(3) as cluster, cluster.client(timeout=60) as client:

@@ -125,7 +125,7 @@ def test_loss_of_most_disks_advises_recovery(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("same_port", [True, False])
 def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_path: Path, same_port: bool) -> None:
-    """All servers share one configuration, which names only the first three."""
+    """All five servers share one configuration, whose `join` list names only the first three."""
     # A listed server that wins an election on a busy machine would admit the fifth.
     with ServerCluster(tmp_path, 5, "[raft]\nelection_ms = 3000") as cluster:
         *initial, later, newest = cluster.servers

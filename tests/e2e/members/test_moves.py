@@ -77,7 +77,8 @@ def test_changed_client_port_is_advertised_once_the_server_leads(cluster: Server
 
 
 def test_rule_78_moved_server_is_answered_by_servers_that_did_not_know_its_address(cluster: ServerCluster) -> None:
-    """The replies come first from the server that completes its quorum, and then from one that was down."""
+    """One server learns the new address while it is running. The other is down during the move, and learns it after its
+    restart."""
     moving, other, away = cluster.servers
     away.stop()
     moving.stop()

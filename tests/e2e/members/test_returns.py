@@ -71,7 +71,7 @@ def test_resyncing_server_accepts_a_leader_that_its_file_does_not_name(cluster: 
 
 
 def test_only_other_server_is_elected_to_resync_one_that_lost_entries(tmp_path: Path) -> None:
-    """The other server has lost its quorum, and needs the vote of the server that it must resync."""
+    """In a cluster of two, the intact server can only be elected with the vote of the server that needs the resync."""
     with ServerCluster(tmp_path / "cluster", 2) as cluster:
         cluster.bootstrap()
         intact, resyncing = cluster.servers
@@ -114,7 +114,8 @@ def test_server_with_an_empty_data_dir_logs_what_the_cluster_requires(cluster: S
 
 
 def test_server_without_a_quorum_logs_it(cluster: ServerCluster) -> None:
-    """If the servers are not both missed at once, the message takes another minute."""
+    """The timeout is doubled: if the two losses are noticed separately, the message that names both comes a minute
+    later."""
     left, *lost = cluster.servers
     for server in lost:
         server.kill()

@@ -118,7 +118,7 @@ def test_locked_command_runs_with_closed_streams(cluster: ServerCluster, tmp_pat
 
 
 def test_server_starts_with_closed_streams(cluster: ServerCluster) -> None:
-    """Otherwise a database would get file descriptor 2, and log lines would be written into it."""
+    """A database could otherwise get file descriptor 2, and log lines would be written into it."""
     (server,) = cluster.servers
     assert server.stop() == 0
     command = [*program("coordd"), "--config", str(server.config)]

@@ -125,7 +125,7 @@ def test_click_hits_a_row_that_is_reordered_meanwhile(page: Page, cluster: DevCl
 
 
 def test_list_is_reordered_once_the_mouse_button_is_released(page: Page, cluster: DevCluster) -> None:
-    """This also holds if no click results."""
+    """The pointer is pressed on a heading, so that releasing it clicks no control."""
     page.open("services")
     page.wait_for_text("1 critical")
     heading = page.driver.find_element(By.TAG_NAME, "h1")

@@ -198,7 +198,7 @@ def test_long_key_list_is_truncated_and_filtered_by_prefix(page: Page, cluster: 
 
 
 def test_expanded_rows_stay_open_while_the_rest_changes(page: Page, cluster: DevCluster) -> None:
-    """The focus also stays."""
+    """The keyboard focus must also stay on the expanded row."""
     page.open("services/web")
     page.wait_for_text("web")
     retry_stale(lambda: page.driver.find_element(By.TAG_NAME, "summary").send_keys(Keys.ENTER))

@@ -26,7 +26,7 @@ def test_every_rule_syntax_is_translated(text: str, rules: object) -> None:
 
 
 def test_duplicate_json_members_both_apply() -> None:
-    """Otherwise a deny rule would be dropped silently."""
+    """Dropping one of the duplicates could silently remove a deny rule."""
     text = '{"key_prefix": {"s/": {"policy": "deny"}}, "key_prefix": {"": {"policy": "write"}}}'
     assert json.loads(translate_rules(text).rules) == {"key_prefix": {"s/": "deny", "": "write"}}
 

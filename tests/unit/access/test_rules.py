@@ -69,7 +69,8 @@ def test_arbitrary_text_parses_or_raises_invalid_error(text: str) -> None:
 
 
 def test_first_form_keeps_its_error_messages() -> None:
-    """Older servers know only this form, and all servers must store the same result."""
+    """Older servers parse only the first form of rules. The error text is replicated, so all versions must produce the
+    same one."""
     known = "service, node, key, session, lock, service_prefix, node_prefix, key_prefix, session_prefix, lock_prefix, operator"
     with pytest.raises(InvalidError, match=f"known are {known}$"):
         parse_rules('{"agent": {}}', FIRST_FORM)

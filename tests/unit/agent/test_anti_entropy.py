@@ -68,7 +68,8 @@ def test_synced_catalog_needs_no_command() -> None:
 
 
 def test_already_critical_service_is_not_misleading() -> None:
-    """The service is not withdrawn merely because its check's output can't be written."""
+    """If an update of a check is refused, its service is withdrawn only if the catalog would wrongly show it as
+    healthy."""
 
     def catalog(status: CheckStatus) -> CatalogCopy:
         return CatalogCopy(NODE, {"web": WEB}, {"c": CheckDefinition("c", "", status, service_id="web")})
@@ -417,7 +418,7 @@ async def test_failed_reads_are_retried(cluster: UnitCluster) -> None:
 
 
 def test_catalog_gets_the_deregistration_timeout_of_a_critical_service() -> None:
-    """The leader needs it to deregister the service once the agent is gone."""
+    """The leader needs the timeout to deregister the service once the agent is gone."""
     registry = Registry()
     spec = CheckSpec(tcp="h:1", deregister_critical_service_after_ms=90_000)
     put_service(registry, WEB, [spec, CheckSpec(tcp="h:2")])
@@ -448,7 +449,7 @@ async def test_unknown_node_is_claimed_again_even_if_nothing_differs(cluster: Un
 
 
 async def test_cached_catalog_entry_may_be_invalidated_at_any_moment(cluster: UnitCluster) -> None:
-    """Reloads in quick succession invalidate it."""
+    """Reloads in quick succession invalidate the cached entry while a sync is using it."""
     registry = registered(WEB, ServiceDefinition("db", "db"))
     anti_entropy = new_anti_entropy(cluster, registry)
     invalidations = 0

@@ -54,7 +54,7 @@ async def test_agent_writes_the_same_check_as_the_leader(cluster: UnitCluster) -
 
 
 async def test_claim_does_not_revive_a_failed_node(cluster: UnitCluster) -> None:
-    """The first heartbeat does, after the catalog has the current check results."""
+    """Only a heartbeat revives the node, and the agent sends it after the catalog has the current check results."""
     cluster.state.done(Register(NODE.name, NODE.address, NODE.node_id))
     cluster.state.done(SetNodeStatus(cluster.state.term, (NodeStatus(NODE.name, "critical"),)))
     await sync(cluster)

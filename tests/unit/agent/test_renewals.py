@@ -265,7 +265,8 @@ async def test_backlog_of_a_stream_does_not_delay_other_clients_of_its_token(
 
 
 async def test_probe_counts_replies_to_other_renewals(cluster: UnitCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A false alarm would end the streams of an agent that is only overloaded."""
+    """The probe times out, but a renewal succeeds meanwhile. Reporting "no leader" would end the streams of an agent
+    that is only overloaded."""
     etcd, timed_out = EtcdApi(cluster), asyncio.Event()
 
     async def time_out(*arguments: object) -> None:

@@ -132,7 +132,7 @@ async def test_blocking_query_times_out_with_the_current_state(cluster: UnitClus
 async def test_index_of_a_lost_cluster_is_answered_at_once(
     cluster: UnitCluster, requests: Requests, consistency: Consistency, known: bool
 ) -> None:
-    """With `known`, another caller already blocks on the same query with a valid index."""
+    """With `known`, another caller is already blocked on the same query with a valid index."""
     cluster.state.done(KvPut("k", b"1"))
     index = cluster.state.index
     if known:

@@ -517,7 +517,8 @@ def test_failed_call_leaves_no_reference_cycle() -> None:
 
 
 def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread closes the wakeup descriptor under the lock. A later write would fail, or hit another file."""
+    """`close` must signal the wakeup descriptor while it holds the lock, or the thread could close the descriptor
+    first."""
     with fake_server(silent) as server:
         client = Client([server.target])
         genuine, held = client._wakeup.wake, list[bool]()
@@ -532,7 +533,8 @@ def test_close_wakes_the_client_thread_before_it_can_exit(monkeypatch: pytest.Mo
 
 
 def test_close_between_two_iterations_stops_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread has checked the closing flag, and then clears the wakeup of `close`. Another sleep might never end."""
+    """`close` runs after the thread has checked the closing flag, and before it clears its wakeup. The thread must not
+    go to sleep again."""
     checked, closing, slept = threading.Event(), threading.Event(), list[float | None]()
     with fake_server(silent) as server:
         client = Client([server.target])
@@ -560,7 +562,7 @@ def test_close_between_two_iterations_stops_the_thread(monkeypatch: pytest.Monke
 
 
 def test_exception_from_a_signal_handler_leaves_the_client_working() -> None:
-    """It may be raised inside Python's own lock code, which then leaves the lock held."""
+    """The exception may be raised inside Python's own lock code, which then leaves the lock held."""
 
     class SignalError(Exception): ...
 

@@ -281,7 +281,8 @@ def test_refusal_without_effect_is_retried_until_the_deadline(code: str, kind: t
 
 
 def test_write_whose_registration_times_out_reports_no_leader() -> None:
-    """An agent replies at the end of its time budget, which therefore must not exceed the write's."""
+    """The registration's time budget must not exceed the write's, because an agent reports "no leader" only when the
+    budget ends."""
     harness = CoreHarness("agent")
     call = harness.submit(put(), timeout=1.5, numbered=True)
     server, request = harness.fetch_one()
@@ -853,7 +854,8 @@ def test_client_follows_a_rebootstrapped_cluster() -> None:
     ],
 )
 def test_foreign_servers_do_not_take_over_the_client(reported: dict[str, str]) -> None:
-    """The cases are a cluster of one, a single port for a whole cluster, and a majority while the old cluster responds."""
+    """Servers of another cluster answer at some of the client's join addresses. The client must stay with its own
+    cluster."""
     harness = JoinPorts()
     harness.reported |= reported
     assert harness.run(60) == "old"
@@ -934,7 +936,7 @@ def test_seeds_are_used_while_no_listed_server_is_connected() -> None:
 
 
 def test_seeds_are_used_again_if_connected_servers_are_silent() -> None:
-    """That happens behind a proxy that has lost the servers."""
+    """Servers seem connected but silent if a proxy in between has lost them."""
     harness = CoreHarness("seed", connect=False)
     harness.core.connected("seed", harness.now)
     listing = Servers("c1", "", (row("b", "key-b"),), 5)
@@ -952,7 +954,8 @@ def test_seeds_are_used_again_if_connected_servers_are_silent() -> None:
 
 
 def test_moved_leader_is_tried_at_its_seed_address() -> None:
-    """The servers learn of the move from a client, which must reach the leader for that."""
+    """The cluster still lists the leader's old address. A client must reach the leader at its new address in order to
+    report the move."""
     servers = ServerList({"a-new": "key-a", "b": "key-b"}, random.Random(1))
     for address in ("a-new", "b"):
         servers.connected(address)

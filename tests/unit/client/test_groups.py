@@ -356,7 +356,7 @@ def test_only_transactions_may_span_clusters(fixture: RoutingFixture) -> None:
 
 
 def test_root_cluster_index_is_not_used_in_a_group(fixture: RoutingFixture) -> None:
-    """The group may have reached that index before, with a change that the caller has not seen."""
+    """Each group has its own indexes. Blocking on the root cluster's index in a group could skip a change."""
     fixture.move()
     fixture.group.index = 9_000
     result = fixture.request(Read(KvGet(A)))

@@ -30,7 +30,7 @@ def test_pages_are_joined() -> None:
 
 @pytest.mark.parametrize("value", [Nodes(()), Keys(("all",))])
 def test_single_reply_completes_the_list(value: QueryResult) -> None:
-    """That is the case for a short list, and for a server without pagination."""
+    """A short list arrives in one reply, and so does any list from a server without pagination."""
     pages = Pages(ListNodes() if isinstance(value, Nodes) else KvList("", keys_only=True))
     pages.add(ReadResult(3, value))
     assert pages.complete

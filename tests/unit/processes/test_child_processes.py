@@ -98,7 +98,7 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
 
 
 def test_children_die_with_their_parent(tmp_path: Path) -> None:
-    """An unguarded child survives, which the demo's --keep relies on."""
+    """A child that is started with `guarded=False` survives its parent, which `coordctl demo --keep` relies on."""
     script = (
         "import os, sys, time\n"
         "from pathlib import Path\n"

@@ -47,7 +47,7 @@ def test_existing_data_keep_their_location(volume: Path, monkeypatch: pytest.Mon
 
 
 def test_no_new_data_is_created_next_to_unreadable_data(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That happens after a change of the service's user."""
+    """Data becomes unreadable if the service is switched to another user."""
 
     def exists(path: Path) -> bool:
         if path.parent.name == "server":
@@ -59,7 +59,7 @@ def test_no_new_data_is_created_next_to_unreadable_data(volume: Path, monkeypatc
 
 
 def test_root_uses_the_named_directory(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The service's user could not read a subdirectory that root has created."""
+    """Root must not create a subdirectory for itself, because the service's user could not read it."""
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert find_data(volume, SERVER) == volume
 

@@ -402,7 +402,8 @@ def test_silent_but_reachable_leader_is_probed_again() -> None:
 
 
 def test_failed_campaign_after_losing_the_leader_is_retried_soon() -> None:
-    """The usual minimum delay only exists to outlast stickiness, which has already ended here."""
+    """The usual minimum delay lets the followers' leader stickiness expire. After a leader is lost, it has expired
+    already."""
     cluster = after_leader_crash("bc")
     for _ in range(10):
         cluster.now = cluster["b"].replica.election_due
@@ -564,7 +565,8 @@ def test_rule_61_lease_grant_survives_the_loss_of_its_term() -> None:
 
 
 def test_rule_61_sole_voter_by_an_uncommitted_change_waits_after_a_restart() -> None:
-    """Its configuration may yet be replaced, and the other servers may have a leader with a lease."""
+    """The configuration that makes it the only voter is uncommitted, so another server may still be a leader with a
+    lease."""
     cluster = RaftCluster(("a", "b"))
     alone = encode_configuration(configuration("a", "b"))
     cluster["a"].disk.entries = [(1, alone)]

@@ -88,7 +88,7 @@ def test_rule_63_heartbeat_without_new_proof_changes_nothing() -> None:
 
 
 def test_rule_63_remote_follower_proves_freshness_despite_frequent_rounds() -> None:
-    """Under reads a round starts as soon as a nearby quorum confirms the last one, so many rounds are in flight."""
+    """Reads start a heartbeat round every millisecond, so the remote follower's responses are 500 rounds behind."""
     cluster = RaftCluster()
     lag = 500
     for number in range(1, 5000):
@@ -110,7 +110,7 @@ def test_rule_63_history_of_rounds_is_bounded() -> None:
 
 
 def test_rule_63_response_of_an_earlier_boot_proves_nothing() -> None:
-    """A heartbeat that names that response may have been in flight for as long as the server was down."""
+    """A heartbeat that acknowledges a response from before the restart may have been delayed for the whole downtime."""
     cluster = RaftCluster()
     heartbeat(cluster, 1, 0)
     cluster.crash("b")

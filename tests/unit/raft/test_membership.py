@@ -275,7 +275,8 @@ def test_rule_71_removal_that_loses_the_quorum_needs_force() -> None:
 
 @pytest.mark.parametrize(("full", "removed", "refused"), [("c", "b", True), ("c", "c", False), ("bc", "b", False)])
 def test_rule_71_removal_must_not_leave_a_quorum_of_full_disks(full: str, removed: str, refused: bool) -> None:
-    """A server with a full disk answers heartbeats but accepts no writes. If writes already fail, nothing is lost."""
+    """A server with a full disk answers heartbeats but accepts no writes. A removal is allowed if writes were failing
+    already."""
     cluster = RaftCluster()
     leading = establish_leader(cluster).replica.leading
     assert leading is not None
@@ -629,7 +630,7 @@ def test_rule_71_ready_learners_are_promoted_together() -> None:
 
 
 def test_rule_71_learner_without_a_state_is_not_promoted_and_delays_no_other() -> None:
-    """It could not lead, so promoting such learners might leave no voter that can."""
+    """A learner without a state could not lead, so promoting such learners might leave no voter that can."""
     cluster, leader = with_leader(("a",), ("d", "e"))
     cluster.step("d", events.StateLost())
     cluster.run(2 * T)

@@ -473,7 +473,8 @@ def lost_newer_entries() -> RaftCluster:
 
 
 def test_rule_111_server_with_all_committed_entries_needs_no_resync() -> None:
-    """The lost entries had a later term than all that b has received since, yet b and c must be able to elect a leader."""
+    """Server b lost uncommitted entries of a later term than any that it has received since. It must still form a
+    quorum with c."""
     cluster = lost_newer_entries()
     resync_with_older_terms(cluster)
     cluster.drop()

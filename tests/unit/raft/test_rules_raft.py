@@ -57,7 +57,8 @@ def test_rule_43_re_added_server_gets_a_new_session() -> None:
 
 
 def test_rule_90_follower_without_a_state_is_not_a_transfer_target() -> None:
-    """It would not campaign, so the leader would refuse writes for an election timeout and lose its lease."""
+    """A follower without a state would not campaign, so the leader would refuse writes for an election timeout and lose
+    its lease."""
     cluster = RaftCluster()
     leader = cluster.elect("a")
     cluster.propose("a", "x")

@@ -187,7 +187,8 @@ def test_rule_25_stickiness_lasts_for_the_current_timeout_and_at_least_the_floor
 
 
 def test_rule_16_25_slow_local_disk_extends_the_timeout_but_not_stickiness() -> None:
-    """The peers' timers don't know of the slow disk, so longer stickiness could block an election that needs this vote."""
+    """Peers don't know that this server's disk is slow. If it ignored candidates for longer, it could block their
+    election."""
     cluster = RaftCluster()
     server = cluster["b"].replica
     now = writes(server.timing, 0.2)
@@ -219,7 +220,8 @@ def test_rule_59_lease_is_bounded_by_the_followers_grants(promise: float, share:
 
 
 def test_rule_59_follower_grants_only_a_share_of_its_own_floor() -> None:
-    """A restart forgets the leader's longer timeout, and then stickiness lasts only for the floor (rule 61)."""
+    """After a restart, the follower honours a lease only for its own minimum election timeout (rule 61), so it must
+    promise no more."""
     cluster = RaftCluster()
     cluster.receive(Heartbeat(1, sid("a"), sid("b"), SESSION, 0, 1, election_timeout=1.2))
     (answer,) = cluster.sent(HeartbeatResponse)

@@ -14,7 +14,7 @@ from tests.unit.server.support import MakeServer, NodeHarness, get, value
 
 
 def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> None:
-    """That includes the registration of a client, which precedes its first write."""
+    """A client's registration is accepted too, because it precedes the client's first write."""
     server = make_server(1)
     server.request(write(c.KvPut("a", b"1")))
     server.node.reserve.whole = False
@@ -54,7 +54,7 @@ def test_applied_entries_stay_readable_until_they_can_be_committed(
 
 
 def test_disk_stays_full_until_the_state_commits(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Further entries are not applied, since the whole open transaction must fit at once."""
+    """No further entries are applied meanwhile, because they would enlarge the transaction that doesn't fit."""
     node = harness.node
     events: list[str] = []
     node.on_event = lambda event: events.append(event.name)

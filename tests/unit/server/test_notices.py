@@ -77,7 +77,7 @@ def test_server_without_a_cluster_logs_the_next_step_once(
 
 
 def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
-    """That includes disabling it at run time."""
+    """Disabling access control at run time is logged too."""
     server = make_server(1)
     fixture = NoticesFixture(server)
     term = server.node.raft.replica.term

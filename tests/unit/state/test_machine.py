@@ -149,7 +149,8 @@ def test_command_that_hits_an_internal_error_is_rolled_back_alone(
 def test_commands_next_to_an_internal_error_do_not_depend_on_batching(
     state: StateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A lock request ends an expired lock delay, even if the request itself is refused."""
+    """The lock request is refused, but still ends an expired lock delay. The digest must be the same however the
+    entries are batched."""
 
     def breaks(table: Rows, command: KvPut) -> object:
         raise RecursionError

@@ -199,7 +199,7 @@ def test_acked_index_outlives_restarts_until_it_is_recovered(crashed: Path) -> N
 
 
 def test_acked_index_is_cleared_by_an_entry_of_a_later_term(crashed: Path) -> None:
-    """That term's leader was elected without this server."""
+    """The later term's leader was elected without this server, so its earlier acknowledgements no longer matter."""
     (crashed / "raft.db-wal").unlink()
     _, store = open_with_amnesia(crashed)
     store.write([append(1, 1, ["old"], term=1)])
@@ -460,7 +460,7 @@ def test_newer_format_is_refused(stopped: Path) -> None:
     ],
 )
 def test_entry_corrupted_at_run_time_is_not_sent(tmp_path: Path, rot: str) -> None:
-    """This includes the previous entry, whose term is sent along."""
+    """The entry before the first one sent is verified too, because the message carries its term."""
     store = filled(tmp_path / "data", 5, per_write=5)
     store._connection.execute(rot)
     with pytest.raises(DamagedError, match=r"entry . (does not match its checksum|is missing)"):

@@ -207,7 +207,8 @@ def test_wal_is_truncated_if_a_vacuum_does_not_fit(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.parametrize("first", [True, False])
 def test_free_pages_at_the_end_are_dropped_within_the_wal(tmp_path: Path, first: bool) -> None:
-    """The file then need not grow by those pages. An end that is in use stays until more is deleted."""
+    """Free pages at the end of the database are dropped before the checkpoint, so that the file need not grow for
+    them."""
     path, wal = tmp_path / "some.db", tmp_path / "some.db-wal"
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA auto_vacuum = INCREMENTAL")

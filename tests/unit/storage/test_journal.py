@@ -161,7 +161,7 @@ def test_full_journal_wraps_around(tmp_path: Path) -> None:
 
 
 def test_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -> None:
-    """Under load, one step of upkeep runs after each write."""
+    """Under load, the server runs only one maintenance step between two writes."""
     log = JournaledLog(filled(tmp_path / "data", 0, wal_limit=COPY_BYTES))
     run_upkeep(log)
     for index in range(1, 31):
@@ -171,7 +171,7 @@ def test_wal_stays_small_although_each_write_fills_the_journal(tmp_path: Path) -
 
 
 def test_journal_record_never_replaces_entries_of_raft_db(tmp_path: Path) -> None:
-    """This includes entries that were just flushed to make room for the record."""
+    """Entries that were just flushed to make room for the record must survive too."""
     log = journaled(tmp_path / "data", 4, stored=3)
     log.write([append(5, 5, ["big"], size=COPY_BYTES // 2)])
     log.write([append(6, 4, ["x"], term=2, size=COPY_BYTES // 2)])
@@ -540,7 +540,7 @@ def test_short_write_is_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_mark_is_not_lowered_when_a_flush_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The entries were stored, but there was no space to record the next journal in both slots."""
+    """The first flush stores the entries, and then runs out of space while it updates the high-water mark."""
     log = journaled(tmp_path / "data", 8, stored=3)
     marked = fail_mark_write(monkeypatch, 3, DiskFullError("full"))
     with pytest.raises(DiskFullError):
@@ -576,7 +576,7 @@ def test_disk_error_at_the_journal_is_fatal(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_journal_id_is_in_both_slots_before_its_first_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One slot may be damaged later."""
+    """The id must survive if one slot is damaged later."""
     log = journaled(tmp_path / "data", 4)
     fail_mark_write(monkeypatch, 3, CrashError())  # the entries are stored, and one slot names the next journal
     with pytest.raises(CrashError):

@@ -212,7 +212,7 @@ def test_write_can_be_retried_after_enospc_at_the_mark(directory: Path, monkeypa
 
 
 def test_connection_stays_open_after_a_failed_close(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Closing it would make SQLite checkpoint again, on a disk that has just failed."""
+    """Closing the connection would make SQLite checkpoint again, on a disk that has just failed."""
     store = filled(directory, 3)
 
     with monkeypatch.context() as patched:

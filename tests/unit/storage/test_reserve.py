@@ -70,7 +70,7 @@ def test_released_reserve_does_not_count_as_available(disk: Path) -> None:
 
 @pytest.mark.needs("mounts")
 def test_reserve_is_whole_only_with_free_space_beside_it(disk: Path) -> None:
-    """Commands that free space can then run before the reserve is released."""
+    """The free space lets commands that delete data run before the reserve is released."""
     reserve = Reserve(disk, 64 * MIB)
     reserve.renew(1.0)
     ballast = fill(disk)

@@ -202,7 +202,7 @@ def test_only_numeric_addresses_reach_a_socket(servers: list[PeerEndpoint], addr
 
 
 def test_address_that_zeromq_refuses_does_not_affect_other_peers(servers: list[PeerEndpoint]) -> None:
-    """It may be in the committed configuration, and so return at every start."""
+    """The bad address may be in the committed configuration, where the server meets it at every start."""
     first, second = servers
     first.peers.set_peers({})
     good = second.peers.address, second.pair.public

@@ -163,7 +163,8 @@ def test_wrong_digest_of_a_peer_is_not_a_contradiction(checker: Invariants) -> N
 
 
 def test_digest_of_a_removed_server_does_not_trigger_a_recount(checker: Invariants) -> None:
-    """In seed 2586, two of five servers had contradicted. Two others were then removed, and one sent its digest."""
+    """In seed 2586, two of five servers had contradicted a digest. After two other servers were removed, a late digest
+    from one of those made the two look like a majority."""
     checker.check_digest(B, 2, 7)
     checker.digest_corrupted(A)
     checker.sending(A, StateDigest(A, B, 2, "rows", (8).to_bytes(16, "big")))

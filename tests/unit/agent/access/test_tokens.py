@@ -172,7 +172,8 @@ async def test_server_lagging_behind_a_registration_causes_no_warning(
 
 
 async def test_heartbeat_follows_a_claim_at_once(cluster: UnitCluster) -> None:
-    """The first heartbeat came before the registration, and was rejected."""
+    """The server rejects a heartbeat that precedes the node's registration. The agent must not wait a whole interval to
+    send the next."""
     events: list[str] = []
     heartbeats = new_heartbeats(cluster, events)
     heartbeats.interval = 3600.0

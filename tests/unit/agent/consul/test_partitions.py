@@ -44,7 +44,7 @@ async def test_writes_to_other_partitions_change_nothing(consul: ConsulApi, path
 
 @for_each("slash", ["%252F", "%2F", "/"])
 async def test_builtin_policy_is_found_however_its_slash_is_escaped(acl_api: AclApi, slash: str) -> None:
-    """Consul's Go client escapes it twice."""
+    """Consul's Go client escapes the slash in a policy's name twice."""
     policy = await acl_api.as_root("GET", f"/v1/acl/policy/name/builtin{slash}global-read-only")
     assert (policy.status, policy.json["Name"]) == (200, "builtin/global-read-only")
 

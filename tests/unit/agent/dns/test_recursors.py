@@ -172,7 +172,7 @@ async def test_cached_records_count_down_their_ttl(monkeypatch: pytest.MonkeyPat
 
 
 async def test_concurrent_identical_queries_are_forwarded_once() -> None:
-    """This also breaks a loop of two agents that use each other as recursor."""
+    """Merging identical queries also breaks a loop of two agents that use each other as recursor."""
     async with forwarding(lambda query: [], timeout_ms=300) as (port, [server]):
         replies = await asyncio.gather(*(udp(port, question("www.example.com")) for _ in range(10)))
         assert {reply.rcode() for reply in replies} == {dns.rcode.SERVFAIL}

@@ -87,7 +87,7 @@ async def test_password_change_is_atomic_and_keeps_leases(etcd: EtcdApi) -> None
 
 
 async def test_password_change_removes_duplicate_tokens_of_an_older_version(etcd: EtcdApi) -> None:
-    """This holds even if the new password equals that of a duplicate."""
+    """The duplicates must go even if the new password equals that of one of them."""
     for accessor, password in (("first", "old"), ("second", "new")):
         secret = hash_of(derive_secret("c1", "ann", password))
         etcd.state.done(AclSetToken(accessor, secret, "ann", method=USER))

@@ -103,7 +103,8 @@ async def test_invalid_tokens_share_one_memory_quota(etcd: EtcdApi) -> None:
 
 
 async def test_abandoned_lock_request_leaves_no_key(etcd: EtcdApi) -> None:
-    """The call is cancelled after each number of loop iterations, so also while its key is being written."""
+    """The Lock call is cancelled after 0, 1, 2, ... loop iterations, which includes the moment at which its key is
+    being written."""
 
     lease = (await etcd.call("LeaseGrant", TTL=60)).ID
     for steps in range(200):

@@ -90,7 +90,7 @@ async def test_watchdog_replaces_only_a_silent_subscription(
 
 
 async def test_write_during_feed_startup_is_delivered(etcd: EtcdWithFeeds, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The subscription's first delta is empty, and overtakes the reply to the older sync."""
+    """The subscription's empty first delta arrives before the reply to an earlier sync request."""
     monkeypatch.setattr(feeds, "IDLE_SYNC_S", 3600.0)
     on_reply = feeds.Feed._on_reply
     start = etcd.state.index + 1

@@ -61,7 +61,7 @@ async def test_errors_have_their_code_and_text(client: GrpcClient) -> None:
 
 @pytest.mark.parametrize("headers", [{"content_type": "text/plain"}, {"origin": "https://other.example"}])
 async def test_non_grpc_request_is_answered_by_the_gateway(client: GrpcClient, headers: dict[str, str]) -> None:
-    """This includes requests from web pages, since the gateway checks their origin."""
+    """Requests from web pages go to the gateway too, which checks their origin."""
     number = client.begin("echo?a=1", **headers)
     client.send(number, bytes(90_000))
     await client.wait(lambda: any(isinstance(event, StreamEnded) for event in client.events))

@@ -9,7 +9,7 @@ from coordd_agent.etcd.connection.headers import MAX_CACHED_BLOCKS, Headers
 
 
 def test_cached_block_follows_changes_of_the_dynamic_table() -> None:
-    """The changes are insertions, evictions and resizes."""
+    """The test inserts and evicts entries, and resizes the table."""
     rng = random.Random(1)
     ours, plain, encoder = Headers(1 << 14), hpack.Decoder(1 << 14), hpack.Encoder()
     repeated = 0
@@ -27,7 +27,8 @@ def test_cached_block_follows_changes_of_the_dynamic_table() -> None:
 
 
 def test_token_is_not_confused_with_an_evicted_one_at_the_same_index() -> None:
-    """The table holds only one of these tokens, and a new entry may reuse the memory address of the old one."""
+    """The header table has room for one of these tokens, and a new entry may get the memory address of the evicted
+    one."""
     ours, encode = Headers(1 << 14), partial(hpack.Encoder().encode, huffman=False)
     for round_ in range(200):
         tokens = [f"{round_}{letter}" * 600 for letter in "abc"]

@@ -63,7 +63,8 @@ async def test_transaction_returns_large_ranges_as_of_their_step(start_cluster: 
 
 
 async def test_large_ranges_continue_instead_of_restarting(start_cluster: StartCluster) -> None:
-    """Sorting the range again for each page took the leader too long."""
+    """A large sorted range is read in pages. Each page must continue the previous one, since sorting the range again is
+    slow on the leader."""
     etcd = EtcdApi(await start_cluster(7))
     for number in range(12):
         etcd.state.run(KvChange(Put(f"a/{number:02}", bytes([number % 3]) * 300_000)))

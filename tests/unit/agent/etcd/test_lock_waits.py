@@ -91,7 +91,8 @@ async def test_observer_continues(etcd: EtcdApi, query: type, error: type[Coordd
 
 @pytest.mark.parametrize("is_repeated", [False, True])
 async def test_failed_wait_deletes_its_key(etcd: EtcdApi, is_repeated: bool) -> None:
-    """A repeated call finds the key that an agent has left when it died."""
+    """With `is_repeated`, the key exists already, as it does when a client repeats its call after its agent has
+    died."""
     await hold(etcd, "Lock")
     if is_repeated:
         await etcd.call("Put", key=b"job/2", lease=2)

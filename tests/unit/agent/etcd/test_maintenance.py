@@ -19,7 +19,7 @@ from tests.unit.agent.support.fixtures import StartCluster
 
 
 async def test_hash_changes_only_with_the_keys(etcd: EtcdApi) -> None:
-    """The digest of the whole state changes whenever an agent starts."""
+    """The hash can't be the digest of the whole state, which also changes with leases and agent registrations."""
     await etcd.call("Put", key=b"a")
     before = (await etcd.call("Hash")).hash
     await etcd.call("LeaseGrant", TTL=60)

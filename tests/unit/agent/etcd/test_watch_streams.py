@@ -80,7 +80,8 @@ async def test_cancel_does_not_interrupt_fragments(etcd: EtcdApi, monkeypatch: p
 
 
 async def test_progress_separates_earlier_from_later_events(etcd: EtcdApi) -> None:
-    """Both keys are written whenever the agent has checked the quiet watch."""
+    """While the agent checks the quiet watch for progress, the test writes the busy watch's key, which races with the
+    progress notification."""
     written: list[int] = []
 
     async def write_after_check(read: Read, forward: Forward) -> ReplyBody:

@@ -103,7 +103,7 @@ def test_unusable_file_is_named_in_the_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_reload_locks_out_clients_of_the_old_ca(tmp_path: Path, version: ssl.TLSVersion) -> None:
-    """This holds on asyncio and uvloop, and for resumed TLS sessions."""
+    """The test runs on asyncio and on uvloop, and includes resumed TLS sessions."""
     (tmp_path / "new").mkdir()
     old, new = create_authority(tmp_path, "old", 1), create_authority(tmp_path / "new", "new", 1)
     server = issue(tmp_path, old, "h1")

@@ -48,7 +48,8 @@ def test_node_id_is_generated_once_and_may_be_edited(tmp_path: Path) -> None:
 
 
 def test_node_keeps_its_name_while_the_host_name_is_localhost(tmp_path: Path) -> None:
-    """This happens briefly after a boot, and would register the services on a node named `localhost`."""
+    """The host name is briefly `localhost` after a boot. Following it would register the services on a node of that
+    name."""
     assert started(tmp_path).node_name("localhost") == "localhost"
     assert started(tmp_path).node_name("h1") == "h1"
     assert started(tmp_path).node_name("localhost") == "h1"

@@ -143,7 +143,7 @@ def test_signal_to_the_process_group_arrives_once(shell: Shell, name: str) -> No
 
 @pytest.mark.parametrize("command", ["$JOB", "sh -c '$JOB; :'", "setsid -w $JOB"])
 def test_sigterm_to_every_process_arrives_once(shell: Shell, command: str) -> None:
-    """As systemd stops a unit. The wrapper is signalled last, so that the test needs no speed."""
+    """systemd stops a unit by signalling all of its processes. The test signals the wrapper last, to avoid a race."""
     job = shell.start_job(f"$LOCK {command}")
     wrapper = shell.wrapper_of(job)
     for process in [*wrapper.children(recursive=True), wrapper]:
@@ -205,7 +205,7 @@ def test_job_is_gone_when_another_client_gets_the_lock(
     disturb: Callable[[Shell, psutil.Process], None],
     status: int | None,
 ) -> None:
-    """The job survives SIGTERM. The TTL is the shortest that leaves a busy host a margin."""
+    """The job ignores SIGTERM, so coordctl must kill it before the TTL ends."""
     with (
         closing(Shell(tmp_path / "shell", coordctl_lock(server, "10s"), environment)) as shell,
         Client(f"{server.address}@{server.pair.public}", timeout=TIMEOUT) as client,

@@ -178,7 +178,7 @@ def test_signal_removes_a_waiter_from_the_queue(cli: Cli, start: Start) -> None:
 def test_command_is_terminated_before_the_ttl_expires(
     server: SmallCluster, environment: Environment, start: Start
 ) -> None:
-    """The release gets no response either, and coordctl waits for it no longer than the TTL."""
+    """The server stops replying, also to the final release. coordctl must still exit within the TTL."""
     environment["COORD_TIMEOUT_S"] = "600"
     long_grace = "from coordd_cli.locks import locked_run as run\nrun.GRACE_SHARE, run.MAX_GRACE_S = 0.5, 60.0"
     script = "trap 'echo asked; exit 0' TERM; echo up; while :; do sleep 0.05; done"

@@ -156,7 +156,7 @@ def test_unreachable_server_is_logged_once(servers: list[JoiningServer]) -> None
 
 
 def test_late_server_logs_no_warning_if_the_cluster_has_a_leader(servers: list[JoiningServer]) -> None:
-    """Another new server keeps reporting that it knows no leader."""
+    """One of the servers that it asks is new too, and keeps reporting that it knows no leader."""
     ports = ports_of("s1", "s2", "s3", "never")
     late, member, new = (JoiningServer(name, ports) for name in ("s1", "s2", "s3"))
     servers += [late, member, new]

@@ -98,7 +98,7 @@ def storing(make_node: MakeNode) -> tuple[NodeHarness, Index]:
 
 
 def test_duplicate_responses_are_queued_once(make_node: MakeNode) -> None:
-    """A disk may be full for days. Responses that differ are all sent."""
+    """Responses wait for the disk, which may be full for days, so identical ones must not accumulate."""
     harness, last = storing(make_node)
     for _ in range(100):
         harness.receive(append(harness, 5, (last + 1, 5), [], 0))
@@ -266,7 +266,8 @@ def test_replay_reads_evicted_entries_from_disk(harness: NodeHarness) -> None:
 
 
 def test_replay_uses_one_disk_read_up_to_the_entries_in_memory(make_node: MakeNode) -> None:
-    """The entries in memory may have been replaced during the read."""
+    """The read stops at the first entry that is in memory, because those entries may be replaced while the read is
+    running."""
     harness = make_node()
     for _ in range(2):  # entries of two terms
         harness.become_leader()

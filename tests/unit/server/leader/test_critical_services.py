@@ -29,7 +29,7 @@ def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(serve
 
 
 def test_recovered_service_is_kept(server: RequestHarness) -> None:
-    """That holds even if it was critical at the last scan, since scans are seconds apart."""
+    """Scans are seconds apart, so the service may have recovered since the last one saw it as critical."""
     upgrade(server)
 
     def register(status: CheckStatus) -> None:

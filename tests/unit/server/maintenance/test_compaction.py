@@ -90,7 +90,8 @@ def test_idle_state_needs_no_checkpoint(fixture: CompactionFixture) -> None:
 
 
 def test_start_does_not_trigger_a_checkpoint(harness: NodeHarness) -> None:
-    """The state file's name is set only at startup. A checkpoint of leftovers would delay the first writes."""
+    """The state file's name is set after `Compaction` is created. That must not count as a replaced state, whose
+    checkpoint would delay the first writes."""
     CompactionFixture(harness).write(60)
     name, harness.node.state_file = harness.node.state_file, ""
     fixture = CompactionFixture(harness)
@@ -158,7 +159,7 @@ def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixtu
 
 
 def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture) -> None:
-    """The periodic `turn` may always fall into a long entry."""
+    """The periodic check may always fall inside a long entry, so each completed batch must check the WAL's size too."""
     harness, node = fixture.harness, fixture.node
     harness.budget.entry = harness.budget.slice = 100
     fixture.compaction._max_pending_growth = MIB
@@ -234,9 +235,7 @@ def test_state_is_committed_once_a_second_under_load_and_at_once_when_idle(fixtu
 
 
 def test_writeback_starts_before_much_data_is_dirty(harness: NodeHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the log's fsync waits for seconds of dirty data, and a busy leader is deposed. The worker may be
-    busy for long, so the flusher does it.
-    """
+    """The log's fsync would otherwise wait for seconds of dirty state pages, and a busy leader would be deposed."""
     fixture = CompactionFixture(harness)
     written: list[str] = []
     monkeypatch.setattr(harness.files, "start_writeback", written.append)
@@ -448,7 +447,7 @@ def test_rule_83_log_is_kept_after_a_snapshot_and_compacted_below_it(fixture: Co
 
 
 def test_retained_entries_are_compacted_when_no_longer_needed(fixture: CompactionFixture) -> None:
-    """That happens even without new entries, since these may be what fills the disk."""
+    """The compaction must not wait for new entries, because the retained entries may be what fills the disk."""
     fixture.snapshots = [fixture.node.machine.applied]
     for _ in range(3):
         fixture.write(30)
@@ -574,7 +573,7 @@ def test_no_compaction_while_the_state_is_being_replaced(fixture: CompactionFixt
 
 
 def test_replaced_state_is_checkpointed_without_new_entries(fixture: CompactionFixture) -> None:
-    """Its log may be long."""
+    """A newly installed state may come with a long WAL."""
     fixture.write(60)
     fixture.round()
     before = fixture.compaction.checkpoints
@@ -588,7 +587,7 @@ def test_replaced_state_is_checkpointed_without_new_entries(fixture: CompactionF
 
 
 def test_lost_state_is_closed(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its file may have to be deleted to make space for a snapshot."""
+    """The lost state's file may have to be deleted to make space for a snapshot."""
     closed: list[int] = []
     monkeypatch.setattr(fixture.harness.files, "close", lambda: closed.append(1))
     fixture.write(60)
@@ -695,7 +694,7 @@ def full_at_commit(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) 
 def test_wal_is_checkpointed_while_there_is_no_space_to_commit(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That lets the WAL reuse its space. Otherwise the disk would stay full until something is deleted."""
+    """A checkpoint lets the WAL reuse its space. Without one, the disk would stay full until something is deleted."""
     fixture.write(60)
     full_at_commit(fixture, monkeypatch)
     fixture.run_once()
@@ -731,7 +730,8 @@ def test_unneeded_log_is_compacted_while_there_is_no_space_for_the_state(
 def test_retained_entries_are_not_compacted_for_another_state(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An older replacement state may have fewer entries in its file."""
+    """The checkpoint that allowed a compaction belongs to the replaced state file. The new file may hold fewer
+    entries."""
     fixture.snapshots = [10]
     fixture.write(60)
     fixture.round()

@@ -182,7 +182,8 @@ def test_slow_scrub_is_abandoned_and_followed_by_a_long_delay(fixture: ScrubFixt
 
 
 def test_damage_seen_in_a_copy_is_searched_for_without_a_time_limit(fixture: ScrubFixture) -> None:
-    """Each snapshot copy once triggered a scrub that timed out, while the damaged value was still served."""
+    """A scrub with a time limit might never reach the damaged page, and the server would keep serving the damaged
+    value."""
     flip(fixture.harness)
     fixture.scrubbing.now()
     for _ in range(1000):
@@ -344,7 +345,7 @@ def test_state_is_discarded_if_a_majority_disagrees(comparison: ComparisonFixtur
 
 
 def test_comparison_works_if_created_before_the_core_has_its_id(make_node: MakeNode) -> None:
-    """The daemon uses that order, and once never detected a wrong state because of it."""
+    """The daemon creates the comparison before the Raft core knows its server id."""
     harness = make_node(3)
     replica = harness.node.raft.replica
     known, replica.me = replica.me, ServerId("")

@@ -62,7 +62,7 @@ def test_member_must_use_the_key_that_the_cluster_knows() -> None:
 
 
 def test_key_unknown_to_the_data_dir_is_checked_by_the_members_or_the_file() -> None:
-    """A server that lost its key pair was down while the cluster accepted a new one."""
+    """The server lost its key pair, and was down while the cluster accepted its new key."""
     known = remembered(OTHERS.public)
     other = Member(make_server_id("beta", "1" * 32), "127.0.0.1:3", "127.0.0.1:4", generate().public, True)
     require_membership(settings(), ME, OURS.public, structs.replace(known, members=(*known.members, other)))

@@ -177,7 +177,7 @@ def test_server_without_a_configuration_asks_the_servers_in_its_file(make_fixtur
 
 
 def test_vouched_servers_are_asked_too(fixture: DiscoveryFixture) -> None:
-    """The first server that responded may itself be behind."""
+    """The first server that responded may itself have an outdated list of members."""
     fixture.round()
     fixture.respond(servers(1, 3, 4))
     assert "10.0.0.4:8311" in fixture.round()
@@ -242,7 +242,7 @@ def test_unreachable_server_blocks_no_other(fixture: DiscoveryFixture, monkeypat
 
 
 def test_member_with_an_invalid_address_is_accepted(fixture: DiscoveryFixture) -> None:
-    """That member may be the leader."""
+    """The member with the invalid address may be the leader."""
     fixture.round()
     fixture.respond(Servers("c1", "test", (server(4, "[fe80::1%eth 0]:8310"),), 9))
     assert fixture.roster.accepts(FOUR, key("s4"))

@@ -134,7 +134,7 @@ def test_later_of_two_incarnations_with_one_key_is_reached(old: int, new: int) -
 
 
 def test_departed_incarnation_is_not_notified_at_its_replacements_address() -> None:
-    """The leader was elected after the replacement."""
+    """The leader was elected after the server had been replaced."""
     configurations = replacement(1, 2)
     roster = Roster(key("s1"), [])
     roster.follow(configurations[-1:], [TWO, sid("s3", 2), sid("s3", 1)], configurations)

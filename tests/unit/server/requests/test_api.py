@@ -508,7 +508,7 @@ def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHa
 
 
 def test_largest_command_may_grow_by_the_leaders_additions(guarded: RequestHarness) -> None:
-    """The leader adds the session's owner."""
+    """The leader adds the owner to a command that creates a session, which may take it over the size limit."""
 
     def sized(last: int) -> Write:
         values = bytes(MAX_VALUE_BYTES), bytes(MAX_VALUE_BYTES), bytes(100_000), bytes(last)
@@ -664,7 +664,7 @@ def test_renewal_is_busy_during_a_forced_release(guarded: RequestHarness) -> Non
 
 
 def test_renewal_is_busy_during_a_second_forced_release(guarded: RequestHarness) -> None:
-    """The first release misses its deadline, and is answered before the second one is in the log."""
+    """The first forced release times out. Its reply must not end the pause of renewals that the second one needs."""
     guarded.write_all(
         c.CreateSession("s", "", ttl_ms=20_000, node_checks=()), c.AcquireLocks("s", (WantedLock("l"),)), token=ROOT
     )
@@ -885,7 +885,8 @@ def test_stale_server_does_not_report_an_agent_as_unknown(
 
 
 def test_agent_claims_its_node_once_the_level_supports_run_ids(server: RequestHarness) -> None:
-    """Otherwise a clone of its disk could take over the node permanently."""
+    """The node was registered at level 1, without a run id. Unless the agent claims it again, a clone of the agent
+    could take it over."""
     claim = c.Register("n1", "10.1.1.1", "id-1", run=c.AgentRun("r1"))
     server.write(claim)  # level 1 drops the run id
     assert isinstance(server.request(AgentBeat("n1", "id-1", "r1")), HeartbeatAck)
@@ -1039,7 +1040,8 @@ def test_unauthenticated_clients_cannot_write_to_the_log(guarded: RequestHarness
 
 
 def test_unauthenticated_destroy_of_no_session_adds_no_log_entry(guarded: RequestHarness) -> None:
-    """As in Consul, it needs no permission. A token that may write might have just requested that session."""
+    """As in Consul, destroying an unknown session needs no permission. With a token it is logged, since the session's
+    creation may still be in flight."""
     last = guarded.last_index
     for token, written in (("", 0), (ROOT, 1)):
         body = expect(Written, guarded.request(write(c.DestroySession("unknown")), token=token))

@@ -195,7 +195,8 @@ def test_blocking_read_keeps_the_higher_index_of_another_server(web: RequestHarn
 
 
 def test_unfiltered_index_agrees_with_older_servers_until_the_level_rises(server: RequestHarness) -> None:
-    """An agent polls for as long as its subscription has a higher index than the leader's reply."""
+    """If the versions disagreed, an agent whose subscription had the higher index would poll the leader without
+    pause."""
     upgrade(server, 12)
     registered = register(server, 1)
     grant(server, "reader", SOME)

@@ -117,7 +117,7 @@ def test_reply_too_large_for_a_frame_becomes_an_error() -> None:
 
 
 def test_read_whose_answer_does_not_fit_the_send_buffer_may_be_retried() -> None:
-    """The client would otherwise wait until its deadline. A view waits for buffer space, since an error ends a subscription."""
+    """A read gets a retryable error at once. A view gets none, because an error would end its subscription."""
     socket = RecordingSocket(capacity=1000)
     answers = SocketReplies(socket, ServerMetrics())  # type: ignore[arg-type]
     keys = Keys(("k" * 1001,))

@@ -677,7 +677,7 @@ def test_error_that_did_not_fit_is_sent_after_the_next_keepalive(server: Request
 
 
 def test_error_that_did_not_fit_is_sent_when_credit_arrives(server: RequestHarness) -> None:
-    """A subscription that moves here with unread views from another server starts without credit."""
+    """A subscription starts without credit if the client has moved it from another server with views still unread."""
     server.send(write(AclBootstrap("root", hashed("root"))))
     server.send(Subscribe(3, KvGet("a")), token="root")
     server.peers_respond = False

@@ -90,7 +90,7 @@ def test_caches_are_fitted_at_startup_and_reload(tmp_path: Path) -> None:
 
 
 def test_settings_are_unchanged_if_meminfo_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
-    """coordd's own systemd unit hides it."""
+    """coordd's systemd unit hides /proc/meminfo from the server."""
     monkeypatch.setattr("coordd.server.runtime.autosize.memory", Mock(side_effect=FileNotFoundError("/proc/meminfo")))
     given = load(ServerSettings, Path(__file__).parents[4] / "configs" / "server.toml")
     assert fitted_to_memory(given) is given

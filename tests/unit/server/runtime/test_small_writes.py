@@ -62,7 +62,6 @@ def test_large_write_goes_to_the_thread_with_earlier_writes() -> None:
 
 
 def test_small_write_after_a_large_one_is_inline_again() -> None:
-    """The loop calls `write` only in iterations in which `waiting` is true."""
     disk, small = make_writer()
     small.submit(write(1, entries=9))
     assert not small.waiting

@@ -175,7 +175,7 @@ def test_rule_50_adopted_state_applies_only_entries_in_the_log(make_node: MakeNo
 
 
 def test_state_older_than_the_log_base_counts_as_lost_at_startup(follower: NodeHarness) -> None:
-    """That happens if the state file is quarantined after the log was compacted."""
+    """The state falls behind the log's base if its file is quarantined after a compaction."""
     meta, content = snapshot_of(follower)
     follower.node.machine.checkpoint()
     follower.node.compact(15, follower.now)

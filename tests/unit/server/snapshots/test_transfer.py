@@ -772,7 +772,7 @@ def test_rule_82_queued_follower_is_kept_and_takes_the_slot_of_a_stalled_one(tmp
 
 
 def test_follower_without_space_loses_its_slot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It stores as much as fits and starts over, so it would hold the only slot forever."""
+    """The follower stores what fits and then starts over, so it would otherwise hold the only transfer slot forever."""
     write = IncomingSnapshot.write
 
     def cramped(incoming: IncomingSnapshot, offset: int, chunk: bytes) -> bool:

@@ -304,7 +304,7 @@ def test_required_permissions_of_level_2_commands(
 
 
 def test_unowned_session_needs_write_permission_on_everything_it_holds(state: StateHarness) -> None:
-    """This also applies to locking with the session and to attaching keys to it."""
+    """The same permission is needed to lock with the session, or to attach keys to it."""
     for command in (
         c.RaiseFeatureLevel(state.term, levels.SUPPORTED),
         c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),

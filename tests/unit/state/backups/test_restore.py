@@ -158,7 +158,7 @@ def test_staged_rows_are_reported_with_their_restore(state: StateHarness) -> Non
 
 
 def test_indexes_never_decrease(disk: StateHarness) -> None:
-    """This includes a key that was written during the upload of the archive."""
+    """The index must not decrease even for a key that was written while the archive was uploaded."""
     fill(disk)
     info, chunks = archive(disk)
     disk.done(BeginRestore("r", info))
@@ -309,7 +309,7 @@ def test_no_semaphore_slot_is_granted_before_its_holder_can_learn_of_the_restore
 
 
 def test_all_sessions_are_expired_in_batches_first(state: StateHarness) -> None:
-    """From level 4, this includes sessions that hold nothing."""
+    """From level 4, sessions that hold nothing are expired in batches too."""
     state.raise_level(4)
     for name in ("idle", "holder", "waiter"):
         state.session(name)

@@ -157,7 +157,7 @@ def test_expiring_session_leaves_the_mirror_unchanged(local: StateHarness, sourc
 
 
 def test_local_ephemeral_keys_stay_until_their_session_ends(local: StateHarness, source: StateHarness) -> None:
-    """This happens on a site that returns after the other site was promoted."""
+    """A site has such keys if it returns as a mirror after the other site was promoted."""
     local.raise_level(10)
     for number in range(3):
         local.session(f"s{number}", behavior="delete")

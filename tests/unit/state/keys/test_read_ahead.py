@@ -73,7 +73,7 @@ def test_split_batch_is_read_ahead_once(tmp_path: Path) -> None:
 
 
 def test_read_ahead_pauses_after_a_miss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A miss may be a large value, which would be read twice."""
+    """A key that is not found in advance may have a large value, which would then be read twice."""
     monkeypatch.setattr(read_ahead, "_PAUSE_ENTRIES", 2 * READ_AT_ONCE)
     machine = opened(tmp_path / "a")
     statements = trace(machine)

@@ -86,7 +86,8 @@ def test_claim_is_not_overtaken_by_shared_holders(mixed: StateHarness, wanted: W
 
 
 def test_waiter_for_a_lock_delay_precedes_a_request_that_arrives_when_it_ends() -> None:
-    """Consul's clients acquire the lock's key. More lock delays have ended than one entry processes."""
+    """Consul's clients take a lock by acquiring its key. Two lock delays end at once, and one entry processes only the
+    first."""
     state = StateHarness(limits=Limits(portion=1))
     with_sessions(state, 6)
     state.done(SetHistory())

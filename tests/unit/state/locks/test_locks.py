@@ -113,7 +113,8 @@ def test_invalid_lock_names_fail(state: StateHarness, name: str) -> None:
 
 
 def test_refused_acquire_that_removes_an_unused_lock_wakes_its_watchers() -> None:
-    """More lock delays end at once than one command processes (10,000 in production)."""
+    """Two lock delays end at once, and one command processes only the first. The refused request removes the second
+    lock."""
     state = StateHarness(limits=Limits(rows_for_one_command=1, held_by_one_session=2))
     holder, full = state.session("s1", lock_delay_ms=3_000), state.session("s2", ttl_ms=60_000)
     for name in ("l1", "l2"):

@@ -167,7 +167,7 @@ def test_sessions_expire_in_bounded_batches() -> None:
 
 @pytest.mark.parametrize("portion", [1, 2])
 def test_session_expired_early_keeps_its_delay_if_its_node_is_removed_first(portion: int) -> None:
-    """The holder may not know of the restore yet."""
+    """A restore expires sessions before their TTL has passed, so the holder may still believe that it has the lock."""
     state = StateHarness(limits=Limits(portion=portion), level=4)
     state.node()
     for name in ("s1", "s2", "s3", "s4"):

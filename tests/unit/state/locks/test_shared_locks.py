@@ -50,7 +50,7 @@ def test_tokens_rise_when_one_entry_makes_several_grants() -> None:
 
 
 def test_token_is_not_reissued_by_the_entry_with_that_index() -> None:
-    """From level 6, this holds even if the table of grants is too full to keep past holders."""
+    """From level 6, fencing tokens keep increasing even if the table of past holders is full."""
     state = with_sessions(StateHarness(limits=Limits(lock_holders=1)))
     state.raise_level(6)
     acquire(state, "s6", "other")

@@ -117,7 +117,6 @@ async def test_session_node_name_is_case_insensitive(consul: ConsulApi) -> None:
 
 @pytest.mark.parametrize("given", [{"NodeChecks": ["bad"]}, {"Checks": ["bad"], "NodeChecks": ["none"]}])
 async def test_session_with_a_critical_check_is_refused(consul: ConsulApi, given: dict[str, object]) -> None:
-    """The deprecated field `Checks` is validated before `NodeChecks`."""
     consul.cluster.state.done(Register("here", "10.0.0.1", checks=(CheckDefinition("bad", "bad", "critical"),)))
     response = await consul.put("/v1/session/create", given)
     assert (response.status, response.text) == (500, "Check 'bad' is in critical state")
