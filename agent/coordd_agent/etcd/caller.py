@@ -58,7 +58,7 @@ from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
-from coordd_agent.cluster_client import send_with_downgrade, suppress_transient
+from coordd_agent.cluster_client import send_with_downgrade, suppress_transient, unwrap
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.endpoints import Endpoints
@@ -164,6 +164,8 @@ class Backend:
         self._empty_response = wire.PutResponse()
         self._header = self._empty_response.header
         """The header of every response, but for its revision."""
+        self._encoded_header: tuple[Index, bytes] | None = None
+        """The last encoded header, with its revision."""
 
     def hold(self, token: str, host: str, method: str = "") -> Held:
         """Return the memory account for a request. An already authenticated token has its own share
@@ -172,7 +174,8 @@ class Backend:
         return Held(memory, memory_caller(token, host, self.accepted))
 
     def observe_revision(self, revision: Index) -> None:
-        self.revision = max(self.revision, revision)
+        if revision > self.revision:
+            self.revision = revision
 
     def observe_events(self, group: int, events: KvEvents) -> None:
         """Observe the revision of a page, unless a new cluster has replaced the page's source."""
@@ -189,8 +192,11 @@ class Backend:
     def encoded_header(self, revision: Index) -> bytes:
         """Return the encoded `header` field, which is field 1 of every response. Appending the
         encoding of the other fields gives the response. Call `refresh` first unless `is_fresh`."""
-        self._header.revision = revision
-        return self._empty_response.SerializeToString()  # type: ignore[no-any-return]
+        cached = self._encoded_header
+        if cached is None or cached[0] != revision:
+            self._header.revision = revision
+            cached = self._encoded_header = revision, self._empty_response.SerializeToString()
+        return cached[1]
 
     @property
     def is_fresh(self) -> bool:
@@ -220,7 +226,7 @@ class Backend:
             if leader is not None:
                 self.leader = numeric_id(leader.id)
             self._header.cluster_id, self._header.member_id = numeric_id(self.id), self.leader
-            self._header.raft_term = self.state.term
+            self._header.raft_term, self._encoded_header = self.state.term, None
             self.observe_revision(await self._fetch_revision())
         except CoorddError:
             if not self.id:
@@ -371,8 +377,16 @@ class Caller:
                 raise
         return await self.read_kv(operation)
 
-    async def change(self, operation: Operation) -> KvOutcome:
-        result = (await self._send_write(KvChange(operation))).result
+    def try_post(self, operation: Operation, then: Callable[[ReplyBody | CoorddError], None]) -> bool:
+        """Send a change, and call `then` with the reply. Return False, having sent nothing, if the
+        change must wait for a slot."""
+        body = request_types.write_body(KvChange(operation))
+        return self.cluster.requests.try_post(body, self.token, time_left(self._deadline), then)
+
+    async def change(self, operation: Operation, reply: ReplyBody | CoorddError | None = None) -> KvOutcome:
+        """Apply a change. `reply` is the cluster's reply if `try_post` has already sent the change."""
+        written = await self._send_write(KvChange(operation)) if reply is None else self.check_written(unwrap(reply))
+        result = written.result
         if isinstance(result, Done):  # deduplicated retry: the first reply was lost, and servers store only its status
             if (
                 not result.ok
@@ -388,9 +402,13 @@ class Caller:
         if (delivered := self.cluster.events.delivered) is not None:
             await delivered
         if self.cluster.pages.awaited:
-            for _ in range(_EVENT_LOOP_ITERATIONS):
-                await asyncio.sleep(0)
+            await self.yield_to_history_watches()
         return self._observe(request_types.expect(result, KvOutcome))
+
+    async def yield_to_history_watches(self) -> None:
+        """Let the watches that read the history send the events of a write before its response."""
+        for _ in range(_EVENT_LOOP_ITERATIONS):
+            await asyncio.sleep(0)
 
     async def write(self, command: Command) -> Done:
         return request_types.expect((await send_with_downgrade(self._send_write, command)).result, Done)
@@ -399,6 +417,10 @@ class Caller:
         reply = await self.cluster.requests.write(
             request_types.write_body(command), self.token, time_left(self._deadline)
         )
+        return self.check_written(reply)
+
+    def check_written(self, reply: ReplyBody) -> Written:
+        """Record that the servers have accepted the token, and raise the error of a failed write."""
         written = request_types.expect(reply, Written)
         self.cluster.accepted.add(self.token)
         if isinstance(written.result, Failure):

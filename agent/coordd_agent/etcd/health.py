@@ -24,8 +24,14 @@ class Health:
         self._requests = requests
         self._probe_task: asyncio.Task[bool] | None = None
         self._probed_at = float("-inf")
+        self._had_leader = False
         self._waiters = 0
         self._monitor_task: asyncio.Task[None] | None = None
+
+    @property
+    def is_leader_confirmed(self) -> bool:
+        """Whether `has_leader` would return True from its cache."""
+        return self._had_leader and time.monotonic() - self._probed_at <= CACHE_TTL_S
 
     async def has_leader(self) -> bool:
         """Return whether a leader with a quorum responds."""
@@ -34,6 +40,11 @@ class Health:
         return await asyncio.shield(self._probe_task)
 
     async def _probe(self) -> bool:
+        self._had_leader = False
+        self._had_leader = await self._ask_leader()
+        return self._had_leader
+
+    async def _ask_leader(self) -> bool:
         began = time.monotonic()
         try:
             # Renewing no session needs no permission, and the leader confirms its quorum for it. A

@@ -3,17 +3,20 @@
 The cluster executes each request as one operation (`coordd/messages/keyspace.py`). A large range is
 read in pages (`ranges.py`), and sent in chunks (`chunks.py`) unless it must be sorted or is part of
 a transaction. Ranges that are read often are answered from a replica (`replica_reads.py`).
+
+The `_start_*` functions are the fast path (`method.py`) of the handlers with the same names.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from typing import Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from coordd.client.request_types import expect
-from coordd.errors import InvalidError
-from coordd.messages.client import Consistency
+from coordd.errors import CoorddError, InvalidError
+from coordd.messages.client import Consistency, ReplyBody, Written
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
@@ -39,11 +42,12 @@ from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, INVALID, UNIMPLEMENTED, EtcdError
 from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
-from coordd_agent.etcd.method import Method
+from coordd_agent.etcd.method import FastCall, Method
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
 from coordd_agent.etcd.replica_reads import encode_range, find_replica
 from coordd_agent.etcd.responses import encode_body
+from coordd_agent.keys.replicas import Replica
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
@@ -77,6 +81,10 @@ async def _range(caller: Caller, request: Message) -> Message | bytes | Chunk:
             await caller.cluster.refresh()
         if await replica.sync() and (response := encode_range(caller, replica, request)) is not None:
             return response
+    return await _range_from_servers(caller, request)
+
+
+async def _range_from_servers(caller: Caller, request: Message) -> Message | Chunk:
     chunk = await _first_chunk(caller, request)
     return chunk.message if chunk.read_next is None else chunk
 
@@ -116,8 +124,7 @@ async def _first_chunk(caller: Caller, request: Message) -> Chunk:
 
 
 async def _put(caller: Caller, request: Message) -> bytes:
-    outcome = await caller.change(_to_put(request))
-    return await _response(caller, outcome, outcome.result)
+    return await _change(_to_put(request), None, caller, request)
 
 
 async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
@@ -147,11 +154,28 @@ async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
 async def _txn(caller: Caller, request: Message) -> bytes:
     _validate_txn_size(request)
     choice = _to_txn(request)
-    outcome = await (caller.read_kv(choice, _consistency(request)) if _only_reads(choice) else caller.change(choice))
-    result = expect(outcome.result, TxnResult)
-    if not _RESULTS_OF_WRITES.issuperset(map(type, result.results)):
-        result = await _complete_results(caller, request, choice, outcome)
+    return await (_read_txn(choice, caller, request) if _only_reads(choice) else _change(choice, None, caller, request))
+
+
+async def _read_txn(choice: Choice, caller: Caller, request: Message) -> bytes:
+    outcome = await caller.read_kv(choice, _consistency(request))
+    return await _response(caller, outcome, await _complete_results(caller, request, choice, outcome))
+
+
+async def _change(
+    operation: Put | Choice, reply: ReplyBody | CoorddError | None, caller: Caller, request: Message
+) -> bytes:
+    """Apply a put or a transaction. `reply` is the cluster's reply if the fast path has sent it."""
+    outcome = await caller.change(operation, reply)
+    result = outcome.result
+    if isinstance(operation, Choice) and not _is_complete(expect(result, TxnResult)):
+        result = await _complete_results(caller, request, operation, outcome)
     return await _response(caller, outcome, result)
+
+
+def _is_complete(result: OperationResult) -> bool:
+    """Return whether a result certainly has no range that must be read further or sorted."""
+    return type(result) is not TxnResult or _RESULTS_OF_WRITES.issuperset(map(type, result.results))
 
 
 async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult) -> bytes:
@@ -161,6 +185,70 @@ async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult)
 async def _compact(caller: Caller, request: Message) -> Message:
     await caller.write(CompactHistory(max(0, request.revision)))
     return wire.CompactionResponse(header=await caller.header())
+
+
+# --- the fast path -----------------------------------------------------------------------------------------------------
+
+
+def _start_range(call: FastCall, caller: Caller, request: Message) -> None:
+    if (replica := find_replica(caller, request)) is None:
+        call.continue_in_task(_range_from_servers)
+    else:
+        replica.sync().then(call.callback(partial(_on_synced, replica)))
+
+
+def _on_synced(replica: Replica, call: FastCall, caller: Caller, request: Message, succeeded: bool) -> None:
+    if succeeded and (response := encode_range(caller, replica, request)) is not None:
+        call.respond(response)
+    else:
+        call.continue_in_task(_range_from_servers)
+
+
+def _start_put(call: FastCall, caller: Caller, request: Message) -> None:
+    _start_change(call, caller, _to_put(request))
+
+
+def _start_txn(call: FastCall, caller: Caller, request: Message) -> None:
+    _validate_txn_size(request)
+    choice = _to_txn(request)
+    if _only_reads(choice):
+        call.continue_in_task(partial(_read_txn, choice))
+    else:
+        _start_change(call, caller, choice)
+
+
+def _start_change(call: FastCall, caller: Caller, operation: Put | Choice) -> None:
+    if not caller.try_post(operation, call.callback(partial(_on_written, operation))):
+        call.continue_in_task(partial(_change, operation, None))
+
+
+def _on_written(
+    operation: Put | Choice, call: FastCall, caller: Caller, request: Message, reply: ReplyBody | CoorddError
+) -> None:
+    """Respond to a change after its events have reached the watches, as `Caller.change` does."""
+    if type(reply) is not Written or type(outcome := reply.result) is not KvOutcome or not _is_complete(outcome.result):
+        call.continue_in_task(partial(_change, operation, reply))
+        return
+    caller.check_written(reply)
+    if (delivered := caller.cluster.events.delivered) is None:
+        _on_delivered(outcome, call, caller, request, None)
+    else:
+        delivered.then(call.callback(partial(_on_delivered, outcome)))
+
+
+def _on_delivered(outcome: KvOutcome, call: FastCall, caller: Caller, request: Message, _: None) -> None:
+    cluster = caller.cluster
+    if cluster.pages.awaited:
+        call.continue_in_task(partial(_respond_after_pages, outcome))
+    else:
+        cluster.observe_revision(outcome.revision)
+        call.respond(cluster.encoded_header(outcome.revision) + encode_body(outcome, outcome.result))
+
+
+async def _respond_after_pages(outcome: KvOutcome, caller: Caller, request: Message) -> bytes:
+    await caller.yield_to_history_watches()
+    caller.cluster.observe_revision(outcome.revision)
+    return await _response(caller, outcome, outcome.result)
 
 
 # --- large responses ---------------------------------------------------------------------------------------------------
@@ -352,10 +440,10 @@ def _only_reads(operation: Operation) -> bool:
 
 
 METHODS = (
-    Method("etcdserverpb.KV/Range", "kv/range", "RangeRequest", _range),
+    Method("etcdserverpb.KV/Range", "kv/range", "RangeRequest", _range, start=_start_range),
     Method("etcdserverpb.KV/RangeStream", "", "RangeRequest", _range_stream, is_stream=True),
-    Method("etcdserverpb.KV/Put", "kv/put", "PutRequest", _put),
+    Method("etcdserverpb.KV/Put", "kv/put", "PutRequest", _put, start=_start_put),
     Method("etcdserverpb.KV/DeleteRange", "kv/deleterange", "DeleteRangeRequest", _delete, seconds=DELETE_S),
-    Method("etcdserverpb.KV/Txn", "kv/txn", "TxnRequest", _txn),
+    Method("etcdserverpb.KV/Txn", "kv/txn", "TxnRequest", _txn, start=_start_txn),
     Method("etcdserverpb.KV/Compact", "kv/compaction", "CompactionRequest", _compact),
 )

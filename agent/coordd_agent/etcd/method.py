@@ -10,14 +10,37 @@ first `Chunk` of a large one. A streaming method gets an iterator of requests, a
 or their bytes. Both raise `EtcdError`, or pass on `CoorddError` from the cluster.
 
 A unary method runs as an `EagerTask`, so it is cheapest if it awaits nothing but agent `Future`s.
+
+**The fast path.** Range, Put and Txn also have a `start` function, which gRPC calls instead of `run`
+if nothing has to be awaited first. It handles the usual case with callbacks and without a task. For
+anything else, including every error and the audit log, it passes the remaining work to
+`FastCall.continue_in_task`. No step runs twice, so a request is counted and sent only once.
 """
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.errors import UNKNOWN, EtcdError, ReconnectError, record_limit
+
+T = TypeVar("T")
+UnaryHandler: TypeAlias = Callable[[Caller, Message], Awaitable[Message]]
+
+
+class FastCall(Protocol):
+    """An admitted call on the fast path. It ends with `respond` or `continue_in_task`."""
+
+    def callback(self, step: "Callable[[FastCall, Caller, Message, T], None]") -> Callable[[T], None]:
+        """Return a callback that runs `step` with this call, its caller, its request and the
+        callback's argument, unless the client has left. An exception of `step` fails the call."""
+        ...
+
+    def respond(self, response: bytes) -> None: ...
+
+    def continue_in_task(self, rest: UnaryHandler) -> None:
+        """Run `rest` in place of `Method.run`."""
+        ...
 
 
 class Method(NamedTuple):
@@ -39,14 +62,26 @@ class Method(NamedTuple):
     """Whether all errors have the code 2 (`UNKNOWN`), as they do in etcd for some methods."""
     burst: int = 1
     """Requests of a stream that are read before other work on the event loop gets its turn."""
+    start: Callable[[FastCall, Caller, Message], None] | None = None
+    """Starts an admitted request on the fast path. It may raise the errors of `run`."""
 
     async def answer(
-        self, caller: Caller, request: Message, parse: Callable[[str, bytes], Message] | None = None
+        self,
+        caller: Caller,
+        request: Message,
+        parse: Callable[[str, bytes], Message] | None = None,
+        *,
+        admitted: bool | None = None,
+        rest: UnaryHandler | None = None,
     ) -> Message:
         """Admit a unary call, run it and write it to the audit log. With `parse`, the request is
         still encoded: parsing may take long, so it follows the rate limit. Raises: EtcdError, and
-        the errors of `parse`."""
-        if not caller.try_admit():
+        the errors of `parse`.
+
+        A call that leaves the fast path passes the result of its `Caller.try_admit` as `admitted`,
+        and its remaining work as `rest`.
+        """
+        if not (caller.try_admit() if admitted is None else admitted):
             try:
                 await caller.wait_for_admission()
             except Exception as error:
@@ -54,7 +89,7 @@ class Method(NamedTuple):
         if parse is not None:
             request = parse(self.request, request)
         try:
-            response = await self.run(caller, request)
+            response = await (rest or self.run)(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from error
         finally:

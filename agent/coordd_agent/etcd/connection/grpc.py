@@ -1,28 +1,43 @@
 """gRPC over HTTP/2, where each stream is one call.
 
 A unary call runs as an `EagerTask`. One that needs nothing from the servers is answered while its last
-frame is handled, and any other as soon as the servers' reply is.
+frame is handled, and any other as soon as the servers' reply is. The usual Range, Put and Txn need no
+task at all: they take the fast path (`method.py`).
 """
 
 import asyncio
 import struct
 import time
+import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
+from functools import partial
+from typing import NoReturn, TypeVar
 from urllib.parse import quote
 
+import msgspec
 from google.protobuf.message import DecodeError
 
 from coordd.errors import BusyError
+from coordd.quotas import Held
 from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, encode
 from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Receiver, Stream, head, header
 from coordd_agent.etcd.connection.web import Exchange
 from coordd_agent.etcd.connection.wire import Message, message_class
-from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, NO_LEADER, UNAVAILABLE, UNIMPLEMENTED, EtcdError, status_of
-from coordd_agent.etcd.method import Method
+from coordd_agent.etcd.errors import (
+    CANCELLED,
+    EXHAUSTED,
+    INTERNAL,
+    NO_LEADER,
+    UNAVAILABLE,
+    UNIMPLEMENTED,
+    EtcdError,
+    status_of,
+)
+from coordd_agent.etcd.method import FastCall, Method, UnaryHandler
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.limits import record_refusal
 
@@ -42,6 +57,9 @@ _OK = header(b"grpc-status", b"0")
 _PREFIX = struct.Struct(">BI")
 """Precedes each message: whether it is compressed, and its size."""
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_UNKNOWN_METHOD = Method("", "", "", None)
+
+T = TypeVar("T")
 
 
 class Calls:
@@ -56,80 +74,93 @@ class Calls:
     def begin(self, stream: Stream) -> Receiver:
         """Return the receiver of a stream's data. Requests with an `Origin` go to the gateway,
         which checks the origin."""
-        headers = stream.headers
-        if headers.get("content-type", "").startswith("application/grpc") and "origin" not in headers:
-            return GrpcCall(stream, self)
-        return Exchange(stream, self.answers, self.cluster.memory)
-
-
-class GrpcCall:
-    """One gRPC call. Implements `stream.Receiver`."""
-
-    __slots__ = (
-        "_buffer",
-        "_cluster",
-        "_data_ready",
-        "_ended",
-        "_headers_sent",
-        "_held",
-        "_leader_loss_task",
-        "_messages",
-        "_method",
-        "_stream",
-        "_task",
-        "_token",
-    )
-
-    def __init__(self, stream: Stream, calls: Calls) -> None:
-        headers, connection = stream.headers, stream.connection
-        self._stream = stream
-        self._buffer = bytearray()
-        """Received bytes that do not form a complete message yet."""
-        self._messages: deque[bytes] = deque()
-        self._ended = False
-        self._data_ready: asyncio.Event | None = None
-        self._task: EagerTask | asyncio.Task[None] | None = None
-        self._cluster = cluster = calls.cluster
-        self._headers_sent = False
-        """Whether the reply's headers were sent."""
-        self._method = method = calls.by_path.get(headers[":path"])
-        self._token = token = (
+        headers, connection, cluster = stream.headers, stream.connection, self.cluster
+        if not headers.get("content-type", "").startswith("application/grpc") or "origin" in headers:
+            return Exchange(stream, self.answers, cluster.memory)
+        method = self.by_path.get(headers[":path"], _UNKNOWN_METHOD)
+        token = (
             headers.get("token")
             or headers.get("authorization", "")
             or (cluster.token_of(connection.user) if connection.user else "")
         )
-        self._leader_loss_task: asyncio.Task[None] | None = None
-        self._held = stream.held = cluster.hold(token, connection.host, method.name if method is not None else "")
-        if method is None:
-            self._end(EtcdError(UNIMPLEMENTED, f"unknown method {headers[':path'][:100]}"))
+        held = stream.held = cluster.hold(token, connection.host, method.name)
+        call = GrpcCall(stream, cluster, method, token, held)
+        call.open()
+        return call
+
+
+class GrpcCall(msgspec.Struct, eq=False, weakref=True):
+    """One gRPC call. Implements `stream.Receiver` and `method.FastCall`. It is a Struct because a
+    Struct is initialized in C."""
+
+    _stream: Stream
+    _cluster: Backend
+    _method: Method
+    _token: str
+    _held: Held
+    code: int = CANCELLED
+    """The status code. It is final when `gone` is called."""
+    _buffer: bytearray = bytearray()
+    """Received bytes that do not form a complete message yet."""
+    _messages: deque[bytes] = msgspec.field(default_factory=deque)
+    _ended: bool = False
+    _is_gone: bool = False
+    _headers_sent: bool = False
+    """Whether the reply's headers were sent."""
+    _data_ready: asyncio.Event | None = None
+    _task: EagerTask | asyncio.Task[None] | None = None
+    _leader_loss_task: asyncio.Task[None] | None = None
+    _admitted: tuple[Caller, Message] | None = None
+    """The caller and the request, while the call is on the fast path."""
+
+    def __repr__(self) -> str:
+        return f"<GrpcCall {self._method.name}>"  # the default would show the token
+
+    def open(self) -> None:
+        """Handle the request's headers."""
+        stream, method = self._stream, self._method
+        if method is _UNKNOWN_METHOD:
+            self._end(EtcdError(UNIMPLEMENTED, f"unknown method {stream.headers[':path'][:100]}"))
         elif method.is_stream:
-            self._task = connection.loop.create_task(self._run_stream(method))
+            self._task = stream.connection.loop.create_task(self._run_stream(method))
         else:
             stream.due = time.monotonic() + REQUEST_TIMEOUT_S
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def received(self, data: bytes, ended: bool) -> None:
-        method = self._method
-        if method is None or self._ended:
+        if self._ended:
             return
         self._ended = ended
         try:
             self._held.acquire(len(data))
             self._split(data)
         except (EtcdError, BusyError) as error:
-            self.gone()
+            self._stop()
             self._end(status_of(error))
             return
         if not ended and len(self._messages) < MAX_WAITING:
             self._stream.replenish_window()
         if self._data_ready is not None:
             self._data_ready.set()
-        elif ended and not method.is_stream:
-            task = self._task = EagerTask(self._run(method), self._stream.connection.loop)
-            task.resume()
-            if not task.done() and not method.waits:
-                self._stream.connection.add_backlog(self._stream, self._held.count)
+        elif ended and not self._method.is_stream:
+            self._start()
+
+    def _start(self) -> None:
+        """Start a unary call whose request is complete."""
+        stream, cluster, method = self._stream, self._cluster, self._method
+        if (
+            method.start is not None
+            and self._messages
+            and cluster.is_fresh
+            and (stream.headers.get("hasleader") != "true" or cluster.health.is_leader_confirmed)
+            and (method.request != "RangeRequest" or stream.connection.try_acquire_range_slot(stream))
+        ):
+            self._start_fast(method.start)
+        else:
+            self._spawn(self._answer)
+        if self.code == CANCELLED and not method.waits:
+            stream.connection.add_backlog(stream, self._held.count)
 
     def _split(self, data: bytes) -> None:
         """Extract the complete messages from the received data. Raises: EtcdError."""
@@ -190,23 +221,32 @@ class GrpcCall:
         timeout_s = _timeout_s(stream.headers.get("grpc-timeout"), method.seconds)
         return Caller(self._cluster, self._token, timeout_s, stream.connection.address, method.name)
 
-    async def _run(self, method: Method) -> None:
-        stream = self._stream
+    async def _answer(self) -> Message:
+        """Return the response to a unary call that has not taken the fast path."""
+        stream, method = self._stream, self._method
+        if stream.headers.get("hasleader") == "true":
+            await self._require_leader(method)
+        if not self._messages:
+            raise EtcdError(INTERNAL, "the request has no message")
+        if method.request == "RangeRequest" and (slot := stream.connection.acquire_range_slot(stream)):
+            await slot
+        return await method.answer(self._caller(method), self._messages.popleft(), _decoded)
+
+    def _spawn(self, answer: Callable[[], Awaitable[Message]]) -> None:
+        task = self._task = EagerTask(self._run(answer), self._stream.connection.loop)
+        task.resume()
+
+    async def _run(self, answer: Callable[[], Awaitable[Message]]) -> None:
+        """Send the response that `answer` returns, or its error."""
         try:
-            if stream.headers.get("hasleader") == "true":
-                await self._require_leader(method)
-            if not self._messages:
-                raise EtcdError(INTERNAL, "the request has no message")
-            if method.request == "RangeRequest" and (slot := stream.connection.acquire_range_slot(stream)):
-                await slot
-            response = await method.answer(self._caller(method), self._messages.popleft(), _decoded)
+            response = await answer()
+            del answer  # it may refer to a large response
             if type(response) is Chunk:
                 async with aclosing(encode(response, self._held, self._cluster.memory)) as pieces:
                     async for piece in pieces:
                         await self._send_slices(piece)
             elif len(reply := _framed(response)) <= MAX_MESSAGE_BYTES:
-                self._task, self._ended = None, True
-                stream.reply(_RESPONSE_HEADERS, reply, _OK)
+                self._end(None, reply)
                 return
             else:
                 del response
@@ -263,16 +303,80 @@ class GrpcCall:
         self._stream.send(data, b"" if self._headers_sent else _RESPONSE_HEADERS)
         self._headers_sent = True
 
-    def _end(self, error: EtcdError | None) -> None:
+    # --- the fast path ------------------------------------------------------------------------------------------------
+
+    def _start_fast(self, start: Callable[[FastCall, Caller, Message], None]) -> None:
+        """Take the first steps of `Method.answer` without a task, and then call `start`."""
+        method, message = self._method, self._messages.popleft()
+        caller = self._caller(method)
+        if not caller.try_admit():
+            self._spawn(partial(method.answer, caller, message, _decoded, admitted=False))
+            return
+        try:
+            request = _decoded(method.request, message)
+        except EtcdError as error:
+            self._end(error)
+            return
+        self._admitted = caller, request
+        try:
+            start(self, caller, request)
+        except Exception as error:
+            self.continue_in_task(partial(_raise, error))
+
+    def callback(self, step: Callable[[FastCall, Caller, Message, T], None]) -> Callable[[T], None]:
+        reference = weakref.ref(self)  # a cancelled call no longer counts against the memory quota
+
+        def run_step(result: T) -> None:
+            if (call := reference()) is not None and (admitted := call._admitted) is not None:
+                try:
+                    step(call, admitted[0], admitted[1], result)
+                except Exception as error:
+                    call.continue_in_task(partial(_raise, error))
+
+        return run_step
+
+    def respond(self, response: bytes) -> None:
+        if self._cluster.audit is not None or _PREFIX.size + len(response) > MAX_MESSAGE_BYTES:
+            self.continue_in_task(partial(_return, response))
+            return
+        try:
+            self._end(None, _PREFIX.pack(0, len(response)) + response)
+        except BusyError as error:
+            self._end(status_of(error))
+
+    def continue_in_task(self, rest: UnaryHandler) -> None:
+        admitted, self._admitted = self._admitted, None
+        if admitted is not None:
+            self._spawn(partial(self._method.answer, *admitted, admitted=True, rest=rest))
+
+    # --- the end of a call --------------------------------------------------------------------------------------------
+
+    def _end(self, error: EtcdError | None, reply: bytes | None = None) -> None:
+        """Send the status, after `reply` if that is the whole response. Raises: BusyError if `reply`
+        can't be buffered; then nothing is sent."""
         self._task, self._ended = None, True
-        trailers = _OK
+        if self._is_gone:  # the handler has outlived its cancellation
+            self._stop()
+            return
+        self.code, trailers = 0, _OK
+        if reply is not None:
+            self._stream.reply(_RESPONSE_HEADERS, reply, trailers)
+            return
         if error is not None:
             text = quote(error.text[:_MAX_ERROR_LENGTH], safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~").encode()
-            trailers = header(b"grpc-status", str(error.code).encode()) + header(b"grpc-message", text)
+            trailers = header(b"grpc-status", b"%d" % error.code) + header(b"grpc-message", text)
+            self.code = error.code
         self._stream.end(trailers if self._headers_sent else _RESPONSE_HEADERS + trailers)
 
     def gone(self) -> None:
-        self._ended = True
+        """Release the call. Every call ends here exactly once, on either path, whether its status
+        was sent or its client has left."""
+        self._is_gone = True
+        self._stream.receiver = None  # without the cycle, reference counting frees both
+        self._stop()
+
+    def _stop(self) -> None:
+        self._ended, self._admitted = True, None
         self._buffer.clear()
         self._messages.clear()
         self._held.release(self._held.count)
@@ -280,6 +384,14 @@ class GrpcCall:
             self._task.cancel()
         if self._leader_loss_task is not None:
             self._leader_loss_task.cancel()
+
+
+async def _return(response: bytes, caller: Caller, request: Message) -> bytes:
+    return response
+
+
+async def _raise(error: Exception, caller: Caller, request: Message) -> NoReturn:
+    raise error
 
 
 def _timeout_s(header_value: str | None, maximum: float) -> float:

@@ -239,9 +239,14 @@ class Http2(asyncio.Protocol):
         else:
             self._blocked.pop(stream.id, None)
 
+    def try_acquire_range_slot(self, stream: Stream) -> bool:
+        if len(self._ranges) >= MAX_RANGES:
+            return False
+        self._ranges.add(stream.id)
+        return True
+
     def acquire_range_slot(self, stream: Stream) -> Future[None] | None:
-        if len(self._ranges) < MAX_RANGES:
-            self._ranges.add(stream.id)
+        if self.try_acquire_range_slot(stream):
             return None
         slot = self._queued_ranges[stream.id] = Future()
         return slot

@@ -85,6 +85,10 @@ class Connection(Protocol):
         connection stops reading while it has too many of these."""
         ...
 
+    def try_acquire_range_slot(self, stream: "Stream") -> bool:
+        """Like `acquire_range_slot`, but return False if none is free."""
+        ...
+
     def acquire_range_slot(self, stream: "Stream") -> Future[None] | None:
         """Take one of the connection's slots for unsent range responses, until the stream ends.
         Return a future to wait for if none is free."""

@@ -69,20 +69,20 @@ class EchoGateway:
 class GrpcClient:
     """An `h2` client, and the transport of the agent's HTTP/2 connection."""
 
-    def __init__(self, user: str = "", more: Iterable[Method] = ()) -> None:
+    def __init__(self, user: str = "", more: Iterable[Method] = (), backend: Backend | None = None) -> None:
         """`user` is the common name in the client's certificate, if any. `more` has methods to serve besides the test's own."""
         self.user = user
         self.client = H2Connection(H2Configuration(header_encoding="utf-8"))
         self.client.initiate_connection()
-        methods = [*TEST_METHODS, *(method._replace(name=f"t/{method.name.partition('/')[2]}") for method in more)]
-        self.backend = Backend(
+        methods = {f"t/{method.name.partition('/')[2]}": method for method in (*TEST_METHODS, *more)}
+        self.backend = backend or Backend(
             cast(Any, None),
             cast(Any, NoAuthorizers()),
             default_token=lambda: "default",
             token_of=lambda user: {"ann": "that of ann"}.get(user, ""),
         )
         self.gateway = EchoGateway()
-        calls = Calls(self.backend, {method.name: method for method in methods}, self.gateway)
+        calls = Calls(self.backend, methods, self.gateway)
         self.server = Http2(calls.begin, idle_s=60)
         self.events: list[Event] = []
         self.sent = 0
@@ -146,6 +146,12 @@ class GrpcClient:
     def call(self, method: str, request: Any, **headers: str) -> int:
         number = self.begin(method, **headers)
         self.send(number, framed(request))
+        return number
+
+    def queue_call(self, method: str, data: bytes, **headers: str) -> int:
+        """Queue a HEADERS frame and one DATA frame that ends the stream, as Go's client sends them."""
+        number = self.begin(method, **headers)
+        self.client.send_data(number, data, end_stream=True)
         return number
 
     async def wait(self, done: Callable[[], object]) -> None:
