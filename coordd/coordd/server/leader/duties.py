@@ -67,6 +67,8 @@ _CLOCK_NOTED_NS = 5 * 10**9
 """Drift between the wall clock and the replicated time at which the clock is recorded again."""
 _NO_TICK = (0, 0)
 _MAX_EXPIRED_TOKENS = 1_000
+_RECOUNT_S_PER_AGENT = 1e-4
+"""Counting reads an index entry for each agent, so 10,000 agents are counted only once a second."""
 _FOLLOWER_REPORT_S = 1.0
 """How long a follower counts as behind after it has reported that."""
 
@@ -107,7 +109,8 @@ class LeaderDuties:
         self.heartbeat_interval_ms = clients.heartbeat_interval_ms
         """How long agents should wait between heartbeats, as of the last tick."""
         self.agents = 0
-        """How many agents were alive at the last tick."""
+        """How many agents were alive at the last count."""
+        self._recount_at = -math.inf
         self._changed_nodes: dict[str, None] = {}
         """Lower-case names of the nodes to read from the state."""
         self._topic_floor: Index = 0
@@ -156,7 +159,7 @@ class LeaderDuties:
             if now >= self._follower_behind_until:
                 self._node_clock.caught_up(now, waiting_since)
         own_time, node_time = self._clock.read(now), self._node_clock.read(now)
-        self._adapt_to_fleet(node_time)
+        self._adapt_to_fleet(now, node_time)
         if not self._term or not self._node.ready:
             return
         self._ticked_at = now
@@ -180,9 +183,11 @@ class LeaderDuties:
         self._grant_due_locks(now, wall)
         self._expire_tokens(now, wall)
 
-    def _adapt_to_fleet(self, node_time: float) -> None:
+    def _adapt_to_fleet(self, now: float, node_time: float) -> None:
         machine = self._node.machine
-        self.agents = machine.agent_count
+        if now >= self._recount_at:
+            self.agents = machine.agent_count
+            self._recount_at = now + self.agents * _RECOUNT_S_PER_AGENT
         interval = heartbeat_interval(self._settings, self.agents, machine.feature_level)
         self.heartbeat_interval_ms = round(interval * 1000)
         self._timeout.granted(interval, node_time)

@@ -6,6 +6,7 @@ no leader is reachable they are rejected, so that agents switch to another serve
 A follower that is behind on its requests reports that, and the leader pauses its node timers.
 """
 
+import math
 from random import Random
 
 from coordd.errors import NoLeaderError
@@ -17,6 +18,9 @@ from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
 from coordd.types import ServerId
 
+_SAMPLE_S = 0.02
+"""Minimum interval between two updates of a server's coordinate."""
+
 
 class Position:
     """The network coordinate of one server, from the round trips that agents measure to it."""
@@ -25,6 +29,13 @@ class Position:
         self.coordinate = ORIGIN
         self._me = me
         self._uniform = Random(me).uniform  # noqa: S311  a direction, no secret
+        self._sample_at = -math.inf
+
+    def sample(self, heartbeat: AgentBeat, now: float) -> None:
+        """Call `heard` at a limited rate. A large fleet sends far more round trips than a coordinate needs."""
+        if now >= self._sample_at and heartbeat.measured_server == self._me:
+            self._sample_at = now + _SAMPLE_S
+            self.heard(heartbeat)
 
     def heard(self, heartbeat: AgentBeat) -> None:
         if heartbeat.coordinate is not None and heartbeat.measured_server == self._me:

@@ -6,11 +6,14 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages.client import AgentBeat, HeartbeatAck, Renewed, RenewSession
+from coordd.messages.coordinate import ORIGIN
 from coordd.messages.peer import AgentHeartbeats
 from coordd.server.leader import duties
 from coordd.server.leader.detection import DetectorClock, HeartbeatTimeout, heartbeat_interval
+from coordd.server.leader.heartbeats import Position
 from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
+from coordd.types import ServerId
 from tests.unit.server.builders import expect
 from tests.unit.server.support import FakeInbox, MakeServer, RequestHarness, run_until, upgrade
 
@@ -136,6 +139,25 @@ def test_follower_gives_the_interval_of_the_fleet(server: RequestHarness, monkey
     assert expect(HeartbeatAck, server.request(AgentBeat("n1"))).interval_ms == 5_000
     server.relay.run_once()
     assert server.links.heartbeats[-1].interval_ms == 5_000
+
+
+def test_large_fleet_is_counted_once_a_second(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Machine, "agent_count", 10_000)
+    server.clients.tick(server.now)
+    monkeypatch.setattr(Machine, "agent_count", 9_000)
+    server.advance(0.8)
+    assert server.duties.agents == 10_000
+    server.advance(0.4)
+    assert server.duties.agents == 9_000
+
+
+def test_coordinate_samples_at_most_fifty_heartbeats_a_second() -> None:
+    position, coordinates = Position(ServerId("s1")), set()
+    for millisecond in range(1000):
+        for measured in ("s2", "s1"):
+            position.sample(AgentBeat("n1", "", "", ORIGIN, measured, 500 + millisecond), millisecond / 1000)
+        coordinates.add(position.coordinate)
+    assert 45 <= len(coordinates) <= 50
 
 
 def test_agent_keeps_its_long_interval_when_the_fleet_shrinks(
