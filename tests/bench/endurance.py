@@ -3,6 +3,9 @@
 First, two clusters of three servers alternate, one with 1,000 keys and one with `--keys`. The output shows their
 write rates, and the memory and start time of a server of the larger one. Then one client measures the latency of
 small writes in each cluster: alone, and for `--minutes` while `--clients` write at full speed.
+
+Meanwhile watches and agents come and go (`churn.py`). The output shows the median memory of the servers and of one
+agent for each sixth of that time, and whether it levels off. With `--keys 0` only this part runs.
 """
 
 import argparse
@@ -19,6 +22,8 @@ from pathlib import Path
 
 from coordd.client.aio import AsyncClient
 from coordd.messages.command import KvPut, Step, Transaction
+from tests.bench import memory
+from tests.bench.churn import Churn
 from tests.bench.load import VALUE_BYTES, Load, key_name
 from tests.bench.shared import in_parallel
 from tests.bench.writes import tokens
@@ -101,12 +106,14 @@ def _many_keys(options: argparse.Namespace) -> None:
         print(f"ratio {ratio:.2f}", flush=True)
         _, cluster, management, _ = clusters[1]
         server = next(each for each in cluster.servers if each is not cluster.leader(management))
-        print(f"memory of a server: {_memory_mib(server):.0f} MiB")
+        print(f"memory of a server: {memory.resident_mib(server.pid):.0f} MiB")
         server.stop()
         began = time.monotonic()
         server.start()
         wait_for(lambda: (cluster.info(server, management) or {}).get("applied_index"), "the restarted server")
-        print(f"its start: {time.monotonic() - began:.1f} s, then {_memory_mib(server):.0f} MiB", flush=True)
+        print(
+            f"its start: {time.monotonic() - began:.1f} s, then {memory.resident_mib(server.pid):.0f} MiB", flush=True
+        )
         if options.minutes:
             for arguments in clusters:
                 _full_load(options, *arguments)
@@ -128,11 +135,6 @@ async def _fill(cluster: ServerCluster, token: str, keys: int) -> None:
         await in_parallel(-(-keys // KEYS_AT_ONCE), put)
 
 
-def _memory_mib(server: ServerProcess) -> float:
-    status = Path(f"/proc/{server.process.pid}/status").read_text()
-    return int(status.partition("VmRSS:")[2].split()[0]) / 1024
-
-
 # --- minutes of full load ---------------------------------------------------------------------------------------------
 
 
@@ -141,9 +143,18 @@ def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, m
     term = cluster.metrics(leader, management)["term"]
     _report(f"{keys:,} keys, one client alone", outcome(start(leader, token, 1, keys, 20.0)))
     seconds = 60 * options.minutes
-    load = start(leader, token, options.clients, keys, seconds)
-    _report("the same under full load", outcome(start(leader, token, 1, keys, seconds - 2)))
-    _report(f"{options.clients} clients", outcome(load))
+    with Churn(cluster, management) as churn, contextlib.ExitStack() as stack:
+        load = start(leader, token, options.clients, keys, seconds)
+        stack.callback(load.kill)
+        probe = start(leader, token, 1, keys, seconds - 2)
+        stack.callback(probe.kill)
+        pids = {f"server {server.name}": server.pid for server in cluster.servers} | {"the agent": churn.agent.pid}
+        samples = memory.sample(pids, seconds, churn.check)
+        _report("the same under full load", outcome(probe))
+        _report(f"{options.clients} clients", outcome(load))
+    print("came and went:", ", ".join(f"{count:,} {kind}" for kind, count in sorted(churn.counts.items())))
+    for name, mebibytes in samples.items():
+        print(f"memory of {name}: {memory.describe(mebibytes)}")
     elections = cluster.metrics(leader, management)["term"] - term
     print(f"elections in {options.minutes:g} minutes: {elections}", flush=True)
 
