@@ -6,10 +6,11 @@ with each call, which changes the dynamic table. Blocks that leave the table unc
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from functools import lru_cache
 
+import msgspec
 from hpack import HPACKDecodingError, InvalidTableIndex, InvalidTableSizeError, OversizedHeaderListError
-from hpack.huffman_table import decode_huffman
+from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE, decode_huffman
 from hpack.table import HeaderTable
 
 __all__ = ["HeaderBlock", "Headers"]
@@ -20,6 +21,9 @@ _MAX_TABLE_BYTES = 4096
 _FIELD_OVERHEAD = 32
 """Bytes that HPACK counts for a field, besides its name and value."""
 _MAX_INTEGER_BITS = 35
+_MAX_SHORT_BYTES = 8
+"""Huffman strings up to this size, such as any `grpc-timeout`, are decoded a byte at a time."""
+_MAX_CACHED_STEPS = 4096
 
 _Field = tuple[str, str, int]
 """Name, value and size in bytes."""
@@ -30,9 +34,12 @@ _STATIC: tuple[_Field, ...] = (
         for name, value in HeaderTable.STATIC_TABLE
     ),
 )
+_FIRST_DYNAMIC = len(_STATIC)
+_NEWEST_NAME = 0x40 | _FIRST_DYNAMIC
+"""Starts a new table entry with the name of the newest entry, which is how a `grpc-timeout` arrives."""
 
 
-class HeaderBlock(NamedTuple):
+class HeaderBlock(msgspec.Struct, frozen=True):
     fields: Mapping[str, str]
     size: int
     """The decoded size in bytes, as HPACK counts it."""
@@ -72,6 +79,9 @@ class Headers:
             if 0x80 < byte < 0xFF and byte - 0x80 < len(table):  # an index of one byte
                 name, value, size = table[byte - 0x80]
                 position += 1
+            elif byte == _NEWEST_NAME and len(table) > _FIRST_DYNAMIC:
+                value, position = _string(block, position + 1)
+                name, value, size = self._insert(table[_FIRST_DYNAMIC][0], value)
             elif byte & 0x80:
                 index, position = _integer(block, position, 0x7F)
                 name, value, size = self._field(index)
@@ -84,16 +94,19 @@ class Headers:
                 index, position = _integer(block, position, 0x3F if byte & 0x40 else 0x0F)
                 name, position = (self._field(index)[0], position) if index else _string(block, position)
                 value, position = _string(block, position)
-                size = len((name + value).encode()) + _FIELD_OVERHEAD
-                if byte & 0x40:
-                    table.insert(len(_STATIC), (name, value, size))
-                    self._table_bytes += size
-                    self._evict()
+                size = self._insert(name, value)[2] if byte & 0x40 else len((name + value).encode()) + _FIELD_OVERHEAD
             fields[name] = value
             total += size
             if total > self._max_bytes:
                 raise OversizedHeaderListError(f"headers exceed {self._max_bytes} bytes")
         return HeaderBlock(fields, total)
+
+    def _insert(self, name: str, value: str) -> _Field:
+        field = name, value, len((name + value).encode()) + _FIELD_OVERHEAD
+        self._table.insert(_FIRST_DYNAMIC, field)
+        self._table_bytes += field[2]
+        self._evict()
+        return field
 
     def _field(self, index: int) -> _Field:
         if not 0 < index < len(self._table):
@@ -128,8 +141,36 @@ def _integer(block: bytes, position: int, mask: int) -> tuple[int, int]:
 
 def _string(block: bytes, position: int) -> tuple[str, int]:
     """Return a string literal, and the position after it."""
-    length, start = _integer(block, position, 0x7F)
+    first = block[position]
+    length, start = (first & 0x7F, position + 1) if first & 0x7F < 0x7F else _integer(block, position, 0x7F)
     content = block[start : start + length]
     if len(content) < length:
         raise HPACKDecodingError("string is truncated")
-    return (decode_huffman(content) if block[position] & 0x80 else content).decode(), start + length
+    if first & 0x80:
+        content = _decode_short(content) if length <= _MAX_SHORT_BYTES else decode_huffman(content)
+    return content.decode(), start + length
+
+
+def _decode_short(content: bytes) -> bytes:
+    """Decode a Huffman string like `decode_huffman`, which takes two steps for each byte."""
+    state, may_end, decoded = 0, True, b""
+    for byte in content:
+        state, may_end, symbols = _step(state | byte)
+        decoded += symbols
+    if not may_end:
+        raise HPACKDecodingError("Huffman string is incomplete")
+    return decoded
+
+
+@lru_cache(_MAX_CACHED_STEPS)
+def _step(state_and_byte: int) -> tuple[int, bool, bytes]:
+    """Return the decoder's next state shifted left by 8 bits, whether the string may end there, and
+    the decoded symbols."""
+    state, flags, symbols = state_and_byte >> 8, 0, b""
+    for nibble in (state_and_byte >> 4 & 0xF, state_and_byte & 0xF):
+        state, flags, symbol = HUFFMAN_TABLE[state * 16 + nibble]
+        if flags & HUFFMAN_FAIL:
+            raise HPACKDecodingError("Huffman string is invalid")
+        if flags & HUFFMAN_EMIT_SYMBOL:
+            symbols += bytes((symbol,))
+    return state << 8, bool(flags & HUFFMAN_COMPLETE), symbols

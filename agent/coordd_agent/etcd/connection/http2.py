@@ -361,7 +361,7 @@ class Http2(asyncio.Protocol):
             self._deliver(stream, b"", ended=True)
 
     def _open(self, stream_id: int, block: HeaderBlock, *, ended: bool) -> None:
-        headers, size = block
+        headers, size = block.fields, block.size
         self._last_stream_id = stream_id
         if ":method" not in headers or ":path" not in headers:
             self.write(frame(_RESET, 0, stream_id, _PROTOCOL_ERROR.to_bytes(4, "big")))
