@@ -1,12 +1,13 @@
 """Answers Range requests from the agent's replicas (`keys/replicas.py`).
 
-A replica keeps each key as an encoded `kvs` field, so a response is a concatenation of bytes.
+A replica keeps its keys in order as encoded `kvs` fields, so a response is a concatenated slice.
 Serializable reads use the same sync as linearizable ones: it costs the same one round trip.
 """
 
 from bisect import bisect_left
 from functools import lru_cache
 
+from coordd.messages.keyspace import KvPair
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -34,36 +35,34 @@ def encode_range(caller: Caller, replica: Replica, request: Message) -> bytes | 
     cluster, state = caller.cluster, replica.feed.state
     if not replica.is_ready or state is None or not state.revision or state.cluster != cluster.id:
         return None
-    key, end = request.key, request.range_end
+    keys, key, end, count_only = replica.keys, request.key, request.range_end, request.count_only
+    first = bisect_left(keys, key)
     if not end:
         count = int(key in replica.pairs)
-        keys = [key] if count and not request.count_only else []
+        returned = 0 if count_only else count
     else:
-        first = bisect_left(replica.keys, key)
-        count = max(0, (len(replica.keys) if end == ALL else bisect_left(replica.keys, end)) - first)
-        returned = 0 if request.count_only else min(count, request.limit) if request.limit > 0 else count
-        if returned > MAX_KEYS:
+        count = max(0, (len(keys) if end == ALL else bisect_left(keys, end)) - first)
+        returned = 0 if count_only else min(count, request.limit) if request.limit > 0 else count
+    if returned > MAX_KEYS:
+        return None
+    fields = replica.encoded[first : first + returned]
+    if not all(fields):
+        pairs = [replica.pairs[key] for key in keys[first : first + returned]]
+        if sum(len(pair.value) for pair in pairs) > MAX_BYTES:
             return None
-        keys = replica.keys[first : first + returned]
-    try:
-        fields = list(map(replica.encoded.__getitem__, keys))
-    except KeyError:
-        if sum(len(replica.pairs[key].value) for key in keys) > MAX_BYTES:
-            return None
-        fields = [replica.encoded.get(key) or _encode(replica, key) for key in keys]
+        fields = [field or _encode(pair) for field, pair in zip(fields, pairs, strict=True)]
+        replica.encoded[first : first + returned] = fields
     if sum(map(len, fields)) > MAX_BYTES:
         return None
     assert cluster.replicas is not None
     cluster.replicas.hits += 1
     cluster.observe_revision(state.revision)
-    trailer = _trailer(count, len(keys) < count and not request.count_only)
+    trailer = _trailer(count, returned < count and not count_only)
     return b"".join((cluster.encoded_header(state.revision), *fields, trailer))
 
 
-def _encode(replica: Replica, key: bytes) -> bytes:
-    field: bytes = wire.RangeResponse(kvs=[key_value(replica.pairs[key])]).SerializeToString()
-    replica.encoded[key] = field
-    return field
+def _encode(pair: KvPair) -> bytes:
+    return bytes(wire.RangeResponse(kvs=[key_value(pair)]).SerializeToString())
 
 
 @lru_cache(256)

@@ -14,7 +14,7 @@ Keys in Raft groups have no replica, because reads there must wait for write int
 """
 
 import asyncio
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -55,8 +55,9 @@ class Replica:
         self.pairs: dict[bytes, KvPair] = {}
         self.keys: list[bytes] = []
         """The keys of `pairs`, sorted."""
-        self.encoded: dict[bytes, bytes] = {}
-        """Entries in the encoding of etcd's API, which fills this cache. A write drops its entry."""
+        self.encoded: list[bytes] = []
+        """The entry of each of `keys` in the encoding of etcd's API, which fills this cache, or b"".
+        A write clears its entry."""
         self.index: Index = 0
         """The index of the last change to the prefix."""
         self.size = self.reads = self.writes = 0
@@ -91,18 +92,20 @@ class Replica:
         self._owner.drop(self)
 
     def _put(self, key: bytes, pair: KvPair) -> None:
+        position = bisect_left(self.keys, key)
         if (old := self.pairs.get(key)) is None:
-            insort(self.keys, key)
+            self.keys.insert(position, key)
+            self.encoded.insert(position, b"")
         else:
             self.size -= _size(old)
-            self.encoded.pop(key, None)
+            self.encoded[position] = b""
         self.pairs[key] = pair
         self.size += _size(pair)
 
     def _delete(self, key: bytes) -> None:
         if (old := self.pairs.pop(key, None)) is not None:
-            del self.keys[bisect_left(self.keys, key)]
-            self.encoded.pop(key, None)
+            position = bisect_left(self.keys, key)
+            del self.keys[position], self.encoded[position]
             self.size -= _size(old)
         if not self.is_ready and key not in self._deleted:
             self._deleted.add(key)
