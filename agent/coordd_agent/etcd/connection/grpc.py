@@ -100,7 +100,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
     _held: Held
     code: int = CANCELLED
     """The status code. It is final when `gone` is called."""
-    _buffer: bytearray = bytearray()
+    _buffer: bytearray = msgspec.field(default_factory=bytearray)
     """Received bytes that do not form a complete message yet."""
     _messages: deque[bytes] = msgspec.field(default_factory=deque)
     _ended: bool = False
@@ -127,6 +127,19 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             stream.due = time.monotonic() + REQUEST_TIMEOUT_S
 
     # --- requests -----------------------------------------------------------------------------------------------------
+
+    def received_whole(self, data: bytes, overhead: int) -> bool:
+        size = len(data)
+        if self._ended or self._method.is_stream or size < 5 or _PREFIX.unpack_from(data) != (0, size - 5):
+            return False
+        try:
+            self._held.acquire(overhead + size)
+        except BusyError:
+            return False
+        self._ended = self._stream.ended = True
+        self._messages.append(data[5:])
+        self._start()
+        return True
 
     def received(self, data: bytes, ended: bool) -> None:
         if self._ended:

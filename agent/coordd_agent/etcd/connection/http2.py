@@ -299,10 +299,26 @@ class Http2(asyncio.Protocol):
             end = position + 9 + size
             if length < end:
                 break
-            self._frame(size_and_kind & 0xFF, flags, stream_id & MAX_WINDOW, data[position + 9 : end])
-            self._budget -= 1
-            position = end
+            kind, stream_id, content = size_and_kind & 0xFF, stream_id & MAX_WINDOW, data[position + 9 : end]
+            if kind == _HEADERS and flags == END_HEADERS and (body := self._whole_body(stream_id, data, end)):
+                self._header_block(stream_id, flags, content, body)
+                self._budget -= 2
+                position = end + 9 + len(body)
+            else:
+                self._frame(kind, flags, stream_id, content)
+                self._budget -= 1
+                position = end
         self._buffer = data[position:]
+
+    def _whole_body(self, stream_id: int, data: bytes, position: int) -> bytes:
+        """Return the body of a new stream if the frame at `position` has all of it, or else b""."""
+        if len(data) - position > 9 and stream_id > self._last_stream_id and self._block is None and self._has_settings:
+            size_and_kind, flags, data_stream_id = FRAME_HEADER.unpack_from(data, position)
+            size = size_and_kind >> 8
+            is_last_data = size_and_kind & 0xFF == _DATA and flags == END_STREAM and data_stream_id == stream_id
+            if is_last_data and size <= MAX_FRAME and (end := position + 9 + size) <= len(data):
+                return data[position + 9 : end]
+        return b""
 
     def _frame(self, kind: int, flags: int, stream_id: int, content: bytes) -> None:
         if self._block is not None and (kind != _CONTINUATION or stream_id != self._block[0]):
@@ -335,7 +351,8 @@ class Http2(asyncio.Protocol):
                 self._reset_idle_deadline()
                 self.write(frame(_PING, _ACK, 0, content))
 
-    def _header_block(self, stream_id: int, flags: int, block: bytes) -> None:
+    def _header_block(self, stream_id: int, flags: int, block: bytes, body: bytes = b"") -> None:
+        """Handle a part of a header block, and the request's whole `body` if it has arrived too."""
         if not stream_id % 2:
             raise Http2ConnectionError(_PROTOCOL_ERROR)
         if len(block) > MAX_HEAD_BYTES:
@@ -354,41 +371,53 @@ class Http2(asyncio.Protocol):
         except hpack.HPACKError as error:
             raise Http2ConnectionError(_COMPRESSION) from error
         if stream_id > self._last_stream_id:
-            self._open(stream_id, headers, ended=bool(flags & END_STREAM))
+            if self._open(stream_id, headers, body, ended=bool(flags & END_STREAM)):
+                self._count_received(len(body))
+            elif body:
+                self._data(END_STREAM, stream_id, body)
         elif not flags & END_STREAM or ":method" in headers.fields:
             raise Http2ConnectionError(_PROTOCOL_ERROR)
         elif (stream := self._streams.get(stream_id)) is not None:  # trailers, which no method uses
             self._deliver(stream, b"", ended=True)
 
-    def _open(self, stream_id: int, block: HeaderBlock, *, ended: bool) -> None:
+    def _open(self, stream_id: int, block: HeaderBlock, body: bytes, *, ended: bool) -> bool:
+        """Open a stream, and return whether its receiver has taken `body`."""
         headers, size = block.fields, block.size
         self._last_stream_id = stream_id
         if ":method" not in headers or ":path" not in headers:
             self.write(frame(_RESET, 0, stream_id, _PROTOCOL_ERROR.to_bytes(4, "big")))
-            return
+            return False
         if not self._streams and not self.is_slow:
             self.deadline = self._received_at + KEEPALIVE_S
         stream = self._streams[stream_id] = Stream(self, stream_id, headers)
         stream.receiver = self._on_request(stream)
         if stream_id not in self._streams:
             stream.receiver.gone()  # the receiver has already replied
-            return
+            return False
+        overhead = STREAM_BYTES + size + _FIELD_BYTES * len(headers)
+        if body and stream.receiver.received_whole(body, overhead):
+            return True
         try:
             if stream.held is not None:
-                stream.held.acquire(STREAM_BYTES + size + _FIELD_BYTES * len(headers))
+                stream.held.acquire(overhead)
         except BusyError:
             self._reset(stream, _ENHANCE_YOUR_CALM)
-            return
+            return False
         if ended:
             self._deliver(stream, b"", ended=True)
+        return False
+
+    def _count_received(self, size: int) -> None:
+        """Charge data to the connection's window, and replenish the window once half is used."""
+        self._received += size
+        if self._received >= CONNECTION_WINDOW // 2:
+            self.write(frame(_WINDOW, 0, 0, self._received.to_bytes(4, "big")))
+            self._received = 0
 
     def _data(self, flags: int, stream_id: int, content: bytes) -> None:
         if not stream_id % 2 or stream_id > self._last_stream_id:
             raise Http2ConnectionError(_PROTOCOL_ERROR)
-        self._received += len(content)
-        if self._received >= CONNECTION_WINDOW // 2:
-            self.write(frame(_WINDOW, 0, 0, self._received.to_bytes(4, "big")))
-            self._received = 0
+        self._count_received(len(content))
         data = _without_padding(content) if flags & _PADDED else content
         if (stream := self._streams.get(stream_id)) is not None:
             stream.consume_window(len(content))

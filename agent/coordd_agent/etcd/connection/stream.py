@@ -11,6 +11,8 @@ import time
 from collections.abc import Mapping
 from typing import Protocol
 
+import msgspec
+
 from coordd.quotas import Held
 from coordd_agent.future import Future
 
@@ -43,6 +45,11 @@ class Receiver(Protocol):
     def received(self, data: bytes, ended: bool) -> None:
         """Handle received data. Once the initial window is used up, the client sends more only
         after `Stream.replenish_window`."""
+        ...
+
+    def received_whole(self, data: bytes, overhead: int) -> bool:
+        """Handle a request that has arrived in one piece, and charge it and the stream's `overhead`
+        to the memory quota. Return False, having done nothing, to get it through `received`."""
         ...
 
     def gone(self) -> None:
@@ -99,49 +106,34 @@ class Connection(Protocol):
         ...
 
 
-class Stream:
-    """One request and its reply."""
+class Stream(msgspec.Struct, eq=False):
+    """One request and its reply. It is a Struct because a Struct is initialized in C."""
 
-    __slots__ = (
-        "_counted",
-        "_end",
-        "_stuck",
-        "_taken",
-        "_unsent",
-        "_widened",
-        "_writable",
-        "connection",
-        "due",
-        "ended",
-        "headers",
-        "held",
-        "id",
-        "receiver",
-    )
+    connection: Connection
+    id: int
+    headers: Mapping[str, str]
+    receiver: Receiver | None = None
+    ended: bool = False
+    """Whether the client has sent the whole request."""
+    due: float = math.inf
+    """Monotonic deadline for receiving the whole request."""
+    held: Held | None = None
+    """This request's account in the shared memory quota."""
+    _stuck: float = math.inf
+    """When the client stopped reading the buffered data."""
+    _taken: int = 0
+    """Bytes received since the last WINDOW_UPDATE."""
+    _widened: int = 0
+    """The remaining send window, relative to `stream_window`."""
+    _unsent: bytearray = msgspec.field(default_factory=bytearray)
+    _counted: int = 0
+    """Bytes of `_unsent` that are counted in `held`."""
+    _end: bytes = b""
+    """The reply's final frame, held back until all data is sent."""
+    _writable: asyncio.Event | None = None
 
-    def __init__(self, connection: "Connection", stream_id: int, headers: Mapping[str, str]) -> None:
-        self.id = stream_id
-        self.headers = headers
-        self.receiver: Receiver | None = None
-        self.ended = False
-        """Whether the client has sent the whole request."""
-        self.due = math.inf
-        """Monotonic deadline for receiving the whole request."""
-        self._stuck = math.inf
-        """When the client stopped reading the buffered data."""
-        self._taken = 0
-        """Bytes received since the last WINDOW_UPDATE."""
-        self.connection = connection
-        self._widened = 0
-        """The remaining send window, relative to `stream_window`."""
-        self.held: Held | None = None
-        """This request's account in the shared memory quota."""
-        self._unsent = bytearray()
-        self._counted = 0
-        """Bytes of `_unsent` that are counted in `held`."""
-        self._end = b""
-        """The reply's final frame, held back until all data is sent."""
-        self._writable: asyncio.Event | None = None
+    def __repr__(self) -> str:
+        return f"<Stream {self.id}>"  # the default would show a token in the headers
 
     @property
     def is_memory_scarce(self) -> bool:
@@ -176,20 +168,20 @@ class Stream:
     def reply(self, head: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole reply: headers, data and trailers. Raises: BusyError; then nothing is sent."""
         size, connection, pack = len(data), self.connection, FRAME_HEADER.pack
-        if size <= connection.max_frame and self._can_send_now(size):
-            connection.window -= size
-            frames = (
-                pack(len(head) << 8 | HEADERS, END_HEADERS, self.id),
-                head,
-                pack(size << 8 | DATA, 0, self.id),
-                data,
-                pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, self.id),
-                trailers,
-            )
-            connection.complete(self, b"".join(frames))
-        else:
+        if not self._can_send_now(size):
             self.send(data, head)
             self.end(trailers)
+            return
+        connection.window -= size
+        frames: list[bytes | memoryview] = [pack(len(head) << 8 | HEADERS, END_HEADERS, self.id), head]
+        if size <= connection.max_frame:
+            frames += pack(size << 8 | DATA, 0, self.id), data
+        else:
+            for start in range(0, size, connection.max_frame):
+                part = memoryview(data)[start : start + connection.max_frame]
+                frames += pack(len(part) << 8 | DATA, 0, self.id), part
+        frames += pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, self.id), trailers
+        connection.complete(self, b"".join(frames))
 
     def _can_send_now(self, size: int) -> bool:
         connection = self.connection

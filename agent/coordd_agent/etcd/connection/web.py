@@ -41,6 +41,9 @@ class Exchange:
         """Whether the client has stopped accepting a reply."""
         stream.due = time.monotonic() + REQUEST_TIMEOUT_S
 
+    def received_whole(self, data: bytes, overhead: int) -> bool:
+        return False
+
     def received(self, data: bytes, ended: bool) -> None:
         if self._is_dispatched:
             return
