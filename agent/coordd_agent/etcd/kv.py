@@ -9,7 +9,6 @@ The `_start_*` functions are the fast path (`method.py`) of the handlers with th
 
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
-from itertools import chain
 from typing import Literal, TypeAlias
 
 from msgspec.structs import replace
@@ -327,6 +326,8 @@ def _operation(request: Message) -> Operation:
 
 def _to_read_range(request: Message) -> ReadRange:
     key, end = range_of(request.key, request.range_end)
+    if len(request.ListFields()) == 1:  # only the key
+        return ReadRange(key, end)
     if request.sort_order not in range(3) or request.sort_target not in range(len(_TARGETS)):
         raise EtcdError(INVALID, "etcdserver: invalid sort option")
     order, limit = _order(request), max(0, request.limit)
@@ -395,28 +396,29 @@ def _validate_txn_size(request: Message, budget: int = MAX_PARTS) -> int:
     budget -= len(request.compare) + len(request.success) + len(request.failure)
     if budget < 0:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
-    for op_request in chain(request.success, request.failure):
+    for op_request in request.success[:] + request.failure[:]:
         if op_request.HasField("request_txn"):
             budget = _validate_txn_size(op_request.request_txn, budget)
     return budget
 
 
 def _to_txn(request: Message) -> Choice:
-    if max(len(request.compare), len(request.success), len(request.failure)) > MAX_OPERATIONS:
+    compare, success, failure = request.compare, request.success, request.failure
+    if max(len(compare), len(success), len(failure)) > MAX_OPERATIONS:
         raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
+    # Iterating over a repeated field ends with an IndexError, which costs more than a slice.
     return Choice(
-        tuple(map(_compare, request.compare)),
-        tuple(map(_operation, request.success)),
-        tuple(map(_operation, request.failure)),
+        tuple(map(_compare, compare[:])), tuple(map(_operation, success[:])), tuple(map(_operation, failure[:]))
     )
 
 
 def _compare(request: Message) -> Compare:
     key, end = range_of(request.key, request.range_end)
-    if request.target not in range(len(_COMPARE_FIELDS)) or request.result not in range(len(_OPERATORS)):
+    target, result = request.target, request.result
+    if not (0 <= target < len(_COMPARE_FIELDS) and 0 <= result < len(_OPERATORS)):
         raise EtcdError(INVALID, "etcdserver: invalid comparison")
-    attribute, operator = _ATTRIBUTES[request.target], _OPERATORS[request.result]
-    operand = getattr(request, _COMPARE_FIELDS[request.target])
+    attribute, operator = _ATTRIBUTES[target], _OPERATORS[result]
+    operand = getattr(request, _COMPARE_FIELDS[target])
     if attribute == "value":
         return Compare(key, attribute, operator, value=operand, end=end)
     if attribute == "lease":

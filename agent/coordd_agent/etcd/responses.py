@@ -18,10 +18,20 @@ _KINDS = {
     TxnResult: ("response_txn", wire.TxnResponse),
 }
 """For each type of result, its field in a `ResponseOp` and its message."""
+_PUT_DONE = PutDone()
+_ONE_PUT_DONE = TxnResult(True, (_PUT_DONE,))
+_ONE_PUT_RESPONSE = wire.TxnResponse(succeeded=True, responses=[{"response_put": {"header": {}}}])
+"""Reused, because building a nested message costs far more than encoding it."""
+_ONE_PUT_HEADER = _ONE_PUT_RESPONSE.responses[0].response_put.header
 
 
 def encode_body(outcome: KvOutcome, result: OperationResult) -> bytes:
     """Encode the fields of the response for a result of this outcome, except for the header."""
+    if result == _PUT_DONE:
+        return b""
+    if result == _ONE_PUT_DONE:  # a create or an update of Kubernetes
+        _ONE_PUT_HEADER.revision = outcome.revision
+        return _ONE_PUT_RESPONSE.SerializeToString()  # type: ignore[no-any-return]
     before = outcome.revision
     if before == outcome.index:  # below feature level 11, fall back to any revision with the earlier state
         before = outcome.previous_revision or outcome.index - 1

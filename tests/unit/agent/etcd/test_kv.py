@@ -27,6 +27,14 @@ async def test_range_has_the_revision_of_its_result(etcd: EtcdApi) -> None:
     assert (response.header.revision, len(response.kvs)) == (revision, 1)
 
 
+async def test_txn_with_one_put_has_its_revision_in_both_headers(etcd: EtcdApi) -> None:
+    for _ in range(2):
+        response = await etcd.call("Txn", success=[{"request_put": {"key": b"a"}}])
+        revision = (await etcd.call("Range", key=b"a")).kvs[0].mod_revision
+        assert (response.succeeded, response.header.revision) == (True, revision)
+        assert list(response.responses) == [wire.ResponseOp(response_put={"header": {"revision": revision}})]
+
+
 async def test_sorted_ranges_share_a_memory_quota_until_they_are_answered(etcd: EtcdApi) -> None:
     for key in ("a", "b"):
         etcd.state.run(KvChange(Put(key, bytes(600_000))))  # a page for each
