@@ -233,7 +233,12 @@ class AsyncClient(AsyncRequests):
         self._submit(body, then, token, timeout)
 
     def _submit(self, body: Body, context: object, token: str, timeout: float) -> None:
-        now, numbered = settings.clock(), isinstance(body, Write) and not body.client
+        now, numbered = settings.clock(), False
+        if type(body) is Write and not body.client:
+            numbered = True
+            if self._core.try_start_write(body, now, timeout, token, context):
+                self._run_soon()
+                return
         call = self._core.root.new_call(
             body, now, timeout=timeout, numbered=numbered, or_once=True, token=token, context=context
         )

@@ -19,6 +19,7 @@ called at `next_deadline`.
 - It renews that registration every 10 s.
 - It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
 - In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
+- It asks a server whether it reads write batches, once it has several writes for that server.
 - It moves subscriptions to another server when theirs is lost (`placement.py`).
 - It probes the servers at which subscriptions and blocking reads wait (`probes.py`).
 """
@@ -44,6 +45,7 @@ from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
 from coordd.messages.client import (
     AgentBeat,
+    BatchResults,
     Body,
     HeartbeatAck,
     Keepalive,
@@ -204,6 +206,15 @@ class ClientCore:
         else:
             self._exchange.dispatch(call, now)
 
+    def try_start_write(self, body: Write, now: float, timeout: float, token: str, context: object) -> bool:
+        """Do what `new_call` with `numbered` and `or_once`, and `start` do, in fewer steps. Return False,
+        having done nothing, unless the write can go to the leader at once."""
+        if self.datacenter or now < self._unregistered_until or self._exchange.open >= MAX_CALLS - OWN_CALLS:
+            return False
+        call = Call(body, Policy.NUMBER, token, now + timeout, ATTEMPT_TIMEOUT_S, "", "", context)
+        call.or_once = True
+        return self._exchange.try_start_write(call, now)
+
     def cancel(self, call: Call) -> bool:
         """Cancel a call, whose request may still take effect. Return False if it has already
         finished."""
@@ -296,7 +307,10 @@ class ClientCore:
         except TransportError:
             return
         self._prober.heard_at[server] = now
-        if self._exchange.answered(server, reply.id, reply.body, now):
+        if type(reply.body) is BatchResults:
+            self._exchange.batch_answered(server, reply.body, now)
+            self._deliver_results(now)
+        elif self._exchange.answered(server, reply.id, reply.body, now):
             if type(reply.body) is HeartbeatAck:
                 self._heartbeat_answered(server, reply.body, now)
             self._deliver_results(now)
@@ -346,6 +360,8 @@ class ClientCore:
     def take_sends(self, now: float) -> list[Send]:
         if self._numbering.waiting:
             self._assign_numbers(now)
+        if self._exchange.batches_wanted:
+            self._ask_about_batches(now)
         self._placement.sending()
         return self._exchange.take_sends(now)
 
@@ -443,6 +459,24 @@ class ClientCore:
                 f"client registration failed ({self._registration_error}): writes are sent without deduplication, "
                 "and are not retried if the leader fails"
             )
+
+    def _ask_about_batches(self, now: float) -> None:
+        """Ask a server whether it reads write batches. An agent would relay the question, and does
+        not read them."""
+        server, self._exchange.batches_wanted = self._exchange.batches_wanted, ""
+        known = self._exchange.reads_batches
+        if server not in self.servers.up:
+            return
+        known[server] = False
+
+        def answered(result: Result, now: float) -> None:
+            if isinstance(result, Servers) and server in known:
+                known[server] = result.write_batches
+            else:
+                known.pop(server, None)
+
+        if not self.servers.agent:
+            self._start_internal(ServersRequest(), now, answered, timeout=_LIST_S, server=server)
 
     def _request_list(self, now: float) -> None:
         self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown

@@ -15,6 +15,9 @@ may have taken effect. Each attempt has one of four outcomes:
 apply them once. The servers may report that the client's registration has expired. A write that was
 sent only once then had no effect, and is retried under a new registration. Otherwise an earlier
 attempt may have taken effect, and the call fails with OutcomeUnknownError.
+
+**Write batches** (`messages/write_batch.py`) only change how attempts are encoded. Each write remains
+a call with its own attempts, so a retry can go to a server that does not read batches.
 """
 
 import heapq
@@ -37,10 +40,12 @@ from coordd.errors import (
     TimedOutError,
     request_error,
 )
-from coordd.messages.client import PROTOCOL_VERSION, Body, Error, ReplyBody, Request, Write, Written
+from coordd.messages import write_batch
+from coordd.messages.client import PROTOCOL_VERSION, BatchResults, Body, Error, Read, ReplyBody, Request, Write, Written
 from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 from coordd.messages.join import NOT_A_CLIENT_PORT
+from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 
 _LOST = "the connection was lost before the response arrived"
 
@@ -60,6 +65,33 @@ class _Outgoing(msgspec.Struct, frozen=True):
     token: str
     deadline: float
     call: Call | None
+
+
+def _group_writes(outgoing: list[_Outgoing]) -> list[list[_Outgoing]]:
+    """Group the deduplicated writes that can share a batch. Any other message is a group of its own,
+    and the attempts of finished calls are left out. The order stays, except that a write may
+    overtake reads."""
+    groups: list[list[_Outgoing]] = []
+    batch: list[_Outgoing] = []
+    shared, room = None, 0
+    for item in outgoing:
+        body, call = item.body, item.call
+        if call is not None and call.finished:
+            continue
+        if call is None or not call.number or call.datacenter or type(body) is not Write:
+            groups.append([item])
+            if type(body) is not Read:
+                shared = None
+            continue
+        size = len(body.command) + write_batch.WRITE_HEADER_BYTES
+        key = item.server, item.token, call.client
+        if key != shared or size > room or len(batch) == write_batch.MAX_WRITES:
+            batch, shared = [], key
+            room = write_batch.MAX_FRAME_BYTES - write_batch.HEADER_BYTES - len(item.token.encode())
+            groups.append(batch)
+        batch.append(item)
+        room -= size
+    return groups
 
 
 class Exchange:
@@ -87,6 +119,13 @@ class Exchange:
         """The server that last answered a request that only a leader answers."""
         self.list_wanted = False
         """Whether to refresh the server list, because a leader's address or key is unknown."""
+        self.reads_batches: dict[str, bool] = {}
+        """Whether a server reads write batches, for those that were asked on their present
+        connection. After a reconnect, the server may run an older version."""
+        self.batches_wanted = ""
+        """A server that would have got a write batch, if it were known to read them."""
+        self._batched: dict[int, list[_Outgoing]] = {}
+        """The attempts in each batch of the last `take_sends`, by `Send.request`."""
 
     def next_request(self) -> int:
         return next(self._requests)
@@ -95,6 +134,20 @@ class Exchange:
         """Register a call, so that it ends by its deadline. `dispatch` then sends it."""
         self.open += 1
         self._untimed[call] = None
+
+    def try_start_write(self, call: Call, now: float) -> bool:
+        """Do what `admit` and `dispatch` do for a new deduplicated write, in fewer steps. Return False,
+        having done nothing, unless it can go to the leader at once."""
+        server = self._servers.leader
+        if server not in self._servers.up or not self._numbering.try_assign(call):
+            return False
+        request = next(self._requests)
+        self.open += 1
+        call.attempts[request], call.tries = server, 1
+        self._attempts[request] = call
+        self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
+        self._at(min(now + call.patience, call.deadline), call, request)
+        return True
 
     def send_message(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
         """Send a message that is not a call, such as a subscription. The caller handles the
@@ -109,6 +162,7 @@ class Exchange:
 
     def lost(self, server: str, now: float) -> None:
         """Close all attempts on a disconnected server, and retry their calls on other servers."""
+        self.reads_batches.pop(server, None)
         for request, call in [
             (attempt, call) for attempt, call in self._attempts.items() if call.attempts[attempt] == server
         ]:
@@ -142,6 +196,8 @@ class Exchange:
 
     def not_sent(self, request: int, now: float) -> bool:
         """Try again after a frame was dropped. Returns False if the request belonged to no call."""
+        for item in self._batched.pop(request, ())[1:]:
+            self.not_sent(item.request, now)
         call = self._close_attempt(request)
         if call is None:
             return False
@@ -159,6 +215,21 @@ class Exchange:
             self._close_attempt(request)
             self._handle_reply(call, body, server, now)
         return True
+
+    def batch_answered(self, server: str, results: BatchResults, now: float) -> None:
+        """Process the replies to batched writes. Once `answered` has recorded the server as leader, a
+        success only has to complete its call."""
+        is_leader = False
+        for request, reply in results.replies:
+            call = self._attempts.get(request)
+            if call is None or call.attempts[request] != server:
+                continue
+            if is_leader and type(reply.result) is not Failure:
+                self.finish(call)
+                self._completed.append((call, reply))
+            else:
+                self.answered(server, request, reply, now)
+                is_leader = type(reply.result) is not Failure
 
     def tick(self, now: float) -> None:
         self._time_deadlines()
@@ -203,22 +274,47 @@ class Exchange:
     def take_sends(self, now: float) -> list[Send]:
         """Return the frames to send now, in order. Each carries its remaining time budget; a
         deduplicated write also carries the lowest outstanding sequence number."""
-        outgoing, self._outgoing = self._outgoing, []
+        outgoing, self._outgoing, self._batched = self._outgoing, [], {}
+        if len(outgoing) < 2:
+            return self._encode_each(outgoing, now) if outgoing else []
         sends = []
-        lowest = self._numbering.lowest
+        for group in _group_writes(outgoing):
+            server = group[0].server
+            if len(group) > 1 and self.reads_batches.get(server):
+                sends.append(self._encode_batch(group, now))
+                continue
+            if len(group) > 1 and server not in self.reads_batches:
+                self.batches_wanted = server
+            sends += self._encode_each(group, now)
+        return sends
+
+    def _encode_each(self, outgoing: list[_Outgoing], now: float) -> list[Send]:
+        sends = []
         for item in outgoing:
             body, call = item.body, item.call
             if call is not None:
                 if call.finished:
                     continue
                 if call.number and type(body) is Write:
-                    body = Write(body.command, call.client, call.number, lowest)
+                    body = Write(body.command, call.client, call.number, self._numbering.lowest)
                 if call.datacenter:
                     body = wrap_for_forwarding(call.datacenter, body)
             budget = max(1, int((item.deadline - now) * 1000))
             frame = encode_request(Request(PROTOCOL_VERSION, item.request, item.token, budget, body))
             sends.append(Send(item.server, item.request, frame))
         return sends
+
+    def _encode_batch(self, group: list[_Outgoing], now: float) -> Send:
+        first, client, writes = group[0], 0, []
+        for item in group:
+            body, call = item.body, item.call
+            assert call is not None
+            assert type(body) is Write
+            client, budget = call.client, max(1, int((item.deadline - now) * 1000))
+            writes.append(BatchedWrite(item.request, budget, call.number, bytes(body.command)))
+        self._batched[first.request] = group
+        batch = WriteBatch(PROTOCOL_VERSION, first.token, client, self._numbering.lowest, tuple(writes))
+        return Send(first.server, first.request, encode_batch(batch))
 
     def take_completed(self) -> list[tuple[Call, ReplyBody | RequestError]]:
         completed, self._completed = self._completed, []
@@ -408,8 +504,9 @@ class Exchange:
         call.finished = True
         self._parked.pop(call, None)
         self.open -= 1
-        for request in list(call.attempts):
-            self._close_attempt(request)
+        for request in call.attempts:
+            del self._attempts[request]
+        call.attempts.clear()
         self._numbering.finish(call)
 
     def _at(self, when: float, call: Call, request: int = 0) -> None:

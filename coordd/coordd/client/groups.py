@@ -151,6 +151,10 @@ class CoreWithGroups:
         else:
             self._send(call, routed, route, now)
 
+    def try_start_write(self, body: Write, now: float, timeout: float, token: str, context: object) -> bool:
+        """Like `ClientCore.try_start_write`. Return False if the write would have to be routed."""
+        return not self._router.groups and self.root.try_start_write(body, now, timeout, token, context)
+
     def cancel(self, call: Call) -> bool:
         if (routed := self._routed.pop(call, None)) is None:
             return self.root.cancel(call)
@@ -185,7 +189,7 @@ class CoreWithGroups:
         return isinstance(call.body, Read)
 
     def _on_root_result(self, call: Call, result: Result, now: float) -> None:
-        if isinstance(result, ReadResult):
+        if type(result) is ReadResult:
             if isinstance(result.value, Groups) and not call.datacenter and result.index >= self._router.index:
                 self._update_shard_map(
                     result.value, result.index, now

@@ -179,8 +179,8 @@ def _operation_of(body: Body) -> Command | Query | None:
 def is_moved(result: ReplyBody | RequestError) -> bool:
     """Return whether a request was rejected because another cluster owns its keys. It had no
     effect, and never will."""
-    if isinstance(result, Written):
-        return isinstance(result.result, Failure) and result.result.code == MovedError.code
+    if type(result) is Written:
+        return type(result.result) is Failure and result.result.code == MovedError.code
     return isinstance(result, MovedError)
 
 

@@ -47,6 +47,15 @@ class Numbering:
             admitted.append(call)
         return admitted
 
+    def try_assign(self, call: Call) -> bool:
+        """Give a new write the next number, or return False if it would have to wait for one."""
+        number = self._last + 1
+        if not self.client or self.waiting or number - next(iter(self._outstanding), number) >= MAX_WINDOW:
+            return False
+        call.client, call.number, self._last = self.client, number, number
+        self._outstanding[number] = call
+        return True
+
     def finish(self, call: Call) -> None:
         self.waiting.pop(call, None)
         if call.client == self.client:

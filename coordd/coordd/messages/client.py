@@ -308,6 +308,13 @@ class Written(Wire, frozen=True, tag="wd"):
     result: CommandResult | Transacted | KvOutcome
 
 
+class BatchResults(Wire, frozen=True, tag="wr"):
+    """The replies to several batched writes (`write_batch.py`), each with its request id. The id of
+    the `Reply` is 0."""
+
+    replies: tuple[tuple[int, Written], ...]
+
+
 class ReadResult(Wire, frozen=True, tag="rd"):
     index: Index
     """Index of the last change to what the query covers, at least 1. Use it as `index` of the next
@@ -394,6 +401,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     index: Index = 0
     state: ServerState | None = None
     """The state of the server that answers, if it was asked for."""
+    write_batches: bool = False
+    """Whether the server that answers reads write batches (`write_batch.py`)."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
@@ -510,6 +519,7 @@ class DnsTrace(Wire, frozen=True, tag="dt"):
 
 ReplyBody: TypeAlias = (
     Written
+    | BatchResults
     | ReadResult
     | View
     | Delta

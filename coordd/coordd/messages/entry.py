@@ -9,6 +9,8 @@ header of a command. From then on the bytes are logged, sent and stored unchange
 """
 
 import struct
+from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -41,6 +43,10 @@ class CommandHeader(msgspec.Struct, frozen=True):
     """The write's sequence number, from 1."""
     lowest: int
     """The client's lowest outstanding sequence number. Cached replies below it may be deleted."""
+
+
+pack_header: Callable[[int, int, int, int], bytes] = partial(_HEADER.pack, COMMAND)
+"""Encodes the fields of a `CommandHeader`. The entry is the result, followed by the command."""
 
 
 def encode_command(header: CommandHeader, command: bytes) -> bytes:

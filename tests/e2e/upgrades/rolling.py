@@ -3,7 +3,8 @@
 An old and a new agent run throughout, so both meet old and new leaders and followers. Several writers
 use each agent's Consul API, etcd API and local socket at once, so that requests travel in batches
 where both sides support that. Each writer has its own key, and checks after every acknowledged put
-that the other agent shows its value, and a version that counts each put exactly once.
+that the other agent shows its value, and a version that counts each put exactly once. The first
+server is also rolled back once, so that the new agent finds an old server at the same address.
 """
 
 import argparse
@@ -23,7 +24,7 @@ from coordd.client import Client
 from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
 from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -124,6 +125,14 @@ def _load(agents: tuple[VersionedAgent, VersionedAgent]) -> Iterator[Callable[[s
         run.result()
 
 
+def _restart_as_leader(cluster: ServerCluster, server: ServerProcess, environment: dict[str, str]) -> None:
+    assert server.stop() == 0
+    server.environment = environment
+    server.start()
+    wait_for(partial(cluster.info, server), f"{server.name} to start")
+    cluster.make_leader(server)
+
+
 def upgrade_under_load(directory: Path, old_source: str) -> None:
     with ExitStack() as stack:
         cluster = stack.enter_context(ServerCluster(directory))
@@ -134,14 +143,14 @@ def upgrade_under_load(directory: Path, old_source: str) -> None:
         with _load(agents) as progress:
             old = wait_for(partial(cluster.info, cluster.leader()), "the leader's metrics")
             progress(f"old servers that support level {old['feature_level_supported']}")
+            first = cluster.servers[0]
+            _restart_as_leader(cluster, first, {})
+            progress(f"new leader {first.name}, before its rollback")
+            _restart_as_leader(cluster, first, {"PYTHONPATH": old_source})
             for server in cluster.servers:
                 cluster.make_leader(server)
                 progress(f"old leader {server.name}")
-                assert server.stop() == 0
-                server.environment.clear()
-                server.start()
-                wait_for(partial(cluster.info, server), f"{server.name} to start")
-                cluster.make_leader(server)
+                _restart_as_leader(cluster, server, {})
                 progress(f"new leader {server.name}")
             wait_for(lambda: (cluster.info(server) or {}).get("feature_level") == SUPPORTED, "the new feature level")
             progress(f"feature level {SUPPORTED}")

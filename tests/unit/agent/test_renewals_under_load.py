@@ -39,9 +39,10 @@ class BusyLeader:
         self._load: dict[int, Body] = {}
         handle = server.clients.api.handle
 
-        def handle_slowly(connection: bytes, frame: bytes, now: float) -> None:
-            handle(connection, frame, now)
+        def handle_slowly(connection: bytes, frame: bytes, now: float) -> int:
+            count = handle(connection, frame, now)
             server.now += self.cost_s.get(type(decode_request(frame).body), 0.0)
+            return count
 
         monkeypatch.setattr(server.clients.api, "handle", handle_slowly)
 

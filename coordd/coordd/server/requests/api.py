@@ -3,6 +3,9 @@
 1. `Api.handle` decodes a request, checks its lengths, and computes its deadline from its timeout.
 2. `_handle` authorizes the token against the applied state, and calls the handler from `_handlers`.
 3. If the token is denied, `_answer` retries `_handle` once the state is known to be up to date.
+
+Of a write batch, the leading ordinary writes are proposed together. Each other write takes these
+steps as a request of its own.
 """
 
 from collections.abc import Callable
@@ -24,6 +27,7 @@ from coordd.errors import (
     invariant,
 )
 from coordd.messages import client as wire
+from coordd.messages import write_batch
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.codec import decode_request, request_id, unwrap_forwarded
@@ -49,8 +53,9 @@ from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.rpc.quotas import check_lengths, memory_of
+from coordd.server.rpc.quotas import check_lengths, is_short, memory_of
 from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.runtime.time_slices import SLICE_S
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
 
 _MAX_BUDGET_MS = 3_600_000
@@ -101,7 +106,7 @@ class Api:
         self._operator = operator
         self._heartbeats = heartbeats
         self._gateway = gateway
-        self._wall = deps.wall
+        self._clock, self._wall = deps.clock, deps.wall
         self._audit = open_log(deps.settings.audit)
         self._timer = RequestTimer(deps.clock)
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
@@ -132,21 +137,60 @@ class Api:
             "every kind of request has a handler and permissions",
         )
 
-    def handle(self, connection: bytes, frame: bytes, now: float) -> None:
-        """Handle one request. A frame that can't be decoded belongs to another protocol, and is
-        dropped."""
+    def handle(self, connection: bytes, frame: bytes, now: float) -> int:
+        """Handle one request or write batch, and return the number of requests. A frame that can't
+        be decoded belongs to another protocol, and is dropped."""
         try:
-            if has_too_many_values(frame):
+            if frame[1:4] == write_batch.TAG:
+                batch = write_batch.decode_batch(frame)
+                self._handle_batch(connection, batch, now)
+                return len(batch.writes)
+            if (size := len(frame)) > MAX_VALUES and has_too_many_values(frame):
                 self._replies.send_to(Waiter(connection, request_id(frame), now), error_body(_TOO_MANY_VALUES))
-                return
+                return 1
             request = decode_request(frame)
         except TransportError:
-            return
-        size, deadline = len(frame), now + min(request.budget_ms, _MAX_BUDGET_MS) / 1000
+            return 1
+        self._admit(connection, request, size, now)
+        return 1
+
+    def _handle_batch(self, connection: bytes, batch: write_batch.WriteBatch, now: float) -> None:
+        """Handle writes in order for one time slice, and return the rest to the inbox."""
+        end, count = now + SLICE_S, 0
+        if self._node.ready and not self._audit and self._authority.delegated_acl is None and is_short(batch.token):
+            count = self._writes.count_ordinary(batch, end)
+        if count:
+            self._propose_ordinary(connection, batch, count, now)
+        header_bytes = write_batch.HEADER_BYTES + len(batch.token.encode())
+        for position, write in enumerate(batch.writes[count:], count):
+            now = self._clock()
+            if position and now >= end:
+                rest = msgspec.structs.replace(batch, writes=batch.writes[position:])
+                self.inbox.put_back(connection, write_batch.encode_batch(rest), now)
+                return
+            self._admit(connection, batch.request(write), header_bytes + len(write.command), now)
+
+    def _propose_ordinary(self, connection: bytes, batch: write_batch.WriteBatch, count: int, now: float) -> None:
+        waiters = [
+            Waiter(connection, write.id, now + min(write.budget_ms, _MAX_BUDGET_MS) / 1000, is_batched=True)
+            for write in batch.writes[:count]
+        ]
+        self._timer.time_writes(waiters, now)
+        try:
+            self._writes.take_ordinary(batch, waiters, now)
+        except Exception as error:
+            body = error_body(self._node.to_request_error(error))
+            for waiter in waiters:
+                self._replies.send_to(waiter, body)
+
+    def _admit(self, connection: bytes, request: wire.Request, size: int, now: float) -> None:
+        deadline = now + min(request.budget_ms, _MAX_BUDGET_MS) / 1000
         waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
         source = self.inbox.sender() if self._audit else ""
         try:
-            _check_lengths(request, size)
+            check_lengths(request.token, request.body, size)
+            if type(request.body) is Elsewhere and (forwarded := unwrap_forwarded(request.body)) is not None:
+                check_lengths("", forwarded, size)
         except InvalidError as error:
             self._replies.send_to(self._with_audit(waiter, request, source), error_body(error))
             return
@@ -387,7 +431,7 @@ class Api:
     # --- about the cluster --------------------------------------------------------------------------------------------
 
     def _servers(self, request: wire.Request, body: wire.ServersRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
-        servers = self._operator.overview.servers()
+        servers = msgspec.structs.replace(self._operator.overview.servers(), write_batches=True)
         if not body.state:
             return servers
         metrics = self._operator.overview.info(now).figures
@@ -418,9 +462,3 @@ class Api:
             waiter.deadline - now, share=0.2
         )  # leave time to reply with what is still pending
         return self._operator.handle(body, waiter._replace(deadline=deadline), now)
-
-
-def _check_lengths(request: wire.Request, size: int) -> None:
-    check_lengths(request.token, request.body, size)
-    if type(request.body) is Elsewhere and (forwarded := unwrap_forwarded(request.body)) is not None:
-        check_lengths("", forwarded, size)

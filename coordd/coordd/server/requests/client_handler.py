@@ -12,7 +12,8 @@ from typing import ParamSpec
 import msgspec
 
 from coordd.errors import BusyError, InvalidError
-from coordd.messages.client import Error, ReadResult, Reply, ReplyBody, Request, View, Written
+from coordd.messages import write_batch
+from coordd.messages.client import BatchResults, Error, ReadResult, Reply, ReplyBody, Request, View, Written
 from coordd.messages.codec import MAX_FRAME_BYTES, encode_reply
 from coordd.messages.stream import Delta
 from coordd.raft.output import ReadReady, Refusal
@@ -43,7 +44,7 @@ P = ParamSpec("P")
 
 _MESSAGES, _BYTES = 256, 1024 * 1024
 """Maximum messages and bytes read per loop iteration. Fewer are read if the time slice ends
-first."""
+first. Each write of a batch counts as a message."""
 _BACKPRESSURE_S = 1.0
 """How long backpressure leaves requests unread while nothing commits. After that, reads are served
 again and new writes are rejected."""
@@ -54,6 +55,7 @@ _REPLIES_FIRST_FACTOR = 20
 """If notifying watches first took longer than a time slice, writers get their replies first for
 this multiple of that time."""
 _CONNECTION_CHECK_S, _CHECKS_PER_TICK = 2.0, 256
+_REPEATABLE = frozenset((Written, BatchResults, ReadResult))
 
 
 class SocketReplies:
@@ -77,11 +79,15 @@ class SocketReplies:
         if type(body) is ReadResult or type(body) is Delta or type(body) is View:
             known = self._with_cached_encoding(body)
         frame = encode_reply(Reply(waiter.request, known))
+        if type(body) is BatchResults and len(frame) > write_batch.MAX_FRAME_BYTES:
+            # Limits on frames and send buffers must apply to each large result on its own.
+            sent = [self.send_to(waiter._replace(request=request), reply) for request, reply in body.replies]
+            return all(sent)
         if len(frame) > MAX_FRAME_BYTES:
             text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
             frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
         # A client repeats a request whose reply is lost. The sender of a pushed message must know.
-        send = self._socket.send_soon if type(body) is Written or type(body) is ReadResult else self._socket.send
+        send = self._socket.send_soon if type(body) in _REPEATABLE else self._socket.send
         if send(waiter.connection, frame):
             return True
         if isinstance(body, ReadResult):  # a read can be retried; a view is resent once the buffer drains
@@ -199,11 +205,13 @@ class ClientHandler:
     def _handle(self, requests: Iterable[tuple[bytes, bytes]], clock: Callable[[], float]) -> None:
         """Handle requests for one time slice. The clock is read for each request: a lease that was
         valid before the request arrived proves nothing (rule 60)."""
-        end = clock() + SLICE_S
+        end, handled = clock() + SLICE_S, 0
         for connection, frame in requests:
             now = clock()
-            self.api.handle(connection, frame, now)
-            if now >= end:
+            handled += (count := self.api.handle(connection, frame, now))
+            if count > 1:
+                now = clock()  # no request may overtake the rest of a batch that ran out of time
+            if now >= end or handled > _MESSAGES:
                 break
 
     def send_permissions(self, request: Request, then: Callable[[ReplyBody], None], now: float) -> None:

@@ -106,6 +106,12 @@ class Inbox:
             self._bytes += len(frame)
         return self._socket.drained
 
+    def put_back(self, connection: bytes, frame: bytes, now: float) -> None:
+        """Make the rest of the write batch that is being handled its connection's next request."""
+        self.ordinary.setdefault(connection, deque()).appendleft(_Message(frame, self.sender(), now))
+        self._count += 1
+        self._bytes += len(frame)
+
     def take(self, queues: _Queues, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         """Remove and yield (connection, frame) from `urgent` or `ordinary`, up to one frame that
         exceeds `max_bytes`."""

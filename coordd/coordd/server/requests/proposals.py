@@ -19,8 +19,9 @@ from typing import TypeAlias
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
-from coordd.messages.client import Error, ReplyBody, Written
+from coordd.messages.client import BatchResults, Error, ReplyBody, Written
 from coordd.messages.query import Transacted
+from coordd.messages.write_batch import MAX_WRITES
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
 from coordd.server.deps import AppliedBatch
 from coordd.server.rpc.replies import Replies, Waiter, error_body
@@ -76,6 +77,12 @@ class Proposals:
         self.batch.append(entry)
         self._concerned.append(waiter)
 
+    def add_all(self, entries: list[bytes], waiters: list[Waiter]) -> None:
+        """Queue one entry for each waiter. The caller has checked that they fit within `limit`."""
+        self._deadline = min(self._deadline, *[waiter.deadline for waiter in waiters])
+        self.batch += entries
+        self._concerned += waiters
+
     def _propose_next(self, entry: bytes, waiter: Waiter, before: Sequence[bytes], body: ReplyBody) -> None:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
@@ -125,10 +132,24 @@ class Proposals:
         waiting = self._waiting
         if not waiting:
             return
+        batched: dict[bytes, list[tuple[int, Written]]] = {}
         for done, term in zip(batch.applied, batch.terms, strict=True):
             pending = waiting.pop(done.index, None)
-            if pending is not None:
-                self._replies.send_to(pending[1], _outcome(pending[0] == term, done.result, pending[1].authorizer))
+            if pending is None:
+                continue
+            proposed_in, waiter = pending
+            if not waiter.is_batched or proposed_in != term or done.result is None:
+                self._replies.send_to(waiter, _outcome(proposed_in == term, done.result, waiter.authorizer))
+            elif waiter.connection in batched:
+                batched[waiter.connection].append((waiter.request, Written(done.result)))
+            else:
+                batched[waiter.connection] = [(waiter.request, Written(done.result))]
+        for connection in batched:
+            self._send_results(Waiter(connection, 0, now), batched[connection])
+
+    def _send_results(self, waiter: Waiter, replies: list[tuple[int, Written]]) -> None:
+        for start in range(0, len(replies), MAX_WRITES):
+            self._replies.send_to(waiter, BatchResults(tuple(replies[start : start + MAX_WRITES])))
 
     def leadership_lost(self) -> None:
         self._timed = None

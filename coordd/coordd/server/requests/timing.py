@@ -25,6 +25,17 @@ class RequestTimer:
             self.countdown = 1
             return waiter
         self.countdown = SAMPLE_EVERY
+        return self._with_timer(waiter, received_at)
+
+    def time_writes(self, waiters: list[Waiter], received_at: float) -> None:
+        """Count the writes of a batch, and replace the waiters of those that are timed."""
+        position = self.countdown - 1
+        while position < len(waiters):
+            waiters[position] = self._with_timer(waiters[position], received_at)
+            position += SAMPLE_EVERY
+        self.countdown = position - len(waiters) + 1
+
+    def _with_timer(self, waiter: Waiter, received_at: float) -> Waiter:
         audit = waiter.audit
 
         def replied(reply: ReplyBody) -> None:
@@ -32,4 +43,4 @@ class RequestTimer:
             if audit is not None:
                 audit(reply)
 
-        return waiter._replace(audit=replied)
+        return waiter._replace(audit=replied, is_batched=False)

@@ -7,6 +7,7 @@ require a ready leader.
 
 import secrets
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -42,7 +43,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.datacenter import JoinDatacenter
-from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command
+from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command, pack_header
 from coordd.messages.footprint import footprint
 from coordd.messages.groups import AddGroup
 from coordd.messages.keyspace import KvChange
@@ -51,6 +52,7 @@ from coordd.messages.mirror import FollowKeys
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import Transacted
 from coordd.messages.versioned_fields import without_dispensable
+from coordd.messages.write_batch import WriteBatch
 from coordd.raft.output import Refusal
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
@@ -142,6 +144,34 @@ class Writes:
         if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
             raise InvalidError(f"{type(command).__name__} has {len(raw)} bytes, {_MAX_OPEN_COMMAND_BYTES} are allowed")
         return self._handle_special(token, body, command, waiter, now)
+
+    def count_ordinary(self, batch: WriteBatch, until: float) -> int:
+        """Return how many of a batch's first writes `take` would propose unchanged, or fewer if the
+        clock reaches `until`. The other writes must go to `take`, which reports their errors."""
+        node, count = self._node, 0
+        if node.machine.feature_level < features.SUPPORTED or node.machine.has_shard_map or node.lacks_space():
+            return 0
+        if not (0 < batch.client <= _MAX_NUMBER and 0 <= batch.lowest <= _MAX_NUMBER):
+            return 0
+        with suppress(Exception):  # `take` raises the same error again, for that write alone
+            for write in batch.writes[: max(0, self._proposals.limit - len(self._proposals))]:
+                command = command_decoder.decode(write.command)
+                if type(command) not in _ORDINARY or not 0 <= write.number <= _MAX_NUMBER or self._clock() >= until:
+                    break
+                self._authority.require(batch.token, command)
+                count += 1
+        return count
+
+    def take_ordinary(self, batch: WriteBatch, waiters: list[Waiter], now: float) -> None:
+        """Propose the writes that `count_ordinary` has just counted, one for each waiter."""
+        client, lowest = batch.client, batch.lowest
+        self._duties.client_heard(client, now)
+        state_time = self._duties.state_time(now, self._wall())
+        entries = [
+            pack_header(state_time, client, write.number, lowest) + write.command
+            for write in batch.writes[: len(waiters)]
+        ]
+        self._proposals.add_all(entries, waiters)
 
     def _handle_special(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False

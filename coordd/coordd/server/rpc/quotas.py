@@ -68,6 +68,11 @@ def memory_of(request: wire.Request, frame_bytes: int) -> int:
     return max(frame_bytes, decoded_size(request))
 
 
+def is_short(token: str) -> bool:
+    """Return whether `check_lengths` accepts this token."""
+    return len(token.encode()) <= _MAX_STRING_BYTES
+
+
 def check_lengths(token: str, body: wire.Body, frame_bytes: int) -> None:
     """Raise InvalidError if a token, or a name or key in the request or its query, is too long.
     The state checks commands. Strings in nested structs only count against quotas."""

@@ -31,6 +31,8 @@ class Waiter(NamedTuple):
     """Bytes of memory that the request keeps allocated while it waits."""
     source: str = ""
     """The client's host, if there is an audit log."""
+    is_batched: bool = False
+    """Whether the reply may be sent in `BatchResults`, which bypasses `audit` and `then`."""
 
     def __repr__(self) -> str:  # without the token, which is a secret
         return f"Waiter({self.connection!r}, {self.request}, {self.deadline})"

@@ -18,6 +18,7 @@ from typing import TextIO
 from unittest import mock
 
 from coordd.errors import CoorddError
+from coordd.messages import write_batch
 from coordd.messages.codec import decode_reply
 from coordd.messages.local import decode_local_request
 from coordd.server.runtime.tasks import Budget
@@ -258,6 +259,9 @@ def _tracing(cluster: SimulatedCluster, *, frames: bool) -> Iterator[None]:
     """Add the agents' logs to the trace, and with `frames` all messages from and to clients."""
 
     def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
+        if frame[1:4] == write_batch.TAG:
+            cluster.record(sender, f"to {receiver}", write_batch.decode_batch(frame))
+            return
         message = decode_local_request(frame) if is_request else decode_reply(frame)
         if type(message.body).__name__ != "Info":  # it has the process's memory usage
             cluster.record(sender, f"to {receiver}", message)

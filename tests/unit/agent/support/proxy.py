@@ -6,6 +6,8 @@ healthy server of this version does not produce:
     proxy.on_request = lambda request: replace(request, …)    # hide a field, as an older server does
     proxy.on_reply = lambda request, reply: replace(reply, …)
     proxy.intercept(Read, handler)                            # delay or reorder, in a coroutine
+
+The proxy forwards each write of a batch as a request of its own.
 """
 
 import asyncio
@@ -17,7 +19,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from coordd.errors import DeniedError, InvalidError, RequestError, request_error
-from coordd.messages import levels
+from coordd.messages import levels, write_batch
 from coordd.messages.client import (
     Body,
     Credit,
@@ -192,6 +194,11 @@ class _ProxiedConnection:
     def send(self, frame: bytes) -> bool:
         if not self._connection.up:
             return False
+        if frame[1:4] == write_batch.TAG:
+            batch = write_batch.decode_batch(frame)
+            for write in batch.writes:
+                self._proxy._send(self, batch.request(write))
+            return True
         request = decode_request(frame)
         if isinstance(request.body, Subscribe):
             self.subscriptions[request.body.subscription] = request
