@@ -47,6 +47,7 @@ from coordd.messages.command import Failure
 from coordd.messages.join import NOT_A_CLIENT_PORT
 from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 
+_MAYBE_APPLIED = "; the write may or may not have taken effect"
 _LOST = "the connection was lost before the response arrived"
 
 
@@ -378,6 +379,9 @@ class Exchange:
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         elif error.retryable and not error.may_have_taken_effect:
+            if self._servers.agent and isinstance(error, NoAnswerError) and isinstance(call.refusal, NoLeaderError):
+                # An agent reports "no leader" just before the deadline, so the retry had no time to reach a server.
+                error = call.refusal
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
             if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
                 call.refusal = _more_informative(call.refusal, error)
@@ -516,8 +520,10 @@ class Exchange:
 def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
     """Return the error of a call that may have taken effect; `refusal` answered another attempt."""
     uncertainty = call.doubt.text if call.doubt else "no response before the deadline"
+    if _MAYBE_APPLIED in uncertainty:  # an agent's error, which this function has built there
+        return OutcomeUnknownError(uncertainty)
     another = f"; another attempt was refused: {refusal.text}" if refusal else ""
-    return OutcomeUnknownError(f"{uncertainty}; the write may or may not have taken effect{another}")
+    return OutcomeUnknownError(f"{uncertainty}{_MAYBE_APPLIED}{another}")
 
 
 def _more_informative(known: RequestError | None, new: RequestError) -> RequestError:

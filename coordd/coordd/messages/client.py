@@ -299,6 +299,8 @@ class Ok(Wire, frozen=True, tag="ok"):
     index: Index = 0
     text: str = ""
     progress: Progress | None = None
+    warnings: tuple[str, ...] = ()
+    """What a reload ignored or could not apply."""
 
 
 class Written(Wire, frozen=True, tag="wd"):
