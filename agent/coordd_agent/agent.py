@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 
+import msgspec
+
 from coordd.access.host_proofs import proofs_of_host
 from coordd.backoff import Backoff
 from coordd.client.aio import AsyncClient
@@ -20,7 +22,7 @@ from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersReques
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import open_audit
-from coordd.types import Index, server_name
+from coordd.types import Index, ServerId, server_name
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.invalidation import Invalidator
@@ -157,6 +159,8 @@ class Agent:
         )
         client.also_ask(remembered)
         self._has_saved_servers = bool(remembered or self._fallback_servers)
+        self._saved_members = self._persistence.members() if self._has_saved_servers else ()
+        self._seeds = _named_by_address(remembered or self._configured_servers)
         return client
 
     def _make_heartbeats(self, beat: AgentBeat) -> Heartbeats:
@@ -399,6 +403,7 @@ class Agent:
             ui_enabled=settings.ui,
             dashboard_url=settings.dashboard_url,
             datacenters=self._datacenters,
+            list_former_servers=lambda: self._saved_members or self._seeds,
         )
         rates = RateLimiter(settings.requests_per_s, self._authorizers.is_known_management)
         answers: Handler = Application(
@@ -491,6 +496,10 @@ class Agent:
         reply = await self._client.request(ServersRequest())
         if isinstance(reply, Servers):
             self._servers = reply.servers
+            members = tuple(msgspec.structs.replace(server, leader=False) for server in reply.servers)
+            if members and members != self._saved_members:
+                self._saved_members = members
+                self._start(self._persistence.save_members(members))
 
     async def _permissions_changed(self) -> None:
         self._last_known.changed()
@@ -565,6 +574,13 @@ class Agent:
                 log.warning("%s has a different key than in [[servers]]; update the configuration", address)
         if self._tasks is not None and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers))
+
+
+def _named_by_address(keys: Mapping[str, str]) -> tuple[ServerInfo, ...]:
+    """Return a server list for an agent that knows only the servers' addresses and public keys."""
+    return tuple(
+        ServerInfo(ServerId(address), "", address, key, voter=True, leader=False) for address, key in keys.items()
+    )
 
 
 def _http_sockets(settings: HttpSettings | None, deps: Deps) -> list[socket.socket]:

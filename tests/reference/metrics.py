@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from coordd_agent.metrics.definitions import TABLES, Metric
+from coordd_agent.metrics.definitions import DERIVED, TABLES, Metric
 from tests.reference import markdown
 
 _INTRODUCTION = """\
@@ -29,6 +29,6 @@ def _section(title: str, prefix: str) -> Iterator[str]:
 
 
 def _row(prefix: str, metric: Metric) -> tuple[str, ...]:
-    key = "" if metric.kind == "histogram" or metric.key == "up" else f"`{metric.key}`"
+    key = "" if metric.kind == "histogram" or metric in DERIVED else f"`{metric.key}`"
     kind = "boolean gauge" if metric.unit == "boolean" else metric.kind
     return f"`{prefix}_{metric.name}`" + " †" * metric.keeps_gauge, key, kind, metric.help

@@ -26,7 +26,7 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
-from coordd.errors import BusyError, CoorddError, NoPathError, invariant
+from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd_agent.consul import filtering, replies, tenancy
@@ -416,7 +416,13 @@ def _render_read(
 async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
     """Authorize the request and run the endpoint. Raises: DeniedError if the token lacks the
     permission in `Endpoint.access`."""
-    endpoint.access.require(await request.cluster.authorizer(), request)
+    try:
+        authorizer = await request.cluster.authorizer()
+    except NoLeaderError:
+        if endpoint.unverified is None or (answer := endpoint.unverified(request)) is None:
+            raise
+        return answer
+    endpoint.access.require(authorizer, request)
     return await _outcome(endpoint, request)
 
 

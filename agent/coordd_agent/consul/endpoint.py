@@ -226,6 +226,9 @@ class Endpoint(msgspec.Struct, frozen=True):
     handles_unclean_path: bool = False
     """Whether the function itself checks if a path with empty segments names something. If the path
     names nothing, the function returns `Request.moved`."""
+    unverified: Callable[[Request], Answer | None] | None = None
+    """Called instead of `run` if no server is reachable to verify the token for `Access.resource`.
+    Its answer must contain only what anybody may know. With None the request fails."""
 
     @property
     def reads(self) -> bool:

@@ -4,14 +4,15 @@ The metrics are those of `coordctl info`, collected on each scrape (`coordd_agen
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator, Mapping
+import contextlib
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 import msgspec
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from coordd.errors import CoorddError, DeniedError
-from coordd.messages.client import Info, InfoRequest
+from coordd.errors import CoorddError, DeniedError, NoLeaderError
+from coordd.messages.client import ClusterHealth, HealthRequest, Info, InfoRequest, ServerInfo
 from coordd.messages.query import HealthEntry, ListServices, ServiceNames
 from coordd.messages.results import status_of
 from coordd.types import server_name
@@ -27,6 +28,8 @@ STREAM_S = 10.0
 SERVER_S = 1.0
 """Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
 fail."""
+_PUBLIC = ("servers_connected", "cache_expired")
+"""The metrics that need no permission. Error messages and /v1/coordd/ready reveal them too."""
 
 
 def _text(content: bytes) -> Answer:
@@ -37,9 +40,19 @@ def _metrics(request: Request) -> Answer:
     return _text(exposition("coordd_agent", {"": request.agent.metrics()}))
 
 
-def _scrapes(accept: str) -> bool:
-    """Return whether the `Accept` header requests Prometheus' format, by Consul's rules."""
-    for media_range in accept.lower().split(","):
+def _public_metrics(request: Request) -> Answer | None:
+    """Report an outage to a scraper whose token can't be verified, so that its alerts keep firing."""
+    if request.path != "/metrics" and not _wants_prometheus(request):
+        return None
+    values = request.agent.metrics()
+    return _text(exposition("coordd_agent", {"": {key: values[key] for key in _PUBLIC if key in values}}))
+
+
+def _wants_prometheus(request: Request) -> bool:
+    """Return whether the request asks for Prometheus' format, by Consul's rules."""
+    if request.first("format") == "prometheus":
+        return True
+    for media_range in request.headers.get("accept", "").lower().split(","):
         kind, *parameters = (part.strip() for part in media_range.split(";"))
         if kind == "application/openmetrics-text" or (kind == "text/plain" and parameters[:1] == ["version=0.4.0"]):
             return True
@@ -48,7 +61,7 @@ def _scrapes(accept: str) -> bool:
 
 def _agent_metrics(request: Request) -> Answer:
     """Return the metrics as Consul's JSON, or in Prometheus' format if the request asks for that."""
-    if request.first("format") == "prometheus" or _scrapes(request.headers.get("accept", "")):
+    if _wants_prometheus(request):
         return _metrics(request)
     return Answer(_summary(request.agent.metrics()))
 
@@ -81,12 +94,49 @@ def _stream(request: Request) -> Answer:
 
 async def _servers(request: Request) -> Answer:
     """Return the metrics of all servers, which have no HTTP port."""
-    names = [server_name(server.id) for server in request.agent.servers]
-    return _text(exposition("coordd", dict(zip(names, await metrics_of_servers(request), strict=True)), label="name"))
+    servers = request.agent.expected_servers
+    reported = await metrics_of_servers(request, servers)
+    health = await _autopilot_health(request, servers, reported)
+    sources = {
+        server_name(server.id): {**values, **_derived(server, values, health)}
+        for server, values in zip(servers, reported, strict=True)
+    }
+    return _text(exposition("coordd", sources, label="name"))
 
 
-async def metrics_of_servers(request: Request) -> list[Values]:
-    """Return each server's metrics. A server that times out reports only `up`."""
+async def _autopilot_health(
+    request: Request, servers: Sequence[ServerInfo], reported: Sequence[Values]
+) -> ClusterHealth | None:
+    """Return the leader's view of the servers, or None if no leader responds in time."""
+    leaders = [
+        (values["term"], server.client_address)
+        for server, values in zip(servers, reported, strict=True)
+        if values.get("role") == "leader"
+    ]
+    if leaders:
+        with contextlib.suppress(CoorddError, TimeoutError):
+            async with asyncio.timeout(SERVER_S):
+                return await request.cluster.ask(HealthRequest(), ClusterHealth, server=max(leaders)[1])
+    return None
+
+
+def _derived(server: ServerInfo, reported: Values, health: ClusterHealth | None) -> Values:
+    """Return the metrics of a server that the agent computes, so that older servers have them too."""
+    values: dict[str, int | bool] = {"voter": server.voter}
+    if reported["up"]:
+        values["has_leader"] = bool(reported.get("leader"))
+    if health is not None and (own := next((row for row in health.servers if row.id == server.id), None)):
+        values |= {"voter": own.voter, "autopilot_server_healthy": own.healthy}
+        if own.leader:
+            values |= {"autopilot_healthy": health.healthy, "autopilot_failure_tolerance": health.failure_tolerance}
+    return values
+
+
+async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) -> list[Values]:
+    """Return each server's metrics. A server that times out reports only `up`. Raises: DeniedError;
+    NoLeaderError if `servers` is empty."""
+    if not servers:
+        raise NoLeaderError("no server is known")
 
     async def ask(address: str) -> Values:
         try:
@@ -98,7 +148,7 @@ async def metrics_of_servers(request: Request) -> list[Values]:
             return {"up": False}
         return {"up": True, **info.figures, **info.histograms}
 
-    return await asyncio.gather(*(ask(server.client_address) for server in request.agent.servers))
+    return await asyncio.gather(*(ask(server.client_address) for server in servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------
@@ -160,7 +210,7 @@ def _label_name(name: str) -> str:
 
 
 ENDPOINTS = (
-    Endpoint("GET", "/metrics", _metrics, "Agent metrics for Prometheus", READ),
+    Endpoint("GET", "/metrics", _metrics, "Agent metrics for Prometheus", READ, unverified=_public_metrics),
     Endpoint("GET", "/metrics/servers", _servers, "Server metrics for Prometheus", cache="none"),
     Endpoint(
         "GET",
@@ -169,6 +219,7 @@ ENDPOINTS = (
         "Agent metrics",
         READ,
         parameters=(Parameter("format", "`prometheus` for Prometheus' text format"),),
+        unverified=_public_metrics,
     ),
     Endpoint("GET", "/v1/agent/metrics/stream", _stream, "Stream metrics, one JSON object per line", READ),
     Endpoint(

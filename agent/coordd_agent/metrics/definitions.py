@@ -160,8 +160,22 @@ _OTHER_CLUSTERS = (
     _gauge("copy_behind_ms", "milliseconds", "Age of the most outdated mirror."),
 )
 
-SERVER_METRICS: tuple[Metric, ...] = (
+DERIVED = (
     _gauge("up", "boolean", "Whether the server responded to the agent within a second."),
+    _gauge("voter", "boolean", "Whether the server is a voter. Also reported while it is down."),
+    _gauge("has_leader", "boolean", "Whether the server knows a leader."),
+    _gauge("autopilot_healthy", "boolean", "Whether all servers are healthy. Only the leader has this metric."),
+    _gauge(
+        "autopilot_failure_tolerance",
+        "",
+        "Voters that may fail before the cluster or a Raft group loses its quorum. Only the leader has this metric.",
+    ),
+    _gauge("autopilot_server_healthy", "boolean", "Whether the leader considers the server healthy."),
+)
+"""Metrics of servers that the agent computes during a scrape. `coordctl info` lacks them."""
+
+SERVER_METRICS: tuple[Metric, ...] = (
+    *DERIVED,
     _label("server", "The server's id."),
     _label("version", "Version of coordd."),
     _label("cluster_id", "The cluster's id."),

@@ -36,6 +36,7 @@ class AboutAgent:
     ui_enabled: bool
     dashboard_url: str
     datacenters: Datacenters
+    list_former_servers: Callable[[], tuple[ServerInfo, ...]]
 
     def for_datacenter(self, remote: Datacenter) -> "AboutAgent":
         return _RemoteView(self, remote)
@@ -50,6 +51,12 @@ class AboutAgent:
     @property
     def servers(self) -> tuple[ServerInfo, ...]:
         return self.list_servers()
+
+    @property
+    def expected_servers(self) -> tuple[ServerInfo, ...]:
+        """The servers to monitor. Until one has responded, they are those of the agent's last run,
+        or the configured ones."""
+        return self.servers or self.list_former_servers()
 
     @property
     def coordinate(self) -> Coordinate:
@@ -79,6 +86,10 @@ class _RemoteView(AboutAgent):
 
     @property
     def servers(self) -> tuple[ServerInfo, ...]:
+        return self._remote.servers
+
+    @property
+    def expected_servers(self) -> tuple[ServerInfo, ...]:
         return self._remote.servers
 
     @property

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from coordd.errors import StorageError
+from coordd.messages.client import ServerInfo
 from coordd.messages.command import AgentRun
 from coordd.processes.data_dir import UNNAMED_HOSTS
 from coordd_agent.services.store import DirectoryLock, read_small, write_durably
@@ -25,6 +26,8 @@ out of DNS."""
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
+_MEMBERS_FILE = "members.json"
+"""The last server list, with names and roles. Only monitoring uses it."""
 _RUNS_FILE = "runs"
 MAX_RUNS = 15
 RESULTS_FILE = "ttl-reports.json"
@@ -117,6 +120,18 @@ class Persistence:
     async def save_servers(self, servers: Mapping[str, str]) -> None:
         await self._save(_SERVERS_FILE, _as_json(dict(servers)))
         await self._save(_CONFIGURED_FILE, self._configured)
+
+    def members(self) -> tuple[ServerInfo, ...]:
+        """Return the last saved server list. An unreadable file is logged and ignored."""
+        try:
+            content = read_small(self.directory / _MEMBERS_FILE)
+            return msgspec.json.decode(content, type=tuple[ServerInfo, ...]) if content else ()
+        except (StorageError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            log.warning("%s is not used: %s", self.directory / _MEMBERS_FILE, error)
+            return ()
+
+    async def save_members(self, members: tuple[ServerInfo, ...]) -> None:
+        await self._save(_MEMBERS_FILE, msgspec.json.encode(members))
 
     async def save_registrations(self, content: bytes) -> None:
         """Write the registrations. They are on disk on return. Raises: StorageError, DiskFullError."""

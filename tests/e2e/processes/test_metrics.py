@@ -8,13 +8,16 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordd_agent.metrics.definitions import TABLES
+from coordd_agent.metrics.definitions import DERIVED, TABLES
 from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.xdist_group("metrics")
-OPTIONAL = {"coordd": {"up"}, "coordd_agent": {"etcd_ready", "certificate_expires_ms", "limit_refusals"}}
+OPTIONAL = {
+    "coordd": {metric.key for metric in DERIVED},
+    "coordd_agent": {"etcd_ready", "certificate_expires_ms", "limit_refusals"},
+}
 """Declared keys that `coordctl info` of these processes lacks."""
 
 

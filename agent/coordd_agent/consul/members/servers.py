@@ -66,7 +66,8 @@ async def _status_from_leader(request: Request) -> Answer:
 async def _without_leader(request: Request) -> Answer:
     """Return the servers that the agent knows, each with its self-reported state. `Leader` is
     empty."""
-    servers, metrics = request.agent.servers, await metrics_of_servers(request)
+    servers = request.agent.expected_servers
+    metrics = await metrics_of_servers(request, servers)
     rows, missing = [], []
     for server, known in zip(servers, metrics, strict=True):
         row = _server(server, None, None) | {

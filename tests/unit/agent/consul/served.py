@@ -96,6 +96,10 @@ class AgentStub:
     def default_policy(self) -> str:
         return "deny" if self.acl_enabled else "allow"
 
+    @property
+    def expected_servers(self) -> tuple[ServerInfo, ...]:
+        return self.servers
+
     def metrics(self) -> Mapping[str, str | int | float | bool]:
         return {
             "node": self.node,

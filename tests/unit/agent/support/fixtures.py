@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from tests.correctness.sim.agents import fixtures
-from tests.correctness.sim.agents.fixtures import virtual_time
+from tests.correctness.sim.agents.fixtures import cluster_of_three, virtual_time
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.socket_loop import SocketLoop
 
-__all__ = ["cluster", "pytest_asyncio_loop_factories", "real_io", "start_cluster", "virtual_time"]
+__all__ = ["cluster", "cluster_of_three", "pytest_asyncio_loop_factories", "real_io", "start_cluster", "virtual_time"]
 
 StartCluster = Callable[..., Awaitable[UnitCluster]]
 
