@@ -418,7 +418,7 @@ class Api:
         if not owned:
             raise ConflictError(f"node {body.node} belongs to another agent")
         self._heartbeats.heard(body.node)
-        self._position.heard(body)
+        self._position.sample(body, now)
         return wire.HeartbeatAck(
             self._duties.heartbeat_interval_ms,
             self._node.raft.replica.me,

@@ -45,6 +45,8 @@ MAX_WOKEN = 1_024
 _TIMELINE_INTERVAL_S = 1.0
 _SILENT_S = 12.0
 """Clients send a keepalive every 10 seconds."""
+_IDLE_SCAN_S_PER_CLIENT = 2e-4
+"""The interval between scans for idle clients grows with their number: a second for 5,000."""
 
 
 @dataclass(slots=True, eq=False)
@@ -186,7 +188,7 @@ class Watches:
         self._clients: dict[bytes, _Client] = {}
         self._later: dict[Watch, None] = {}
         """Woken watches of the timeline. They are due at `_later_at`."""
-        self._later_at = 0.0
+        self._later_at = self._idle_scan_at = 0.0
         self._woken_through: float | None = None
         """All changes that were committed before this time have woken their watches, except those of the timeline."""
         self._timeline_woken_through: float | None = None
@@ -466,8 +468,10 @@ class Watches:
             self._later_at = now + _TIMELINE_INTERVAL_S
             self._wake_groups((later,))
         self._wake_backlog()
-        for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:
-            self.forget(connection)
+        if now >= self._idle_scan_at:
+            for connection in [c for c, client in self._clients.items() if now - client.heard > self.idle]:
+                self.forget(connection)
+            self._idle_scan_at = now + len(self._clients) * _IDLE_SCAN_S_PER_CLIENT
 
     def take_due(self, limit: int, clock: Callable[[], float] = float) -> Iterator[Watch]:
         """Yield the next watches to evaluate. Those that the caller doesn't take stay due."""

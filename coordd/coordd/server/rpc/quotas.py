@@ -12,6 +12,7 @@ import msgspec
 
 from coordd.errors import BusyError, InvalidError
 from coordd.messages import client as wire
+from coordd.messages.coordinate import DIMENSIONS
 from coordd.messages.query import ReadTransaction
 from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Caller, Quota
@@ -24,6 +25,8 @@ _MAX_STRING_BYTES = Limits().key_bytes
 """Limit for a name, key or token."""
 _SMALL_FRAME_BYTES = 96
 """A frame up to this size is not measured: decoded, it takes about `FREE_BYTES` at most."""
+_SMALL_HEARTBEAT_BYTES = 512
+"""The same for a heartbeat with a valid coordinate, which has a fixed number of values."""
 
 TrustLevel: TypeAlias = Literal["unauthenticated", "known", "management"]
 """A client's trust level. With ACLs enabled, "unauthenticated" means an unauthenticated client."""
@@ -65,6 +68,10 @@ def memory_of(request: wire.Request, frame_bytes: int) -> int:
     """Return about how many bytes a decoded request keeps allocated."""
     if frame_bytes <= _SMALL_FRAME_BYTES or type(request.body) is wire.Write:  # a command stays encoded
         return frame_bytes
+    if type(request.body) is wire.AgentBeat and frame_bytes <= _SMALL_HEARTBEAT_BYTES:
+        coordinate = request.body.coordinate
+        if coordinate is None or len(coordinate.vector) == DIMENSIONS:
+            return frame_bytes
     return max(frame_bytes, decoded_size(request))
 
 
