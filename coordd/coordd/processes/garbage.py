@@ -5,8 +5,10 @@ their entries, that difference stays low, and the young generation grows without
 the next pause. So the daemon also collects young objects on a timer.
 
 A cycle that outlives a step is freed only by a full collection, whose pause grows with the heap and
-can't be divided. One runs every minute while the heap is small, and otherwise only after the heap
-has doubled. Long-lived objects should therefore break their cycles when they are closed.
+can't be divided: about 0.2 s for a million memory blocks. One runs every minute while the heap is
+small. A large heap must have doubled, and stay so for five minutes, because a burst of work frees its
+objects without help. The collection is urgent, and does not wait, if the last one found mostly garbage
+or the heap has far more than doubled. Long-lived objects should break their cycles when they are closed.
 """
 
 import gc
@@ -19,9 +21,14 @@ import time
 _YOUNG_OBJECTS = 10_000
 """Net allocations that start a collection between two steps."""
 _NEVER = 1 << 30
-SMALL_HEAP_BLOCKS = 100_000
-"""Memory blocks, beyond those of the start, for which a full collection takes a few milliseconds."""
-FULL_INTERVAL_S = 60.0
+SMALL_HEAP_BLOCKS = 50_000
+"""Memory blocks, beyond those of the start, for which a full collection takes about 10 ms."""
+SMALL_HEAP_INTERVAL_S = 60.0
+SHORT_PAUSE_BLOCKS = 400_000
+"""Memory blocks for which a full collection stays well below the default election timeout."""
+BURST_S = 300.0
+MAX_BURST_BLOCKS = 4_000_000
+"""How long a heap may be doubled without a full collection, and by how much it may exceed that size."""
 _MEASURE_INTERVAL_S = 1.0
 
 
@@ -58,9 +65,9 @@ class GarbageCollector:
         self._frozen_blocks = 0
         self._live_blocks = 0
         """The smallest size of the heap since the last full collection."""
-        self._measure_at = self._full_at = math.inf
-        self._is_growth_live = False
-        """Whether the last full collection found that the heap had grown by live objects."""
+        self._measure_at = self._collected_at = self._doubled_at = math.inf
+        self._has_found_garbage = False
+        """Whether most of the growth before the last full collection was garbage."""
 
     def start(self, now: float) -> None:
         """Take over, when the daemon is about to serve. Objects that exist now are never collected."""
@@ -72,10 +79,11 @@ class GarbageCollector:
             # The incremental collector of Python 3.14.0 has one young generation, and no third threshold.
             self._young_generation = 1 if gc.get_threshold()[2] else 0
         self._frozen_blocks = sys.getallocatedblocks()
-        self._measure_at, self._full_at = now, now + FULL_INTERVAL_S
+        self._measure_at = self._collected_at = now
 
-    def step(self, now: float) -> None:
-        """Collect the objects that were created since the last step, or all if that is due."""
+    def step(self, now: float, *, avoid_pauses: bool = False) -> None:
+        """Collect the objects that were created since the last step, or all if that is due. With
+        `avoid_pauses`, a long collection runs only if it is urgent."""
         if self._young_generation is not None:
             gc.collect(self._young_generation)
         if now < self._measure_at:
@@ -83,14 +91,20 @@ class GarbageCollector:
         self._measure_at = now + _MEASURE_INTERVAL_S
         blocks = self._blocks()
         self._live_blocks = min(self._live_blocks, blocks)
-        is_small, has_doubled = blocks < SMALL_HEAP_BLOCKS, blocks >= 2 * self._live_blocks
-        # Between intervals only garbage counts: a burst of live objects must not pause at each doubling.
-        is_urgent = has_doubled and not is_small and not self._is_growth_live
-        if is_urgent or (now >= self._full_at and (is_small or has_doubled)):
+        has_doubled = blocks >= max(SMALL_HEAP_BLOCKS, 2 * self._live_blocks)
+        self._doubled_at = min(self._doubled_at, now) if has_doubled else math.inf
+        if self._is_full_collection_due(blocks, now, avoid_pauses):
             gc.collect()
-            before, self._live_blocks = self._live_blocks, self._blocks()
-            self._is_growth_live = not is_small and self._live_blocks - before > (blocks - before) / 2
-            self._full_at = now + FULL_INTERVAL_S
+            growth, self._live_blocks = blocks - self._live_blocks, self._blocks()
+            self._has_found_garbage = 2 * (blocks - self._live_blocks) > max(growth, SMALL_HEAP_BLOCKS)
+            self._collected_at, self._doubled_at = now, math.inf
+
+    def _is_full_collection_due(self, blocks: int, now: float, avoid_pauses: bool) -> bool:
+        if blocks < SMALL_HEAP_BLOCKS:
+            return now >= self._collected_at + SMALL_HEAP_INTERVAL_S
+        if self._has_found_garbage or blocks >= 2 * self._live_blocks + MAX_BURST_BLOCKS:
+            return now >= self._doubled_at
+        return now >= self._doubled_at + BURST_S and not (avoid_pauses and blocks > SHORT_PAUSE_BLOCKS)
 
     def _blocks(self) -> int:
         return sys.getallocatedblocks() - self._frozen_blocks

@@ -493,7 +493,7 @@ class Daemon:
         if self._listeners.health is not None:
             self._listeners.health.run_once(self._node, now)
         self._maintenance.tick(now)
-        self._collector.step(now)
+        self._collector.step(now, avoid_pauses=self._node.leading)  # a long pause would cause an election
         self._heap.tick(now)
         self._log_disk_space()
 

@@ -10,7 +10,14 @@ import time
 import weakref
 from collections.abc import Callable
 
-from coordd.processes.garbage import FULL_INTERVAL_S, SMALL_HEAP_BLOCKS, GarbageCollector, thread_time_without_gc
+from coordd.processes import garbage
+from coordd.processes.garbage import (
+    BURST_S,
+    SMALL_HEAP_BLOCKS,
+    SMALL_HEAP_INTERVAL_S,
+    GarbageCollector,
+    thread_time_without_gc,
+)
 
 
 class Cycle:
@@ -53,52 +60,83 @@ def step_empties_the_young_generation(collector: GarbageCollector) -> None:
 def old_cycle_in_a_small_heap_is_freed_every_interval(collector: GarbageCollector) -> None:
     for interval in (1, 2, 3):
         cycle = Cycle()
-        collector.step(interval * FULL_INTERVAL_S - 1)
+        collector.step(interval * SMALL_HEAP_INTERVAL_S - 1)
         reference = weakref.ref(cycle)
         del cycle
-        collector.step(interval * FULL_INTERVAL_S)
+        collector.step(interval * SMALL_HEAP_INTERVAL_S)
         assert reference() is None
 
 
-def old_cycles_are_bounded_without_waiting_for_the_interval(collector: GarbageCollector) -> None:
+def _leave_old_cycles(collector: GarbageCollector, count: int, now: float) -> None:
+    cycles = [Cycle() for _ in range(count)]
+    collector.step(now)
+    cycles.clear()
+
+
+def old_cycles_are_bounded_once_a_collection_has_found_them(collector: GarbageCollector) -> None:
     before = sys.getallocatedblocks()
+    _leave_old_cycles(collector, 2 * SMALL_HEAP_BLOCKS, 0)
     for second in range(40):
-        cycles = [Cycle() for _ in range(SMALL_HEAP_BLOCKS // 10)]
-        collector.step(second)
-        del cycles
+        _leave_old_cycles(collector, SMALL_HEAP_BLOCKS // 10, BURST_S + second)
         assert sys.getallocatedblocks() - before < 2 * SMALL_HEAP_BLOCKS
 
 
-def large_heap_is_collected_only_when_it_has_doubled(collector: GarbageCollector) -> None:
-    live = _live_objects(2 * SMALL_HEAP_BLOCKS)
+def very_large_burst_is_collected_at_once(collector: GarbageCollector) -> None:
+    garbage.MAX_BURST_BLOCKS = 3 * SMALL_HEAP_BLOCKS
+    full, live = _count_full_collections(), _live_objects(2 * SMALL_HEAP_BLOCKS)
     collector.step(1)
-    full = _count_full_collections()
-    for interval in range(1, 5):
-        collector.step(interval * FULL_INTERVAL_S)
     assert not full
+    live += _live_objects(2 * SMALL_HEAP_BLOCKS)
+    collector.step(2)
+    assert len(full) == 1
+
+
+def large_heap_is_collected_only_when_it_has_doubled(collector: GarbageCollector) -> None:
+    full, live = _count_full_collections(), _live_objects(2 * SMALL_HEAP_BLOCKS)
+    for interval in range(5):
+        collector.step(interval * BURST_S)
+    assert len(full) == 1
     live += _live_objects(3 * SMALL_HEAP_BLOCKS)
-    collector.step(5 * FULL_INTERVAL_S)
+    collector.step(5 * BURST_S)
+    collector.step(6 * BURST_S - 1)
     assert len(full) == 1
-
-
-def burst_of_live_objects_is_collected_once_per_interval(collector: GarbageCollector) -> None:
-    full, live = _count_full_collections(), []
-    for second in range(10):
-        live.append(_live_objects(SMALL_HEAP_BLOCKS // 2))
-        collector.step(second)
-    assert len(full) == 1
-    collector.step(10 + FULL_INTERVAL_S)
+    collector.step(6 * BURST_S)
     assert len(full) == 2
+
+
+def leader_postpones_only_long_collections_that_are_not_urgent(collector: GarbageCollector) -> None:
+    garbage.SHORT_PAUSE_BLOCKS, garbage.MAX_BURST_BLOCKS = 2 * SMALL_HEAP_BLOCKS, 3 * SMALL_HEAP_BLOCKS
+    full, live, counts = _count_full_collections(), [], []
+    for interval, growth in enumerate((1.5, 0, 2.5, 0, 0, 3)):
+        live += _live_objects(int(growth * SMALL_HEAP_BLOCKS))
+        collector.step(interval * BURST_S, avoid_pauses=True)
+        counts.append(len(full))
+    assert counts == [0, 1, 1, 1, 1, 2]
+
+
+def bursts_of_live_objects_are_not_collected(collector: GarbageCollector) -> None:
+    live = _live_objects(SMALL_HEAP_BLOCKS * 3 // 2)
+    collector.step(0)
+    collector.step(BURST_S)
+    full = _count_full_collections()
+    for interval in range(2, 5):
+        burst = _live_objects(2 * len(live))
+        collector.step(interval * BURST_S)
+        burst.clear()
+        collector.step(interval * BURST_S + 1)
+    assert not full
 
 
 def limit_follows_a_shrinking_heap(collector: GarbageCollector) -> None:
     live = _live_objects(4 * SMALL_HEAP_BLOCKS)
-    collector.step(1)
+    collector.step(0)
+    collector.step(BURST_S)
     live.clear()
-    collector.step(2)
+    collector.step(BURST_S + 1)
     live += _live_objects(2 * SMALL_HEAP_BLOCKS)
     full = _count_full_collections()
-    collector.step(2 + FULL_INTERVAL_S)
+    collector.step(2 * BURST_S)
+    collector.step(3 * BURST_S)
     assert len(full) == 1
 
 
@@ -131,9 +169,11 @@ SCENARIOS: dict[str, Callable[[GarbageCollector], None]] = {
         young_cycle_is_freed_by_a_step,
         step_empties_the_young_generation,
         old_cycle_in_a_small_heap_is_freed_every_interval,
-        old_cycles_are_bounded_without_waiting_for_the_interval,
+        old_cycles_are_bounded_once_a_collection_has_found_them,
+        very_large_burst_is_collected_at_once,
         large_heap_is_collected_only_when_it_has_doubled,
-        burst_of_live_objects_is_collected_once_per_interval,
+        leader_postpones_only_long_collections_that_are_not_urgent,
+        bursts_of_live_objects_are_not_collected,
         limit_follows_a_shrinking_heap,
         collection_is_not_charged_to_any_thread,
     )
