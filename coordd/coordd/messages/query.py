@@ -84,6 +84,9 @@ class ListServices(Wire, frozen=True, tag="qs"):
     returns the names anyway, and `ServiceNames.troubles` is None."""
     instances: bool = False
     """Also raise the index when any instance or its node changes. An older server ignores this."""
+    counts: bool = False
+    """Return the numbers of nodes and instances by status instead of the names. An older server
+    returns the names anyway, and `ServiceNames.counts` is None."""
 
 
 class ServiceHealth(Wire, frozen=True, tag="qh"):

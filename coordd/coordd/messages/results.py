@@ -106,6 +106,22 @@ class Troubles(Row, frozen=True):
     services: tuple[Trouble, ...] = ()
 
 
+class StatusCounts(Row, frozen=True):
+    passing: int = 0
+    warning: int = 0
+    critical: int = 0
+    maintenance: int = 0
+
+
+class HealthCounts(Row, frozen=True):
+    """The number of nodes, and of each service's instances, by status."""
+
+    nodes: StatusCounts
+    services: tuple[tuple[str, StatusCounts], ...]
+    omitted: int = 0
+    """Number of services beyond the limit. The healthiest services are omitted first."""
+
+
 class ServiceInfo(Row, frozen=True):
     node: str
     service: ServiceDefinition
@@ -244,6 +260,8 @@ class ServiceNames(Wire, frozen=True, tag="rs"):
     version: str = ""
     """With `ListServices.instances`, for a token that may not read everything: a digest that changes with
     the instances that the token may read."""
+    counts: HealthCounts | None = None
+    """Returned instead of the names if `ListServices.counts` is set."""
 
 
 class Health(Wire, frozen=True, tag="rh"):

@@ -39,7 +39,7 @@ from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
-from coordd.state.services import health, prepared_queries
+from coordd.state.services import health, health_counts, prepared_queries
 from coordd.state.services.case_folding import known_ids_in_step
 from coordd.state.stream.keys import events_or_delta
 from coordd.state.topics import KV, KV_PREFIX, PERMISSIONS, Topic, fold, topic_to_watch
@@ -150,6 +150,8 @@ def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, acce
 
 
 def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+    if query.counts:
+        return q.ServiceNames((), counts=health_counts.count(rows, authorizer))
     sees_some = authorizer.allows_some("service", "read")
     if query.troubles:
         sees_some = sees_some or authorizer.allows_some("node", "read")
@@ -176,11 +178,11 @@ def _instances_version(rows: Rows, authorizer: Authorizer) -> str:
 
 def _service_list_topics(query: q.ListServices) -> tuple[Topic, ...]:
     topics: tuple[Topic, ...] = (("services",),)
-    if query.instances:
+    if query.instances or query.counts:
         topics = _ALL_INSTANCES
     elif query.node_meta:
         topics += (("nodes",),)
-    return (*topics, ("checks",)) if query.troubles else topics
+    return (*topics, ("checks",)) if query.troubles or query.counts else topics
 
 
 def _names_and_tags(rows: Rows, query: q.ListServices, authorizer: Authorizer) -> Iterable[tuple[str, str]]:
@@ -487,7 +489,7 @@ _KINDS: dict[type, _Kind] = {
     q.ListServices: _Kind(
         _list_services,
         _service_list_topics,
-        lambda query: (see("service"), *((see("node"),) if query.troubles or query.instances else ())),
+        lambda query: (see("service"), *((see("node"),) if query.troubles or query.instances or query.counts else ())),
     ),
     q.ServiceHealth: _Kind(_service_health, _instance_topics, scopes.instances),
     q.ListChecks: _Kind(

@@ -146,6 +146,7 @@ _VARIANTS: list[q.Query] = [
     q.ListServices((("rack", "1"),)),
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
+    q.ListServices(counts=True),
     q.ServiceHealth("WEB", times=True),
     q.ServiceHealth("web", mesh=True),
     q.ServiceHealth("", address="10.1.0.9"),

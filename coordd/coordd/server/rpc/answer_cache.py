@@ -127,5 +127,5 @@ def _follows_topics(query: Query) -> bool:
         case ListChecks():
             return not query.times
         case ListServices():
-            return not (query.troubles or query.instances)
+            return not (query.troubles or query.instances or query.counts)
     return isinstance(query, ListNodes | NodeCatalog | KvList)

@@ -79,6 +79,7 @@ VARIANTS: tuple[q.Query, ...] = (
     q.ListServices(),
     q.ListServices(node_meta=(("rack", "a"),)),
     q.ListServices(troubles=True),
+    q.ListServices(counts=True),
     q.ListServices(instances=True),
     q.ListServices(instances=True, node_meta=(("rack", "a"),)),
     q.ServiceHealth("open"),

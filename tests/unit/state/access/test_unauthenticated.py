@@ -19,6 +19,7 @@ from tests.unit.state.harness import StateHarness, with_rules
 
 MORE = (
     ListServices(troubles=True),
+    ListServices(counts=True),
     ListServices(node_meta=(("a", "b"),)),
     ListChecks(service="web"),
     ListLocks(keys=True),

@@ -153,6 +153,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     Case(q.ListServices((("rack", "7"),)), "node metadata is stored as JSON"),
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
+    q.ListServices(counts=True),
     q.ServiceHealth("service-7", times=True),
     q.ServiceHealth("service-7", after=""),
     q.ServiceHealth("common"),
