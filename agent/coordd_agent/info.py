@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from coordd.client.aio import AsyncClient
 from coordd.messages.client import Info
 from coordd.messages.query import ListNodes, NodeCatalog, ServiceHealth
+from coordd.processes.resource_usage import ResourceUsage
 from coordd.version import version
 from coordd_agent.access.enrolment import Enrolment
 from coordd_agent.access.tokens import OwnToken
@@ -53,6 +54,7 @@ class Metrics:
     is_etcd_ready: Callable[[], bool] | None = None
     """None if etcd's API is off."""
     started_at: float = field(default_factory=time.monotonic)
+    usage: ResourceUsage = field(default_factory=ResourceUsage)
 
     @property
     def dns_address(self) -> str:
@@ -92,6 +94,7 @@ class Metrics:
             "requests_failed": INTERNAL_ERRORS.count,
             **REFUSALS.metrics(),
             "memory_bytes": memory_bytes(),
+            **self.usage.metrics(),
             "uptime_ms": int((now - self.started_at) * 1000),
         }
         if self.permissions.acl_enabled is not None:

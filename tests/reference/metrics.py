@@ -1,13 +1,14 @@
 """The reference of metrics."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from coordd_agent.metrics.definitions import DERIVED, TABLES, Metric
+from coordd_agent.metrics.definitions import AGENT_METRICS, SCRAPE_ONLY, SERVER_METRICS, SERVICE_METRICS, Metric
 from tests.reference import markdown
 
 _INTRODUCTION = """\
-An agent serves its own metrics at `/metrics`, and those of all servers, with the label `name`, at
-`/metrics/servers` ([how to scrape them](../cluster.md#prometheus)). `coordctl info` shows the same values under
+An agent serves its own metrics at `/metrics`, those of all servers, with the label `name`, at
+`/metrics/servers`, and the health of services at `/metrics/services`
+([how to scrape them](../cluster.md#prometheus)). `coordctl info` shows the same values under
 the keys in the second column. Keys that end in `_ms` are in milliseconds there, and -1 means never;
 Prometheus gets seconds, and `NaN`. Booleans are 0 or 1. A † marks a metric that is also exported under its
 key, as a deprecated gauge."""
@@ -15,20 +16,27 @@ key, as a deprecated gauge."""
 
 def page() -> str:
     return markdown.page(
-        "Metrics", [_INTRODUCTION, *_section("Servers", "coordd"), *_section("Agents", "coordd_agent")]
+        "Metrics",
+        [
+            _INTRODUCTION,
+            *_section("Servers", "coordd", SERVER_METRICS),
+            *_section("Agents", "coordd_agent", AGENT_METRICS),
+            *_section("Services", "coordd", SERVICE_METRICS),
+        ],
     )
 
 
-def _section(title: str, prefix: str) -> Iterator[str]:
-    metrics = TABLES[prefix]
+def _section(title: str, prefix: str, metrics: Sequence[Metric]) -> Iterator[str]:
     yield f"## {title}"
     rows = (_row(prefix, metric) for metric in metrics if metric.kind not in ("label", "text"))
     yield markdown.table(("Metric", "Key", "Type", "Meaning"), rows)
-    yield f"`{prefix}_info` is always 1, and has these labels:"
-    yield markdown.table(("Label", "Meaning"), ((f"`{m.key}`", m.help) for m in metrics if m.kind == "label"))
+    if labels := [(f"`{metric.key}`", metric.help) for metric in metrics if metric.kind == "label"]:
+        yield f"`{prefix}_info` is always 1, and has these labels:"
+        yield markdown.table(("Label", "Meaning"), labels)
 
 
 def _row(prefix: str, metric: Metric) -> tuple[str, ...]:
-    key = "" if metric.kind == "histogram" or metric in DERIVED else f"`{metric.key}`"
+    key = "" if metric.kind == "histogram" or metric in SCRAPE_ONLY else f"`{metric.key}`"
     kind = "boolean gauge" if metric.unit == "boolean" else metric.kind
-    return f"`{prefix}_{metric.name}`" + " †" * metric.keeps_gauge, key, kind, metric.help
+    labels = f"{{{', '.join(metric.labels)}}}" if metric.labels else ""
+    return f"`{metric.full_name(prefix)}{labels}`" + " †" * metric.keeps_gauge, key, kind, metric.help

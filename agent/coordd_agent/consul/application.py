@@ -41,12 +41,13 @@ from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.httpserver.paths import clean, decode, is_unclean
+from coordd_agent.httpserver.paths import NATIVE_PATH, clean, decode, is_unclean
 from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.httpserver.reply import PendingReply, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.internal_errors import INTERNAL_ERRORS
+from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, OTHER
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import Requests
@@ -100,10 +101,12 @@ class Application:
         self._rates = rates or RateLimiter(0, lambda token: False)
         self._datacenters = datacenters
         self._plans = Plans()
+        self._unrouted = CONSUL_REQUESTS[OTHER]
         self._yes_or_no: dict[tuple[bool, str], Reply] = {}
         """The replies `true` and `false`, which most writes get, by value and default ACL policy."""
 
     def answer(self, incoming: Incoming) -> PendingReply:
+        incoming.stats = self._unrouted
         if reason := self._browsers.rejection_reason(incoming.headers):
             return reply.plain(403, reason)
         if incoming.crowded is not None:
@@ -123,6 +126,7 @@ class Application:
 
     def _admitted(self, incoming: Incoming) -> PendingReply:
         if incoming.method == "GET" and (plan := self._plans.get(self._key(incoming))) is not None:
+            incoming.stats = plan.stats
             try:
                 return plan.answer()
             except BusyError:
@@ -167,6 +171,8 @@ class Application:
             return self._with_common_headers(reply.error_response(error))
         endpoint = route.methods.get(incoming.method)
         if endpoint is not None:
+            incoming.stats = CONSUL_REQUESTS[f"{endpoint.method} {endpoint.path}"]
+            incoming.may_block = path == NATIVE_PATH or parameters.get("index", [""])[0] not in ("", "0")
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
             remote = self._remote(endpoint, parameters)
             return self._run_remote(remote, endpoint, run) if remote else run()
@@ -342,6 +348,7 @@ class Application:
             return self._with_common_headers(_render_read(endpoint, outcome, request, keep, result))
 
         plan = Plan(caller.requests, body, caller.token, show)
+        plan.stats = incoming.stats
         self._plans.put(self._key(incoming), plan)
         return plan.answer()
 

@@ -20,6 +20,8 @@ from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Requ
 from coordd_agent.consul.host.access import READ, while_allowed
 from coordd_agent.consul.services.selection import NODE_META, TAG, has_meta, has_tags, instances_of, node_meta
 from coordd_agent.httpserver.errors import HttpError
+from coordd_agent.metrics import labelled
+from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, ETCD_REQUESTS
 from coordd_agent.metrics.exposition import Values, describe, exposition
 
 MAX_SERVICES = 10_000
@@ -28,6 +30,7 @@ STREAM_S = 10.0
 SERVER_S = 1.0
 """Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
 fail."""
+_APIS = {"consul": CONSUL_REQUESTS, "etcd": ETCD_REQUESTS}
 _PUBLIC = ("servers_connected", "cache_expired")
 """The metrics that need no permission. Error messages and /v1/coordd/ready reveal them too."""
 
@@ -37,7 +40,7 @@ def _text(content: bytes) -> Answer:
 
 
 def _metrics(request: Request) -> Answer:
-    return _text(exposition("coordd_agent", {"": request.agent.metrics()}))
+    return _text(exposition("coordd_agent", {"": request.agent.metrics()}) + labelled.api_requests(_APIS))
 
 
 def _public_metrics(request: Request) -> Answer | None:

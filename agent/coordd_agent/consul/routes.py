@@ -21,7 +21,7 @@ from coordd_agent.consul.host import agent
 from coordd_agent.consul.keys import kv, txn
 from coordd_agent.consul.locks import locks, session
 from coordd_agent.consul.members import operator, servers
-from coordd_agent.consul.services import catalog, coordinate, health, query, unhealthy
+from coordd_agent.consul.services import catalog, coordinate, health, health_counts, query, unhealthy
 
 _DESCRIBED: tuple[Endpoint, ...] = (
     *bootstrap.ENDPOINTS,
@@ -30,6 +30,7 @@ _DESCRIBED: tuple[Endpoint, ...] = (
     *coordinate.ENDPOINTS,
     *datacenters.ENDPOINTS,
     *health.ENDPOINTS,
+    *health_counts.ENDPOINTS,
     *event.ENDPOINTS,
     *kv.ENDPOINTS,
     *locks.ENDPOINTS,

@@ -36,6 +36,7 @@ from coordd_agent.httpserver.reply import PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import LoggedQuota
+from coordd_agent.metrics.api_requests import CLIENT_CLOSED
 
 MAX_HEAD_BYTES = 16 * 1024
 MAX_HEADERS = 100
@@ -157,6 +158,7 @@ class Connection(asyncio.Protocol):
         the same bytes again, which then need not be parsed."""
         self._ready: deque[Incoming] = deque()
         self._answering: Incoming | None = None
+        self._answering_since = 0.0
         self._task: EagerTask | None = None
         self._writable: asyncio.Event | None = None
         """Exists while the write buffer is full (backpressure), and is set once the buffer
@@ -178,6 +180,7 @@ class Connection(asyncio.Protocol):
         # A write is not cancelled, because that could leave it half applied.
         request = self._answering
         if self._task is not None and request is not None and (request.method == "GET" or request.cancel_on_disconnect):
+            request.record(CLIENT_CLOSED, time.monotonic() - self._answering_since)
             self._task.cancel()
         for incoming in (*self._ready, self._incoming, self._unread):
             self._memory.free(incoming)
@@ -375,6 +378,7 @@ class Connection(asyncio.Protocol):
         """Answer the next requests, unless a reply is under way or the client reads too slowly."""
         while self._ready and self._answering is None and self._transport is not None and self._writable is None:
             incoming = self._answering = self._ready.popleft()
+            self._answering_since = time.monotonic()
             try:
                 answer = incoming.refusal or self._answers.answer(incoming)
             except Exception as error:
@@ -423,6 +427,7 @@ class Connection(asyncio.Protocol):
     def _write(self, reply: Reply, incoming: Incoming) -> None:
         if isinstance(reply.body, bytes) and len(reply.body) > LARGE_REPLY_BYTES:
             reply = self._memory.hold(incoming, len(reply.body)) or reply
+        incoming.record(reply.status, time.monotonic() - self._answering_since)
         # An HTTP/1.0 client waits for the connection to close unless the reply says keep-alive.
         connection = "close" if not incoming.keep_alive else "" if incoming.chunked else "keep-alive"
         self._send(reply.packed(connection=connection, body=incoming.method != "HEAD"))
@@ -435,6 +440,7 @@ class Connection(asyncio.Protocol):
 
     async def _stream(self, reply: Reply, incoming: Incoming) -> None:
         """Send a reply part by part. If the client disconnects, this task is cancelled, which closes the stream."""
+        incoming.record(reply.status, None)
         close = not (incoming.keep_alive and incoming.chunked)
         self._send(reply.head(close=close, chunked=incoming.chunked))
         async with contextlib.aclosing(cast(AsyncGenerator[bytes], reply.body)) as parts:

@@ -9,6 +9,7 @@ from coordd.quotas import Caller
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.query import parse_query
 from coordd_agent.httpserver.reply import Reply
+from coordd_agent.metrics.api_requests import RouteStats
 
 
 class Incoming(msgspec.Struct):
@@ -41,7 +42,18 @@ class Incoming(msgspec.Struct):
     route_cache: Any = None
     """The `Application`'s cached route lookup for this path."""
 
+    stats: RouteStats | None = None
+    """The metrics of the request's route, which the handler sets."""
+    may_block: bool = False
+    """Whether the request may wait on purpose, so that its duration is not measured."""
+
     _token: str | None = None
+
+    def record(self, status: int, seconds: float | None) -> None:
+        """Count the request in the metrics of its route. Further calls have no effect."""
+        if (stats := self.stats) is not None:
+            self.stats = None
+            stats.record(status, None if self.may_block else seconds)
 
     @property
     def token(self) -> str:

@@ -21,12 +21,18 @@ class Metric(NamedTuple):
     """Whether released versions exported a gauge under the bare key. It is still exported."""
     stem: str = ""
     """The exported name without prefix and `_total`, if it does not follow from the key."""
+    labels: tuple[str, ...] = ()
+    """The labels of a metric that `labelled.py` renders."""
 
     @property
     def name(self) -> str:
         """Return the exported name, without the prefix of the process."""
         stem = self.stem or (self.key.removesuffix("_ms") + "_seconds" if self.unit == "milliseconds" else self.key)
         return f"{stem}_total" if self.kind == "counter" else stem
+
+    def full_name(self, prefix: str) -> str:
+        """Return the exported name. Prometheus' standard `process_…` metrics have no prefix."""
+        return self.name if self.key.startswith("process_") else f"{prefix}_{self.name}"
 
 
 def _gauge(key: str, unit: Unit, help_: str) -> Metric:
@@ -48,6 +54,15 @@ def _histogram(key: str, help_: str) -> Metric:
 def _label(key: str, help_: str) -> Metric:
     return Metric(key, "label", "", help_)
 
+
+_PROCESS = (
+    Metric("process_cpu_seconds", "counter", "seconds", "User and system CPU time, without child processes."),
+    _gauge("process_resident_memory_bytes", "bytes", "Resident memory, without child processes."),
+    _gauge("process_virtual_memory_bytes", "bytes", "Virtual memory."),
+    _gauge("process_open_fds", "", "Open file descriptors."),
+    _gauge("process_max_fds", "", "Limit on open file descriptors."),
+    _gauge("process_start_time_seconds", "seconds", "Unix time at which the process started."),
+)
 
 _CONSENSUS = (
     _label("role", "Raft role, such as leader or follower."),
@@ -126,6 +141,10 @@ _STORAGE = (
     _gauge("disk_full", "boolean", "Whether the disk is too full to accept all writes."),
     _gauge("disk_lacks_bytes", "bytes", "Space that must become free before all writes are accepted again."),
     _gauge("state_bytes", "bytes", "Size of the state file."),
+    _gauge("state_used_bytes", "bytes", "Size of the state file without its free pages."),
+    _gauge("keys", "", "Keys, without those of Raft groups."),
+    _gauge("sessions", "", "Sessions, including etcd's leases."),
+    _gauge("locks", "", "Locks that are held, waited for or in their lock delay, without plain `?acquire` keys."),
     _former_gauge("checkpoints", "Checkpoints of the state file."),
     _former_gauge("compactions", "Compactions of the log."),
     _former_gauge("snapshots_built", "Snapshots built for other servers."),
@@ -172,7 +191,7 @@ DERIVED = (
     ),
     _gauge("autopilot_server_healthy", "boolean", "Whether the leader considers the server healthy."),
 )
-"""Metrics of servers that the agent computes during a scrape. `coordctl info` lacks them."""
+"""Metrics of servers that the agent computes during a scrape."""
 
 SERVER_METRICS: tuple[Metric, ...] = (
     *DERIVED,
@@ -181,10 +200,49 @@ SERVER_METRICS: tuple[Metric, ...] = (
     _label("cluster_id", "The cluster's id."),
     _label("cluster_name", "The cluster's name."),
     _gauge("uptime_ms", "milliseconds", "Time since the server started."),
+    *_PROCESS,
     *_CONSENSUS,
     *_REQUESTS,
     *_STORAGE,
     *_OTHER_CLUSTERS,
+)
+
+SERVICE_METRICS = (
+    Metric(
+        "service_instances",
+        "gauge",
+        "",
+        "Instances of a service by the worst status of their checks and their nodes' checks.",
+        labels=("service", "status"),
+    ),
+    Metric("nodes", "gauge", "", "Nodes by the worst status of their node checks.", labels=("status",)),
+    _gauge("services_omitted", "", "Services that are not reported because there are too many."),
+    _gauge("service_health_age_seconds", "seconds", "Upper bound on the staleness of these counts."),
+)
+"""The metrics of /metrics/services."""
+
+API_METRICS = (
+    Metric(
+        "api_requests",
+        "counter",
+        "",
+        "Requests to Consul's and etcd's API, by HTTP or gRPC status.",
+        labels=("api", "route", "code"),
+    ),
+    Metric(
+        "api_errors",
+        "counter",
+        "",
+        "Requests with the status 500, 503, 504, Unknown, DeadlineExceeded, Internal, Unavailable or DataLoss.",
+        labels=("api", "route"),
+    ),
+    Metric(
+        "api_request_duration_seconds",
+        "histogram",
+        "seconds",
+        "Time from a request to its response, without streams and requests that block on purpose.",
+        labels=("api", "route"),
+    ),
 )
 
 _DNS = (
@@ -241,8 +299,12 @@ AGENT_METRICS: tuple[Metric, ...] = (
     _former_gauge("requests_failed", "Requests that failed with an internal error."),
     _counter("refusals", "Requests and connections refused at a limit."),
     _counter("limit_refusals", "Requests and connections refused at each limit, by the label `limit`."),
+    *_PROCESS,
+    *API_METRICS,
     *_DNS,
 )
 
-TABLES = {"coordd": SERVER_METRICS, "coordd_agent": AGENT_METRICS}
+TABLES = {"coordd": (*SERVER_METRICS, *SERVICE_METRICS), "coordd_agent": AGENT_METRICS}
 """The metrics by their prefix."""
+SCRAPE_ONLY = frozenset((*DERIVED, *SERVICE_METRICS, *API_METRICS))
+"""The metrics that `coordctl info` lacks."""

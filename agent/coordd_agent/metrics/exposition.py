@@ -31,8 +31,7 @@ def describe(prefix: str, key: str, value: object = 0) -> Metric:
 
 
 class _Families(Collector):
-    def __init__(self, prefix: str) -> None:
-        self._prefix = prefix
+    def __init__(self) -> None:
         self._families: dict[str, Family] = {}
 
     def collect(self) -> Iterable[Family]:
@@ -40,7 +39,6 @@ class _Families(Collector):
 
     def add(self, name: str, kind: str, help_: str, samples: Iterable[tuple[str, Labels, float]]) -> None:
         """Add samples, each with the suffix of its name."""
-        name = f"{self._prefix}_{name}"
         if name not in self._families:
             self._families[name] = Family(name.removesuffix("_total") if kind == "counter" else name, help_, kind)
         for suffix, labels, value in samples:
@@ -49,7 +47,7 @@ class _Families(Collector):
 
 def exposition(prefix: str, sources: Mapping[str, Values], label: str = "") -> bytes:
     """Return metrics in Prometheus' text format. `sources` is keyed by the value of `label`."""
-    families = _Families(prefix)
+    families = _Families()
     for source, values in sources.items():
         labels = {label: source} if label else {}
         strings = {}
@@ -60,13 +58,16 @@ def exposition(prefix: str, sources: Mapping[str, Values], label: str = "") -> b
             if isinstance(value, str):
                 strings[key] = value
             elif isinstance(value, Histogram):
-                families.add(metric.name, "histogram", metric.help, _buckets(value, labels))
+                families.add(metric.full_name(prefix), "histogram", metric.help, _buckets(value, labels))
             else:
                 own = labels | {"limit": key.removeprefix(_LIMIT)} if key.startswith(_LIMIT) else labels
-                families.add(metric.name, metric.kind, metric.help, [("", own, _in_base_unit(metric, value))])
+                families.add(
+                    metric.full_name(prefix), metric.kind, metric.help, [("", own, _in_base_unit(metric, value))]
+                )
                 if metric.keeps_gauge:
-                    families.add(key, "gauge", f"Deprecated: use {prefix}_{metric.name}.", [("", own, float(value))])
-        families.add("info", "gauge", "Non-numeric values, as labels.", [("", labels | strings, 1.0)])
+                    help_ = f"Deprecated: use {metric.full_name(prefix)}."
+                    families.add(f"{prefix}_{key}", "gauge", help_, [("", own, float(value))])
+        families.add(f"{prefix}_info", "gauge", "Non-numeric values, as labels.", [("", labels | strings, 1.0)])
     return generate_latest(families)
 
 

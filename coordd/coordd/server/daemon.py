@@ -30,6 +30,7 @@ import msgspec
 from coordd.errors import DamagedError, DiskFullError
 from coordd.processes.garbage import GarbageCollector, thread_time_without_gc
 from coordd.processes.log_output import Log
+from coordd.processes.resource_usage import ResourceUsage
 from coordd.processes.sd_notify import ServiceManager
 from coordd.raft.core import Raft
 from coordd.raft.output import LogEvent
@@ -116,6 +117,7 @@ class Daemon:
         """Open the server. For a Raft group's server, `parent` is the pipe to the root cluster's
         server on this host."""
         self._started = clock()
+        self._usage = ResourceUsage()
         self._settings = settings
         self._log = log
         self._observed = ServerMetrics()
@@ -563,6 +565,7 @@ class Daemon:
             "write_p50_ms": self._clients.proposals.latency.quantile(0.5) * 1000,
             "write_p99_ms": self._clients.proposals.latency.quantile(0.99) * 1000,
             "uptime_ms": int((clock() - self._started) * 1000),
+            **self._usage.metrics(),
             "state_damaged_at_start": self._damaged_at_start,
             "state_bytes": self._files.path(self._node.state_file).stat().st_size if self._node.has_state else 0,
             "disk_free_bytes": shutil.disk_usage(self._settings.data_dir).free,

@@ -8,14 +8,15 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordd_agent.metrics.definitions import DERIVED, TABLES
+from coordd_agent.metrics.definitions import SCRAPE_ONLY, TABLES
 from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import wait_for
+from tests.unit.agent.consul.prometheus import samples as parse
 
 pytestmark = pytest.mark.xdist_group("metrics")
-OPTIONAL = {
-    "coordd": {metric.key for metric in DERIVED},
+OPTIONAL: dict[str, set[str]] = {
+    "coordd": set(),
     "coordd_agent": {"etcd_ready", "certificate_expires_ms", "limit_refusals"},
 }
 """Declared keys that `coordctl info` of these processes lacks."""
@@ -41,7 +42,9 @@ def scrape(agent: AgentProcess, path: str) -> str:
     def attempt() -> str | None:
         with urllib.request.urlopen(agent.http + path, timeout=30) as response:
             text = response.read().decode()
-        return text if "version=" in text else None  # a server that is slow to respond is left out
+        return (
+            text if "version=" in text or path == "/metrics/services" else None
+        )  # a server that is slow to respond is left out
 
     return wait_for(attempt, "metrics")
 
@@ -50,7 +53,9 @@ def test_reported_and_declared_metrics_are_the_same(running: tuple[ServerCluster
     cluster, agent = running
     reported = {"coordd": wait_for(lambda: cluster.info(cluster.servers[0]), "info"), "coordd_agent": agent.metrics()}
     for prefix, table in TABLES.items():
-        declared = {metric.key for metric in table if metric.kind != "histogram"} - OPTIONAL[prefix]
+        declared = {
+            metric.key for metric in table if metric.kind != "histogram" and metric not in SCRAPE_ONLY
+        } - OPTIONAL[prefix]
         assert {key for key in reported[prefix] if "." not in key} == declared
         assert len({metric.key for metric in table}) == len(table)
 
@@ -70,12 +75,21 @@ def test_counters_keep_their_old_names_and_histograms_have_samples(running: tupl
         assert samples[f"{name}_sum"][1] > 0
 
 
+def test_processes_and_the_state_file_are_measured(running: tuple[ServerCluster, AgentProcess]) -> None:
+    servers, agent = (parse(scrape(running[1], path)) for path in ("/metrics/servers", "/metrics"))
+    name = (("name", "s1"),)
+    for metric in ("cpu_seconds_total", "resident_memory_bytes", "open_fds", "start_time_seconds"):
+        assert min(servers[f"process_{metric}", name], agent[f"process_{metric}", ()]) > 0
+    assert servers["coordd_keys", name] == 40
+    assert 0 < servers["coordd_state_used_bytes", name] <= servers["coordd_state_bytes", name]
+
+
 @pytest.mark.needs("promtool")
 def test_promtool_objects_only_to_deprecated_names(running: tuple[ServerCluster, AgentProcess]) -> None:
     deprecated = {
         f"{prefix}_{metric.key}" for prefix, table in TABLES.items() for metric in table if metric.keeps_gauge
     }
-    for path in ("/metrics", "/metrics/servers"):
+    for path in ("/metrics/servers", "/metrics/services", "/metrics"):
         text = scrape(running[1], path)
         done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
         assert {line.split()[0] for line in (done.stdout + done.stderr).splitlines()} <= deprecated, done.stderr

@@ -19,6 +19,7 @@ from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.filtering import SerialWorker
 from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import Reply
+from coordd_agent.metrics.api_requests import RouteStats
 from coordd_agent.requests.dispatch import Requests
 
 KEPT_S = 1.0
@@ -32,7 +33,7 @@ class Plan:
     """A prepared read. `show` turns the result or error into the reply, and must depend on nothing
     else."""
 
-    __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply")
+    __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply", "stats")
 
     def __init__(
         self, requests: Requests, body: Read, token: str, show: Callable[[ReadResult | CoorddError], Reply]
@@ -49,6 +50,8 @@ class Plan:
         """The reply rendered from `_last`."""
         self.on_reply: Callable[[Reply], None] = lambda reply: None
         """Called with each new reply that the plan keeps."""
+        self.stats: RouteStats | None = None
+        """The metrics of the route."""
 
     def answer(self) -> Future[Reply]:
         """Return the future reply, which other requests may share. Raises: BusyError."""

@@ -20,6 +20,7 @@ from coordd_agent.etcd.protocol import fields_of
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
+from coordd_agent.metrics.api_requests import ETCD_REQUESTS
 
 MAX_BODY_BYTES = 2 * MAX_MESSAGE_BYTES
 """Largest body. It may be longer than a gRPC message, because base64 makes bytes a third longer."""
@@ -53,7 +54,8 @@ class JsonGateway:
             return Reply(200)
         if incoming.method != "POST":
             return _text_reply(405, "Method Not Allowed\n")
-        incoming.cancel_on_disconnect = method.is_stream or method.waits
+        incoming.stats = ETCD_REQUESTS[method.name]
+        incoming.may_block = incoming.cancel_on_disconnect = method.is_stream or method.waits
         token = incoming.headers.get("authorization", "")
         caller = Caller(self._cluster, token, method.seconds, incoming.address, method.name)
         return self._stream(method, caller, incoming) if method.is_stream else self._unary(method, caller, incoming)

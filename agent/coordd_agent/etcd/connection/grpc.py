@@ -40,6 +40,7 @@ from coordd_agent.etcd.errors import (
 from coordd_agent.etcd.method import FastCall, Method, UnaryHandler
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.limits import record_refusal
+from coordd_agent.metrics.api_requests import ETCD_REQUESTS
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 """Maximum message size, as in etcd: a 1.5 MiB request plus overhead."""
@@ -84,7 +85,7 @@ class Calls:
             or (cluster.token_of(connection.user) if connection.user else "")
         )
         held = stream.held = cluster.hold(token, connection.host, method.name)
-        call = GrpcCall(stream, cluster, method, token, held)
+        call = GrpcCall(stream, cluster, method, token, held, time.monotonic())
         call.open()
         return call
 
@@ -98,6 +99,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
     _method: Method
     _token: str
     _held: Held
+    _began: float
     code: int = CANCELLED
     """The status code. It is final when `gone` is called."""
     _buffer: bytearray = msgspec.field(default_factory=bytearray)
@@ -124,7 +126,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         elif method.is_stream:
             self._task = stream.connection.loop.create_task(self._run_stream(method))
         else:
-            stream.due = time.monotonic() + REQUEST_TIMEOUT_S
+            stream.due = self._began + REQUEST_TIMEOUT_S
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -385,6 +387,9 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         """Release the call. Every call ends here exactly once, on either path, whether its status
         was sent or its client has left."""
         self._is_gone = True
+        method = self._method
+        seconds = None if method.is_stream or method.waits else time.monotonic() - self._began
+        ETCD_REQUESTS[method.name].record(self.code, seconds)
         self._stream.receiver = None  # without the cycle, reference counting frees both
         self._stop()
 

@@ -64,10 +64,12 @@ class Exchange:
             self._task = asyncio.get_running_loop().create_task(self._answer(refused))
 
     async def _answer(self, refused: Reply | None) -> None:
+        began = time.monotonic()
         try:
             reply = refused or await await_reply(self._answers.answer(self._incoming))
         except Exception as error:
             reply = plain(500, str(to_client_error(error)))
+        self._incoming.record(reply.status, time.monotonic() - began)
         if self._is_gone:
             return
         try:

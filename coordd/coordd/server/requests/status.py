@@ -12,6 +12,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.log_reader import LogReader
+from coordd.server.runtime.metrics import state_metrics
 from coordd.types import Member, ServerId
 from coordd.version import version
 
@@ -174,6 +175,7 @@ class Overview:
         metrics |= self._deps.server_metrics.values()
         metrics |= self._log.metrics()
         metrics |= self._deps.metrics()
+        metrics |= state_metrics(node.machine, int(metrics.get("state_bytes", 0)))
         histograms = {name: latency.histogram() for name, latency in self._deps.server_metrics.durations.items()}
         return wire.Info(metrics, self._peers(now), self._history.samples(now) if history else (), histograms)
 

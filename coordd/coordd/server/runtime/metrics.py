@@ -1,11 +1,14 @@
 """Counters and measurements of one server, for `coordctl info` and for its log."""
 
+import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from coordd.errors import StorageError
 from coordd.processes.log_output import Log
 from coordd.raft.output import LogEvent
+from coordd.state.machine import Machine
 from coordd.storage.latency import Latency
 
 SLOW_WRITE_S = 0.25
@@ -87,6 +90,15 @@ class ServerMetrics:
             self.elections_won += 1
         elif event.name == "acknowledged entries are missing":
             self.entries_forgotten = int(str(event.values["missing"]))
+
+
+def state_metrics(machine: Machine, file_bytes: int) -> dict[str, int]:
+    """Return the size of the state. The tables keep count of their rows, so no row is read."""
+    counts = machine.row_counts
+    metrics = {"keys": counts["kv"], "sessions": counts["sessions"], "locks": counts["locks"]}
+    with contextlib.suppress(StorageError):  # the other metrics are needed most when the state is damaged
+        metrics["state_used_bytes"] = min(file_bytes, machine.file_usage().used)  # new pages may be only in the WAL
+    return metrics
 
 
 class IterationTimer:

@@ -8,6 +8,7 @@ from typing import cast
 
 import pytest
 
+from coordd.messages.command import LockAcquire
 from coordd_agent.consul import metrics
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
@@ -29,7 +30,7 @@ async def test_agent_metrics(consul: ConsulApi) -> None:
     for path in ("/metrics", "/v1/agent/metrics?format=prometheus"):
         response = await consul.get(path)
         assert response.headers["content-type"].startswith("text/plain; version=")
-        assert samples(response.text) == SAMPLES
+        assert {key: value for key, value in samples(response.text).items() if "_api_" not in key[0]} == SAMPLES
     shown = (await consul.get("/v1/agent/metrics")).json
     assert {"Name": "coordd.agent.services", "Value": 2.0, "Labels": {}} in shown["Gauges"]
     assert shown["Counters"][0]["Name"] == "coordd.agent.dns_built"
@@ -92,6 +93,18 @@ async def test_server_metrics(consul: ConsulApi) -> None:
         consul.cluster.state.term,
         1.0,
     )
+
+
+async def test_keys_sessions_and_locks_are_counted(consul: ConsulApi) -> None:
+    sessions = [await consul.session() for _ in range(2)]
+    await consul.cluster.apply(LockAcquire("lock", sessions[0]))
+    before = consul.cluster.server.machine.row_counts["kv"]
+    for key in "abcd":
+        await consul.put(f"/v1/kv/{key}")
+    await consul.ask("DELETE", "/v1/kv/d")
+    values = samples((await consul.get("/metrics/servers")).text)
+    counts = [values[f"coordd_{name}", (("name", "here"),)] for name in ("keys", "sessions", "locks")]
+    assert counts == [before + 3, 2, 1]
 
 
 async def test_unresponsive_server_does_not_delay_metrics(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
