@@ -8,21 +8,34 @@ from pathlib import Path
 
 from coordd.errors import ConfigError, StorageError
 from coordd.processes.audit_file import require_writable
-from coordd.processes.file_access import is_file
+from coordd.processes.file_access import exposure, is_file
 from coordd.settings.config import differences
 from coordd.settings.environment import AGENT, load_settings
 from coordd_agent.access.tokens import Tokens
+from coordd_agent.catalog.host import warn_of_wildcard
 from coordd_agent.catalog.locality import local_location
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.services.config_warnings import definition_warnings
 from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
 from coordd_agent.services.services_files import definition_files, read_all
 from coordd_agent.settings import AgentSettings, TlsSettings
 
 log = logging.getLogger(__name__)
 
-RESTART_ONLY = ("address", "datacenter", "domain", "token_file")
-"""DNS settings that need a restart, because other components use them too."""
+RESTART_ONLY = (
+    "address",
+    "more_addresses",
+    "datacenter",
+    "domain",
+    "token_file",
+    "packet_cache_entries",
+    "packet_cache_bytes",
+)
+"""DNS settings that need a restart, because sockets, caches or other components were built from
+them."""
+REREAD = ("services_dir", "token_file", "dns.token_file", "http.token_file", "etcd.users_dir")
+"""Paths whose contents a reload reads again. Another path needs a restart."""
 _FILES = ("http.tls.cert_file", "http.tls.key_file", "http.tls.client_ca_file")
 
 
@@ -42,24 +55,31 @@ def require_startable(settings: AgentSettings) -> None:
 
 def configuration_errors(file: Path | None, with_files: bool = True) -> list[str]:
     """Return the errors in a configuration and its service definitions, each naming its file or
-    variable. Without `with_files`, only the settings are validated."""
+    variable, and log the warnings that the agent would log. Without `with_files`, only the settings
+    are validated."""
     try:
         settings = read_settings(file)
+        warn_of_wildcard(settings.address)
         if not with_files:
             return []
         require_startable(settings)
     except (ConfigError, StorageError) as error:
         return [str(error)]
-    return definition_errors(settings.services_dir)
+    for secret_file in (settings.secret_file, settings.join_token_file):
+        if secret_file is not None and (problem := exposure(secret_file)):
+            log.warning("%s", problem)
+    return definition_errors(settings.services_dir, scripts_off=settings.checks.scripts == "off")
 
 
-def definition_errors(path: Path | None) -> list[str]:
-    """Return the errors in a file or directory of service definitions."""
+def definition_errors(path: Path | None, *, scripts_off: bool = False) -> list[str]:
+    """Return the errors in a file or directory of service definitions, and log its warnings."""
     try:
         files = read_all([path] if path is not None and is_file(path) else definition_files(path))
     except ConfigError as error:
         return [str(error)]
-    _, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
+    registered, refused = apply_files(NO_REGISTRATIONS, files.contents, files.errors)
+    for warning in definition_warnings(registered, scripts_off=scripts_off):
+        log.warning("%s", warning)
     return [f"{file}: {reason}" for file, reason in sorted({**files.errors, **refused}.items())]
 
 
@@ -87,14 +107,15 @@ class SettingsFile:
         if new != self._started:
             require_startable(new)
         before, self._last = self._last, new
-        if [key for key in differences(before, new) if _is_reloadable(key)]:
+        if [key for key in differences(before, new) if is_reloadable(key)]:
             kept = {name: getattr(self._started.dns, name) for name in RESTART_ONLY}
             here = local_location(self._node, self._started, new.dns.zone_key)
             self._resolver.reconfigure(dataclasses.replace(new.dns, **kept), here)
-        if unused := [key for key in differences(self._started, new) if not _is_reloadable(key)]:
+        if unused := [key for key in differences(self._started, new) if not is_reloadable(key)]:
             log.warning("changed in the file, but used only after a restart: %s", " ".join(unused))
 
 
-def _is_reloadable(key: str) -> bool:
+def is_reloadable(key: str) -> bool:
+    """Return whether a reload applies a change of the setting with this dotted key."""
     table, _, name = key.partition(".")
     return key in _FILES or (table == "dns" and name not in RESTART_ONLY)

@@ -31,7 +31,8 @@ _NEEDS_RESTART = ("limits.connections", "limits.connections_per_address")
 """Exceptions within those tables."""
 
 
-def _is_reloadable(key: str) -> bool:
+def is_reloadable(key: str) -> bool:
+    """Return whether a reload applies a change of the setting with this dotted key."""
     return key.startswith(_RELOADABLE) and key not in _NEEDS_RESTART
 
 
@@ -74,8 +75,8 @@ class Reload:
         except ConfigError as error:
             self._log.error("not reloaded", reason=str(error))
             return
-        applied = [key for key in differences(self._last, new) if _is_reloadable(key)]
-        need_restart = [key for key in differences(self._deps.settings, new) if not _is_reloadable(key)]
+        applied = [key for key in differences(self._last, new) if is_reloadable(key)]
+        need_restart = [key for key in differences(self._deps.settings, new) if not is_reloadable(key)]
         if key_changed:
             need_restart.append("key_file (another key pair)")
         self._last = new

@@ -73,9 +73,12 @@ class Setting:
         """Describe the valid values, as the end of the sentence "must be …"."""
         if self.choices:
             return "one of " + ", ".join(self.choices)
+        words = _TYPE_NAMES.get(_without_none(kind), "a list of tables" if _table_type(kind)[1] else "a table")
         if self.form is not None:
-            return self.form.text
-        words = _TYPE_NAMES.get(_without_none(kind), "a table")
+            if _may_be_strings(kind) and _table_type(kind)[0] is not None:
+                return f"a table, or a list of strings, each {self.form.text}"
+            is_container = _without_none(kind) in (tuple[str, ...], dict[str, str])
+            return f"{words}, each {self.form.text}" if is_container else self.form.text
         if self.minimum is not None and self.maximum is not None:
             words += f" from {self.minimum} to {self.maximum}"
         elif self.minimum is not None:

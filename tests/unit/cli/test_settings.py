@@ -88,7 +88,12 @@ def test_consul_https_variables() -> None:
     [
         ({"output": "xml"}, {}, "", "option --output: output = 'xml': must be one of table, json"),
         ({"timeout_s": 0.0}, {}, "", "option --timeout: timeout_s = 0.0: must be a number from 0.05 to 3600 (s)"),
-        ({"servers": ["1.2.3.4:1"]}, {}, "", "option --server: servers = ['1.2.3.4:1']: must be ADDRESS@PUBLICKEY"),
+        (
+            {"servers": ["1.2.3.4:1"]},
+            {},
+            "",
+            "option --server: servers = ['1.2.3.4:1']: must be a list of strings, each ADDRESS@PUBLICKEY",
+        ),
         ({}, {"COORD_OUTPUT": "xml"}, "", "COORD_OUTPUT: output = 'xml': must be one of table, json"),
         ({}, {"COORD_TIMEOUT_S": "soon"}, "", "COORD_TIMEOUT_S: timeout_s = 'soon': must be a number"),
         ({}, {}, "outptu = 1", "{file}: outptu is not a known setting; the nearest is output"),

@@ -9,9 +9,11 @@ from coordd.errors import ConfigError
 from coordd.settings.config import (
     ADDRESS,
     FQDN,
+    HOST,
     NAME,
     PUBLIC_KEY,
     Format,
+    Setting,
     build,
     describe,
     differences,
@@ -106,8 +108,8 @@ def test_home_directory_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"word": "one", "flag": 1}, "flag = 1: must be true or false"),
         ({"word": "one", "place": ""}, "place = '': must be a path"),
         ({"word": "one", "maybe": 3}, "maybe = 3: must be a path"),
-        ({"word": "one", "tags": "a"}, "tags = 'a': must be 1 to 63 letters, digits and hyphens, with no hyphen at"),
-        ({"word": "one", "tags": ["a", "-"]}, "tags = ['a', '-']: must be 1 to 63 letters"),
+        ({"word": "one", "tags": "a"}, "tags = 'a': must be a list of strings, each 1 to 63 letters"),
+        ({"word": "one", "tags": ["a", "-"]}, "tags = ['a', '-']: must be a list of strings, each 1 to 63 letters"),
         ({"word": "one", "meta": {"k": 1}}, "meta = {'k': 1}: must be a table of strings"),
         ({"word": "one", "inner": 1}, "inner = 1: must be a table"),
         ({"word": "one", "inner": {"size": 0}}, "inner.size = 0: must be a whole number from 1 to 10 (bytes)"),
@@ -249,3 +251,15 @@ def test_error_in_a_file_names_its_line(tmp_path: Path) -> None:
         beginning, _, line = expected.partition("…")
         assert str(error.value).startswith(f"{file}: {beginning.strip()}"), error.value
         assert str(error.value).endswith(line.strip()), error.value
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"),
+    [
+        (str, "an IP address"),
+        (tuple[str, ...], "a list of strings, each an IP address"),
+        (dict[str, str], "a table of strings, each an IP address"),
+    ],
+)
+def test_description_of_a_format_names_its_container(kind: object, start: str) -> None:
+    assert Setting(help="", default="", form=HOST).allowed(kind).startswith(start)

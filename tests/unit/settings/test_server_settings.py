@@ -101,7 +101,7 @@ def test_shared_file_derives_names_and_key_file_from_join() -> None:
         ({"expect": 5}, "expect = 5: must be at most the number of names in join, which is 4"),
         ({"expect": 4}, "join[3] = '10.0.0.4': must say which server bootstraps the cluster there"),
         ({"join": ["s1", "s2", "s2=s9"]}, "join[2] = 's2=s9': names server s2 a second time"),
-        ({"join": ["s 1"]}, "join = ['s 1']: must be a server's name"),
+        ({"join": ["s 1"]}, "join = ['s 1']: must be a list of strings, each a server's name"),
         ({"servers": example()["servers"]}, "join can't be combined with [[servers]]"),
     ],
 )
