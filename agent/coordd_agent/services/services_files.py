@@ -1,5 +1,6 @@
 """Reads the files of `services_dir`: `*.toml`, and Consul's definitions in `*.json` and `*.hcl`."""
 
+import difflib
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -13,7 +14,7 @@ from coordd.services.check_kinds import spec_of
 from coordd.services.service import SERVICE, describe
 from coordd.settings.config import load, read_text
 from coordd.settings.hcl import merge_pairs, read_hcl, read_json
-from coordd_agent.services.consul_checks import ConsulCheck, to_check
+from coordd_agent.services.consul_checks import Check, ConsulCheck, to_check
 from coordd_agent.services.consul_definitions import (
     FILE_ALIASES,
     MESH_KINDS,
@@ -102,7 +103,7 @@ def _read_json(path: Path) -> FileContent:
 
 def _read_hcl(path: Path) -> FileContent:
     try:
-        return _definitions(path, read_hcl(read_text(path, "HCL")))
+        return _definitions(path, read_hcl(read_text(path, "HCL"), join_lists=True))
     except ValueError as error:
         raise ConfigError(f"{path}: is not valid HCL: {error}") from error
 
@@ -116,7 +117,9 @@ def _definitions(path: Path, document: Any) -> FileContent:
     if "name" in parts and not parts.keys() & _PARTS:
         raise ConfigError(f'{path}: a definition must be wrapped in its type, as in {{"service": {{"name": …}}}}')
     if others := sorted(parts.keys() - _PARTS):
-        log.warning("%s: only services and checks are read; ignoring %s", path, ", ".join(others))
+        log.warning(
+            "%s: only services and checks are read; ignoring %s", path, ", ".join(map(_with_suggestion, others))
+        )
     services: list[ServiceWithChecks] = []
     checks: list[LocalCheck] = []
     for part, shape in _PARTS.items():
@@ -125,7 +128,10 @@ def _definitions(path: Path, document: Any) -> FileContent:
                 parsed = convert(definition, shape, aliases=FILE_ALIASES, lists_of_one=True)
                 if isinstance(parsed, ConsulService) and parsed.kind in MESH_KINDS:
                     log.warning("%s: %s is skipped: there is no service mesh for a %s", path, location, parsed.kind)
-                elif isinstance(parsed, ConsulService):
+                    continue
+                if ignored := _ignored_fields(parsed):
+                    log.warning("%s: %s: ignoring %s", path, location, ", ".join(ignored))
+                if isinstance(parsed, ConsulService):
                     services.append(_registrable(parsed))
                 else:
                     named = msgspec.structs.replace(parsed, name=parsed.name or parsed.id)
@@ -135,6 +141,24 @@ def _definitions(path: Path, document: Any) -> FileContent:
             except InvalidError as error:
                 raise ConfigError(f"{path}: {location}: {error}") from error
     return FileContent(str(path), tuple(services), tuple(checks))
+
+
+def _with_suggestion(key: str) -> str:
+    near = difflib.get_close_matches(key, _PARTS, n=1, cutoff=0.75)
+    return f"{key} (did you mean {near[0]}?)" if near else key
+
+
+def _ignored_fields(definition: ConsulService | ConsulCheck) -> list[str]:
+    """Return the fields of a definition that have an effect in Consul, but none here."""
+    ignored = [name for name in ("namespace", "partition") if getattr(definition, name) not in ("", "default")]
+    checks: Iterable[Check | None]
+    if isinstance(definition, ConsulService):
+        ignored += [name for name in ("kind", "socket_path", "proxy") if getattr(definition, name)]
+        checks = (definition.check, *definition.checks)
+    else:
+        ignored += ["token"] if definition.token else []
+        checks = (definition,)
+    return ignored + (["output_max_size"] if any(check and check.output_max_size for check in checks) else [])
 
 
 def _line(path: Path, message: str) -> str:

@@ -87,7 +87,7 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
         for file in files:
             text = _read(file, encoding)
             try:
-                document = {name.lower(): value for name, value in read_hcl(text).items()}
+                document = {name.lower(): value for name, value in read_hcl(text, join_lists=True).items()}
             except (ValueError, RecursionError) as error:
                 raise ConfigError(f"{file}: can't be read: {error}") from error
             definitions = {name: value for name, value in document.items() if name in _PARTS}

@@ -38,14 +38,14 @@ _ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v
 _WORDS = {"true": True, "false": False, "null": None}
 
 
-def read_hcl(text: str) -> dict[str, Any]:
-    """Parse HCL or JSON. Repeated blocks become a list. Raises: ValueError, with line and
-    column."""
+def read_hcl(text: str, *, join_lists: bool = False) -> dict[str, Any]:
+    """Parse HCL or JSON. Repeated blocks become a list. With `join_lists`, repeated lists in HCL are
+    concatenated, as in Consul's configuration files. Raises: ValueError, with line and column."""
     if text.lstrip().startswith("{"):
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
     try:
-        return _Parser(text).body("end")
+        return _Parser(text, join_lists).body("end")
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
 
@@ -159,30 +159,47 @@ def _describe_hcl_error(rest: str) -> str:
 class _Parser:
     """A recursive descent parser that looks one token ahead."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, join_lists: bool) -> None:
         self._text = text
+        self._join_lists = join_lists
         self._tokens = _tokens(text)
         self._token = next(self._tokens)
         self._previous_end = 0
 
     def body(self, closing: str) -> dict[str, Any]:
-        values: list[tuple[str, Any]] = []
+        assigned: dict[str, Any] = {}
+        repeated: dict[str, list[tuple[_Token, Any]]] = {}
         blocks: dict[str, list[Any]] = {}
         while self._token.kind != closing:
-            name = self._take("word", "text").value
+            token = self._take("word", "text")
+            name = token.value
             if self._token.kind in ("=", ":"):
                 self._take()
-                values.append((name, self._value()))
+                if name in assigned:
+                    repeated.setdefault(name, []).append((token, self._value()))
+                else:
+                    assigned[name] = self._value()
             else:
                 blocks.setdefault(name, []).append(self._block())
             if self._token.kind == ",":
                 self._take()
-        assigned = merge_pairs(values)
+        for name, later in repeated.items():
+            assigned[name] = self._merge(later[0][0], [assigned[name], *(value for _, value in later)])
         if both := sorted(assigned.keys() & blocks.keys()):
             raise ValueError(f"{both[0]} is given as a block and with =: write all as blocks")
         if closing != "end":
             self._take()
         return assigned | {name: bodies if bodies[1:] else bodies[0] for name, bodies in blocks.items()}
+
+    def _merge(self, repetition: _Token, values: list[Any]) -> list[Any]:
+        """Merge the values of a repeated name. Raises: ValueError with the line of `repetition`."""
+        if self._join_lists and all(isinstance(value, list) for value in values):
+            return [item for value in values for item in value]
+        try:
+            return _objects(repetition.value, values)
+        except ValueError as error:
+            line = self._text.count("\n", 0, repetition.end) + 1
+            raise ValueError(f"line {line}: {error}") from None
 
     def _block(self) -> dict[str, Any]:
         """Read what follows the name of a block. `a "b" { … }` means `a { b = { … } }`."""

@@ -111,7 +111,8 @@ def _quickest(read: Callable[[str], object], text: str) -> float:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("a = 1\na = 2", "a is given twice"),
+        ("a = 1\na = 2", "line 2: a is given twice"),
+        ("b {\n a = [1]\n\n a = [2]\n}", "line 4: a is given twice"),
         ("service {\n}\nservice = {}", "service is given as a block and with ="),
         ("service {\n  check {\n  }\n  check = {}\n}", "check is given as a block and with ="),
     ],

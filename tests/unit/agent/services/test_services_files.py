@@ -200,7 +200,6 @@ def test_repeated_service_and_check_blocks_are_all_read(tmp_path: Path) -> None:
     [
         ('"port": 1, "port": 2', "port"),
         ('"port": 1, "Port": 2', "port"),
-        ('"tags": ["x"], "tags": ["y"]', "tags"),
         ('"meta": {"k": "1", "k": "2"}', "k"),
         ('"check": {"ttl": "1m", "TTL": "2m"}', "ttl"),
         ('"weights": {"passing": 1, "Passing": 2}', "passing"),
@@ -212,6 +211,17 @@ def test_repeated_value_is_an_error(tmp_path: Path, inside: str, name: str) -> N
     assert not known.services
     assert set(errors) == {"a.json", "b.hcl", "c.hcl"}
     assert all(error.endswith(f"{name} is given twice") for error in errors.values()), errors
+
+
+def test_repeated_list_is_concatenated_in_hcl_but_not_in_json(tmp_path: Path) -> None:
+    """Consul concatenates in HCL too. In JSON it silently drops the first list."""
+    known, errors = load(
+        tmp_path,
+        a_hcl='service {\n name = "a"\n tags = ["x"]\n tags = ["y", "z"]\n}',
+        b_json='{"service": {"name": "b", "tags": ["x"], "tags": ["y"]}}',
+    )
+    assert known.services["a"].definition.tags == ("x", "y", "z")
+    assert errors["b.json"].endswith("tags is given twice")
 
 
 def test_consul_file_accepts_an_invalid_check_target(tmp_path: Path) -> None:
