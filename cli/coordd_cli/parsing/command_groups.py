@@ -134,7 +134,8 @@ def _spellings(option: click.Option, ctx: click.Context) -> list[str]:
     """Return all accepted names of an option: current and former ones, with two dashes or one."""
     former = aliases.FLAGS.get(" ".join(_words(ctx)), {})
     names = [*option.opts, *(old for old, new in former.items() if new in option.opts)]
-    return [*names, *(name[1:] for name in names if name.startswith("--"))]
+    declared = {name for parameter in ctx.command.params for name in parameter.opts}  # such as -prefix of `kv import`
+    return [*names, *(name[1:] for name in names if name.startswith("--") and name[1:] not in declared)]
 
 
 def _accept_all_spellings(option: click.Option) -> None:
@@ -172,6 +173,8 @@ def explain_options(command: click.Command) -> None:
         except click.UsageError as error:
             if not isinstance(command, click.Group) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
+            if _is_timeout_meant_as_wait(error, command):
+                error.message += " --timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
             if not isinstance(error, click.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
@@ -188,6 +191,12 @@ def explain_options(command: click.Command) -> None:
             raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
+
+
+def _is_timeout_meant_as_wait(error: click.UsageError, command: click.Command) -> bool:
+    """Return whether --timeout got a value like that of `consul lock -timeout=2s`."""
+    is_timeout = isinstance(error, click.BadParameter) and error.param is not None and error.param.name == "timeout_s"
+    return is_timeout and any(parameter.name == "wait" for parameter in command.params)
 
 
 def arguments_before_separator() -> int:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import posixpath
 import sys
 from typing import Annotated
 
@@ -216,7 +217,12 @@ def _pairs_in(text: str) -> list[_Pair] | list[_HttpPair]:
         raise InvalidError("there is nothing to import: the file or text is empty")
     try:
         document = read_json(text)
-        is_answer = isinstance(document, list) and any("Key" in entry for entry in document if isinstance(entry, dict))
+        entries = [entry for entry in document if isinstance(entry, dict)] if isinstance(document, list) else []
+        for entry in entries:
+            for name in entry.keys() & {"value", "Value"}:
+                if isinstance(entry[name], str):  # `base64 FILE` wraps its lines, and Go ignores line breaks
+                    entry[name] = entry[name].replace("\n", "").replace("\r", "")
+        is_answer = any("Key" in entry for entry in entries)
         return msgspec.convert(document, list[_HttpPair]) if is_answer else msgspec.convert(document, list[_Pair])
     except (ValueError, RecursionError) as error:  # also msgspec's
         raise InvalidError(f"this is not the JSON of `kv export`: {error}") from error
@@ -247,29 +253,50 @@ def import_(
     call: Call,
     data: Annotated[str, typer.Argument(help="The JSON, @FILE, or - for standard input.")],
     prefix: Annotated[str, typer.Option(help="Prefix to prepend to every key.")] = "",
+    directory: Annotated[
+        str | None,
+        typer.Option("-prefix", metavar="PATH", help="With one dash, as in Consul: join PATH and each key as a path."),
+    ] = None,
 ) -> None:
     """Import keys from the JSON of `kv export` or GET /v1/kv/PREFIX?recurse. Existing keys are overwritten unless
     locked."""
     from coordd.client.request_types import expect
     from coordd_cli.key_writes import records_holders, write_keys
 
+    if prefix and directory is not None:
+        raise UsageError("--prefix and -prefix can't be combined")
     try:
         pairs = _pairs_in(read_text(data))
     except InvalidError as error:
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
+    names = {pair.key: prefix + pair.key if directory is None else _in_directory(directory, pair.key) for pair in pairs}
+    if directory is not None:
+        prefix = os.path.commonprefix([*names.values()])  # noqa: RUF071  keys are strings, not paths
     # Not `link.read`: it would warn a token with few permissions that the result was filtered.
     locks = expect(call.link.client.read(ListLocks(prefix=prefix, keys=True)).value, Locks).locks
-    held = {entry.key for entry in pairs} & {entry.name.removeprefix(prefix) for entry in locks if entry.key}
+    locked = {entry.name for entry in locks if entry.key}
+    held = {key for key, name in names.items() if name in locked}
     held |= {
         pair.key for pair in pairs if (isinstance(pair, _HttpPair) and pair.session) or records_holders(pair.flags)
     }
-    writes = [KvPut(prefix + pair.key, pair.value or b"", pair.flags) for pair in pairs if pair.key not in held]
+    writes = [KvPut(names[pair.key], pair.value or b"", pair.flags) for pair in pairs if pair.key not in held]
     write_keys(call.link, writes)
     call.render.done(f"keys imported: {len(writes)}", keys=len(writes))
     if held:
         call.render.note(
             f"keys that belong to a session, lease or lock are left out: {shortened(' '.join(sorted(held)))}"
         )
+    if any({pair.namespace, pair.partition} - {"", "default"} for pair in pairs):
+        call.render.note("namespace and partition are ignored: coordd has a single key space")
+
+
+def _in_directory(directory: str, key: str) -> str:
+    """Return the key that `consul kv import -prefix` writes: the normalized path, with the key's
+    trailing slash. Raises: UsageError."""
+    joined = "/".join(filter(None, (directory, key)))
+    if joined.startswith("/"):
+        raise UsageError(f"invalid key {joined!r}: with -prefix it must not begin with /, as in Consul; use --prefix")
+    return joined and posixpath.normpath(joined) + ("/" if key.endswith("/") else "")
 
 
 def _text(pair: KvPair) -> str:
