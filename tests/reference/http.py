@@ -39,6 +39,8 @@ _WITHOUT_EXPERIMENT = {
     "GET /v1/health/ingress/{service}": "none; always empty",
     "GET /v1/catalog/gateway-services/{gateway}": "none; always empty",
     "POST /v1/coordd/request": "those of the request in the body",
+    "PUT /v1/catalog/deregister": "`node:write`; for a service or its check, `service:write` is enough",
+    "GET /v1/coordd/locks": "filtered by `key:read`, `lock:read`, `session:read`",
     "GET /v1/coordd/troubles": "filtered by `node:read`, `service:read`",
     "PUT /v1/txn": "those of each operation",
 }

@@ -58,6 +58,8 @@ class Enrolment:
         `AclEnrol`."""
         self.problem = ""
         self._proofs = proofs
+        self._is_enrolling = False
+        """Whether the secret is known to be unusable: it is new, or the cluster has rejected it."""
         self._exposure = ""
         """The last logged warning about the join token file's permissions."""
         self._node, self._datacenter, self._directory = node, datacenter, directory
@@ -73,6 +75,7 @@ class Enrolment:
             try:
                 secret = await asyncio.to_thread(self._secret)
                 if not await self._is_valid(secret):
+                    self._is_enrolling = True
                     await self._enrol(secret)
                     log.info("the cluster has given this agent a token")
                 self.problem = ""
@@ -85,13 +88,16 @@ class Enrolment:
                     if isinstance(error, ConflictError | DeniedError | ConfigError):
                         self.problem = f"no token yet: {last_error}"
                     hint = f"; {renewal(self._join_file)}" if isinstance(error, DeniedError | ConfigError) else ""
-                    log.warning("no token yet: %s%s", last_error, hint)
+                    is_unverified = not self._is_enrolling and not self.problem
+                    state = "the stored token can't be verified yet" if is_unverified else "no token yet"
+                    log.warning("%s: %s%s", state, last_error, hint)
             self.tried.set()
             await asyncio.sleep(backoff.next_with_jitter())
 
     def _secret(self) -> str:
         if known := kept_token(self._directory):
             return known
+        self._is_enrolling = True
         secret = secrets.token_urlsafe(24)
         write_durably(self._directory / TOKEN_FILE, secret.encode() + b"\n")
         return secret

@@ -266,7 +266,7 @@ def until_dropped(stage: Stage, name: str, timeout: float) -> float:
 
 
 def peers_of(stage: Stage) -> list[dict[str, Any]]:
-    listed = stage.run(*stage.as_token(), "operator", "raft", "list-peers", "--output", "json").json()
+    listed = stage.run(*stage.as_token(), "operator", "raft", "list-peers", "--output", "json", status=None).json()
     stage.show(", ".join(f"{peer['name']}: {peer['role']}" for peer in listed))
     peers: list[dict[str, Any]] = listed
     return peers

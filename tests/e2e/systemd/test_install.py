@@ -31,6 +31,8 @@ def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
             for placeholder, value in replaced.items():
                 lines = lines.replace(placeholder, value)
             for name in names:
+                if "list-peers" in lines:
+                    wait_for_leader(hosts[name], lines)
                 if "acl bootstrap" in lines:
                     wait_for_feature_level(hosts[name])
                 printed = hosts[name].shell(lines)
@@ -40,6 +42,11 @@ def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
                 if "acl join-token" in lines:
                     replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
         yield hosts
+
+
+def wait_for_leader(host: Container, lines: str) -> None:
+    """Repeat the guide's `list-peers`, which fails until a leader is elected."""
+    wait_for(lambda: " leader " in host.shell(lines.replace("list-peers", "list-peers || true")), "a leader")
 
 
 def wait_for_feature_level(host: Container) -> None:

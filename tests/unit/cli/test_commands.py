@@ -398,7 +398,7 @@ def test_catalog_commands(cli: Cli, server: SmallCluster) -> None:
 def test_list_peers_reports_a_missing_leader(cli: Cli, server: SmallCluster) -> None:
     server.replies[InfoRequest] = Info({"role": "follower"})
     done = cli.run("operator", "raft", "list-peers")
-    assert (done.returncode, "no server leads" in done.stderr) == (0, True)
+    assert (done.returncode, "no server leads" in done.stderr, "s1" in done.stdout) == (5, True, True)
 
 
 def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:

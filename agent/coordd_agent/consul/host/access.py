@@ -21,8 +21,9 @@ BY_SERVICE = Access("anybody", why="the endpoint looks up the service, then auth
 FILTERED = Access("anybody", why="results are filtered by the caller's permissions")
 _NO_SCRIPTS = (
     "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
+    ' (in coordd: checks.scripts = "all" in agent.toml)'
 )
-"""Consul's text, with the name of Consul's setting. docs/agents.md names coordd's."""
+"""Consul's text, which clients may match on, followed by coordd's setting."""
 
 
 def definition(request: Request, shape: type[T]) -> T:

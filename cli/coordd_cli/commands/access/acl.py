@@ -252,7 +252,12 @@ def _named(values: list[str] | None) -> list[str]:
 @token.command("list")
 @command
 def list_tokens(call: Call) -> None:
-    """List tokens. Their secrets are not stored, so they can't be shown."""
+    """List tokens, without their secrets.
+
+    For a token from `acl token create`, the cluster stores only a hash of the secret. For one that was created over
+    HTTP or imported from Consul, it also stores an encrypted copy, which GET /v1/acl/tokens returns to a management
+    token.
+    """
     tokens = call.link.read(ListTokens(), Tokens).tokens
     rows = [as_object(info) | (in_cells(info.details) if not call.render.json else {}) for info in tokens]
     call.render.rows(rows, ["accessor", "description", "policies", "management", "roles", "identities", "expires"])

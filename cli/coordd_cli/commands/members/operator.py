@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coordd.errors import NoLeaderError
 from coordd.messages.client import (
     AddServerRequest,
     BootstrapRequest,
@@ -122,7 +123,7 @@ def bootstrap(call: Call) -> None:
 @raft.command("list-peers")
 @command
 def list_peers(call: Call) -> None:
-    """List the servers of the cluster as the leader sees them."""
+    """List the servers of the cluster as the leader sees them. Exit code 5 if there is no leader."""
     from coordd_cli.connect import role_of, version_of
 
     servers = call.link.request(ServersRequest(), Servers).servers
@@ -151,7 +152,7 @@ def list_peers(call: Call) -> None:
     columns = ["name", "raft_address", "client_address", "role", "match", "contact_ms", "level", "priority", "version"]
     call.render.rows(rows, columns)
     if "leader" not in roles.values():
-        call.render.note("no server leads: the cluster is not bootstrapped, or has no quorum")
+        raise NoLeaderError("no server leads: the cluster is not bootstrapped, or has no quorum")
 
 
 @raft.command("add-peer")

@@ -94,7 +94,8 @@ async def test_service_is_returned_as_registered(consul: ConsulApi) -> None:
         (
             {"Name": "x", "Check": {"Args": ["true"], "Interval": "1s"}},
             500,
-            "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks'",
+            "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
+            " (in coordd: checks.scripts",
         ),
     ],
 )
