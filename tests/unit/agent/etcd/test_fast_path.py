@@ -285,6 +285,12 @@ async def test_calls_of_go_clients_need_no_task(agent: Agent, tasks: list[EagerT
     assert not tasks
 
 
+async def test_write_gives_its_token_a_share_of_the_memory_quota(agent: Agent) -> None:
+    for token, status in (("unknown", "16"), ("acl", "0")):
+        assert await agent.call(Call("Put", framed(wire.PutRequest(key=b"a/1")), token, {})) == status
+        assert (token in agent.backend.accepted) == (status == "0")
+
+
 async def test_cached_leader_expires(agent: Agent) -> None:
     put = Call("Put", framed(wire.PutRequest(key=b"a/1")), "acl", {"hasleader": "true"})
     assert await agent.call(put) == "0"
