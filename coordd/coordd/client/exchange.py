@@ -488,6 +488,10 @@ class Exchange:
         key_hint = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
         if call.server and call.server not in self._servers.up:
             return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{key_hint}")
+        if not self._servers.up and self._servers.agent and self._servers.fault:
+            return NoAnswerError(
+                f"no agent can be reached at {', '.join(self._servers.targets)}: {self._servers.fault}"
+            )
         if not self._servers.up:
             targets = ", ".join(self._servers.targets) or self._servers.fault or ", ".join(self._servers.names)
             return NoAnswerError(f"no server could be reached before the deadline: {targets}{key_hint}")
