@@ -3,7 +3,7 @@
 from coordd.server.consensus.apply_schedule import MAX_DELAYED_ENTRIES
 from tests.bench.calls import count
 
-LEADER, FOLLOWER = 328, 128
+LEADER, FOLLOWER = 310, 128
 """The calls of Python functions for one write of one client."""
 KUBERNETES_FOLLOWER = 185
 _MARGIN = 1.05

@@ -282,7 +282,8 @@ class Api:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     def _write(self, request: wire.Request, body: wire.Write, waiter: Waiter, now: float) -> wire.ReplyBody | None:
-        self._require_leader()
+        if not self._node.ready:
+            self._require_leader()
         return self._writes.take(request.token, body, waiter, now)
 
     def _login(self, request: wire.Request, body: Login, waiter: Waiter, now: float) -> None:

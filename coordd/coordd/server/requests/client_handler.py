@@ -146,7 +146,7 @@ class ClientHandler:
         self.api = Api(
             node, deps, self.writes, self.barrier, self.reads, self.watches, duties, operator, heartbeats, self.gateway
         )
-        self._inbox, self._renewals = self.api.inbox, self.api.renewals
+        self.inbox, self._renewals = self.api.inbox, self.api.renewals
         node.on_reads = self.reads_ready
         node.on_leadership = self.leadership_changed
         node.on_machine = self.machine_replaced
@@ -167,18 +167,18 @@ class ClientHandler:
     @property
     def accepts_input(self) -> bool:
         """Return whether `receive` would read the socket or make room for that."""
-        return not (self.full and self._inbox.is_full)
+        return not (self.full and self.inbox.is_full)
 
     @property
     def has_backlog(self) -> bool:
         """Return whether `receive` has work even if the socket is empty."""
-        return bool(self._inbox.urgent or (self._inbox.ordinary and not self.full))
+        return bool(self.inbox.urgent or (self.inbox.ordinary and not self.full))
 
     def receive(self, clock: Callable[[], float]) -> None:
         """Handle received requests, propose their writes as one batch, and start their reads."""
-        inbox = self._inbox
+        inbox = self.inbox
         end = clock() + SLICE_S
-        if inbox or self.full:
+        if inbox.count or self.full:
             self._handle_urgent(clock)
             if not self.full:
                 self._handle(inbox.take(inbox.ordinary, _MESSAGES, _BYTES), clock)
@@ -199,8 +199,8 @@ class ClientHandler:
                 self.reads.run_once(clock)
 
     def _handle_urgent(self, clock: Callable[[], float]) -> None:
-        self.caught_up |= self._inbox.read_ahead(clock())
-        self._handle(self._inbox.take(self._inbox.urgent, _MESSAGES, _BYTES), clock)
+        self.caught_up |= self.inbox.read_ahead(clock())
+        self._handle(self.inbox.take(self.inbox.urgent, _MESSAGES, _BYTES), clock)
 
     def _handle(self, requests: Iterable[tuple[bytes, bytes]], clock: Callable[[], float]) -> None:
         """Handle requests for one time slice. The clock is read for each request: a lease that was
@@ -239,7 +239,7 @@ class ClientHandler:
         self._changes |= self._node.machine.changes
         self.watches.changed(self._node.machine.changes)
         began = now = clock()
-        if len(self.watches.due.owners) <= _MAX_WATCHES_FIRST and began >= self._replies_first_until:
+        if 0 < len(self.watches.due.owners) <= _MAX_WATCHES_FIRST and began >= self._replies_first_until:
             self.reads.serve_watches(clock)
             now = clock()
             if now - began > SLICE_S:
@@ -273,7 +273,7 @@ class ClientHandler:
         self._stuck = now - self._last_progress[1] >= _BACKPRESSURE_S
         caught_up, self.caught_up = self.caught_up, False
         self._renewals.expire(now)
-        waiting_since = min(self._inbox.urgent_since, self._renewals.waiting_since)
+        waiting_since = min(self.inbox.urgent_since, self._renewals.waiting_since)
         self._run_duty(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
         self._run_duty(self.coordinator.tick, now)
         self.barrier.intents.expire(now)

@@ -77,15 +77,14 @@ class Inbox:
         self._socket = socket
         self.urgent: _Queues = OrderedDict()
         self.ordinary: _Queues = OrderedDict()
-        self._count = self._bytes = 0
+        self.count = 0
+        """The number of requests in both queues. Only the inbox changes it."""
+        self._bytes = 0
         self._taken: _Message | None = None
-
-    def __len__(self) -> int:
-        return self._count
 
     @property
     def is_full(self) -> bool:
-        return self._count >= MAX_MESSAGES or self._bytes >= MAX_BYTES
+        return self.count >= MAX_MESSAGES or self._bytes >= MAX_BYTES
 
     @property
     def urgent_since(self) -> float:
@@ -96,20 +95,20 @@ class Inbox:
         """Move requests from the socket into the queues. Return whether the socket is empty."""
         if self.is_full:
             return False
-        limits = min(_READ_MESSAGES, MAX_MESSAGES - self._count), min(_READ_BYTES, MAX_BYTES - self._bytes)
+        limits = min(_READ_MESSAGES, MAX_MESSAGES - self.count), min(_READ_BYTES, MAX_BYTES - self._bytes)
         for connection, frame in self._socket.iter_messages(*limits):
             queues = self.urgent if is_urgent(frame) else self.ordinary
             if (queue := queues.get(connection)) is None:
                 queue = queues[connection] = deque()
             queue.append(_Message(frame, self._socket.sender(), now))
-            self._count += 1
+            self.count += 1
             self._bytes += len(frame)
         return self._socket.drained
 
     def put_back(self, connection: bytes, frame: bytes, now: float) -> None:
         """Make the rest of the write batch that is being handled its connection's next request."""
         self.ordinary.setdefault(connection, deque()).appendleft(_Message(frame, self.sender(), now))
-        self._count += 1
+        self.count += 1
         self._bytes += len(frame)
 
     def take(self, queues: _Queues, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
@@ -122,7 +121,7 @@ class Inbox:
                 queues.move_to_end(connection)
             else:
                 del queues[connection]
-            self._count -= 1
+            self.count -= 1
             self._bytes -= len(message.frame)
             max_messages, max_bytes = max_messages - 1, max_bytes - len(message.frame)
             try:

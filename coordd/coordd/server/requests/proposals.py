@@ -138,8 +138,10 @@ class Proposals:
             if pending is None:
                 continue
             proposed_in, waiter = pending
-            if not waiter.is_batched or proposed_in != term or done.result is None:
+            if proposed_in != term or done.result is None or waiter.authorizer is not None:
                 self._replies.send_to(waiter, _outcome(proposed_in == term, done.result, waiter.authorizer))
+            elif not waiter.is_batched:
+                self._replies.send_to(waiter, Written(done.result))
             elif waiter.connection in batched:
                 batched[waiter.connection].append((waiter.request, Written(done.result)))
             else:

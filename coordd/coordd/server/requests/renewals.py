@@ -164,7 +164,7 @@ class Renewals:
     @property
     def unfinished(self) -> bool:
         """Return whether `run_once` has work that it can do without waiting."""
-        return bool(self._next or self._ready or self._confirmed)
+        return bool(self._next or self._ready or self._confirmed.owners)
 
     @property
     def waiting_since(self) -> float:

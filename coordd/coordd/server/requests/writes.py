@@ -330,7 +330,7 @@ class Writes:
             self._duties.client_heard(client, now)
         state_time = self._duties.state_time(now, self._wall())
         self._proposals.add(
-            encode_command(CommandHeader(state_time, client, number, lowest), command),
+            pack_header(state_time, client, number, lowest) + command,
             waiter,
             [_entry_without_client(state_time, encode(earlier)) for earlier in before] if before else (),
         )

@@ -278,7 +278,7 @@ def test_slow_batch_continues_in_order_in_the_next_iteration(
     leader.run()
     assert versions(take_replies(leader)) == [1, 2, 3, 4, 5, 6, 7]
     assert [json.loads(line)["source"] for line in lines] == ["10.9.9.9"] * 7 * is_audited
-    assert (len(leader.clients.api.inbox), leader.clients.api.inbox._bytes) == (0, 0)
+    assert (leader.clients.api.inbox.count, leader.clients.api.inbox._bytes) == (0, 0)
 
 
 def test_batched_writes_are_timed_as_often_as_single_ones(leader: RequestHarness) -> None:
