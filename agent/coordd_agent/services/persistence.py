@@ -26,7 +26,7 @@ out of DNS."""
 _SERVERS_FILE = "servers.json"
 _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
-_MEMBERS_FILE = "members.json"
+_MEMBERS_FILE = "server-list.json"
 """The last server list, with names and roles. Only monitoring uses it."""
 _RUNS_FILE = "runs"
 MAX_RUNS = 15

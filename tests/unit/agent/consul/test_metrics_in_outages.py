@@ -63,7 +63,7 @@ async def test_servers_without_saved_names_are_named_by_address(
         await host.start()
         await asyncio.sleep(1)
         await host.stop()
-        (host.settings.data_dir / "members.json").write_text("[")
+        (host.settings.data_dir / "server-list.json").write_text("[")
     cluster_of_three.partition([host.name])
     await host.start()
     assert (await scrape(host))["coordd_up"] == {server.address: 0 for server in host.settings.servers}
