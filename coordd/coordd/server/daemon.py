@@ -400,7 +400,7 @@ class Daemon:
         now = clock()
         if (behind and self._apply_schedule.is_due(now)) or self._clients.awake or self._small_writes.waiting:
             return 0.0
-        if self._clients.has_backlog:
+        if self._clients.inbox.count and self._clients.has_backlog:
             return 0.0
         due = min(self._node.next_deadline, self._tick_at, self._maintenance.scrubbing.next_at, now + _MAX_SLEEP)
         if behind:
@@ -426,7 +426,7 @@ class Daemon:
             self._peers.receive(clock)
         if self._wakeup in ready:
             self._handle_thread_results()
-        has_backlog = self._clients.has_backlog
+        has_backlog = self._clients.inbox.count and self._clients.has_backlog
         if (has_backlog or not self._sources_without_requests.issuperset(ready)) and self._apply_schedule.end_delay():
             self._apply(clock())
         if has_backlog or self._client_socket in ready:
