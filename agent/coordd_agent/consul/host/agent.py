@@ -172,10 +172,15 @@ async def _nodes(request: Request) -> tuple[dict[str, tuple[NodeInfo, int]], boo
     return {node.node: (node, states[node.node]) for node in nodes.nodes if node.node in states}, result.filtered
 
 
+async def _servers(request: Request) -> tuple[ServerInfo, ...]:
+    """Return the server list, which an agent lacks until it has reached a server. Raises: CoorddError."""
+    return request.agent.servers or (await request.cluster.ask(ServersRequest(), Servers)).servers
+
+
 async def _members(request: Request) -> Answer[list[Member]]:
     """Return all agents and servers. An agent and a server with the same name are one member."""
     authorizer = await request.cluster.authorizer()
-    servers = {server_name(each_server.id): each_server for each_server in request.agent.servers}
+    servers = {server_name(server.id): server for server in await _servers(request)}
     wan = bool(request.first("wan"))
     if request.first("segment") not in ("", "_all"):
         if wan:
@@ -199,7 +204,7 @@ async def _join(request: Request) -> Answer:
     server's public key."""
     given = request.arguments["address"]
     host = given.rpartition(":")[0] if given.count(":") == 1 else given
-    known = {split_host_port(server.raft_address)[0] for server in request.agent.servers} | {request.agent.address}
+    known = {split_host_port(server.raft_address)[0] for server in await _servers(request)} | {request.agent.address}
     if host.strip("[]") not in known:
         text = (
             f"{given} is not a server of this cluster; add it with its public key under [[servers]] in the agent's file"
