@@ -1,13 +1,15 @@
-"""`coordctl members`: its cost grows with the number of agents, not of checks."""
+"""`coordctl members`: its notes, and a cost that grows with the number of agents, not of checks."""
 
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
+from coordd.messages.client import Info, ServerInfo
 from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
+from coordd.types import ServerId
 from tests.unit.state.harness import StateHarness
 
 
@@ -47,3 +49,23 @@ def test_hosts_with_the_same_address_are_named() -> None:
     assert list(_same_addresses(alone)) == []
     (note,) = _same_addresses([*alone, node("e", "10.0.0.1")])
     assert note.startswith("a, e have the same address, 10.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("role_of_a", "metrics_of_b", "is_noted"),
+    [
+        ("leader", {"leader": ""}, True),
+        ("leader", {"leader": "a#1"}, False),
+        ("candidate", {"leader": ""}, False),  # the whole cluster has no leader
+        ("leader", {}, False),  # the token may not read the metrics
+        ("leader", {"leader": "", "server": "b#2"}, False),  # a server that lost its data has its own note
+    ],
+)
+def test_server_without_a_leader_is_noted_if_another_leads(
+    role_of_a: str, metrics_of_b: dict[str, Any], is_noted: bool
+) -> None:
+    from coordd_cli.commands.members.cluster import _cut_off
+
+    servers = [ServerInfo(ServerId(f"{name}#1"), "", "", name, voter=True, leader=False) for name in "abc"]
+    notes = _cut_off(servers, {"a": Info({"role": role_of_a}), "b": Info(metrics_of_b)})
+    assert [note.partition(": check")[0] for note in notes] == ["b: cut off from the leader a"] * is_noted

@@ -84,6 +84,21 @@ def members(call: Call) -> None:
         if server.public_key in answers:
             for sentence in problems_of(server_name(server.id), answers[server.public_key].figures):
                 call.render.note(sentence)
+    for note in _cut_off(servers, answers):
+        call.render.note(note)
+
+
+def _cut_off(servers: Iterable[ServerInfo], answers: Mapping[str, Info]) -> Iterator[str]:
+    """Yield a note for each server that responds and knows no leader, while another server leads."""
+    metrics = {
+        server_name(server.id): answers[server.public_key].figures
+        for server in servers
+        if _server_state(server, answers) == "alive"
+    }
+    leader = next((name for name, own in metrics.items() if own.get("role") == "leader"), "")
+    for name, own in metrics.items():
+        if leader and own.get("leader") == "":
+            yield f"{name}: cut off from the leader {leader}: check the network between the servers' Raft ports, and its log"
 
 
 def _server_rows(servers: Iterable[ServerInfo], answers: Mapping[str, Info], group: str = "") -> list[dict[str, str]]:
