@@ -12,7 +12,7 @@ from pathlib import Path
 NEXT = "0.2.0"
 DEV = ".dev"
 ROOT = Path(__file__).parent
-PACKAGED = ("coordd", "agent", "cli", "systemd", "pyproject.toml", "build_hook.py")
+PACKAGED = ("coordd", "agent", "cli", "configs", "systemd", "pyproject.toml", "build_hook.py")
 MADE = ROOT / "coordd" / "coordd" / "client" / "_sync"
 """The build makes it from the rest."""
 

@@ -1,43 +1,185 @@
-"""The example alerts and dashboard are valid for Prometheus, and use only existing metrics."""
+"""The shipped alerts and dashboard use existing metrics, and work for each cluster separately.
+
+All cases of `alert_cases.py` run in one `promtool test rules`, each as its own cluster, so a rule that mixes clusters
+fails. tests/e2e/monitoring has a real Prometheus.
+"""
 
 import json
 import re
 import subprocess
+import tomllib
+from collections.abc import Iterator, Mapping
+from itertools import cycle
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordd_agent.metrics.definitions import TABLES
+from tests.support.monitoring import DASHBOARD, ROOT, RULES, dashboard_queries, rules
+from tests.unit.settings.alert_cases import CASES, HEALTHY, Value, down
 
-CONFIGS = Path(__file__).parents[3] / "configs"
-RULES = CONFIGS / "prometheus-rules.yml"
+INCIDENT = range(5, 20)
+"""The minutes in which a case overrides the healthy series."""
+RESTART = 17
+"""The minute in which all scrapes of the servers and agents return nothing."""
+END = 85
+AN_HOUR = {"targets-disappear", "state-lost", "state-lost-before-first-scrape", "digests-differ"}
+"""The cases whose alerts last for an hour. The others resolve by minute 40."""
+ALWAYS = ("up", "coordd_up", "coordd_info", "coordd_agent_servers_connected")
+"""promtool's time grows with the series, so a case has only these metrics and those that it overrides."""
 
 
-def expressions() -> list[str]:
-    board = json.loads((CONFIGS / "grafana.json").read_text(encoding="utf-8"))
-    return [target["expr"] for panel in board["panels"] for target in panel["targets"]]
+def parse(text: str) -> tuple[str, dict[str, str]]:
+    name, *pairs = text.split()
+    return name, {label: value for label, _, value in (pair.partition("=") for pair in pairs)}
+
+
+def selector(name: str, labels: Mapping[str, str]) -> str:
+    return name + "{" + ",".join(f'{label}="{value}"' for label, value in labels.items()) + "}"
+
+
+def samples(name: str, healthy: Value, incident: Value) -> str:
+    """Return a series' values for each minute, in promtool's notation."""
+    during = cycle(incident if isinstance(incident, tuple) else [incident])
+    total, words = 0.0, []
+    for minute in range(END + 1):
+        value = next(during) if minute in INCIDENT else healthy
+        assert not isinstance(value, tuple)
+        total = total + (value or 0) if name.endswith(("_total", "_bucket")) else value or 0
+        words.append("stale" if value is None or minute == RESTART else f"{total:f}")
+    return " ".join(words)
+
+
+def scraped(overrides: Mapping[str, Value], target: Mapping[str, str]) -> Iterator[dict[str, str]]:
+    """Yield the input series of one agent."""
+    names = {parse(series)[0] for series in (*ALWAYS, *(overrides or HEALTHY))}
+    for series, incident in {**HEALTHY, **overrides}.items():
+        name, labels = parse(series)
+        if name not in names:
+            continue
+        job = "agent" if name.startswith("coordd_agent") else "services" if "service" in labels else "servers"
+        labels = {"job": f"coordd-{job}", **labels, **target}
+        yield {"series": selector(name, labels), "values": samples(name, HEALTHY.get(series), incident)}
+
+
+def firing(minute: int, alerts: list[dict[str, str]], matchers: Mapping[str, str] | None = None) -> dict[str, Any]:
+    """Return the check that exactly these alerts fire."""
+    query = selector("ALERTS", {"alertstate": "firing", **(matchers or {})})
+    return {
+        "expr": f"count without (alertstate, severity, job) ({query})",
+        "eval_time": f"{minute}m",
+        "exp_samples": [{"labels": selector("", labels), "value": 1} for labels in alerts],
+    }
+
+
+def promtool_test(directory: Path, series: list[dict[str, str]], checks: list[dict[str, Any]]) -> None:
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    file = directory / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.needs("promtool")
+@pytest.mark.parametrize(
+    ("label", "clusters", "end"),
+    [("cluster", CASES.keys() - AN_HOUR, 40), ("env", {"healthy", "quorum-lost", *AN_HOUR}, END)],
+    ids=["short", "long"],
+)
+def test_each_incident_raises_only_its_alerts_until_it_ends(
+    tmp_path: Path, label: str, clusters: set[str], end: int
+) -> None:
+    """Two agents are scraped for each cluster, and `label` tells the clusters apart."""
+    series: list[dict[str, str]] = []
+    checks = [firing(INCIDENT.start - 1, []), firing(RESTART - 1, [], {label: ""}), firing(end, [])]
+    for cluster in sorted(clusters):
+        case = CASES[cluster]
+        targets = [{label: cluster, "instance": f"{cluster}-{number}"} for number in range(2)]
+        series += [each for target in targets for each in scraped(case.series, target)]
+        alerts = [
+            {"alertname": name, **labels, **target}
+            for name, labels in map(parse, case.alerts)
+            for target in (targets if "instance" in labels else [{label: cluster}])
+        ]
+        checks += [firing(minute, alerts, {label: cluster}) for minute in (RESTART - 1, RESTART, RESTART + 1)]
+    promtool_test(tmp_path, series, checks)
+
+
+@pytest.mark.needs("promtool")
+@pytest.mark.parametrize(
+    ("overrides", "alerts"),
+    [
+        (down("abcd"), []),
+        ({"coordd_up name=c": (0, 1)}, []),
+        (dict.fromkeys(HEALTHY), []),
+        (dict.fromkeys(HEALTHY) | {"up job=coordd-servers": 0}, [{"alertname": "CoorddScrapeFails", "instance": "h2"}]),
+    ],
+    ids=["cut-off-with-an-old-list", "flapping-link", "removed", "down"],
+)
+def test_one_faulty_agent_of_two_raises_no_server_alert(
+    tmp_path: Path, overrides: Mapping[str, Value], alerts: list[dict[str, str]]
+) -> None:
+    series = [*scraped({}, {"instance": "h1"}), *scraped(overrides, {"instance": "h2"})]
+    promtool_test(tmp_path, series, [firing(RESTART - 1, alerts)])
+
+
+@pytest.mark.needs("promtool")
+def test_prometheus_without_targets_raises_an_alert(tmp_path: Path) -> None:
+    promtool_test(tmp_path, [], [firing(2, [{"alertname": "CoorddNoFigures"}])])
+
+
+@pytest.mark.needs("promtool")
+def test_new_target_label_is_not_missing_data(tmp_path: Path) -> None:
+    before = {"series": 'coordd_up{instance="h1",name="a",job="coordd-servers"}', "values": "1 1 stale"}
+    promtool_test(tmp_path, [before, *scraped({}, {"instance": "h1", "cluster": "new"})], [firing(10, [])])
+
+
+def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:
+    raised = dict(parse(alert) for case in CASES.values() for alert in case.alerts)
+    assert raised.keys() == rules().keys()
+    for name, text in rules().items():
+        assert set(re.findall(r"\$labels\.(\w+)", text)) <= {"job", *raised[name]}, name
+
+
+def test_each_alert_links_to_the_section_that_names_it() -> None:
+    page = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    named = set()
+    for section in page.split("\n## ")[1:]:
+        heading, _, body = section.partition("\n\n")
+        anchor = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+        if body.startswith("Alert"):
+            named |= {(name, anchor) for name in re.findall(r"`(\w+)`", body.partition("\n\n")[0])}
+    links = {name: re.findall(r"runbook_url: docs/troubleshooting\.md#(\S+)", text) for name, text in rules().items()}
+    assert [name for name, anchors in links.items() if len(anchors) != 1] == []
+    assert {(name, anchor) for name, (anchor,) in links.items()} == named
 
 
 def test_alerts_and_dashboard_use_declared_names_and_rates_only_of_counters() -> None:
     kinds = {f"{prefix}_info": "gauge" for prefix in TABLES}
-    kinds |= {f"{prefix}_{metric.name}": metric.kind for prefix, table in TABLES.items() for metric in table}
-    text = (RULES.read_text(encoding="utf-8") + "\n".join(expressions())).replace("_bucket", "")
-    assert set(re.findall(r"\bcoordd_\w+", text)) <= kinds.keys()
+    kinds |= {metric.full_name(prefix): metric.kind for prefix, table in TABLES.items() for metric in table}
+    text = "\n".join([*rules().values(), *dashboard_queries("a")]).replace("_bucket", "")
+    assert set(re.findall(r"\b(?:coordd|process)_\w+", text)) <= kinds.keys()
     assert {kinds[name] for name in re.findall(r"(?:rate|increase)\((\w+)", text)} == {"counter", "histogram"}
 
 
 @pytest.mark.needs("promtool")
-def test_promtool_accepts_the_rules_and_dashboard_queries(tmp_path: Path) -> None:
-    board = tmp_path / "board.yml"
-    rules = [{"record": f"panel:{number}", "expr": expr} for number, expr in enumerate(expressions())]
-    board.write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
-    for file in (RULES, board):
-        done = subprocess.run(["promtool", "check", "rules", str(file)], capture_output=True, text=True, check=False)
+def test_promtool_accepts_the_manuals_configuration(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
+    examples = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    assert examples
+    for example in examples:
+        (file := tmp_path / "prometheus.yml").write_text(example.replace("/opt/coordd/share/coordd", str(RULES.parent)))
+        done = subprocess.run(["promtool", "check", "config", str(file)], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.needs("promtool")
-def test_alerts_fire_for_real_incidents_only() -> None:
-    cases = Path(__file__).with_name("alerts.yml")
-    done = subprocess.run(["promtool", "test", "rules", str(cases)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_dashboard_selects_the_cluster_in_every_query() -> None:
+    for query in dashboard_queries("a"):
+        assert not re.search(r'\b(?:coordd|process)_\w+\b(?!\{cluster="a")', query), query
+
+
+def test_wheel_has_the_rules_and_the_dashboard() -> None:
+    build = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["hatch"]["build"]
+    for file in (RULES, DASHBOARD):
+        assert build["targets"]["wheel"]["shared-data"][f"configs/{file.name}"] == f"share/coordd/{file.name}"
