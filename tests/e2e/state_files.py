@@ -7,6 +7,14 @@ from pathlib import Path
 from tests.e2e.cluster import ServerCluster, ServerProcess, put
 from tests.support.waiting import wait_for
 
+FAULTY_MEMORY = (
+    "import coordd.state.machine as machine; apply = machine.Machine.apply; left = [True]; "
+    "machine.Machine.apply = lambda self, first, entries, **options: ("
+    "apply(self, first, entries, **options), "
+    "left and self.applied > 100 and (left.clear(), setattr(self._rows.kv, 'digest', self._rows.kv.digest ^ 1)))[0]"
+)
+"""Flips one bit of the state digest in the server's memory."""
+
 
 def fill(cluster: ServerCluster, prefix: str, count: int) -> None:
     """Write numbered keys, each with ten copies of its name as the value."""
