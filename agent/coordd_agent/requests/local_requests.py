@@ -41,6 +41,7 @@ from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES, shorten
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.log_monitor import LEVELS
 from coordd_agent.requests.control import Control
+from coordd_agent.services.config_warnings import definition_warnings, reload_with_warnings
 from coordd_agent.services.registrar import Change, Registrar
 from coordd_agent.services.registrations import Registrations, deregister, register, set_maintenance
 from coordd_agent.services.registry import Registry
@@ -121,8 +122,11 @@ class LocalRequests:
             case ReadLog():
                 return await self._read_log(body)
             case Reload():
-                pushed = await self.reload(min(_RELOAD_WAIT_S, budget_s * _PUSH_FRACTION))
-                return Ok(pushed.index, pushed.problem)
+                pushed, warnings = await reload_with_warnings(
+                    partial(self.reload, min(_RELOAD_WAIT_S, budget_s * _PUSH_FRACTION)),
+                    lambda: definition_warnings(self.registered, scripts_off=self.runner.scripts_off),
+                )
+                return Ok(pushed.index, pushed.problem, warnings=warnings)
             case Leave():
                 await self.control.leave()
                 return Ok()
