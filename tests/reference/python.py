@@ -13,7 +13,7 @@ from tests.reference import markdown
 
 PUBLIC: dict[str, tuple[str, ...] | None] = {
     "coordd.client": None,
-    "coordd.client.http_client": ("HttpClient",),
+    "coordd.client.http_client": ("HttpClient", "Tls"),
     "coordd.client.transactions": ("if_key", "if_node", "if_service", "if_check", "put", "delete", "deregister", "get"),
     "coordd.messages.command": ("Done",),
     "coordd.messages.query": ("Transacted",),
@@ -115,7 +115,7 @@ def _documented_attributes(node: ast.ClassDef) -> Iterator[ast.AST]:
     for method in node.body:
         if isinstance(method, ast.FunctionDef) and method.name == "__init__":
             for statement, following in pairwise(method.body):
-                name = re.match(r"self\.(\w+)", ast.unparse(statement))
+                name = re.match(r"self\.(\w+(: [^=]+(?= =))?)", ast.unparse(statement))
                 if name and isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
                     yield from (ast.Name(name[1]), following)
 

@@ -6,6 +6,8 @@
             client.kv_put("report", b"done", fence=Fence("nightly", lock.token))
 
 `Client` is for programs with threads, `AsyncClient` for asyncio. Their methods are nearly the same.
+`HttpClient` and `AsyncHttpClient` use an agent's HTTP API, which is open to every user of the host.
+`connect()` and `connect_async()` choose by the environment.
 
 **Layers**, from the outside in:
 
@@ -54,6 +56,8 @@ if TYPE_CHECKING:
     from coordd.client._sync.shards import Shards
     from coordd.client._sync.work_queue import Job, WorkQueue
     from coordd.client.aio import AsyncClient
+    from coordd.client.async_http_client import AsyncHttpClient
+    from coordd.client.connecting import connect, connect_async
 
 __all__ = [
     "AnyClient",
@@ -61,6 +65,7 @@ __all__ = [
     "AsyncClient",
     "AsyncElection",
     "AsyncEphemeralKey",
+    "AsyncHttpClient",
     "AsyncJob",
     "AsyncLock",
     "AsyncRateLimit",
@@ -92,6 +97,8 @@ __all__ = [
     "View",
     "WantedLock",
     "WorkQueue",
+    "connect",
+    "connect_async",
     "run_once",
     "run_once_async",
 ]
@@ -115,16 +122,17 @@ _LAZY_ASYNC = {
     "shards": ("AsyncShards",),
     "work_queue": ("AsyncJob", "AsyncWorkQueue"),
 }
+_LAZY_TOP = {
+    "aio": ("AsyncClient",),
+    "async_http_client": ("AsyncHttpClient",),
+    "connecting": ("connect", "connect_async"),
+}
 
 
 def __getattr__(name: str) -> object:
     """Import a name on first use. Importing asyncio would double the start time of a command."""
-    if name == "AsyncClient":
-        from coordd.client.aio import AsyncClient
-
-        return AsyncClient
-    for package, table in (("_sync", _LAZY_SYNC), ("_async", _LAZY_ASYNC)):
+    for package, table in (("", _LAZY_TOP), ("_sync.", _LAZY_SYNC), ("_async.", _LAZY_ASYNC)):
         for module, names in table.items():
             if name in names:
-                return getattr(import_module(f"coordd.client.{package}.{module}"), name)
+                return getattr(import_module(f"coordd.client.{package}{module}"), name)
     raise AttributeError(name)

@@ -7,6 +7,8 @@ edge-triggered descriptors.
 """
 
 import logging
+import os
+import stat
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from functools import partial
@@ -30,6 +32,10 @@ _REOPEN_S = 0.1
 _UNUSABLE_S = 30.0
 _RESOLVE_S = 0.02
 """Pause between two attempts to resolve the names of servers, while no server is connected."""
+_DENIED = (
+    "permission denied; only root and the agent's user may open its socket. "
+    "Use HTTP instead: call connect() or connect_async() without COORD_AGENT"
+)
 _POLL_ALL_S = 0.25
 """Interval at which all connections are checked, even if their descriptors report nothing."""
 
@@ -94,6 +100,8 @@ class Links:
             if not self._receive(now):
                 break
         self._resolve(now)
+        if not self._core.servers.up and self._core.servers.agent:
+            self._note_socket_error()
         self._core.tick(now)
         while self._core.warnings:
             _log.warning("%s", self._core.warnings.popleft())
@@ -146,6 +154,17 @@ class Links:
             self._resolver.failed(address, "")
             resolved |= dict.fromkeys(self._resolver.addresses(address), key)
         servers.resolved(resolved, next(filter(None, map(self._resolver.error, servers.names)), ""))
+
+    def _note_socket_error(self) -> None:
+        """Record why the agent's socket can't be opened, which ZeroMQ does not report. Calls keep
+        waiting, because the agent may be about to start. Missing permission rarely passes, so it is
+        also logged at once."""
+        servers = self._core.servers
+        for address in self._core.targets:
+            error = _socket_error(address.removeprefix(IPC))
+            if error == _DENIED != servers.fault:
+                _log.warning("no agent can be reached at %s: %s", address, error)
+            servers.fault = error
 
     def _note_rejections(self) -> None:
         """Report failed handshakes, so that the error of a call at its deadline can name them."""
@@ -219,6 +238,20 @@ class Links:
         del self._keys[address]
         self._unwatch(connection)
         connection.close()
+
+
+def _socket_error(path: str) -> str:
+    """Return the likely reason why a Unix socket accepts no connection."""
+    try:
+        if not stat.S_ISSOCK(Path(path).stat().st_mode):
+            return "the file is not a socket"
+    except PermissionError:
+        return _DENIED
+    except (OSError, ValueError) as error:
+        return f"{str(getattr(error, 'strerror', error)).lower()}; is coordd-agent running, with this `local_socket`?"
+    if not os.access(path, os.W_OK, effective_ids=True):
+        return _DENIED
+    return "no connection was accepted; is coordd-agent running?"
 
 
 class AllLinks:

@@ -47,7 +47,7 @@ class ServerList:
         """Seeds with a host name, which must be resolved first, with their public keys."""
         self._resolved: dict[str, str] = {}
         self.fault = ""
-        """Why none of the names could be resolved."""
+        """Why none of the names could be resolved, or why the agent's socket can't be opened."""
         self._seeds = dict(seeds)
         self._remembered: dict[str, str] = {}
         self._listed: dict[str, str] = {}

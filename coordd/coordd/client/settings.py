@@ -39,11 +39,16 @@ def seeds(servers: Addresses, agent: str) -> dict[str, str]:
         raise ConfigError("give either servers or an agent's path, not both")
     if agent:
         agent = IPC + agent if agent.startswith("/") else agent
+        if agent.startswith(("http://", "https://")):
+            raise ConfigError("agent is a URL, not a socket: use HttpClient, or COORD_HTTP with connect()")
         if not agent.startswith(IPC) or agent == IPC:
             raise ConfigError(f"agent {agent!r} is not of the form ipc:///path")
         return {agent: ""}
     if not listed:
-        raise ConfigError(f"no server is known: set {_AGENT} to ipc:///path, or {_SERVERS} to host:port@KEY,…")
+        raise ConfigError(
+            f"no server is known: set {_AGENT} to ipc:///path, or {_SERVERS} to host:port@KEY,…; "
+            "to use an agent over HTTP, call connect() or connect_async()"
+        )
     return {_checked(address): check_key(key) for address, key in listed}
 
 

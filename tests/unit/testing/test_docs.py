@@ -1,6 +1,5 @@
 """Runs and type-checks the Python programs in the docs against a real server."""
 
-import re
 import subprocess
 import sys
 import threading
@@ -9,25 +8,20 @@ from pathlib import Path
 import pytest
 
 from coordd.testing import Cluster
-from tests.unit.testing.programs import with_long_timeouts
+from tests.unit.testing.programs import documented_programs, with_long_timeouts
 
-DOCS = Path(__file__).parents[3] / "docs"
-PROGRAM = re.compile(r"```python\n(.*?)```", re.S)
-NOT_STANDALONE = ("SECRET", "pytest_plugins", "sys.argv", "Shards(", "Service(")
+NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(")
 """Marks fragments, and programs that need peers. test_recipes.py and test_ephemeral.py run the latter."""
 FOLLOWS = "client.changes("
 """Marks a program that follows changes until it is killed."""
+CAMPAIGNS = "signal.SIGTERM"
+"""Marks a leader-elected worker, which test_recipes.py runs."""
 
 
 def programs() -> list[object]:
-    snippets = [
-        (page, number, code)
-        for page in ("kv", "locks", "python", "recipes")
-        for number, code in enumerate(PROGRAM.findall((DOCS / f"{page}.md").read_text(encoding="utf-8")), start=1)
-    ]
     return [
-        pytest.param(code, id=f"{page}-{number}")
-        for page, number, code in snippets
+        pytest.param(code, id=name)
+        for name, code in documented_programs().items()
         if not any(word in code for word in NOT_STANDALONE)
     ]
 
@@ -43,7 +37,7 @@ def test_documented_program_runs_and_type_checks(code: str, coordd_server: Clust
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
     if FOLLOWS in code:
         assert "orders/1" in first_line(command, coordd_server)
-    else:
+    elif CAMPAIGNS not in code:
         done = subprocess.run(command, env=coordd_server.environment, cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
     checked = subprocess.run([sys.executable, "-m", "mypy", "--strict", str(program)], capture_output=True, text=True)

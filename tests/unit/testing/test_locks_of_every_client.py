@@ -1,4 +1,4 @@
-"""One suite of lock tests for `Client`, `AsyncClient` and `HttpClient`, against a real agent."""
+"""One suite of lock tests for all four clients, against a real agent."""
 
 import asyncio
 import inspect
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from coordd.client import AsyncClient, Client
+from coordd.client import AsyncClient, AsyncHttpClient, Client
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.lock import ForceLockRelease
@@ -22,7 +22,7 @@ from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import eventually
 
 TTL = 3600.0
-KINDS = ["Client", "AsyncClient", "HttpClient"]
+KINDS = ["Client", "AsyncClient", "HttpClient", "AsyncHttpClient"]
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +47,8 @@ async def tested(request: pytest.FixtureRequest, agent: LocalAgent) -> AsyncIter
     async with AsyncExitStack() as stack:
         if request.param == "AsyncClient":
             yield await stack.enter_async_context(AsyncClient(agent=str(agent.socket), timeout=60))
+        elif request.param == "AsyncHttpClient":
+            yield await stack.enter_async_context(AsyncHttpClient(agent.http, timeout=60))
         elif request.param == "Client":
             yield stack.enter_context(Client(agent=str(agent.socket), timeout=60))
         else:
@@ -140,7 +142,7 @@ from coordd.client.http_client import HttpClient
 from coordd.errors import CoorddError
 
 kind, address, name = sys.argv[1:]
-client = HttpClient(address, timeout=60) if kind == "HttpClient" else globals()[kind](agent=address, timeout=60)
+client = globals()[kind](address, timeout=60) if "Http" in kind else globals()[kind](agent=address, timeout=60)
 
 def in_child(work):
     def report():
@@ -166,9 +168,9 @@ async def report_holder(lock):
 def run_program(kind: str, agent: LocalAgent, name: str, main: str) -> list[str]:
     """Run a program that is written for `AsyncClient` with any client, and return its output."""
     source = f"{PRELUDE}\n{inspect.cleandoc(main)}\nasyncio.run(main())"
-    if kind != "AsyncClient":
+    if "Async" not in kind:
         source = re.sub(r"asyncio\.run|async |await |Async", "", source)
-    address = agent.http if kind == "HttpClient" else str(agent.socket)
+    address = agent.http if "Http" in kind else str(agent.socket)
     command = [sys.executable, "-W", "ignore", "-c", source, kind, address, name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr

@@ -7,13 +7,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from coordd.messages.lock import ForceLockRelease
+from coordd.messages.query import ListLocks, Locks
 from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.testing.programs import with_long_timeouts
+from tests.unit.testing.programs import PROGRAM, with_long_timeouts
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 
@@ -23,11 +26,18 @@ Start = Callable[..., "RecipeProcess"]
 class RecipeProcess:
     """A process that runs one recipe. Its one-second sleep for work lasts until `end_work` is called."""
 
-    def __init__(self, heading: str, directory: Path, environment: dict[str, str], *arguments: str) -> None:
+    def __init__(
+        self,
+        heading: str,
+        directory: Path,
+        environment: dict[str, str],
+        *arguments: str,
+        number: int = 0,
+        ttl: int = 12,
+    ) -> None:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
-        match = re.search(r"```python\n(.*?)```", section, re.S)
-        assert match, heading
-        program = with_long_timeouts(match[1], ttl=12).replace("time.sleep(1)", "input()")
+        program = with_long_timeouts(PROGRAM.findall(section)[number], ttl=ttl)
+        program = re.sub(r"time\.sleep\(1\)(?=  #)", "input()", program)
         self._output = directory / f"output-{time.monotonic_ns()}"
         with self._output.open("wb") as file:
             command = [sys.executable, "-u", "-c", program, *arguments]
@@ -63,6 +73,53 @@ def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
     for host in hosts:
         host.process.kill()
         host.process.communicate()
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["threads", "asyncio"])
+def test_elected_worker_campaigns_again_and_resigns(coordd_server: Cluster, tmp_path: Path, number: int) -> None:
+    """The TTL is longer than the test, so only a resignation lets the next worker lead."""
+
+    def terms(worker: RecipeProcess) -> list[int]:
+        return [int(line.split()[1]) for line in worker.lines if line.startswith("leading")]
+
+    def waiters() -> int:
+        locks = client.read(ListLocks("scheduler")).value
+        assert isinstance(locks, Locks)
+        return sum(len(lock.waiters) for lock in locks.locks)
+
+    def start_worker() -> RecipeProcess:
+        environment = coordd_server.environment | {"COORD_SERVERS": "", "COORD_HTTP": agent.http}
+        worker = RecipeProcess("Leader-elected worker", tmp_path, environment, number=number, ttl=3600)
+        stack.callback(worker.process.communicate)
+        stack.callback(worker.process.kill)
+        return worker
+
+    with (
+        coordd_server.agent(f"worker{number}") as agent,
+        coordd_server.client(timeout=TIMEOUT_S) as client,
+        ExitStack() as stack,
+    ):
+        agent.stop()
+        first = start_worker()
+        wait_for(lambda: any("no agent can be reached" in line for line in first.lines), "a failed campaign")
+        agent.start()
+        wait_for(lambda: terms(first), "the first leader")
+        second = start_worker()
+        wait_for(lambda: waiters() == 1, "the second candidate")
+
+        client.write(ForceLockRelease("scheduler", "a test"))
+        wait_for(lambda: terms(second) and waiters() == 1, "the former leader to campaign again")
+        second.process.terminate()
+        second.ended()
+        wait_for(lambda: len(terms(first)) == 2, "the first worker to lead again")
+        assert terms(first)[0] < terms(second)[0] < terms(first)[1]
+
+        third = start_worker()
+        wait_for(lambda: waiters() == 1, "the third candidate")
+        for worker in (third, first):
+            worker.process.terminate()
+            assert "Traceback" not in "".join(worker.ended())
+        assert (waiters(), client.leader("scheduler")) == (0, None)
 
 
 def test_run_once_job_completes_once_although_its_host_dies(start: Start) -> None:

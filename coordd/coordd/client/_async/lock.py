@@ -67,7 +67,9 @@ class AsyncLock(LockState):
 
     def __init__(self, client: _LockClient, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
         super().__init__(settings)
-        self.lost = Event()
+        self.lost: Event = Event()
+        """Set when the lock is lost, but not when it is released. It is a `threading.Event`, or for
+        asyncio an `asyncio.Event`."""
         self._client = client
         self._on_lost = on_lost
         self._watcher: Worker | None = None

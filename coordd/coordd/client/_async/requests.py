@@ -253,7 +253,7 @@ class AsyncRequests(ABC):
     ) -> AsyncLock:
         """Return a lock for use in a `with` block. `AsyncLock` explains what a holder must do.
 
-        - `wait`: seconds to wait for the lock. None waits forever.
+        - `wait`: seconds to wait for the lock. None waits forever, once the cluster was reached.
         - `lock_delay`: seconds for which the lock can't be acquired after it was lost.
         - `node`: the lock is also lost when this node is deregistered.
         - `shared`: acquire in shared mode, as the read side of a read-write lock.
@@ -305,7 +305,12 @@ class AsyncRequests(ABC):
         purpose: str = "",
     ) -> AsyncElection:
         """Return a candidate. Its `with` block begins when it is elected, and then it proclaims
-        `value`. `wait` is in seconds. None: as long as it takes."""
+        `value`.
+
+        `wait` is the seconds to wait for other candidates; None waits forever. A queued candidate
+        also waits through outages. But if the cluster is unavailable when the campaign begins, the
+        campaign fails after `timeout` with a retryable error, such as NoLeaderError: campaign again.
+        """
         election = AsyncElection(self, LockSettings(name, ttl, wait, purpose=purpose), on_lost)
         election.value = value
         return election

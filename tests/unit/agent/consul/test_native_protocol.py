@@ -12,7 +12,7 @@ from typing import TypeVar
 import msgspec
 import pytest
 
-from coordd.client import Fence, request_types
+from coordd.client import AsyncHttpClient, Fence, request_types
 from coordd.client.http_client import HttpClient, Tls
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, LockLostError, TransportError
 from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, ReplyBody, Subscribe, View
@@ -185,12 +185,15 @@ async def test_mutual_tls(real_io: None, cluster: UnitCluster, tmp_path: Path) -
         ):
             with closing(HttpClient(address, tls=tls)) as client:
                 assert (await on_thread(lambda: client.kv_put("a", b"1"))).ok
+            assert (await AsyncHttpClient(address, tls=tls).kv_put("a", b"2")).ok
         for tls in (Tls(**certificates), Tls(authority.certificate, **certificates)):
             with (
                 closing(HttpClient(address, tls=tls)) as client,
                 pytest.raises(TransportError, match="certificate verify failed"),
             ):
                 await on_thread(lambda: client.kv_get("a"))
+            with pytest.raises(TransportError, match="certificate verify failed"):
+                await AsyncHttpClient(address, tls=tls).kv_get("a")
         with (
             closing(HttpClient(address, tls=Tls(verify=False))) as client,
             pytest.raises(CoorddError, match="may require a client certificate"),

@@ -1,0 +1,62 @@
+"""Creates the kind of client that the environment asks for."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coordd.client import settings
+from coordd.client.any_client import AnyClient
+from coordd.client.blocking import Client
+from coordd.client.http_base import Tls
+from coordd.client.http_client import HttpClient
+from coordd.settings.formats import without_quotes
+
+if TYPE_CHECKING:
+    from coordd.client.aio import AsyncClient
+    from coordd.client.async_http_client import AsyncHttpClient
+
+DEFAULT_HTTP = "http://127.0.0.1:8500"
+
+
+def connect(environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> AnyClient:
+    """Create a client from the environment.
+
+    With COORD_SERVERS or COORD_AGENT, it is `Client.from_environment()`. Otherwise it is an
+    `HttpClient` for the agent at COORD_HTTP, by default http://127.0.0.1:8500. The token is in
+    COORD_TOKEN or COORD_TOKEN_FILE. HTTPS and proxies use COORD_HTTP_CA_FILE, COORD_HTTP_CA_DIR,
+    COORD_HTTP_CERT_FILE, COORD_HTTP_KEY_FILE, COORD_HTTP_SERVER_NAME and COORD_HTTP_AUTH.
+
+    Raises: ConfigError.
+    """
+    environ = os.environ if environ is None else environ
+    servers, agent, token = settings.from_environment(environ)
+    if servers or agent:
+        return Client(servers, agent=agent, token=token, timeout=timeout)
+    return HttpClient(**_http_arguments(environ), token=token, timeout=timeout)
+
+
+def connect_async(
+    environ: Mapping[str, str] | None = None, *, timeout: float = 10.0
+) -> "AsyncClient | AsyncHttpClient":
+    """Like `connect`, for asyncio: `async with connect_async() as client`."""
+    # Programs with threads don't pay for importing asyncio.
+    from coordd.client.aio import AsyncClient
+    from coordd.client.async_http_client import AsyncHttpClient
+
+    environ = os.environ if environ is None else environ
+    servers, agent, token = settings.from_environment(environ)
+    if servers or agent:
+        return AsyncClient(servers, agent=agent, token=token, timeout=timeout)
+    return AsyncHttpClient(**_http_arguments(environ), token=token, timeout=timeout)
+
+
+def _http_arguments(environ: Mapping[str, str]) -> dict[str, Any]:
+    def value(suffix: str) -> str:
+        return without_quotes(environ.get(f"COORD_HTTP{suffix}", ""))
+
+    def path(suffix: str) -> Path | None:
+        return Path(value(suffix)) if value(suffix) else None
+
+    tls = Tls(path("_CA_FILE"), path("_CA_DIR"), path("_CERT_FILE"), path("_KEY_FILE"), value("_SERVER_NAME"))
+    return {"address": value("") or DEFAULT_HTTP, "tls": tls, "auth": value("_AUTH")}

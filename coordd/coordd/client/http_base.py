@@ -1,0 +1,145 @@
+"""The part of `HttpClient` and `AsyncHttpClient` that uses no socket: settings, encoding and errors.
+
+Each request is a POST to `/v1/coordd/request` whose body is the frame that would otherwise go over
+the agent's socket, so every request is supported. Unlike on the socket:
+
+- Writes are not deduplicated. A write whose reply is lost fails with OutcomeUnknownError.
+- A subscription is a series of blocking queries.
+- A request fails at once if the agent is not running.
+"""
+
+import base64
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, unquote, urlsplit
+
+from coordd.client import request_types
+from coordd.client.calls import require_forwardable
+from coordd.client.request_types import ClientRequest
+from coordd.errors import AgentUnreachableError, ConfigError, CoorddError, NoLeaderError, OutcomeUnknownError
+from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request, Write
+from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
+from coordd.messages.datacenter import DatacentersRequest, Elsewhere
+
+PATH = "/v1/coordd/request"
+WAIT_S = 30.0
+"""Duration of one blocking read of a subscription."""
+ANSWER_S = 1.0
+"""Grace period after the timeout, in which the agent can still report why the request failed."""
+
+
+@dataclass(frozen=True)
+class Tls:
+    """Settings for HTTPS."""
+
+    ca_file: Path | None = None
+    ca_dir: Path | None = None
+    """A directory of trusted certificates. Without `ca_file` and `ca_dir`, the system's CAs are
+    trusted."""
+    cert_file: Path | None = None
+    key_file: Path | None = None
+    server_name: str = ""
+    """The name in the agent's certificate, if it is not the host in the address."""
+    verify: bool = True
+
+    def context(self) -> ssl.SSLContext:
+        """Load the certificates. Raises: ConfigError if a file can't be used."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if not self.verify:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        elif self.ca_file or self.ca_dir:
+            _load(self.ca_file, context.load_verify_locations)
+            for file in _files(self.ca_dir):
+                _load(file, context.load_verify_locations)
+        else:
+            context.load_default_certs()
+        if self.key_file and not self.cert_file:
+            raise ConfigError(f"{self.key_file} is a client key, but no client certificate was given")
+        _load(self.key_file, Path.read_bytes)  # `load_cert_chain` would name the certificate in its error
+        # Without a password, OpenSSL would ask for one on the terminal if the key is encrypted.
+        _load(self.cert_file, lambda file: context.load_cert_chain(file, self.key_file, password=""))
+        return context
+
+
+class HttpAgent:
+    """An agent's HTTP address, with the credentials for it. Raises: ConfigError."""
+
+    def __init__(self, address: str, token: str, tls: Tls | None, auth: str, datacenter: str) -> None:
+        self.address, self.netloc, self.path, own_auth = _parts(address)
+        self.tls = tls or Tls()
+        self.context = self.tls.context() if self.address.startswith("https:") else None
+        self._token = token
+        self._datacenter = datacenter
+        self._headers = {"Content-Type": "application/octet-stream"}
+        if auth or own_auth:
+            self._headers["Authorization"] = f"Basic {base64.b64encode((auth or own_auth).encode()).decode()}"
+
+    def encode(self, ask: ClientRequest[Any], timeout: float) -> tuple[dict[str, str], bytes]:
+        """Return the headers and the body of a request. Raises: a RequestError if it can't be sent."""
+        token = self._token if ask.token is None else ask.token
+        body = ask.body
+        if self._datacenter and not isinstance(body, Elsewhere | DatacentersRequest):
+            require_forwardable(body, ask.server, self._datacenter)
+            body = wrap_for_forwarding(self._datacenter, body)
+        frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
+        return self._headers | ({"X-Consul-Token": token} if token else {}), frame
+
+    def decode(self, status: int, content: bytes) -> ReplyBody:
+        """Return the reply in a response. Raises: ConflictError if the agent is too old for the
+        request, TransportError if the response is not an agent's."""
+        if status != 200:
+            text = content[:200].decode(errors="replace")
+            if status == 400 and text.startswith("unreadable request"):
+                raise request_types.outdated(self.address)
+            raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
+        return decode_reply(content).body
+
+    def connect_error(self, error: OSError) -> AgentUnreachableError:
+        reason = error.strerror or str(error) or "timed out"
+        if isinstance(error, ConnectionRefusedError):
+            reason = "Connection refused; is coordd-agent running, with this `http.address`?"
+        return AgentUnreachableError(f"no agent can be reached at {self.address}: {reason}")
+
+    def response_error(self, ask: ClientRequest[Any], error: Exception) -> CoorddError:
+        """Return the error of a request that was sent, but got no complete response."""
+        # In TLS 1.3 the handshake succeeds even if the server refuses the client's certificate.
+        hint = "; it may require a client certificate" if self.context and not self.tls.cert_file else ""
+        reason = f"{str(error) or 'timed out'}{hint}"
+        if isinstance(ask.body, Write):
+            return OutcomeUnknownError(f"the agent's answer was lost: {reason}")
+        return NoLeaderError(f"the agent did not answer: {reason}")
+
+
+def _parts(address: str) -> tuple[str, str, str, str]:
+    """Split an address into the address to show, `host:port`, the path of requests, and
+    `user:password`. Raises: ConfigError."""
+    split = urlsplit(address if "://" in address else f"http://{address}")
+    auth, _, netloc = split.netloc.rpartition("@")
+    shown = f"{split.scheme}://{netloc}{split.path.rstrip('/')}"
+    try:
+        usable = split.scheme in ("http", "https") and split.hostname and split.port != 0 and split.path.isprintable()
+    except ValueError:  # the port is not a number
+        usable = False
+    if not usable or split.query or split.fragment:
+        raise ConfigError(f"invalid HTTP address {shown!r}: expected a URL such as http://127.0.0.1:8500")
+    return shown, netloc, quote(unquote(split.path.rstrip("/"))) + PATH, unquote(auth)
+
+
+def _files(directory: Path | None) -> list[Path]:
+    """Return the files in a directory. Raises: ConfigError."""
+    files: list[Path] = []
+    _load(directory, lambda path: files.extend(sorted(path.iterdir())))
+    return files
+
+
+def _load(path: Path | None, load: Callable[[Path], object]) -> None:
+    """Call `load` with the path, unless that is None. Raises: ConfigError, which names the path."""
+    try:
+        if path is not None:
+            load(path)
+    except (OSError, ValueError) as error:  # SSLError is an OSError
+        reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or str(error)
+        raise ConfigError(f"{path} can't be used for HTTPS: {reason}") from error

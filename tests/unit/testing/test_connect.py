@@ -1,0 +1,190 @@
+"""Tests how a program finds its agent, and what it is told if it can't."""
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from coordd.client import AsyncClient, AsyncHttpClient, Client, KvGet, KvPairs, connect, connect_async, request_types
+from coordd.client.http_client import HttpClient
+from coordd.errors import (
+    AgentUnreachableError,
+    BusyError,
+    ConfigError,
+    InvalidError,
+    NoAnswerError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    TransportError,
+)
+from coordd.testing import Cluster, LocalAgent
+from tests.support.waiting import TIMEOUT_S, eventually
+
+DENIED = """
+import asyncio, os, sys
+from coordd.client import AsyncClient, Client
+from coordd.errors import NoAnswerError
+if os.geteuid() == 0:
+    os.setuid(65534)  # after the imports: that user may be unable to read the interpreter's files
+for read in (
+    lambda: Client(agent=sys.argv[1], timeout=0.3).kv_get("a"),
+    lambda: asyncio.run(AsyncClient(agent=sys.argv[1], timeout=0.3).kv_get("a")),
+):
+    try:
+        read()
+    except NoAnswerError as error:
+        print(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def agent() -> Iterator[LocalAgent]:
+    with Cluster() as cluster, cluster.agent() as running:
+        yield running
+
+
+@asynccontextmanager
+async def fake_agent(response: bytes | None) -> AsyncIterator[tuple[str, list[bytes]]]:
+    """Yield the address of a server that sends this response or none, and the requests it got."""
+    requests: list[bytes] = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            requests.append(await reader.read(1 << 16))
+            if response is None:
+                await reader.read()
+            else:
+                writer.write(response)
+        finally:
+            writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", requests
+
+
+def test_environment_chooses_the_client(tmp_path: Path) -> None:
+    """No request is sent."""
+    socket_path, http = str(tmp_path / "agent.sock"), {"COORD_HTTP": "h1.invalid:80"}
+    for environ, kinds, address in (
+        ({}, (HttpClient, AsyncHttpClient), "http://127.0.0.1:8500"),
+        (http, (HttpClient, AsyncHttpClient), "http://h1.invalid:80"),
+        (http | {"COORD_AGENT": socket_path}, (Client, AsyncClient), socket_path),
+    ):
+        with connect(environ) as client:
+            assert [(type(each), each.agent) for each in (client, connect_async(environ))] == [
+                (kind, address) for kind in kinds
+            ]
+    with pytest.raises(ConfigError, match=r"missing\.pem"):
+        connect({"COORD_HTTP": "https://h1.invalid", "COORD_HTTP_CA_FILE": str(tmp_path / "missing.pem")})
+    for environ in (http, {"COORD_AGENT": "http://h1.invalid"}):
+        with pytest.raises(ConfigError, match=r"connect\(\)"):
+            Client.from_environment(environ)
+
+
+def test_socket_error_names_the_reason(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(str(tmp_path / "stale"))
+    for name, reason in (
+        ("missing", "no such file"),
+        ("file", "not a socket"),
+        ("stale", "no connection was accepted"),
+    ):
+        with Client(agent=str(tmp_path / name), timeout=0.05) as client, pytest.raises(NoAnswerError, match=reason):
+            client.kv_get("a")
+
+
+def test_denied_socket_is_logged_once_and_named_in_the_error() -> None:
+    with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        Path(directory).chmod(0o755)
+        path = Path(directory, "agent.sock")
+        listener.bind(str(path))
+        listener.listen()
+        path.chmod(0o600 if os.geteuid() == 0 else 0)
+        command = [sys.executable, "-c", DENIED, str(path)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    for output in (done.stdout, done.stderr):
+        assert output.count(f"{path}: permission denied") == 2, done.stderr
+
+
+def test_call_on_the_socket_waits_for_the_agent_to_start(agent: LocalAgent) -> None:
+    agent.stop()
+    agent.socket.unlink(missing_ok=True)
+    with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client:
+        pending = client.start(request_types.kv_get("missing", "default"))
+        agent.start()
+        assert pending.result() is None
+    agent.wait_ready()
+
+
+async def test_async_http_subscription_survives_a_restart_and_ends_on_close(agent: LocalAgent) -> None:
+    client = AsyncHttpClient(agent.http, timeout=TIMEOUT_S)
+    async with aclosing(client.subscribe(KvGet("followed"))) as views:
+        assert (await anext(views)).value == KvPairs(())
+        following = asyncio.ensure_future(anext(views))
+        await asyncio.to_thread(agent.stop)
+        with pytest.raises(AgentUnreachableError, match="Connection refused"):
+            await client.kv_get("followed")
+        agent.start()
+        await asyncio.to_thread(agent.wait_ready)
+        await client.kv_put("followed", "1")
+        while (view := await following).value == KvPairs(()):
+            following = asyncio.ensure_future(anext(views))
+        assert view.value == KvPairs((await client.kv_get("followed"),))
+        asyncio.get_running_loop().call_soon(client.close)
+        with pytest.raises(TransportError, match="closed"):
+            await anext(views)
+
+
+def test_async_http_client_queues_many_requests_on_successive_loops(agent: LocalAgent) -> None:
+    client, value = AsyncHttpClient(agent.http, timeout=TIMEOUT_S), bytes(200_000)
+
+    async def read_often() -> None:
+        await client.kv_put("large", value)
+        pairs = await asyncio.gather(*(client.kv_get("large") for _ in range(50)))
+        assert {pair and pair.value for pair in pairs} == {value}
+
+    asyncio.run(read_often())
+    asyncio.run(read_often())
+
+
+async def test_async_http_connections_are_bounded_except_for_blocking_reads() -> None:
+    async with fake_agent(None) as (address, requests):
+        client = AsyncHttpClient(address, timeout=3600)
+        calls = [asyncio.create_task(client.kv_get("a")) for _ in range(40)]
+        await eventually(lambda: len(requests) >= 32)
+        with pytest.raises(BusyError):
+            await client.read(KvGet("a"), timeout=0.05)
+        calls.append(asyncio.create_task(client.read(KvGet("a"), index=1, wait=60)))
+        await eventually(lambda: len(requests) == 33)
+        client.close()
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert {str(error) for error in errors} == {"this client was closed"}
+
+
+@pytest.mark.parametrize("response", [None, b"", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut"])
+async def test_async_http_write_without_a_response_has_an_unknown_outcome(response: bytes | None) -> None:
+    async with fake_agent(response) as (address, requests), AsyncHttpClient(address, timeout=1) as client:
+        errors = await asyncio.gather(client.kv_put("a", "1"), client.kv_get("a"), return_exceptions=True)
+        assert [type(error) for error in errors] == [OutcomeUnknownError, NoLeaderError]
+        assert len(requests) == 2
+
+
+async def test_async_http_client_works_behind_a_proxy() -> None:
+    chunked = b"HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nno\r\n4\r\npe!!\r\n0\r\n\r\n"
+    async with fake_agent(chunked) as (address, requests):
+        environ = {"COORD_HTTP": f"{address}/coordd", "COORD_HTTP_AUTH": "ann:p@ss", "COORD_TOKEN": "secret"}
+        with pytest.raises(AgentUnreachableError, match="answered 404 nope!!"):
+            await connect_async(environ).kv_get("a")
+        with pytest.raises(InvalidError, match="control character"):
+            await AsyncHttpClient(address, token="secret\r\n").kv_get("a")
+    (request,) = requests
+    assert request.startswith(b"POST /coordd/v1/coordd/request HTTP/1.1\r\n")
+    assert b"\r\nAuthorization: Basic YW5uOnBAc3M=\r\nX-Consul-Token: secret\r\n" in request
