@@ -1,8 +1,9 @@
-// Access control: lists and creates tokens, policies and roles, and explains why a token is allowed or denied.
+// Access control: lists tokens, policies and roles, and explains why a token is allowed or denied.
 
+import { create, edit, isBuiltin } from "./access_editor.js";
 import { Settings } from "./address.js";
 import { request, follow, get } from "./api.js";
-import { labelled, propose } from "./dialog.js";
+import { propose } from "./dialog.js";
 import { badge, command, facts, h, link, withReason } from "./dom.js";
 import { List } from "./list.js";
 
@@ -21,7 +22,6 @@ export function access(main, [kind, ...name], report, signal) {
   const reportUnlessDisabled = (path, error) => (error?.message.startsWith("ACL support disabled") ? main.replaceChildren(...off()) : report(path, error));
   if (KINDS[kind] && name.length) return single(main, kind, name.join("/"), reportUnlessDisabled, signal);
   main.append(h("h1", {}, "Access"));
-  const known = {};
   const lists = Object.entries(KINDS).map(([kind, { title, all, nameOf, empty }]) => {
     const list = new List({
       name: kind,
@@ -36,9 +36,9 @@ export function access(main, [kind, ...name], report, signal) {
       words: (one) => [nameOf(one), one.Description, ...named(one.Policies), ...named(one.Roles)].join(" "),
       empty,
     });
-    const create = h("button", { type: "button", onclick: () => make(kind, known, signal) }, `New ${kind}…`);
-    follow(all, (found) => list.show((known[kind] = found ?? [])), reportUnlessDisabled, signal);
-    return [h("div", { class: "line" }, h("h2", {}, title), create), list.element];
+    const add = h("button", { type: "button", onclick: () => create(kind, report, signal) }, `New ${kind}…`);
+    follow(all, (found) => list.show(found ?? []), reportUnlessDisabled, signal);
+    return [h("div", { class: "line" }, h("h2", {}, title), add), list.element];
   });
   main.append(...lists.flat());
 }
@@ -56,63 +56,35 @@ const off = () => [
   ),
 ];
 
-/** Prompt for the fields of a new item, and create it. A token's secret is shown only once. */
-function make(kind, known, signal) {
-  const name = h("input", { required: true, autocomplete: "off" });
-  const [policies, roles] = [choice("Policies", known.policy), choice("Roles", known.role)];
-  const rules = h("textarea", { rows: 8, spellcheck: "false", required: true, placeholder: 'key_prefix "app/" { policy = "write" }\nservice "web" { policy = "read" }' });
-  const expires = h("input", { autocomplete: "off", placeholder: "never", pattern: "([0-9]+[hms])+", title: "Such as 24h or 30m" });
-  const forms = {
-    token: () => [labelled("Description", name), policies, roles, labelled("Expires after, such as 24h", expires)],
-    policy: () => [labelled("Name", name), labelled("Rules", rules)],
-    role: () => [labelled("Name", name), policies],
-  };
-  const bodies = {
-    token: () => ({ Description: name.value, Policies: chosen(policies), Roles: chosen(roles), ...(expires.value ? { ExpirationTTL: expires.value } : {}) }),
-    policy: () => ({ Name: name.value, Rules: rules.value }),
-    role: () => ({ Name: name.value, Policies: chosen(policies) }),
-  };
-  const act = async () => {
-    const made = await (await request(`/v1/acl/${kind}`, { method: "PUT", body: JSON.stringify(bodies[kind]()) })).json();
-    if (kind === "token") showSecret(made, signal);
-  };
-  propose({ text: `A new ${kind}`, fields: forms[kind](), action: "Create", act, signal });
-}
-
-const choice = (title, all) =>
-  h("fieldset", { hidden: !all?.length }, h("legend", {}, title), (all ?? []).map(({ Name }) => h("label", {}, h("input", { type: "checkbox", value: Name }), ` ${Name}`)));
-const chosen = (fields) => [...fields.querySelectorAll(":checked")].map((one) => ({ Name: one.value }));
-
-function showSecret(made, signal) {
-  const secret = h("input", { readonly: true, value: made.SecretID });
-  propose({ text: "Token created. Save its secret now.", fields: [labelled("Secret", secret)], action: "Done", act: () => {}, signal });
-  secret.select();
-}
-
 function single(main, kind, name, report, signal) {
   const { title, one, nameOf } = KINDS[kind];
   const path = `${one}${encodeURIComponent(name)}`;
   const about = h("section", {});
+  const change = h("button", { type: "button", hidden: true }, "Edit…");
   const remove = h("button", { type: "button", class: "danger", hidden: true }, "Delete…");
   main.append(h("h1", {}, link("Access", "access"), ` / ${title} / `, name), about);
   if (kind === "token") main.append(why(name, report));
-  main.append(h("p", { class: "line" }, remove));
+  main.append(h("p", { class: "line" }, change, remove));
   follow(path, show, report, signal);
 
   function show(found) {
-    remove.hidden = !found;
+    change.hidden = remove.hidden = !found || (kind === "policy" && isBuiltin(found));
     if (!found) return about.replaceChildren(h("p", { class: "empty" }, "Not found, or this token may not see it."));
     const id = kind === "token" ? nameOf(found) : found.ID;
+    const saved = (item) => {
+      if (nameOf(item) !== nameOf(found)) location.hash = `#/access/${kind}/${encodeURIComponent(nameOf(item))}`;
+    };
+    change.onclick = () => edit(kind, id, saved, report, signal);
     const act = async () => {
       await request(`/v1/acl/${kind}/${encodeURIComponent(id)}`, { method: "DELETE" });
       location.hash = "#/access";
     };
     const what = kind === "token" ? "Clients that use it lose access." : "Tokens linked to it lose its permissions.";
     remove.onclick = () => propose({ text: `This deletes the ${kind} ${name}. ${what}`, action: "Delete it", danger: true, act, signal });
-    const { ExpirationTime, ServiceIdentities, NodeIdentities } = found;
+    const { ExpirationTime, Datacenters, ServiceIdentities, NodeIdentities, TemplatedPolicies } = found;
     about.replaceChildren(
       h("p", {}, found.Description),
-      h("p", { class: "facts" }, [ExpirationTime && `Expires ${new Date(ExpirationTime).toLocaleString()}`, facts({ ServiceIdentities, NodeIdentities })].filter(Boolean).join(" · ")),
+      h("p", { class: "facts" }, [ExpirationTime && `Expires ${new Date(ExpirationTime).toLocaleString()}`, facts({ Datacenters, ServiceIdentities, NodeIdentities, TemplatedPolicies })].filter(Boolean).join(" · ")),
       found.Policies ? h("p", {}, "Policies: ", linked("policy", named(found.Policies))) : "",
       found.Roles ? h("p", {}, "Roles: ", linked("role", named(found.Roles))) : "",
       found.Rules ? h("pre", { class: "panel", tabindex: "0", role: "region", "aria-label": "Rules" }, found.Rules) : "",

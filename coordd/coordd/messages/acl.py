@@ -102,6 +102,8 @@ class AclSetRole(CommandOfLevel2, frozen=True, tag="ah"):
     name: str
     description: str = ""
     grants: Grants = Grants()
+    cas: Annotated[Index | None, since(14)] = None
+    """Do this only if the modify index of the role equals this; 0: only if there is none."""
 
 
 class AclRemoveRole(CommandOfLevel2, frozen=True, tag="ai"):

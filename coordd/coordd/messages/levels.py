@@ -111,6 +111,7 @@ RESTORE_DROPS_NODE_OWNERS = Feature(13, "A restore drops the owners of nodes tha
 PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains permissions.")
 
 REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so their wording can change.")
+ROLE_CAS = Feature(14, "A role can be changed with compare-and-swap, as the web UI does.")
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

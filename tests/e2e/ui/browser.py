@@ -6,10 +6,11 @@ import os
 import shutil
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException
@@ -90,6 +91,16 @@ class Page:
     def click(self, words: str) -> None:
         retry_stale(lambda: self.driver.find_element(By.XPATH, f"//button[normalize-space()='{words}']").click())
 
+    def open_dialog(self, button: str) -> None:
+        """Click a button as soon as it is shown, and wait for its dialog."""
+        wait_for(lambda: button in self.text(), f"the button {button}")
+        self.click(button)
+        wait_for(lambda: self.text("dialog"), "the dialog")
+
+    def use_token(self, secret: str) -> None:
+        self.open("access")
+        self.driver.execute_script("sessionStorage.setItem('coordd-token', arguments[0])", secret)
+
     def console_errors(self) -> list[str]:
         """Return the browser's console messages, except for failed requests."""
         lines = [entry["message"] for entry in self.driver.get_log("browser")]
@@ -103,6 +114,7 @@ class DevCluster:
         self.process = process
         self.agent = agent
         self.page = f"{http}/ui/"
+        self.token = ""
         kept = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
         self.environment = {**kept, "COORD_TIMEOUT_S": str(TIMEOUT_S)}
 
@@ -112,12 +124,28 @@ class DevCluster:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def put(self, path: str, document: object) -> None:
-        """Send a PUT request to the agent's HTTP API."""
+    def bootstrap_acls(self) -> None:
+        """Enable access control. `request` then uses the management token."""
+        self.token = json.loads(self.coordctl("--output", "json", "acl", "bootstrap"))["secret"]
+        wait_for(self._has_acls, "the agent to enable access control")
+
+    def _has_acls(self) -> bool:
+        try:
+            return bool(self.request("GET", "/v1/acl/policies"))
+        except urllib.error.HTTPError as error:
+            error.close()
+            return False
+
+    def request(self, method: str, path: str, document: object = None) -> Any:
+        """Send a request to the agent's HTTP API, and return the response's JSON document."""
         address = f"{self.page.removesuffix('/ui/')}{path}"
-        request = urllib.request.Request(address, json.dumps(document).encode(), method="PUT")
-        with urllib.request.urlopen(request, timeout=TIMEOUT_S):
-            pass
+        body = None if document is None else json.dumps(document).encode()
+        request = urllib.request.Request(address, body, {"X-Consul-Token": self.token}, method=method)
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+            return json.loads(response.read() or "null")
+
+    def put(self, path: str, document: object) -> Any:
+        return self.request("PUT", path, document)
 
 
 @contextlib.contextmanager

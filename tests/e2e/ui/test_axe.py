@@ -3,6 +3,7 @@
 import subprocess
 from collections.abc import Iterator
 from itertools import product
+from pathlib import Path
 
 import pytest
 from selenium import webdriver
@@ -115,3 +116,21 @@ def test_offline_view_is_accessible(page: Page, axe: str) -> None:
         assert findings(page.driver, axe) == set()
     finally:
         page.driver.delete_network_conditions()
+
+
+def test_access_dialogs_are_accessible(page: Page, axe: str, tmp_path: Path) -> None:
+    with dev(tmp_path / "dev") as cluster:
+        cluster.bootstrap_acls()
+        policy = cluster.put("/v1/acl/policy", {"Name": "app", "Rules": 'operator = "read"'})
+        cluster.put("/v1/acl/role", {"Name": "team"})
+        page = Page(page.driver, cluster.page)
+        page.use_token(cluster.token)
+        for view, button in (("access", "New token…"), ("access/role/team", "Edit…"), ("access/policy/app", "Edit…")):
+            page.open(view)
+            page.open_dialog(button)
+            assert findings(page.driver, axe) == set()
+        page.driver.find_element(By.CSS_SELECTOR, "dialog textarea").send_keys("\n")
+        cluster.put(f"/v1/acl/policy/{policy['ID']}", {"Name": "app", "Rules": 'operator = "write"'})
+        page.click("Save")
+        page.wait_for_text("modified concurrently", where="dialog")
+        assert findings(page.driver, axe) == set()

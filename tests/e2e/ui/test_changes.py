@@ -69,11 +69,11 @@ def test_tokens_are_created_explained_and_deleted(driver: webdriver.Chrome, tmp_
         driver.switch_to.active_element.send_keys(management, Keys.ENTER)
         page.wait_for_text("Bootstrap Token", "global-management")
 
-        page.click("New policy…")
+        page.open_dialog("New policy…")
         driver.switch_to.active_element.send_keys("visitor", Keys.TAB, 'key_prefix "app/" { policy = "read" }')
         page.click("Create")
         page.wait_for_text("visitor")
-        page.click("New token…")
+        page.open_dialog("New token…")
         driver.switch_to.active_element.send_keys(HOSTILE)
         driver.find_element(By.CSS_SELECTOR, "dialog [value=visitor]").click()
         page.click("Create")

@@ -729,6 +729,11 @@ STORY += [  # from level 12 on, transactions span groups
     two_phase.ForgetCommits("metrics", ("t12",)),
     RemoveGroup("metrics", lost=True),
 ]
+STORY += [  # from level 14 on, roles support compare-and-swap
+    a.AclSetRole("r14", "swapped", cas=1),
+    a.AclSetRole("r14", "swapped", cas=0),
+    a.AclSetRole("r14", "swapped", "again", cas=0),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),

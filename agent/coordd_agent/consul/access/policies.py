@@ -8,10 +8,12 @@ from collections.abc import Iterable
 from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
 from coordd.access.consul_rules import rules_of
 from coordd.errors import InvalidError
-from coordd.messages.acl import AclRemovePolicy, AclRemoveRole, AclSetPolicy, AclSetRole
+from coordd.messages.acl import AclRemovePolicy, AclRemoveRole, AclSetPolicy, AclSetRole, Grants
 from coordd.messages.acl_query import ListRoles, RoleInfo
 from coordd.messages.query import ListPolicies, Policies, PolicyInfo
+from coordd.types import Index
 from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import built_in, policy_document, role_document, synthetic_policy
 from coordd_agent.consul.access.schemas import AclPolicy, AclPolicyInList, AclRole, AclTemplateVariables
 from coordd_agent.consul.access.shared import (
@@ -109,9 +111,10 @@ async def _change_policy(request: Request) -> Answer[AclPolicy]:
     known = await _known_policies(request, policy, payload.name)
     if policy not in known:
         raise HttpError(404, f"cannot find policy {policy}")
+    index = _expected_index(request, "Policy", known[policy], payload.name)
     if _is_taken(known.values(), payload.name, policy) or builtin(payload.name.lower()) is not None:
         raise HttpError(400, f'Invalid Policy: A policy with name "{payload.name}" already exists')
-    return await _set_policy(request, policy, payload)
+    return await _set_policy(request, policy, payload, index)
 
 
 def _unchanged(fixed: PolicyInfo, given: AclPolicy) -> Answer:
@@ -140,10 +143,19 @@ def _id_to_change(request: Request, what: str, given: AclPolicy | AclRole) -> st
     identity = request.arguments["id"].lower()
     if given.id.lower() not in ("", identity):
         raise HttpError(400, f"Bad request: {what} ID in URL and payload do not match")
-    _check_name(what, given.name)
+    if not request.has("cas"):
+        _check_name(what, given.name)
     if not is_id(identity):
         raise HttpError(400, f"{what} ID invalid UUID")
     return identity
+
+
+def _expected_index(request: Request, what: str, stored: PolicyInfo | RoleInfo, name: str) -> Index | None:
+    """Return the request's `cas`, or None. Raises: HttpError, including for an invalid new name."""
+    index = cas.expected_index(request, what.lower(), stored.modify_index)
+    if name != stored.name:
+        _check_name(what, name)
+    return index
 
 
 def _is_taken(known: Iterable[PolicyInfo | RoleInfo], name: str, own: str) -> bool:
@@ -155,14 +167,14 @@ async def _known_policies(request: Request, *matching: str) -> dict[str, PolicyI
     return {policy.id: policy for policy in await stored_policies(request, *matching)}
 
 
-async def _set_policy(request: Request, policy: str, given: AclPolicy) -> Answer:
+async def _set_policy(request: Request, policy: str, given: AclPolicy, index: Index | None = None) -> Answer:
     try:
         rules = rules_of(given.rules)
     except InvalidError as error:
         raise HttpError(400 if error.text.startswith("Invalid") else 500, error.text) from error
     here = not given.datacenters or request.agent.datacenter in given.datacenters
-    command = AclSetPolicy(policy, given.name, rules, given.rules, given.description, tuple(given.datacenters), here)
-    await request.cluster.write(command)
+    command = AclSetPolicy(policy, given.name, rules, given.rules, given.description, given.datacenters, here, index)
+    await cas.write(request, "policy", command)
     return Answer(policy_document((await _known_policies(request, policy))[policy]))
 
 
@@ -262,18 +274,21 @@ async def _change_role(request: Request) -> Answer[AclRole]:
     known = await _known_roles(request, role, payload.name)
     if role not in known:
         raise HttpError(404, f"cannot find role {role}")
+    index = _expected_index(request, "Role", known[role], payload.name)
     if _is_taken(known.values(), payload.name, role):
         raise HttpError(400, f'Invalid Role: A role with name "{payload.name}" already exists')
-    return await _set_role(request, role, payload)
+    return await _set_role(request, role, payload, index, known[role].grants if index is not None else None)
 
 
 async def _known_roles(request: Request, *matching: str) -> dict[str, RoleInfo]:
     return {role.id: role for role in await stored_roles(request, *matching)}
 
 
-async def _set_role(request: Request, role: str, given: AclRole) -> Answer:
-    grants = grants_from(request, given, "role", await policy_names(request, given.policies))
-    await request.cluster.write(AclSetRole(role, given.name, given.description, grants))
+async def _set_role(
+    request: Request, role: str, given: AclRole, index: Index | None = None, stored: Grants | None = None
+) -> Answer:
+    grants = grants_from(request, given, "role", await policy_names(request, given.policies), stored)
+    await cas.write(request, "role", AclSetRole(role, given.name, given.description, grants, index))
     return Answer(role_document((await _known_roles(request, role))[role]))
 
 
@@ -287,7 +302,15 @@ ENDPOINTS = (
     Endpoint("GET", "/v1/acl/policies", _policies, "All policies, without their rules"),
     Endpoint("PUT", "/v1/acl/policy", _create_policy, "Create a policy", ACL_WRITE, takes=AclPolicy),
     Endpoint("GET", "/v1/acl/policy/{id}", _policy_by_id, "One policy"),
-    Endpoint("PUT", "/v1/acl/policy/{id}", _change_policy, "Change a policy", ACL_WRITE, takes=AclPolicy),
+    Endpoint(
+        "PUT",
+        "/v1/acl/policy/{id}",
+        _change_policy,
+        "Change a policy",
+        ACL_WRITE,
+        takes=AclPolicy,
+        parameters=(cas.CAS,),
+    ),
     Endpoint("DELETE", "/v1/acl/policy/{id}", _delete_policy, "Delete a policy, and the links to it", ACL_WRITE),
     Endpoint("GET", "/v1/acl/policy/name/{name}", _policy_by_name, "One policy, by its name"),
     Endpoint("GET", "/v1/acl/templated-policies", _templates, "List templated policies", ACL_READ),
@@ -303,7 +326,9 @@ ENDPOINTS = (
     Endpoint("GET", "/v1/acl/roles", _roles, "All roles", parameters=(Parameter("policy", "Filter by policy ID"),)),
     Endpoint("PUT", "/v1/acl/role", _create_role, "Create a role", ACL_WRITE, takes=AclRole),
     Endpoint("GET", "/v1/acl/role/{id}", _role_by_id, "One role"),
-    Endpoint("PUT", "/v1/acl/role/{id}", _change_role, "Change a role", ACL_WRITE, takes=AclRole),
+    Endpoint(
+        "PUT", "/v1/acl/role/{id}", _change_role, "Change a role", ACL_WRITE, takes=AclRole, parameters=(cas.CAS,)
+    ),
     Endpoint("DELETE", "/v1/acl/role/{id}", _delete_role, "Delete a role, and the links to it", ACL_WRITE),
     Endpoint("GET", "/v1/acl/role/name/{name}", _role_by_name, "One role, by its name"),
 )

@@ -75,12 +75,20 @@ def named(candidates: Iterable[Named], name: str) -> Named | None:
     return next((candidate for candidate in alike if candidate.name == name), alike[0] if alike else None)
 
 
-def grants_from(request: Request, given: AclToken | AclRole, owner: str, policies: tuple[str, ...]) -> Grants:
+def grants_from(
+    request: Request, given: AclToken | AclRole, owner: str, policies: tuple[str, ...], stored: Grants | None = None
+) -> Grants:
     """Return the grants in a request body. `owner` is "token" or "role", for error messages.
-    Raises: HttpError."""
+    Identities that are in `stored` are kept without validation. Raises: HttpError."""
+    stored = stored or Grants()
+    stored_services = {(service.service, service.datacenters): service for service in stored.services}
+    stored_nodes = {(node.node, node.datacenter): node for node in stored.nodes}
     services: list[ServiceIdentity] = []
     nodes: list[NodeIdentity] = []
     for service in _merged(given.service_identities):
+        if (stored_service := stored_services.get((service.service_name, service.datacenters))) is not None:
+            services.append(stored_service)
+            continue
         if not service.service_name:
             raise HttpError(400, f"Service identity is missing the service name field on this {owner}")
         if not _fits(service.service_name):
@@ -93,6 +101,9 @@ def grants_from(request: Request, given: AclToken | AclRole, owner: str, policie
         here = not datacenters or request.agent.datacenter in datacenters
         services.append(ServiceIdentity(service.service_name, datacenters, here))
     for node in given.node_identities:
+        if (stored_node := stored_nodes.get((node.node_name, node.datacenter))) is not None:
+            nodes.append(stored_node)
+            continue
         if not node.node_name:
             raise HttpError(400, f"Node identity is missing the node name field on this {owner}")
         if not node.datacenter:

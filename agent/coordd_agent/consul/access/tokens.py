@@ -17,6 +17,7 @@ from coordd.messages.command import AclDeleteToken
 from coordd.messages.durations import format_duration
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
 from coordd_agent.catalog.node_ids import is_id
+from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import expanded, may_write_acl
 from coordd_agent.consul.access.schemas import AclLink, AclToken, GivenToken
 from coordd_agent.consul.access.secrets import DEFAULT_ANONYMOUS_TOKEN, HIDDEN, vault_of
@@ -230,14 +231,16 @@ async def _change(request: Request) -> Answer[AclToken]:
     old = await _found(request, accessor)
     if old is None and accessor != ANONYMOUS:
         raise HttpError(404, f'Cannot find token "{accessor}"')
+    is_stored = old is not None
     old = old or DEFAULT_ANONYMOUS_TOKEN
+    index = cas.expected_index(request, "token", old.modify_index)
     vault = await vault_of(request)
     secret = vault.secret_of(old)
     if payload.secret_id not in ("", HIDDEN, secret):
         raise HttpError(400, "Changing a tokens SecretID is not permitted")
     _refuse_changes(payload, old, request.arguments["accessor"])
     _refuse_datacenters(payload)
-    grants, roles = await _permissions(request, payload)
+    grants, roles = await _permissions(request, payload, old.details.grants if index is not None else None)
     key = ""
     # The anonymous token's secret is public, so the key would be exposed in the state.
     if vault.key and secret not in (HIDDEN, ANONYMOUS) and await may_write_acl(request, grants, roles):
@@ -252,8 +255,9 @@ async def _change(request: Request) -> Answer[AclToken]:
         expires=old.details.expires,
         method=old.details.method,
         key=key,
+        cas=index if is_stored or index is None else 0,
     )
-    await request.cluster.write(command)
+    await cas.write(request, "token", command)
     return Answer(token_document(await _need(request, accessor), secret))
 
 
@@ -319,12 +323,14 @@ async def _need(request: Request, accessor: str) -> TokenInfo:
     return result
 
 
-async def _permissions(request: Request, given: GivenToken) -> tuple[Grants, tuple[str, ...]]:
+async def _permissions(
+    request: Request, given: GivenToken, stored: Grants | None = None
+) -> tuple[Grants, tuple[str, ...]]:
     """Validate the token. Raises: HttpError. As in Consul, invalid links are reported before
     invalid identities."""
     policies = await policy_names(request, given.policies)
     roles = await _role_ids(request, given.roles)
-    return grants_from(request, given, "token", policies), roles
+    return grants_from(request, given, "token", policies, stored), roles
 
 
 async def _role_ids(request: Request, links: Sequence[AclLink]) -> tuple[str, ...]:
@@ -399,7 +405,9 @@ ENDPOINTS = (
         "One token",
         parameters=(Parameter("expanded", "Include all policies and roles that grant its permissions", "boolean"),),
     ),
-    Endpoint("PUT", "/v1/acl/token/{accessor}", _change, "Change a token", ACL_WRITE, takes=GivenToken),
+    Endpoint(
+        "PUT", "/v1/acl/token/{accessor}", _change, "Change a token", ACL_WRITE, takes=GivenToken, parameters=(cas.CAS,)
+    ),
     Endpoint("DELETE", "/v1/acl/token/{accessor}", _delete, "Delete a token", ACL_WRITE),
     Endpoint(
         "PUT",

@@ -28,11 +28,13 @@ def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
     check_name("role id", command.id, strict=True)
     check_name("role name", command.name, strict=True, length=256)
     check_text("description", command.description, 1024)
+    old = rows.roles.get(command.id)
+    if rows.feature_level >= levels.ROLE_CAS and command.cas not in (None, old.modify_index if old is not None else 0):
+        return Done(rows.index, ok=False)
     check_grants(rows, command.grants)
     same = rows.roles.select("WHERE name = ? COLLATE NOCASE AND name = ? ORDER BY id", (command.name, command.name))
     if same and same[0].id != command.id:
         raise Refused(Conflict.ROLE_EXISTS, command.name)
-    old = rows.roles.get(command.id)
     created = old.create_index if old is not None else rows.index
     named = command.id, command.name, command.description, links_column(rows, command.grants.policies)
     rows.roles.put(RoleRow(*named, *identity_columns(command.grants), created, rows.index))

@@ -371,6 +371,15 @@ def test_tokens_and_policies_support_check_and_set(started: StateHarness) -> Non
     started.done(acl.AclSetPolicy("p", "renamed", "{}", cas=policy))
 
 
+def test_roles_support_check_and_set(started: StateHarness) -> None:
+    started.refused(acl.AclSetRole("r", "r", cas=1))
+    created = started.done(acl.AclSetRole("r", "r", "one", cas=0)).index
+    started.refused(acl.AclSetRole("r", "r", "two", cas=0))
+    started.done(acl.AclSetRole("r", "r", "two", cas=created))
+    started.refused(acl.AclSetRole("r", "r", "three", cas=created))
+    assert [row[2] for row in started.content()["roles"] if row[0] == "r"] == ["two"]
+
+
 def test_disabled_acls_allow_everything_until_enabled_again(started: StateHarness) -> None:
     token(started, Grants())
     assert not started.authorizer("t").allows("key", "a", "read")

@@ -1,0 +1,176 @@
+"""Tests the dialogs that create and edit tokens, policies and roles."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from selenium import webdriver
+from selenium.webdriver.common.by import By
+from selenium.webdriver.remote.webelement import WebElement
+
+from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.needs("chromium", "chromedriver"),
+    pytest.mark.xdist_group("dev"),
+]
+
+READ = 'key_prefix "app/" { policy = "read" }'
+DNS = [{"TemplateName": "builtin/dns"}]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
+    with dev(tmp_path_factory.mktemp("dev")) as started:
+        started.bootstrap_acls()
+        for name in ("first", "second"):
+            started.put("/v1/acl/policy", {"Name": name, "Rules": READ})
+        yield started
+
+
+@pytest.fixture
+def page(driver: webdriver.Chrome, cluster: DevCluster) -> Iterator[Page]:
+    page = Page(driver, cluster.page)
+    page.use_token(cluster.token)
+    yield page
+    assert not driver.find_elements(By.TAG_NAME, "img"), "a user's text has become markup"
+    assert page.console_errors() == []
+
+
+def field(page: Page, label: str) -> WebElement:
+    return page.driver.find_element(By.XPATH, f"//dialog//label[starts-with(normalize-space(), '{label}')]/*")
+
+
+def fill(page: Page, label: str, text: str) -> None:
+    field(page, label).clear()
+    field(page, label).send_keys(text)
+
+
+def edit(page: Page, view: str) -> None:
+    page.open(f"access/{view}")
+    page.open_dialog("Edit…")
+
+
+def save(page: Page) -> None:
+    page.click("Save")
+    wait_for(lambda: not page.text("dialog"), "the dialog to close")
+
+
+def changes(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
+    keys = (before.keys() | after.keys()) - {"Hash", "ModifyIndex"}
+    return {key: after.get(key) for key in keys if before.get(key) != after.get(key)}
+
+
+def names(links: list[dict[str, str]]) -> list[str]:
+    return [link["Name"] for link in links]
+
+
+def test_new_token_gets_identities_and_the_read_only_policy(page: Page, cluster: DevCluster) -> None:
+    page.open("access")
+    page.open_dialog("New token…")
+    fill(page, "Description", "reader")
+    field(page, "builtin/global-read-only").click()
+    fill(page, "Service identities", "web  db:dc1,dc2")
+    fill(page, "Node identities", "h1 h2:dc2")
+    fill(page, "Expires", "2h")
+    page.click("Create")
+    page.wait_for_text("Save its secret now", where="dialog")
+    (token,) = (token for token in cluster.request("GET", "/v1/acl/tokens") if token["Description"] == "reader")
+    assert names(token["Policies"]) == ["builtin/global-read-only"]
+    assert token["ServiceIdentities"] == [{"ServiceName": "db", "Datacenters": ["dc1", "dc2"]}, {"ServiceName": "web"}]
+    assert token["NodeIdentities"] == [{"NodeName": "h1", "Datacenter": "dc1"}, {"NodeName": "h2", "Datacenter": "dc2"}]
+    assert token["ExpirationTime"]
+
+
+def test_token_edit_changes_only_the_edited_field(page: Page, cluster: DevCluster) -> None:
+    cluster.put("/v1/acl/role", {"Name": "linked"})
+    grants = {"Policies": [{"Name": "second"}, {"Name": "builtin/agent"}], "Roles": [{"Name": "linked"}]}
+    unshown = {"TemplatedPolicies": DNS, "Local": True, "ExpirationTTL": "2h"}
+    before = cluster.put("/v1/acl/token", {"Description": f"{HOSTILE}\nline 2", **grants, **unshown})
+    edit(page, f"token/{before['AccessorID']}")
+    field(page, "first").click()
+    save(page)
+    page.wait_for_text("Policies: second, builtin/agent, first", HOSTILE)
+    assert changes(before, cluster.request("GET", f"/v1/acl/token/{before['AccessorID']}")).keys() == {"Policies"}
+
+
+def test_token_of_coordctl_keeps_its_node_identity(page: Page, cluster: DevCluster) -> None:
+    created = cluster.coordctl("-o", "json", "acl", "token", "create", "--node-identity", "h1.lan", token=cluster.token)
+    accessor = json.loads(created)["accessor"]
+    edit(page, f"token/{accessor}")
+    field(page, "Node identities").send_keys(" h2")
+    save(page)
+    nodes = cluster.request("GET", f"/v1/acl/token/{accessor}")["NodeIdentities"]
+    assert nodes == [{"NodeName": "h1.lan", "Datacenter": ""}, {"NodeName": "h2", "Datacenter": "dc1"}]
+
+
+def test_renamed_policy_keeps_its_rules_and_datacenters(page: Page, cluster: DevCluster) -> None:
+    before = cluster.put("/v1/acl/policy", {"Name": "old", "Rules": f"{READ}\r\n", "Datacenters": ["dc1", "dc2"]})
+    edit(page, "policy/old")
+    fill(page, "Name", "new")
+    save(page)
+    page.wait_for_text("Policies / new", READ)
+    assert changes(before, cluster.request("GET", "/v1/acl/policy/name/new")) == {"Name": "new"}
+
+
+def test_concurrent_change_of_a_policy_is_shown_before_it_is_replaced(page: Page, cluster: DevCluster) -> None:
+    path = f"/v1/acl/policy/{cluster.put('/v1/acl/policy', {'Name': 'shared', 'Rules': READ})['ID']}"
+    edit(page, "policy/shared")
+    fill(page, "Rules", 'operator = "read"')
+    theirs = cluster.put(path, {"Name": "shared", "Rules": f"# {HOSTILE}", "Description": HOSTILE})
+    page.click("Save")
+    page.wait_for_text("modified concurrently", where="dialog")
+    assert cluster.request("GET", path) == theirs
+    assert (page.text("dialog .gone").strip(), page.text("dialog .new").strip()) == (
+        f"# {HOSTILE}",
+        'operator = "read"',
+    )
+    assert not page.driver.find_elements(By.TAG_NAME, "img")
+    save(page)
+    assert changes(theirs, cluster.request("GET", path)) == {"Rules": 'operator = "read"'}
+
+
+@pytest.mark.parametrize(
+    ("kind", "id_key", "view_key"), [("role", "ID", "Name"), ("token", "AccessorID", "AccessorID")]
+)
+def test_edit_does_not_restore_a_concurrently_revoked_policy(
+    page: Page, cluster: DevCluster, kind: str, id_key: str, view_key: str
+) -> None:
+    item = cluster.put(f"/v1/acl/{kind}", {"Name": "team", "Policies": [{"Name": "first"}], "TemplatedPolicies": DNS})
+    path = f"/v1/acl/{kind}/{item[id_key]}"
+    edit(page, f"{kind}/{item[view_key]}")
+    fill(page, "Description", HOSTILE)
+    theirs = cluster.put(path, item | {"Policies": []})
+    page.click("Save")
+    page.wait_for_text("modified concurrently", HOSTILE, where="dialog")
+    assert cluster.request("GET", path) == theirs
+    assert not field(page, "first").is_selected()
+    save(page)
+    assert changes(theirs, cluster.request("GET", path)) == {"Description": HOSTILE}
+
+
+def test_edit_continues_after_a_linked_policy_is_deleted(page: Page, cluster: DevCluster) -> None:
+    policy = cluster.put("/v1/acl/policy", {"Name": "doomed"})
+    cluster.put("/v1/acl/role", {"Name": "orphan", "Policies": [{"Name": "doomed"}]})
+    edit(page, "role/orphan")
+    fill(page, "Description", "edited")
+    cluster.request("DELETE", f"/v1/acl/policy/{policy['ID']}")
+    page.click("Save")
+    page.wait_for_text("modified concurrently", where="dialog")
+    save(page)
+    page.wait_for_text("edited")
+
+
+def test_refused_edit_stays_open_with_the_reason(page: Page) -> None:
+    edit(page, "policy/second")
+    fill(page, "Name", "first")
+    page.click("Save")
+    page.wait_for_text('A policy with name "first" already exists', where="dialog")
+
+
+def test_builtin_policy_offers_no_changes(page: Page) -> None:
+    page.open("access/policy/builtin%2Fglobal-read-only")
+    page.wait_for_text("read-only access")
+    assert not page.text("main button").strip()
