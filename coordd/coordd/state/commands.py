@@ -166,6 +166,10 @@ class Commands:
         for two_phase_kind in (c.PrepareTransaction, c.DecideTransaction):
             self._apply[two_phase_kind] = partial(self._apply[two_phase_kind], run=self._checked_part)
 
+    def close(self) -> None:
+        """Break the reference cycle, so that the rows are freed without the garbage collector."""
+        self._apply.clear()
+
     def run(self, command: Command) -> Result:
         """Apply a command. Raises: Refused, before anything was changed; UnsupportedError."""
         groups.require_here(self._rows, command)

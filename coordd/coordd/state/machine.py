@@ -605,6 +605,7 @@ class Machine(LeaderQueries):
         free_pages.release(self._connection, size)
 
     def close(self) -> None:
+        self._commands.close()
         self._connection.close()
 
     def _load(self) -> None:
