@@ -24,7 +24,8 @@ A caller can limit the work of a query or an entry (`file/meter.py`). A query th
 is run again on a `snapshot`, and an entry is applied again with pauses.
 
 Other connections can read the file concurrently. Several batches may share one transaction (`held`)
-and become visible when it commits. After a rollback the held entries are reapplied.
+and become visible when it commits. After a rollback the held entries are reapplied. Their changes to
+keys may stay buffered in memory until a statement needs them (`Rows.flush_except_keys`).
 
 Commits don't sync the file; `checkpoint` does. After a crash it may lag behind the log, and the
 missing entries are replayed.
@@ -33,6 +34,7 @@ missing entries are replayed.
 import sqlite3
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from typing import NamedTuple, Self
@@ -109,6 +111,8 @@ _META = "machine"
 PAGE_CACHE_MIB = 256
 _HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
 """A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
+_NEVER_SPILL = 2**31 - 1
+"""A number of dirty pages that SQLite's cache never reaches."""
 _MANY_CHANGES = 4_096
 """After more changed topics, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
@@ -179,7 +183,10 @@ class Machine(LeaderQueries):
         """Index of the last entry that a rolled back batch had begun."""
         self.changes: set[Topic] = set()
         """Topics that the last `apply` has touched."""
-        self._changes_by_entry: dict[Index, set[Topic]] = {}
+        self._changes_by_entry: dict[Index, set[Topic]] | None = None
+        """The same topics by entry, until `publish`. None if the history of topics can't need them."""
+        self._is_applying = False
+        self._may_spill = True
 
     @classmethod
     def open(
@@ -236,7 +243,8 @@ class Machine(LeaderQueries):
         """Apply entries in order, starting at index `first`. Raises: see the module docstring.
 
         `entries` is consumed lazily, one entry after the previous is applied, so an iterator can
-        stop early. With `held`, the commit may be deferred until a later batch or `commit`.
+        stop early. With `held`, the commit may be deferred until a later batch or `commit`, and
+        all changed pages stay in memory until then.
 
         If an entry exceeds `budget`, the batch is rolled back and OverBudgetError is raised. With
         `pause` it continues instead, as `Meter.run` describes, and the caller must `publish` it.
@@ -244,6 +252,8 @@ class Machine(LeaderQueries):
         if first != self.applied + 1:
             invariant(False, "the log is applied in order", first=first, applied=self.applied)
         self._rows.changes = set()
+        # During a pause, a reader may begin to track topics.
+        self._changes_by_entry = {} if pause is not None or self._rows.changelog.topics else None
         if budget is None:
             applied = self._attempt(first, entries, held)
         else:
@@ -257,10 +267,10 @@ class Machine(LeaderQueries):
         rows = self._rows
         self.changes = rows.changes
         rows.key_log.commit(first, self.applied)
-        if rows.changelog.topics:
+        by_entry, self._changes_by_entry = self._changes_by_entry, None
+        if by_entry is not None and rows.changelog.topics:
             for index in range(first, self.applied + 1):
-                rows.changelog.topics.record(index, self._changes_by_entry[index])
-        self._changes_by_entry.clear()
+                rows.changelog.topics.record(index, by_entry[index])
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
             rows.touches.clear()
@@ -286,15 +296,16 @@ class Machine(LeaderQueries):
 
     def _attempt(self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool) -> list[Applied]:
         before, entries = len(self.held), iter(entries)
+        self._is_applying = True
         try:
             try:
-                applied = self._take(first, entries)
+                applied = self._take(first, entries, held)
             except _CommandBugError:
                 taken = self.held[before:]
                 self._roll_back(before)
                 self._rows.changes = set()
                 self._undoable = True
-                applied = self._take(first, chain(taken, entries))
+                applied = self._take(first, chain(taken, entries), held)
             enough = len(self.held) >= _HELD_ENTRIES or self._held_bytes >= self.max_held_bytes
             self.meter.lift()
             if enough or self._held_work >= _HELD_WORK or not (held and self.held):
@@ -302,31 +313,69 @@ class Machine(LeaderQueries):
                 self._connection.execute("COMMIT")
                 self.held, self._held_bytes, self._held_work, self._undoable = [], 0, 0, False
                 self._note_digests()
+                for table in self._rows.tables:
+                    table.note_commit()
+                self._allow_spill(True)
         except FAILURES as error:
             self._roll_back(before)
             raise storage_error(error) from error
         except BaseException:
             self._roll_back(before)
             raise
+        finally:
+            self._is_applying = False
         return applied
 
-    def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]]) -> list[Applied]:
+    def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool) -> list[Applied]:
+        self._allow_spill(not held)
         if not self._connection.in_transaction:
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
+        by_entry = self._changes_by_entry
         for index, item in enumerate(entries, first):
             meter.next_item()
             term, entry = item
             self.held.append(item)
             self._held_bytes += len(entry)
+            if by_entry is None:
+                applied.append(self._entry(index, term, entry))
+                continue
             changes, rows.changes = rows.changes, set()
             applied.append(self._entry(index, term, entry))
-            self._changes_by_entry[index] = rows.changes
+            by_entry[index] = rows.changes
             changes |= rows.changes
             rows.changes = changes
-        rows.flush()
+        if held:
+            rows.flush_except_keys(self._deferred_flush)
+        else:
+            rows.flush()
         self._held_work += meter.used - used
         return applied
+
+    @contextmanager
+    def _deferred_flush(self) -> Iterator[None]:
+        """Enclose the flush of changes that earlier batches have left buffered. It needs no disk space
+        (`_allow_spill`). It is outside the budget, unless the current batch has added many changes."""
+        if self._is_applying:
+            with self.meter.unlimited() if self._rows.buffer_usage() < 2 else nullcontext():
+                yield
+            return
+        used = self.meter.used
+        try:
+            with self.meter.unlimited():
+                yield
+        except FAILURES as error:
+            self.close()  # applied changes are lost, so the transaction must never be committed
+            raise _fatal(storage_error(error)) from error
+        self._held_work += self.meter.used - used
+
+    def _allow_spill(self, allowed: bool) -> None:
+        """Set whether SQLite may spill dirty pages to the WAL, which is its only write before a commit.
+        Even a query can cause a spill, and on a full disk that would roll back the held entries."""
+        if allowed != self._may_spill:
+            with self.meter.unlimited():
+                self._connection.execute(f"PRAGMA cache_spill = {1 if allowed else _NEVER_SPILL}")
+            self._may_spill = allowed
 
     def _entry(self, index: Index, term: Term, entry: bytes) -> Applied:
         kind = entry[0] if entry else None
@@ -428,11 +477,9 @@ class Machine(LeaderQueries):
                 self._rows.touches.clear()
                 if held:
                     self._rows.changes = set()
-                    self._take(self.applied + 1, held)
+                    self._take(self.applied + 1, held, held=True)
         except (DiskFullError, *GARBLED) as error:
-            failure = error if isinstance(error, DiskFullError) else storage_error(error, done="read")
-            # Applied entries were lost, so the caller must not wait for space and continue.
-            raise StorageError(str(failure)) if isinstance(failure, DiskFullError) else failure from error
+            raise _fatal(error if isinstance(error, DiskFullError) else storage_error(error, done="read")) from error
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
@@ -564,6 +611,7 @@ class Machine(LeaderQueries):
         clients, meta = self._rows.clients, self._rows.meta
         digest = sum(table.digest for table in self._rows.tables)
         if self.held:
+            digest += sum(table.buffered_digest() for table in self._rows.tables if table.changed)
             digest += clients.digest_with(self.clients.changed()) - clients.digest
             digest += meta.digest_with([self._meta()]) - meta.digest
         return digest % MODULUS
@@ -631,6 +679,11 @@ class Machine(LeaderQueries):
         rows, position = self._rows, (self.applied, self.applied_term, self.state_time)
         known = rows.topic_floor, rows.acl_enabled, rows.feature_level
         return MetaRow(_META, *position, *known, self.configuration_index, self._configuration_text)
+
+
+def _fatal(error: StorageError) -> StorageError:
+    """Return the error for a loss of applied entries, after which the caller must not wait for space."""
+    return StorageError(str(error)) if isinstance(error, DiskFullError) else error
 
 
 def examine(path: str, limits: Limits | None = None) -> None:

@@ -5,8 +5,8 @@ watchers with calls such as `rows.touch("nodes")`.
 """
 
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import msgspec
@@ -32,6 +32,8 @@ _encoder = msgspec.json.Encoder(order="deterministic")
 from_json = msgspec.json.decode
 _decode_footprint = msgspec.msgpack.Decoder(Footprint).decode
 NEVER = MAX_TIME
+_MAX_BUFFERED_ROWS, _MAX_BUFFERED_BYTES = 512, 512 << 10
+"""Limits for the changes to keys that stay buffered after a batch. Writing them takes a few ms."""
 
 
 def to_json(value: object) -> str:
@@ -66,6 +68,9 @@ class Rows(Tables):
         }
         """The tables `restored_…`, by the name of the table that gets their rows (`restore.py`)."""
         self.tables += tuple(self.staged.values())
+        self._key_tables: tuple[Table[Any], ...] = self.kv, self.key_events, self.key_history
+        self.buffered_bytes = 0
+        """An upper bound on the size of the keys and values in the buffered changes."""
         self.index: Index = 0
         """Index of the entry that is being applied, or was applied last."""
         self.term: Term = 0
@@ -159,6 +164,7 @@ class Rows(Tables):
             table.forget(counts.get(table.name))
             table.digest = table.stored_digest = int(stored[table.name], 16)
         self._touched.clear()
+        self.buffered_bytes = 0
         self.key_log.discard_pending()
         self.invalidate_prefix_caches()
 
@@ -166,6 +172,25 @@ class Rows(Tables):
         for table in self._touched:
             if table.changed:
                 table.flush()
+        self.buffered_bytes = 0
+
+    def buffer_usage(self) -> float:
+        """Return the buffered changes to keys as a fraction of what may stay buffered after a batch."""
+        count = len(self.kv.changed) + len(self.key_events.changed)
+        return max(count / _MAX_BUFFERED_ROWS, self.buffered_bytes / _MAX_BUFFERED_BYTES)
+
+    def flush_except_keys(self, context: Callable[[], AbstractContextManager[None]]) -> None:
+        """Flush, but leave a limited number of changes to keys buffered, because larger flushes cost
+        less per row. `context` will enclose their flush."""
+        if self.buffer_usage() >= 1:
+            self.flush()
+            return
+        for table in self._touched:
+            if table.changed:
+                if table in self._key_tables:
+                    table.flush_context = context
+                else:
+                    table.flush()
 
     def look(self, sql: str, parameters: Sequence[SqlValue]) -> list[tuple[Any, ...]]:
         """Run a SELECT over any tables. It sees the changes of the current batch too."""
@@ -284,4 +309,5 @@ class Rows(Tables):
         self.connection.execute("RELEASE attempt")
         for table in self.tables:
             table.keep()
-        self.changes |= before[0]
+        before[0].update(self.changes)  # the earlier changes of the batch may be many more
+        self.changes = before[0]

@@ -7,6 +7,7 @@ import os
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import repeat
 from pathlib import Path
 
@@ -16,8 +17,9 @@ from coordd.client import Client
 from coordd.errors import BusyError, CoorddError
 from coordd.messages.client import Consistency
 from coordd.messages.command import Deregister, KvDeleteTree, Register, ServiceDefinition
+from coordd.messages.keyspace import SetHistory
 from coordd.storage.snapshot_store import EVIDENCE
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
+from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.e2e.writers import Writers, violations
 from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -115,6 +117,25 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
         assert all(server.running for server in cluster.servers)
         wait_for(lambda: any("no space left" in server.log for server in cluster.servers), "the reason in a log")
         assert_no_write_lost(cluster, writers)
+
+
+def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> None:
+    """Each list flushes the last write, which is acknowledged but not committed in the state file."""
+    with small_disks(tmp_path, 1) as cluster, cluster.client(timeout=2.0) as client:
+        cluster.wait_for_feature_level()
+        retry(lambda: client.write(SetHistory()))
+        ballast, written = fill(cluster.servers[0].data), list[str]()
+        with suppress(*TRANSIENT_ERRORS):
+            for number in range(10_000):
+                client.kv_put(key := f"{number:05}/", bytes(50_000))
+                written.append(key)
+                assert [pair.key for pair in client.kv_list(key)] == [key]
+        wait_for_log(cluster.servers[0], "no space left")
+        for key in written[-10:]:
+            assert len(retry(partial(client.kv_list, key, consistency="stale"))) == 1
+        ballast.unlink()
+        put(client, "known", b"value")
+        assert set(retry(lambda: client.kv_keys(""))) >= set(written)
 
 
 def test_sole_server_starts_and_serves_reads_on_a_full_disk(tmp_path: Path) -> None:

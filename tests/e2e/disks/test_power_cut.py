@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import seeded_rng
+from coordd.messages.keyspace import SetHistory
+from tests.e2e.cluster import retry, seeded_rng
 from tests.e2e.disks.disk import LoopDisk
 from tests.e2e.disks.power_cut import SMALL_JOURNAL, cluster_on, cut_power, find_losses
 from tests.e2e.kill_workload import KillWorkload
@@ -31,6 +32,9 @@ pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
     rng = seeded_rng()
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path) as cluster:
+        cluster.wait_for_feature_level()
+        with cluster.client() as client:
+            retry(lambda: client.write(SetHistory()))  # so that events are buffered too
         workload = KillWorkload(cluster, rng)
         workload.begin()
         for _ in range(CUTS):
@@ -42,6 +46,7 @@ def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
         records = workload.writers.finish()
         cluster.converged()
         assert not violations(records, cluster.read_all())
+        cluster.assert_equal_states()
         print(f"{sum(len(record.acknowledged) for record in records.values())} writes acknowledged, {CUTS} cuts")
         committed = min(int(each["commit_index"]) for each in cluster.converged())
         for server in cluster.servers:

@@ -321,8 +321,8 @@ class Node(Role):
             batch = until(begin_slice(self._clock), self.machine.read_ahead(first, entries))
         try:
             # Held changes are written later in one batch. While the disk is full nothing is held,
-            # so that each write needs little space.
-            applied = self.machine.apply(first, batch, held=not self.disk_full, budget=budget)
+            # so that each write needs little space. Without a budget they may not fit in memory.
+            applied = self.machine.apply(first, batch, held=not self.disk_full and budget is not None, budget=budget)
         except OverBudgetError:
             self._long_index = max(first, self.machine.aborted_at)
             return None

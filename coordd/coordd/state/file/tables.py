@@ -6,7 +6,9 @@ A batch's changes are buffered in memory and written together:
 - `flush` writes the changes with two statements, and updates `digest`.
 - `select` and similar methods flush first, which costs as much as ten changes. Frequent callers
   pass the predicate `among`, so that a flush happens only if a matching row changed.
-- After a rollback the owner calls `forget`, and rows are reread from the file.
+- The owner may leave changes buffered after a batch, and then sets `flush_context`.
+- After a commit the owner calls `note_commit`. After a rollback it calls `forget`, and the rows that
+  the transaction had written are reread from the file.
 
 To undo part of a batch, the owner calls `mark` and sets a savepoint. Later it calls `keep`, or
 rolls back to the savepoint and calls `undo`.
@@ -18,7 +20,7 @@ All work is charged to a `Meter`, so any method may abort or pause its caller.
 
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
@@ -103,6 +105,10 @@ class Table(Generic[Row]):
         """The key of the last lookup miss. An insert usually follows a miss for the same key."""
         self._large: Key = ()
         """The key of the only cached row with a large value. An update usually follows a read."""
+        self.flush_context: Callable[[], AbstractContextManager[None]] | None = None
+        """Encloses the next flush, which has changes of earlier batches and may be caused by a query."""
+        self._uncommitted: list[Key] | None = []
+        """Keys that were flushed since the last commit. None means that any row may have changed."""
         self._marked = False
         self._at_mark = (0, 0)
         self._written: set[Key] = set()
@@ -280,7 +286,7 @@ class Table(Generic[Row]):
         (self.count, self.digest), (twin.count, twin.digest) = (twin.count, twin.digest), (self.count, self.digest)
         for swapped in (self, twin):
             self._touched[swapped] = None
-            swapped._cache, swapped._absent = {}, ()
+            swapped._cache, swapped._absent, swapped._uncommitted = {}, (), None
             swapped._replaced = swapped._marked
 
     def clear(self) -> None:
@@ -288,8 +294,8 @@ class Table(Generic[Row]):
         self._meter.spend(ROW_CHANGED * self.count)
         self._connection.execute(f"DELETE FROM {self.name}")  # noqa: S608
         self._touched[self] = None
-        self.changed = {}
-        self._cache, self._absent = {}, ()
+        self.changed, self.flush_context = {}, None
+        self._cache, self._absent, self._uncommitted = {}, (), None
         self.count = self.digest = 0
         self._replaced = self._marked
 
@@ -323,6 +329,18 @@ class Table(Generic[Row]):
         bulk operation displaces no other rows."""
         if not self.changed:
             return
+        context, self.flush_context = self.flush_context, None
+        if context is None:
+            self._write_changes(evict)
+            return
+        with context():
+            self._write_changes(evict)
+
+    def _write_changes(self, evict: bool) -> None:
+        if self._uncommitted is not None:  # before rows are cached, because the loop may be aborted
+            self._uncommitted += self.changed
+            if len(self._uncommitted) > CACHED_ROWS:
+                self._uncommitted = None
         puts: list[Key] = []
         deletes: list[Key] = []
         digest = self.digest
@@ -378,6 +396,10 @@ class Table(Generic[Row]):
             digest += self._hash(row) - before
         return digest % MODULUS
 
+    def buffered_digest(self) -> int:
+        """Return what the next flush will add to `digest`. Nothing is written."""
+        return sum((0 if row is None else self._hash(row)) - before for row, before in self.changed.values())
+
     def mark(self) -> None:
         """Set the point to which `undo` returns. There is one mark at a time."""
         self.flush()
@@ -397,11 +419,19 @@ class Table(Generic[Row]):
         self.count, self.digest = self._at_mark
         self.keep()
 
+    def note_commit(self) -> None:
+        self._uncommitted = []
+
     def forget(self, count: int | None = None) -> None:
-        """Drop what is in memory, after a rollback or when the file was just opened. Without
-        `count` the rows are counted, which reads a whole index."""
-        self.changed = {}
-        self._cache, self._absent = {}, ()
+        """Drop the uncommitted rows after a rollback. Without `count`, the number of committed rows,
+        the whole cache is dropped and the rows are counted, which reads a whole index."""
+        if count is None or self._uncommitted is None:
+            self._cache = {}
+        else:
+            for key in self._uncommitted:
+                self._cache.pop(key, None)
+        self.changed, self.flush_context = {}, None
+        self._absent, self._uncommitted = (), []
         self.keep()
         if count is None:
             (count,) = self._connection.execute(f"SELECT count(*) FROM {self.name}").fetchone()  # noqa: S608

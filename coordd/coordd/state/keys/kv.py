@@ -118,6 +118,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
 def store(rows: Rows, old: KvRow | None, new: KvRow, is_identical: bool = False) -> None:
     """Replace a key's row. Every write must go through here, or agents' replicas would miss it."""
     rows.kv.put(new)
+    rows.buffered_bytes += len(new.key) + len(new.value)
     if (former := old.session if old is not None else "") != new.session:
         held_keys.adjust(rows, former, -1)
         held_keys.adjust(rows, new.session, 1)

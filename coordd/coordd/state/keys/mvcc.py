@@ -63,6 +63,7 @@ def note_deletions(rows: Rows, batches: Iterable[list[KvRow]]) -> Iterator[list[
 
 def _extend(rows: Rows, at: KeyHistoryRow, place: int, added: int, *, is_deletion: bool) -> None:
     """Record that this entry has added events of this size, up to `place`."""
+    rows.buffered_bytes += added
     if is_deletion and rows.feature_level >= levels.BULK_DELETION:
         retention.allow_deletion(rows, at, added)
     name, enabled, _, _, compacted, begins, size, keep_ms, keep_bytes = at  # `_replace` takes three times as long

@@ -49,6 +49,9 @@ class DiskHealth:
         """Stop a database from growing while the disk is full. Call this for each open database when `full` changes."""
         connection.execute(f"PRAGMA max_page_count = {1 if self.full else _MAX_PAGES}")
 
+    def lift_limit(self, connection: sqlite3.Connection) -> None:
+        connection.execute(f"PRAGMA max_page_count = {_MAX_PAGES}")
+
     def writing(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which writes fail if the disk is failing."""
         return _NO_LIMIT if self.writable is None else _limited(self.writable)

@@ -1,6 +1,7 @@
 """The production state machine on a real file, with hooks for the checkers and for disk faults."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, Self
 
 from coordd.state.machine import Applied, Machine
@@ -28,6 +29,24 @@ class WatchedMachine(Machine):
 
     def space_changed(self) -> None:
         self.health.limit(self._connection)
+
+    @contextmanager
+    def _without_page_limit(self) -> Iterator[None]:
+        """Lift the page limit, which unlike a full disk also applies to pages in memory."""
+        with self.meter.unlimited():
+            (limit,) = self._connection.execute("PRAGMA max_page_count").fetchone()
+            self.health.lift_limit(self._connection)
+            yield
+            self._connection.execute(f"PRAGMA max_page_count = {limit}")
+
+    @contextmanager
+    def _deferred_flush(self) -> Iterator[None]:
+        with nullcontext() if self._is_applying else self._without_page_limit(), super()._deferred_flush():
+            yield
+
+    def _roll_back(self, before: int) -> None:
+        with self._without_page_limit():
+            super()._roll_back(before)
 
     def checkpoint(self) -> bool:
         with self.health.writing():

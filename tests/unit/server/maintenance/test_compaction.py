@@ -158,8 +158,9 @@ def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixtu
     assert fixture.file_bytes() < MIB + MIB // 2
 
 
-def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture) -> None:
+def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     """The periodic check may always fall inside a long entry, so each completed batch must check the WAL's size too."""
+    monkeypatch.setattr("coordd.state.rows._MAX_BUFFERED_BYTES", 1)
     harness, node = fixture.harness, fixture.node
     harness.budget.entry = harness.budget.slice = 100
     fixture.compaction._max_pending_growth = MIB

@@ -20,6 +20,8 @@ from coordd.messages.keyspace import KvRead, ReadRange
 from coordd.messages.query import KvGet, KvList, KvPairs, Query
 from coordd.server.runtime import query_runner
 from coordd.state.machine import Machine
+from coordd.state.rows import Rows
+from tests.support.garbage import no_collector
 from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
 from tests.unit.server.builders import expect, write
 from tests.unit.server.support import MakeServer, RequestHarness, code
@@ -68,8 +70,17 @@ def has_tasks() -> bool:
     return any(thread.name == "task" for thread in threading.enumerate())
 
 
+def test_snapshot_is_freed_without_the_garbage_collector(server: RequestHarness) -> None:
+    with no_collector(Rows) as left:
+        assert code(server.request(Read(LIST), token=ROOT)) == "ReadResult"
+        assert server.metrics.long_queries == 1
+        assert not has_tasks()
+        assert not left()
+
+
 @pytest.mark.parametrize("query", [LIST, KvRead(ReadRange("mine/", "mine0"))], ids=["list", "range"])
 def test_no_iteration_exceeds_the_budget(server: RequestHarness, query: Query, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.node.machine.commit()  # otherwise the query also flushes the buffered keys, outside its budget
     work = WorkPerTurn(server, monkeypatch)
     assert code(server.request(Read(query), token=ROOT)) == "ReadResult"
     assert work.maximum < 1_200 < 2_400 < work.total

@@ -7,16 +7,17 @@ from pathlib import Path
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.errors import InvalidError
+from coordd.errors import InvalidError, InvariantError
 from coordd.messages.command import Command, KvDelete, KvDeleteTree, KvPut, RaiseFeatureLevel, encode
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.levels import SUPPORTED
-from coordd.messages.query import KvList
+from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
 from coordd.state.topics import KV_PREFIX, PrefixIndexes
 from coordd.types import Term
+from tests.unit.state.harness import result_of
 
 KEYS = 600
 PREFIX = ((KV_PREFIX, "k"),)
@@ -88,6 +89,7 @@ def test_aborted_batch_has_no_effect_and_pauses_change_no_result(machine: Machin
         machine.apply(KEYS + 2, batch, held=True, budget=budget)
     assert (machine.digest, machine.row_counts, machine.applied, machine.aborted_at) == (*before, KEYS + 3)
 
+    machine.commit()  # as a server does before a long entry
     used = [machine.meter.used]
 
     def pause() -> bool:
@@ -148,11 +150,27 @@ def test_clearing_a_table_counts_its_rows_although_it_takes_one_step(machine: Ma
         machine.apply(machine.applied + 1, entries(SetHistory(enabled=False)), budget=KEYS // 2)
 
 
+def test_rollback_of_many_rows_drops_the_cache(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordd.state.file.tables.CACHED_ROWS", 100)
+    with pytest.raises(InvariantError):
+        machine.apply(KEYS + 1, [*entries(KvDeleteTree("k"), KvDeleteTree("none")), (1, b"no entry")])
+    assert result_of(machine, KvPairs, KvGet("k99")).pairs
+
+
 def test_prefix_index_stays_cached_after_an_aborted_entry(machine: Machine) -> None:
     index = machine.topic_index(PREFIX)
     with pytest.raises(OverBudgetError):
         machine.apply(KEYS + 1, entries(KvDeleteTree("k")), budget=100)
     assert machine.meter.run(lambda: machine.topic_index(PREFIX), 0) == index
+
+
+@pytest.mark.parametrize("command", [KvDeleteTree("k1"), KvPut("k1", b"new"), KvPut("new", b"")])
+def test_rollback_keeps_only_committed_rows_cached(machine: Machine, command: Command) -> None:
+    with pytest.raises(InvariantError):  # the deletion of a tree flushes the command's row
+        machine.apply(KEYS + 1, [*entries(command, KvDeleteTree("none")), (1, b"no entry")])
+    assert machine.cached_answer(KvGet("k599")) is not None
+    for key, values in (("k1", [b"v"]), ("new", [])):
+        assert [pair.value for pair in result_of(machine, KvPairs, KvGet(key)).pairs] == values
 
 
 def test_prefix_indexes_are_dropped_instead_of_updated_for_very_many_keys(

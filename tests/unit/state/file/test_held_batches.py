@@ -98,7 +98,7 @@ def test_full_disk_keeps_the_held_entries(tmp_path: Path) -> None:
     limit_growth(connection)
     digest = machine.digest
     with pytest.raises(DiskFullError):
-        machine.apply(6, [put("d", bytes(100_000))], held=True)
+        machine.apply(6, [put("d", bytes(100_000))])
     assert (machine.applied, machine.digest, value(machine, "a")) == (5, digest, b"new")
     connection.execute("PRAGMA max_page_count = 1000000")
     machine.apply(6, [put("d", bytes(100_000))], held=True)

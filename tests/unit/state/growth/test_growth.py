@@ -94,7 +94,7 @@ def item_of(machine: Machine, item: Any) -> Any:
 def apply(machine: Machine, command: Command) -> object:
     """Apply a command without committing it, so that `prepare` can undo it."""
     (applied,) = machine._take(
-        machine.applied + 1, machine.read_ahead(machine.applied + 1, [(TERM, entry(command, NOW))])
+        machine.applied + 1, machine.read_ahead(machine.applied + 1, [(TERM, entry(command, NOW))]), held=False
     )
     return applied.result
 
@@ -102,6 +102,8 @@ def apply(machine: Machine, command: Command) -> object:
 def reset(machine: Machine) -> None:
     """Return to the populated state. Only the cache of the clock table is filled."""
     machine._roll_back(0)
+    for table in machine._rows.tables:
+        table.forget()
     machine._rows.range_counts = RangeCounts()
     machine._rows.prefix_indexes.forget()
     WallClock(machine._rows)
