@@ -48,6 +48,9 @@ CACHED_VALUE_BYTES = 2_048
 READ_AT_ONCE = 32
 _WORTH_ONE_STATEMENT = 4
 _FETCHED_AT_ONCE = 256
+_NO_ROW = None, 0
+new_row = tuple.__new__
+"""`new_row(KvRow, values)` takes half as long as `KvRow(*values)`, but does not check the values."""
 _columns_of = cache(get_type_hints)
 _encode = msgspec.msgpack.Encoder().encode
 _SQL_TYPES = {str: "TEXT", int: "INTEGER", bytes: "BLOB"}
@@ -194,8 +197,13 @@ class Table(Generic[Row]):
             self.flush(evict=True)
 
     def put(self, row: Row) -> None:
+        self._meter.spend(ROW_CHANGED)
         key = row[: self._width]
-        if self._replaced_by(key, row) is None:
+        old, before = self.changed.get(key) or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        self.changed[key] = row, before
+        self._absent = ()
+        self._touched[self] = None
+        if old is None:
             self.count += 1
 
     def add(self, row: Row) -> None:
@@ -214,8 +222,12 @@ class Table(Generic[Row]):
         self.count += len(rows)
 
     def delete(self, *key: SqlValue) -> bool:
-        if self._replaced_by(key, None) is None:
+        self._meter.spend(ROW_CHANGED)
+        old, before = self.changed.get(key) or self._cache.get(key) or self._fetch(key) or _NO_ROW
+        if old is None:
             return False
+        self.changed[key] = None, before
+        self._touched[self] = None
         self.count -= 1
         return True
 
@@ -343,13 +355,13 @@ class Table(Generic[Row]):
                 self._uncommitted = None
         puts: list[Key] = []
         deletes: list[Key] = []
-        digest = self.digest
+        digest, hash_of = self.digest, self._hash
         for key, (row, before) in self.changed.items():
             digest -= before
             if row is not None:
-                hashed = self._hash(row)
+                hashed = hash_of(row)
                 digest += hashed
-                puts.append((*row, hashed & _CHECKSUM))
+                puts.append(row + (hashed & _CHECKSUM,))  # noqa: RUF005  # unpacking takes three times as long
                 if not evict:
                     self._keep(key, row, hashed)
             elif before:
@@ -381,7 +393,7 @@ class Table(Generic[Row]):
         self._filed_count = len(self.changed)
         for key in self._by_first.get(first, ()):
             row, before = self.changed[key]
-            old, _ = self._cache.get(key) or (None, 0)
+            old, _ = self._cache.get(key) or _NO_ROW
             if (row is not None and among(row)) or (before and (old is None or among(old))):
                 return True
         return False
@@ -392,7 +404,7 @@ class Table(Generic[Row]):
         digest = self.digest
         for row in rows:
             key = row[: self._width]
-            _, before = self._cache.get(key) or self._fetch(key) or (None, 0)
+            _, before = self._cache.get(key) or self._fetch(key) or _NO_ROW
             digest += self._hash(row) - before
         return digest % MODULUS
 
@@ -451,20 +463,6 @@ class Table(Generic[Row]):
             return fetch_all(self._connection, self._meter, sql, parameters)
         except FAILURES as error:
             raise storage_error(error, f"table {self.name} of the replicated state", "read") from error
-
-    def _replaced_by(self, key: Key, row: Row | None) -> Row | None:
-        """Replace the row under this key, and return the previous row."""
-        self._meter.spend(ROW_CHANGED)
-        known = self.changed.get(key) or self._cache.get(key)
-        if known is None and key != self._absent:
-            known = self._fetch(key)
-        if row is None and (known is None or known[0] is None):
-            return None
-        old, before = known or (None, 0)
-        self.changed[key] = row, before
-        self._absent = ()
-        self._touched[self] = None
-        return old
 
     def _fetch(self, key: Key) -> tuple[Row, int] | None:
         if not self.count or key == self._absent:
@@ -531,12 +529,13 @@ def _create_table(name: str, row: type[tuple[object, ...]], key: tuple[str, ...]
 
 def _row_hash(table: str, meter: Meter) -> Callable[[tuple[object, ...]], int]:
     """Return the hash function for the rows of a table, which only hold text, integers and bytes."""
-    start = blake2b(digest_size=16, person=table.encode()[:16])
+    new_hash = blake2b(digest_size=16, person=table.encode()[:16]).copy
+    spend, from_bytes = meter.spend, int.from_bytes
 
     def of(row: tuple[object, ...]) -> int:
-        hashed, encoded = start.copy(), _encode(row)
-        meter.spend(ROW_HASHED + len(encoded) // BYTES_PER_UNIT)
+        hashed, encoded = new_hash(), _encode(row)
+        spend(ROW_HASHED + len(encoded) // BYTES_PER_UNIT)
         hashed.update(encoded)
-        return int.from_bytes(hashed.digest(), "little")
+        return from_bytes(hashed.digest(), "little")
 
     return of

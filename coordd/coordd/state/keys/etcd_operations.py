@@ -67,6 +67,7 @@ _COLUMNS: dict[str, tuple[str, int | str | None]] = {
     "lease": ("session", ""),
 }
 """Each attribute's column, and its value for a missing key. None makes the comparison false."""
+_PUT_DONE = PutDone()
 _READING = frozenset((ReadRange, Compare))
 _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {"=": eq, "!=": ne, ">": gt, "<": lt}
 
@@ -300,7 +301,8 @@ def _check_replaced(rows: Rows, size: int) -> None:
 def _check_put(rows: Rows, put: Put) -> KvRow | None:
     """Return the row that a put will replace, or None. Raises: Refused if the put is impossible."""
     kv.check_pair(rows, put.key, put.value or b"", kv.max_large_value(rows))
-    require_own(rows, put.key)
+    if rows.copies.count:
+        require_own(rows, put.key)
     old = rows.kv.get(put.key)
     if old is None and (put.value is None or put.lease is None):
         raise Refused(NotFound.NO_KEY_TO_KEEP, put.key[:64])
@@ -333,12 +335,12 @@ def _run(rows: Rows, step: _Step, room: ResponseBudget) -> OperationResult:
 
 def _put(rows: Rows, put: Put, old: KvRow | None) -> PutDone:
     session = put.lease or ""
-    if old is not None and (put.lease is None or _is_locked(rows, old)):
+    if old is not None and old.session and (put.lease is None or _is_locked(rows, old)):
         session = old.session
     value = old.value if put.value is None and old is not None else put.value or b""
     flags = kv.unsigned(old.flags) if old is not None else 0
     kv.write(rows, KvPut(put.key, value, flags), old, session, 0, always=True)
-    return PutDone(views.pairs([old]).pairs[0] if old is not None and put.previous else None)
+    return PutDone(views.pairs([old]).pairs[0]) if old is not None and put.previous else _PUT_DONE
 
 
 def _delete(rows: Rows, delete: DeleteRange) -> Deleted:

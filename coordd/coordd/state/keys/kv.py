@@ -15,7 +15,7 @@ from coordd.messages.keyspace import LEASE, prefix_end
 from coordd.messages.refusals import Busy, Conflict, Invalid, Refused
 from coordd.state.datacenters.read_only import is_mirrored, require_own, require_own_range, save_conflict
 from coordd.state.events import timeline
-from coordd.state.file.tables import SqlValue
+from coordd.state.file.tables import SqlValue, new_row
 from coordd.state.keys import held_keys, mvcc
 from coordd.state.keys.schema import KvDelayRow, KvRow
 from coordd.state.locks import claims as lock_claims
@@ -100,7 +100,7 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
         if rows.key_history.count:
             mvcc.note(rows, key, None)
         rows.topics.delete(KV, key)  # drop any tombstone: the new key has a higher index
-        store(rows, None, KvRow(key, flags, index, index, lock_index, 1, session, value))
+        store(rows, None, new_row(KvRow, (key, flags, index, index, lock_index, 1, session, value)))
         rows.changes.add((KV, key))
         return 1
     version = old.version + 1
@@ -111,7 +111,9 @@ def write(rows: Rows, command: KvPut, old: KvRow | None, session: str, lock_inde
             mvcc.note(rows, key, old)
         rows.changes.add((KV, key))
     modified = old.modify_index if same else index
-    store(rows, old, KvRow(key, flags, old.create_index, modified, lock_index, version, session, value), same)
+    store(
+        rows, old, new_row(KvRow, (key, flags, old.create_index, modified, lock_index, version, session, value)), same
+    )
     return version
 
 

@@ -17,6 +17,7 @@ from coordd.messages import levels
 from coordd.messages.command import Done
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, SetHistory
 from coordd.messages.refusals import Compacted, Future, Invalid, NoHistory, Refused
+from coordd.state.file.tables import new_row
 from coordd.state.keys import retention
 from coordd.state.keys.retention import EVENT_BYTES, KEYS, MIN_BYTES
 from coordd.state.keys.schema import KeyEventRow, KeyHistoryRow, KvRow
@@ -33,14 +34,14 @@ _MAX_MS = _MAX_BYTES = 1 << 40
 
 def note(rows: Rows, key: str, old: KvRow | None, *, deleted: int = 0) -> None:
     """Add an event for a key that is about to change. There must be a row in `rows.key_history`."""
-    at = rows.key_history.need(KEYS)
+    at = rows.key_history.peek(KEYS) or rows.key_history.need(KEYS)
     if not at.enabled:
         return
     if old is None:
         gone = rows.topics.get(KV, key)
         old = KvRow(key, 0, 0, gone.modify_index if gone is not None else 0, 0, 0, "", b"")
     place = at.place + 1 if at.revision == rows.index else 1
-    rows.key_events.add(KeyEventRow(rows.index, place, rows.now, deleted, *old))
+    rows.key_events.add(new_row(KeyEventRow, (rows.index, place, rows.now, deleted) + old))  # noqa: RUF005
     _extend(rows, at, place, EVENT_BYTES + len(key) + len(old.value), is_deletion=deleted > 0)
 
 
@@ -67,7 +68,9 @@ def _extend(rows: Rows, at: KeyHistoryRow, place: int, added: int, *, is_deletio
     if is_deletion and rows.feature_level >= levels.BULK_DELETION:
         retention.allow_deletion(rows, at, added)
     name, enabled, _, _, compacted, begins, size, keep_ms, keep_bytes = at  # `_replace` takes three times as long
-    at = KeyHistoryRow(name, enabled, rows.index, place, compacted, begins, size + added, keep_ms, keep_bytes)
+    at = new_row(
+        KeyHistoryRow, (name, enabled, rows.index, place, compacted, begins, size + added, keep_ms, keep_bytes)
+    )
     rows.key_history.put(retention.after_adding(rows, at))
 
 

@@ -34,7 +34,7 @@ _OVERDUE_NS = 10 * 10**9
 
 def after_adding(rows: Rows, at: KeyHistoryRow) -> KeyHistoryRow:
     """Drop old events if a cleanup is due, and return the new extent of the history."""
-    if rows.key_events.count % _LOOK_EVERY == 0 or _is_oversized(rows, at):
+    if rows.key_events.count % _LOOK_EVERY == 0 or (at.bytes > at.keep_bytes and _is_oversized(rows, at)):
         return _drop_old(rows, at)
     return at
 
