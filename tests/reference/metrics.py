@@ -8,7 +8,7 @@ from tests.reference import markdown
 _INTRODUCTION = """\
 An agent serves its own metrics at `/metrics`, those of all servers, with the label `name`, at
 `/metrics/servers`, and the health of services at `/metrics/services`
-([how to scrape them](../cluster.md#prometheus)). `coordctl info` shows the same values under
+([how to scrape them](../monitoring.md)). `coordctl info` shows the same values under
 the keys in the second column. Keys that end in `_ms` are in milliseconds there, and -1 means never;
 Prometheus gets seconds, and `NaN`. Booleans are 0 or 1. A † marks a metric that is also exported under its
 key, as a deprecated gauge."""
