@@ -68,7 +68,9 @@ class Rows(Tables):
         }
         """The tables `restored_…`, by the name of the table that gets their rows (`restore.py`)."""
         self.tables += tuple(self.staged.values())
-        self._key_tables: tuple[Table[Any], ...] = self.kv, self.key_events, self.key_history
+        self._lock_tables: tuple[Table[Any], ...] = self.locks, self.lock_grants, self.held_keys, self.topics
+        """The tables that a lock changes besides its key. A release undoes most buffered changes of the grant."""
+        self._key_tables: tuple[Table[Any], ...] = self.kv, self.key_events, self.key_history, *self._lock_tables
         self.buffered_bytes = 0
         """An upper bound on the size of the keys and values in the buffered changes."""
         self.index: Index = 0
@@ -175,13 +177,14 @@ class Rows(Tables):
         self.buffered_bytes = 0
 
     def buffer_usage(self) -> float:
-        """Return the buffered changes to keys as a fraction of what may stay buffered after a batch."""
-        count = len(self.kv.changed) + len(self.key_events.changed)
+        """Return the buffered changes as a fraction of what may stay buffered after a batch."""
+        of_locks = sum([len(table.changed) for table in self._lock_tables])
+        count = max(len(self.kv.changed) + len(self.key_events.changed), of_locks)
         return max(count / _MAX_BUFFERED_ROWS, self.buffered_bytes / _MAX_BUFFERED_BYTES)
 
     def flush_except_keys(self, context: Callable[[], AbstractContextManager[None]]) -> None:
-        """Flush, but leave a limited number of changes to keys buffered, because larger flushes cost
-        less per row. `context` will enclose their flush."""
+        """Flush, but leave a limited number of changes to keys, locks and topics buffered, because
+        larger flushes cost less per row. `context` will enclose their flush."""
         if self.buffer_usage() >= 1:
             self.flush()
             return
