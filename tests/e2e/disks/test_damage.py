@@ -11,7 +11,7 @@ import pytest
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
 from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
-from tests.e2e.state_files import checkpoint, compact_past, corrupt, fill, state_file
+from tests.e2e.state_files import FAULTY_MEMORY, checkpoint, compact_past, corrupt, fill, state_file
 from tests.support.waiting import wait_for
 
 SMALL = """
@@ -214,15 +214,6 @@ def test_scrub_and_digest_comparison_have_no_false_positives(tmp_path: Path) -> 
 
             wait_for(compared, "comparisons")
             assert cluster.metrics(server)["digests_differed"] == cluster.metrics(server)["states_lost"] == 0
-
-
-FAULTY_MEMORY = (
-    "import coordd.state.machine as machine; apply = machine.Machine.apply; left = [True]; "
-    "machine.Machine.apply = lambda self, first, entries, **options: ("
-    "apply(self, first, entries, **options), "
-    "left and self.applied > 100 and (left.clear(), setattr(self._rows.kv, 'digest', self._rows.kv.digest ^ 1)))[0]"
-)
-"""Flips one bit of the state digest in the server's memory."""
 
 
 def test_state_that_differs_from_the_majority_is_replaced(tmp_path: Path) -> None:
