@@ -18,6 +18,7 @@ export function propose({ text, fields = [], action, danger = false, act, signal
     } catch (failure) {
       error.textContent = `Failed: ${failure.message}`;
       error.hidden = false;
+      buttons.scrollIntoView({ block: "nearest" }); // in a long dialog, the error above them may be out of view
     }
     go.disabled = false;
   };

@@ -147,6 +147,10 @@ def test_edit_does_not_restore_a_concurrently_revoked_policy(
     page.wait_for_text("modified concurrently", HOSTILE, where="dialog")
     assert cluster.request("GET", path) == theirs
     assert not field(page, "first").is_selected()
+    assert page.driver.execute_script(
+        "const bottom = (selector) => document.querySelector(selector).getBoundingClientRect().bottom;"
+        "return bottom('dialog [role=alert]') <= bottom('dialog')"
+    ), "the error is scrolled out of view"
     save(page)
     assert changes(theirs, cluster.request("GET", path)) == {"Description": HOSTILE}
 

@@ -133,4 +133,6 @@ def test_access_dialogs_are_accessible(page: Page, axe: str, tmp_path: Path) -> 
         cluster.put(f"/v1/acl/policy/{policy['ID']}", {"Name": "app", "Rules": 'operator = "write"'})
         page.click("Save")
         page.wait_for_text("modified concurrently", where="dialog")
+        # axe can't measure the contrast of a line that is scrolled half out of view.
+        page.driver.execute_script("document.querySelector('dialog').scrollTop = 0")
         assert findings(page.driver, axe) == set()
