@@ -90,13 +90,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _check(config: Path | None, definitions: Path | None, *, with_files: bool) -> int:
+    from coordd_agent.services.config_warnings import collect_warnings
     from coordd_agent.settings import AgentSettings
     from coordd_agent.settings_file import configuration_errors, definition_errors
 
-    if definitions is None:
-        for warning in unknown_variables(AgentSettings, AGENT):
-            sys.stderr.write(f"note: {warning}\n")
-    errors = configuration_errors(config, with_files) if definitions is None else definition_errors(definitions)
+    variables = unknown_variables(AgentSettings, AGENT) if definitions is None else []
+    with collect_warnings() as warnings:
+        errors = configuration_errors(config, with_files) if definitions is None else definition_errors(definitions)
+    for warning in dict.fromkeys([*variables, *warnings]):
+        sys.stderr.write(f"note: {warning}\n")
     for error in errors:
         sys.stderr.write(f"coordd-agent: {error}\n")
     return 2 if errors else 0

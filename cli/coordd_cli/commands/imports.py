@@ -15,6 +15,7 @@ from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
+from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
     from coordd_cli.consul.config_files import ConsulConfig
@@ -112,6 +113,7 @@ def _secret(file: Path | None) -> str:
 def _import_state(
     call: Call, old: "OldState", secret: str, out: Path, dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
+    from coordd_cli.consul.dropped_fields import dropped_fields
     from coordd_cli.consul.transfer import target, transfer
 
     counts: dict[str, dict[str, Any]] = {}
@@ -124,7 +126,14 @@ def _import_state(
     left = [
         {"kind": kind, "name": f"all {count}", "reason": "they are not imported"} for kind, count in old.left.items()
     ]
-    return {"state": list(counts.values()), "refused": refused + [item for item in left if item["name"] != "all 0"]}
+    return {
+        "state": list(counts.values()),
+        "refused": refused + [item for item in left if item["name"] != "all 0"],
+        "dropped": [
+            row._asdict() | ({} if call.render.json else {"names": shortened(" ".join(row.names))})
+            for row in dropped_fields(old)
+        ],
+    }
 
 
 def _known_encoding(name: str) -> str:
@@ -139,10 +148,10 @@ def _known_encoding(name: str) -> str:
 def _import_files(
     call: Call, places: list[Path], out: Path, address: str, encoding: str, old: "OldState | None", dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
-    from coordd_cli.commands.host.validate import errors_of
+    from coordd_cli.commands.host.validate import validate_file
     from coordd_cli.consul.config_files import read_directories
     from coordd_cli.consul.output_files import make_directory, new_files, next_steps, write_file
-    from coordd_cli.consul.risks import refused, risks
+    from coordd_cli.consul.risks import risks, validated
 
     config = read_directories(places, encoding)
     is_server = str(config.settings.get("server")).lower() == "true"
@@ -157,16 +166,15 @@ def _import_files(
         make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, config.definitions)
     registered = old.registered if old is not None else {}
-    leaving = [
-        *refused(wanted, out, errors_of),
-        *risks(converted.agent, config.definitions, _permissions(converted, old), registered),
-    ]
+    leaving, warnings = validated(wanted, out, validate_file)
+    leaving += risks(converted.agent, config.definitions, _permissions(converted, old), registered)
     files = [{"file": str(file.path), "state": write_file(file, dry_run=dry_run)} for file in wanted]
     for sentence in config.left_out:
         call.render.note(sentence)
     return {
         "settings": [remark._asdict() for remark in converted.remarks],
         "files": files,
+        "warnings": [{"warning": warning} for warning in warnings],
         "leaves_dns": [risk._asdict() for risk in leaving],
         "next": [
             step._asdict()
@@ -230,10 +238,12 @@ _TITLES = {
     "meant differently": "Meant differently",
     "not there": "Not there, and what to do",
     "files": "Files",
+    "warnings": "Warnings about the new files",
     "leaves_dns": "This would leave DNS",
     "next": "What to do next",
     "state": "State",
     "refused": "Not taken over",
+    "dropped": "Dropped fields",
 }
 
 

@@ -3,12 +3,12 @@
 each other, such as addresses and tokens."""
 
 import re
-import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from coordd.settings.config import is_ip
-from coordd_cli.consul.settings import SETTINGS, Adapted, setting_for
+from coordd_cli.consul.settings import SETTINGS, Adapted, Setting, setting_for
+from coordd_cli.consul.watches import OTHER_INPUT, translate_watch
 
 TAKEN, DIFFERS, MISSING = "taken over", "meant differently", "not there"
 _FIRST_FREE_PORT = 1024
@@ -16,7 +16,10 @@ _FIRST_FREE_PORT = 1024
 HTTP_PORT, DNS_PORT, RAFT_PORT, CLIENT_PORT = 8500, 8600, 8310, 8311
 _ADDRESSES = re.compile(r"\{\{.*?\}\}|\S+")
 """One of the addresses in a setting. A template among them may contain blanks."""
-_WORDS = re.compile(r"[\w@%+=:,./ -]+")
+_TEMPLATE_WITH_PORT = re.compile(r"(\{\{.*\}\})(?::(\d+))?", re.DOTALL)
+_OWN_ADDRESS = ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6", "bind_addr")
+_WAN_ADDRESS = ("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6")
+_WILDCARDS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # they are read, and nothing listens there
 _EMPTY = (None, "")
 _AUTHORITIES = "client-ca.pem"
 """File for the certificates from Consul's `ca_path` directory."""
@@ -108,6 +111,7 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
         if key:
             files["agent"].setdefault("servers", []).append({"address": address, "public_key": key})
+    remarks = [_checked(remark, source, files) for remark in remarks]
     remarks.sort(key=lambda remark: (TAKEN, DIFFERS, MISSING).index(remark.part))
     return Converted(files["agent"], files["server"] if has_server else None, secrets, service_token, remarks)
 
@@ -123,7 +127,10 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
         yield Remark(MISSING, name, note="it is not a documented Consul setting")
         return
     if name == "watches":
-        yield from (Remark(MISSING, name, note=_watch(watch)) for watch in given.get(name))
+        yield from (remark for item in enumerate(given.get(name)) for remark in _watch_remarks(*item))
+        return
+    if winner := _overriding(name, row, given):
+        yield Remark(MISSING, name, note=f"dropped: {winner} is used instead")
         return
     file, _, key = row.here.partition(".")
     here, note = f"{file}.toml: {key}" if file else "", row.note
@@ -139,6 +146,16 @@ def _take(name: str, given: _Given, files: Mapping[str, dict[str, Any]]) -> Iter
     yield Remark(DIFFERS if here and note else TAKEN if here else MISSING, name, here, note)
 
 
+def _overriding(name: str, row: Setting, given: _Given) -> str:
+    """Return the setting whose different value is imported instead of this one's, or ""."""
+    is_single_value = row.convert is not None or row.here.endswith(("cert_file", "tls.key_file", "token_file"))
+    rivals = next((names for names in (_OWN_ADDRESS, _WAN_ADDRESS) if name in names), None)
+    for rival in rivals or (row.names if is_single_value else ()):
+        if given.get(rival) is not None:
+            return rival if given.get(rival) != given.get(name) else ""
+    return ""
+
+
 def put(table: dict[str, Any], key: str, value: Any) -> None:
     outer, _, inner = key.partition(".")
     if inner:
@@ -147,26 +164,23 @@ def put(table: dict[str, Any], key: str, value: Any) -> None:
         table[outer] = value
 
 
-def _watch(watch: Any) -> str:
-    """Return a remark with the `coordctl watch` command that replaces this watch."""
-    if not isinstance(watch, Mapping):
-        return "it is not a valid watch"
-    kinds = {
-        "key": ("kv", "key", ""),
-        "keyprefix": ("kv", "prefix", "*"),
-        "service": ("service", "service", ""),
-        "services": ("service", "", ""),
-        "nodes": ("node", "", ""),
-        "checks": ("check", "service", ""),
-    }
-    if (kind := str(watch.get("type"))) not in kinds:
-        return f"watches of type {kind} are not supported; use blocking queries (`index` and `wait`)"
-    here, name, ending = kinds[kind]
-    named = [str(watch[name]) + ending] if watch.get(name) else []
-    line = str(watch.get("handler") or "COMMAND")
-    # Consul has a shell run the line, which matters if there is more in it than words.
-    handler = watch.get("args") or (line.split() if _WORDS.fullmatch(line) else ["sh", "-c", line])
-    return f"a separate systemd unit that runs: {shlex.join(['coordctl', 'watch', here, *named, '--', *map(str, handler)])}"
+def _watch_remarks(number: int, given: Any) -> Iterator[Remark]:
+    watch = translate_watch(given)
+    yield Remark(MISSING, "watches", note=watch.replacement)
+    if watch.has_command:
+        yield Remark(MISSING, f"watches[{number}]", note=OTHER_INPUT)
+    for field, advice in watch.dropped:
+        yield Remark(MISSING, f"watches[{number}].{field}", note=f"dropped: {advice}")
+
+
+def _checked(remark: Remark, given: _Given, files: Mapping[str, dict[str, Any]]) -> Remark:
+    """Return the remark, or another one if it says "taken over" of a setting that no file has."""
+    file, _, key = remark.here.partition(".toml: ")
+    is_off = given.text(remark.setting).lower() in ("false", "0", "-1")
+    is_shared = remark.setting == "client_addr"  # DNS uses it even if HTTP is off
+    if remark.part != TAKEN or is_off or is_shared or _Given(files[file]).get(key) is not None:
+        return remark
+    return Remark(MISSING, remark.setting, note=f"dropped: with the other settings, {remark.here} is not used")
 
 
 # --- settings that are decided together -----------------------------------------------------------------------------------
@@ -182,17 +196,18 @@ def _complete_agent(
             remarks.append(Remark(MISSING, setting, note=f"{text} can't be imported: {error}"))
             return ""
 
-    own = given.text("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6")
-    if not own:
-        bound = given.text("bind_addr")
-        own = "" if bound in ("0.0.0.0", "::", "[::]") else bound  # noqa: S104  # it is read, and nothing listens there
+    own = given.text(*_OWN_ADDRESS)
+    if own in _WILDCARDS and own == given.text("bind_addr"):
+        own = ""
     agent["address"] = find(own, "advertise_addr") or host.find_address("")
-    if wide := given.text("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"):
+    if wide := given.text(*_WAN_ADDRESS):
         agent.setdefault("tagged_addresses", {})["wan"] = find(wide, "advertise_addr_wan") or agent["address"]
     dns = agent.setdefault("dns", {})
     dns.setdefault("domain", "consul")
     dns.setdefault("alt_domain", "coord")
     dns["nxdomain_above_names"] = [dns["domain"]]
+    if "recursors" in dns:
+        dns["recursors"] = [address for text in dns["recursors"] if (address := _recursor(text, find))]
     for name, port, key in (("http", HTTP_PORT, "http"), ("dns", DNS_PORT, "dns"), ("https", -1, "http.tls")):
         addresses = _ADDRESSES.findall(given.text(f"addresses.{name}", "client_addr")) or ["127.0.0.1"]
         hosts = [address for address in addresses if not address.startswith("unix:")]
@@ -204,6 +219,8 @@ def _complete_agent(
             put(agent, f"{key}.address", first)
             if others:
                 put(agent, f"{key}.more_addresses", others)
+            for socket in [address for address in addresses if address not in hosts]:
+                remarks.append(Remark(MISSING, f"addresses.{name}", note=f"dropped: {socket}; only TCP is supported"))
             if number < _FIRST_FREE_PORT:
                 note = "the unit may not listen there yet: docs/dns.md says what it needs (CAP_NET_BIND_SERVICE)"
                 remarks.append(Remark(DIFFERS, f"ports.{name}", here, note))
@@ -220,18 +237,35 @@ def _complete_agent(
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.hosts", note))
     if agent.get("http", {}).get("tls"):
         _tls(given, host, agent["http"]["tls"], files)
-    if (
-        scripts := "all"
-        if _is_on(given, "enable_script_checks")
-        else "files"
-        if _is_on(given, "enable_local_script_checks")
-        else ""
-    ):
-        agent["checks"] = {"scripts": scripts}
-    if sinks := given.get("audit.sink"):
-        paths = [sink["path"] for sink in sinks.values() if isinstance(sink, Mapping) and "path" in sink]
-        agent["audit"] = {"file": str(paths[0])} if paths else {}
+    if _is_on(given, "enable_script_checks"):
+        agent["checks"] = {"scripts": "all"}
+    elif _is_on(given, "enable_local_script_checks"):
+        agent["checks"] = {"scripts": "files"}
+    remarks.extend(_audit(given, agent))
     agent["services_dir"] = "services.d"
+
+
+def _recursor(text: str, find: Callable[[str, str], str]) -> str:
+    """Return a recursor's address with its template resolved, or "" if that fails."""
+    if (template := _TEMPLATE_WITH_PORT.fullmatch(text.strip())) is None:
+        return text
+    address = find(template[1], "recursors")
+    return joined(address, int(template[2])) if address and template[2] else address
+
+
+def _audit(given: _Given, agent: dict[str, Any]) -> list[Remark]:
+    """Import the path of the first audit sink, and return a remark for each other field."""
+    sinks = given.get("audit.sink") or {}
+    fields = [(name, field) for name, sink in sinks.items() if isinstance(sink, Mapping) for field in sink]
+    used = next(((name, field) for name, field in fields if field == "path"), None)
+    if used is not None:
+        agent["audit"] = {"file": str(sinks[used[0]]["path"])}
+    dropped = [f"sink.{name}.{field}" for name, field in fields if (name, field) != used]
+    if isinstance(audit := given.get("audit"), Mapping):
+        dropped += [
+            name for name in audit if name != "sink" and not (name == "enabled" and _is_on(given, "audit.enabled"))
+        ]
+    return [Remark(MISSING, f"audit.{name}", note="dropped: only the first `path` is imported") for name in dropped]
 
 
 def _listening(addresses: list[str], port: int) -> list[str]:
@@ -262,11 +296,13 @@ def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:
     has one each for its node, for services from files, and for DNS."""
     default = given.text("acl.tokens.default", "acl_token")
     own = given.text("acl.tokens.agent", "acl_agent_token") or default
-    if not own:
-        return {}, ""
-    secrets = {"agent.token": own, "dns.token": given.text("acl.tokens.dns") or default}
-    put(agent, "token_file", "agent.token")
-    put(agent, "dns.token_file", "dns.token")
+    secrets = {}
+    if own:
+        secrets["agent.token"] = own
+        put(agent, "token_file", "agent.token")
+    if own or given.text("acl.tokens.dns"):
+        secrets["dns.token"] = given.text("acl.tokens.dns") or default
+        put(agent, "dns.token_file", "dns.token")
     if default:
         secrets["http.token"] = default
         put(agent, "http.token_file", "http.token")

@@ -60,19 +60,26 @@ def risks(
             yield Risk("the HTTPS API", "agent.toml", f"{path}: {problem}")
 
 
-def refused(files: Iterable[NewFile], directory: Path, errors_of: Callable[[Path], list[str]]) -> Iterator[Risk]:
-    """Yield the problems that the new agent would report for these files, which are meant for
-    `directory`. `errors_of` runs the agent's validation in a temporary directory."""
+def validated(
+    files: Iterable[NewFile], directory: Path, validate: Callable[[Path], tuple[list[str], list[str]]]
+) -> tuple[list[Risk], list[str]]:
+    """Return the errors that the new agent would report for these files, which are meant for
+    `directory`, and its warnings. `validate` runs the agent's validation in a temporary directory."""
     with TemporaryDirectory() as name:
         temporary = Path(name)
         (temporary / "services.d").mkdir()
         for new_file in files:
-            (temporary / new_file.path.relative_to(directory)).write_text(new_file.content, encoding="utf-8")
-        for problem in errors_of(temporary / "agent.toml"):
-            its_own, _, of_file = problem.partition(f"{temporary}/")
-            file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
-            service = "all of this host" if file == "agent.toml" else f"all of {file}"
-            yield Risk(service, Path(file).name, reason.replace(f"{temporary}/", ""))
+            path = temporary / new_file.path.relative_to(directory)
+            path.touch(new_file.mode)
+            path.write_text(new_file.content, encoding="utf-8")
+        errors, warnings = validate(temporary / "agent.toml")
+    refused = []
+    for problem in errors:
+        its_own, _, of_file = problem.partition(f"{temporary}/")
+        file, _, reason = ("agent.toml", "", its_own) if its_own else of_file.partition(": ")
+        service = "all of this host" if file == "agent.toml" else f"all of {file}"
+        refused.append(Risk(service, Path(file).name, reason.replace(f"{temporary}/", "")))
+    return refused, [warning.replace(f"{temporary}/", "") for warning in warnings]
 
 
 def _reasons(instance: Instance, scripts: bool, permissions: AgentTokens | None) -> Iterator[str]:

@@ -108,6 +108,7 @@ def _read(consul: _Consul) -> OldState:
         state.acl_default = str(_deep(about, "DebugConfig", "ACLResolverSettings", "ACLDefaultPolicy") or "")
         state.acl_default = state.acl_default or str(_deep(about, "DebugConfig", "ACLDefaultPolicy") or "")
     state.queries = consul.get("query") or []
+    state.left["sessions"] = len(consul.get("session/list") or [])
     services = consul.get("agent/services").items()
     state.registered = {
         name: service["Service"] for name, service in services if not service.get("Kind")

@@ -174,7 +174,8 @@ def explain_options(command: click.Command) -> None:
             if not isinstance(command, click.Group) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
             if _is_timeout_meant_as_wait(error, command):
-                error.message += " --timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
+                advice = "--timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
+                ctx.fail(f"{error.format_message()} {advice}")
             if not isinstance(error, click.NoSuchOption):
                 raise
             # For -recurse, click names only -r.

@@ -149,7 +149,10 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def _check(settings: ServerSettings, warnings: list[str], *, with_files: bool) -> int:
-    for warning in warnings:
+    from coordd.processes.file_access import exposure
+
+    exposed = exposure(settings.secret_file) if with_files and settings.secret_file else ""
+    for warning in filter(None, [*warnings, exposed]):
         sys.stderr.write(f"note: {warning}\n")
     problems = [*_problems(settings, with_files)]
     for problem in problems:

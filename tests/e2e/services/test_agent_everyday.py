@@ -246,6 +246,20 @@ def test_service_file_takes_over_and_removes_a_registered_service(agent: AgentPr
     wait_for(lambda: not services(agent), "the catalog to follow")
 
 
+def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProcess) -> None:
+    agent.start()
+    (agent.services_dir / "a.hcl").write_text('service { name = "a.b" }\ncheks = []\n')
+    with agent.config.open("a") as file:
+        file.write("\n[cache]\nmax_entries = 7\n")
+    expected = ("ignoring cheks", "only after a restart: cache.max_entries", "DNS can't find 'a.b'")
+    for status in (0, 1):
+        done = coordctl(agent.cluster, "reload", agent=agent)
+        warnings = [line for line in done.stderr.splitlines() if line.startswith("warning: ")]
+        assert done.returncode == status, done
+        assert [sum(text in line for line in warnings) for text in expected] == [1, 1, 1], done
+        (agent.services_dir / "empty.hcl").touch()
+
+
 def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
     """Each version of the file moves a check id to the other service."""
     agent.start()

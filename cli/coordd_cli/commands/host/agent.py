@@ -56,7 +56,7 @@ def maint(
 @command
 def reload(call: Call) -> None:
     """Reload the agent's configuration, token and service files. If a file is invalid, its previous contents stay
-    in effect."""
+    in effect. Warnings name what was ignored, and settings that need a restart."""
     try:
         reply = call.link.local(Reload(), Ok)
     except InvalidError as error:
@@ -64,7 +64,9 @@ def reload(call: Call) -> None:
         for line in others:
             call.render.note(line)
         raise InvalidError(last) from error
-    call.render.done("the agent has reloaded its configuration", reloaded=True)
+    call.render.done("the agent has reloaded its configuration", reloaded=True, warnings=reply.warnings)
+    for warning in reply.warnings:
+        call.render.note(f"warning: {warning}")
     if reply.text:
         call.render.note(f"the catalog does not know yet: {reply.text}")
 

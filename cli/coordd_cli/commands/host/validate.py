@@ -3,7 +3,7 @@
 import os
 import subprocess
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -26,6 +26,11 @@ _OF_AGENTS = frozenset(
 have written `[[service]]`, as for Consul."""
 
 
+class Report(NamedTuple):
+    errors: list[str]
+    warnings: list[str]
+
+
 @command
 def validate(
     call: Call,
@@ -44,15 +49,23 @@ def validate(
         ),
     ] = False,
 ) -> None:
-    """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid."""
+    """Validate the configuration of a server or agent without starting it. Exit code 2 if it is invalid.
+
+    Warnings name what the program would ignore, such as a misspelled block. They do not change the exit code.
+    """
     files = [file for path in paths or [Path("/etc/coordd")] for file in _files(path)]
-    by_file = {file: errors_of(file, not no_files) for file in files}
-    errors = [fault for faults in by_file.values() for fault in faults]
+    by_file = {file: validate_file(file, not no_files) for file in files}
+    errors = [fault for report in by_file.values() for fault in report.errors]
     if call.render.json:
-        call.render.rows([{"file": file, "faults": faults} for file, faults in by_file.items()], ["file"])
+        rows = [
+            {"file": file, "faults": report.errors, "warnings": report.warnings} for file, report in by_file.items()
+        ]
+        call.render.rows(rows, ["file"])
     else:
-        for file, faults in by_file.items():
-            print(f"{file}: {'wrong' if faults else 'valid'}")
+        for file, report in by_file.items():
+            print(f"{file}: {'wrong' if report.errors else 'valid'}", flush=True)
+            for warning in report.warnings:
+                call.render.note(f"warning: {warning}")
         for fault in errors:
             call.render.note(fault)
     if errors:
@@ -67,19 +80,19 @@ def _files(path: Path) -> list[Path]:
     return [path / name for name in _PROGRAMS if exists(path / name)] or [path]
 
 
-def errors_of(file: Path, with_files: bool = True) -> list[str]:
-    """Return a file's errors, as the program that reads it reports them, each prefixed with the
-    file name. Without `with_files`, files that the settings refer to are not read."""
+def validate_file(file: Path, with_files: bool = True) -> Report:
+    """Return a file's errors and warnings, as the program that reads it reports them.
+    Without `with_files`, files that the settings refer to are not read."""
     try:
         reader = _reader(file)
     except ConfigError as error:
-        return [str(error)]
+        return Report([str(error)], [])
     if reader == "coordctl":
         try:
             resolve({}, {}, file, Path(os.devnull))
         except ConfigError as error:
-            return [str(error)]
-        return []
+            return Report([str(error)], [])
+        return Report([], [])
     options = ["--check-definitions", str(file)] if not reader else ["--check", "--config", str(file)]
     options += [] if with_files else ["--no-files"]
     done = subprocess.run(
@@ -90,8 +103,11 @@ def errors_of(file: Path, with_files: bool = True) -> list[str]:
         errors="replace",
         check=False,
     )
-    errors = [line.partition(": ")[2] for line in done.stderr.splitlines() if line.startswith("coordd")]
-    return errors or ([f"{file} can't be checked: {done.stderr.strip()}"] if done.returncode else [])
+    lines = [line.partition(": ") for line in done.stderr.splitlines()]
+    errors = [text for label, _, text in lines if label in _PROGRAMS.values()]
+    if done.returncode and not errors:
+        errors = [f"{file} can't be checked: {done.stderr.strip()}"]
+    return Report(errors, [text for label, _, text in lines if label == "note"])
 
 
 def _reader(file: Path) -> str:

@@ -57,7 +57,7 @@ def test_server_file_is_recognized_by_its_content(etc: Path, environment: Enviro
     )
     options = ("validate", str(file), "-o", "json")
     done = coordctl(*options, environment=environment)
-    assert json.loads(done.stdout) == [{"file": str(file), "faults": []}], done
+    assert json.loads(done.stdout) == [{"file": str(file), "faults": [], "warnings": []}], done
     key.unlink()
     done = coordctl(*options, environment=environment)
     assert (done.returncode, json.loads(done.stdout)[0]["faults"]) == (
@@ -94,3 +94,28 @@ def test_error_in_a_services_file_names_its_cause(
     file.write_text(text, encoding="utf-8")
     done = coordctl("validate", str(file), environment=environment)
     assert (done.returncode, message in done.stderr) == (2, True), done.stderr
+
+
+def test_warnings_are_printed_and_leave_the_file_valid(etc: Path, environment: Environment) -> None:
+    file = etc / "services.d" / "a.hcl"
+    file.write_text(
+        'service { name = "a.b", socket_path = "/s", check { id = "c", args = ["true"], interval = "1s" } }\n'
+        'cheks = [{ id = "x", name = "x", ttl = "10s" }]\n'
+    )
+    (etc / "token").write_text("secret")
+    (etc / "token").chmod(0o644)
+    (etc / "agent.toml").write_text("token_file = 'token'\n" + AGENT.replace("10.0.0.1", "0.0.0.0"))
+    done = coordctl("validate", str(etc / "agent.toml"), environment=environment)
+    assert (done.returncode, done.stdout) == (0, f"{etc / 'agent.toml'}: valid\n")
+    expected = (
+        "address = 0.0.0.0",
+        f"{etc / 'token'} has mode 0644",
+        f"{file}: only services and checks are read; ignoring cheks (did you mean checks?)",
+        f"{file}: service: ignoring socket_path",
+        f"{file}: DNS can't find 'a.b'",
+        f"{file}: check c is not run and keeps its service out of DNS",
+    )
+    for line, start in zip(done.stderr.splitlines(), expected, strict=True):
+        assert line.startswith(f"warning: {start}")
+    (report,) = json.loads(coordctl("validate", str(file), "-o", "json", environment=environment).stdout)
+    assert (report["faults"], len(report["warnings"])) == ([], 3)  # without agent.toml, scripts may be on
