@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, blocks, installed_hosts
 from tests.support.waiting import wait_for
+from tests.unit.testing.programs import documented_programs, with_long_timeouts
 
 NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
 
@@ -104,6 +105,41 @@ def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Container
     ann(f"{settings}; echo {secret} > token")
     wait_for(lambda: alive() == {*servers, ("h1", "agent")}, "the agent beside them")
     wait_for(lambda: re.search(r"^web +passing", ann("coordctl services"), re.MULTILINE), "its service")
+
+
+def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Container]) -> None:
+    h1 = installed["h1"]
+    h1.shell("useradd --create-home --shell /bin/bash app")
+    create_token, run = re.findall(r"```sh\n(.*?)\n```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
+
+    def app(lines: str, status: int = 0) -> str:
+        return h1.shell(f"runuser -l app -c {shlex.quote(lines)} 2>&1", status)
+
+    def save(program: str) -> None:
+        app(f"printf %s {shlex.quote(program)} > app.py")
+
+    app(f"umask 077; echo {secret_in(installed['alpha'].shell(create_token))} > app.token")
+    wait_for(lambda: "10.0.0.21" in h1.shell("coordctl resolve web.service.coord || true"), "the agent to be ready")
+    programs = documented_programs()
+    save(programs["python-1"])
+    assert "agent.sock: permission denied" in app(f"COORD_AGENT=/run/coordd/agent.sock {run}", 1)
+
+    for program in programs.values():
+        if "connect" not in program:
+            continue  # an example of `coordd.testing`, which starts its own cluster
+        save(with_long_timeouts(program, ttl=600))
+        if "sys.argv" in program:  # it needs three processes
+            version = "v7" if "version" in program else ""
+            start = f"for name in a b c; do {run} {version} $name & started+=($!); done"
+            app(start + "; for pid in ${started[@]}; do wait $pid || exit; done")
+        elif "changes(" in program or "SIGTERM" in program:  # it runs until it is stopped
+            app(f": > output; PYTHONUNBUFFERED=1 {run} > output 2>&1 < /dev/null & echo $! > pid")
+            write = "COORD_TOKEN_FILE=~/app.token coordctl kv put orders/1 new > /dev/null"
+            output = wait_for(lambda: app(f"{write}; cat output").strip(), "the program's output")  # noqa: B023
+            app("kill $(cat pid)")
+            assert re.match(r"leading \d|begin \d|\d+ .*orders/1", output), output
+        else:
+            app(run)
 
 
 def test_stop_hands_leadership_over(installed: dict[str, Container]) -> None:
