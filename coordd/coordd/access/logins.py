@@ -8,25 +8,27 @@ and identities to whoever logs in:
     token     {"team": "web", "exp": 1766400000}
     result    the identity of the service `web-api`
 
-The configuration is that of Consul's type `jwt`, with public keys: servers never fetch anything
-from other hosts. A token with an audience (`aud`) is accepted only if `BoundAudiences` names it. A
-token must have an end (`exp`), so `ExpirationLeeway` and `NotBeforeLeeway` have no effect.
+The configuration is that of Consul's type `jwt`, with static public keys or a URL from which the
+leader fetches them (`key_sources.py`). A token with an audience (`aud`) is accepted only if
+`BoundAudiences` names it. A token must expire (`exp`), so `ExpirationLeeway` and `NotBeforeLeeway`
+have no effect.
 
 This needs PyJWT, which is not installed with coordd: `pip install 'coordd[jwt]'`.
 """
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from math import isfinite
 from typing import Any, NamedTuple
 
 from coordd.access.builtin import GLOBAL_MANAGEMENT
+from coordd.access.key_sources import DISCOVERY_URL, SOURCE_SETTINGS, SigningKey, source_of
 from coordd.errors import DeniedError, InvalidError
 from coordd.expressions.filters import compile_expression
 from coordd.expressions.schema import Map, Shape, Strings, Text
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity
-from coordd.messages.acl_query import AuthMethodInfo, BindingRuleInfo
+from coordd.messages.acl_query import BindingRuleInfo
 from coordd.messages.durations import parse_duration
 
 KIND = "jwt"
@@ -38,7 +40,7 @@ _MAPS = ("ClaimMappings", "ListClaimMappings")
 _STRINGS = ("BoundIssuer",)
 _LEEWAY = "ClockSkewLeeway"
 _LEEWAYS = (_LEEWAY, "ExpirationLeeway", "NotBeforeLeeway")
-_NAMES = {name.lower(): name for name in (*_LISTS, *_MAPS, *_STRINGS, *_LEEWAYS)}
+_NAMES = {name.lower(): name for name in (*_LISTS, *_MAPS, *_STRINGS, *SOURCE_SETTINGS, *_LEEWAYS)}
 """The settings by their names in lower case: Ansible's module writes `JWTValidationPubkeys`."""
 _DEFAULT_LEEWAY_S = 60.0
 _NANOSECONDS = 10**9
@@ -60,6 +62,25 @@ class Identity(NamedTuple):
 
     value: Mapping[str, str]
     list: Mapping[str, tuple[str, ...]]
+    absent_values: frozenset[str] = frozenset()
+    """The names in `value` whose claims the token lacks."""
+    absent_lists: frozenset[str] = frozenset()
+
+
+class _Claims(dict[str, Any]):
+    """Mapped claims for a selector. An absent claim is not `in` the map, as in Consul. It still
+    compares as empty, so that `value.team != ""` does not match a token without a team."""
+
+    def __init__(self, values: Mapping[str, Any], absent: frozenset[str]) -> None:
+        super().__init__(values)
+        self._absent = absent
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) and name not in self._absent
+
+
+class UnknownKeyError(DeniedError):
+    """No fetched key verifies a token's signature. Newer keys might."""
 
 
 class Bound(NamedTuple):
@@ -79,16 +100,22 @@ def check_config(text: str) -> dict[str, Any]:
             known = ", ".join(_NAMES.values())
             raise InvalidError(f"Invalid Auth Method: {key[:64]!a} is unknown or of a wrong type; known are {known}")
         config[name] = value
-    if not config.get("JWTValidationPubKeys"):
-        raise InvalidError("Invalid Auth Method: JWTValidationPubKeys is needed: keys are given, not fetched")
-    if len(config["JWTValidationPubKeys"]) > _MAX_KEYS:
+    if source_of(config) is None and len(config["JWTValidationPubKeys"]) > _MAX_KEYS:
         raise InvalidError(f"Invalid Auth Method: more than {_MAX_KEYS} keys")
     if unknown := set(config.get("JWTSupportedAlgs") or ()) - set(_ASYMMETRIC):
         raise InvalidError(f"Invalid Auth Method: unsupported algorithms: {', '.join(sorted(unknown))}")
     return config
 
 
+def has_source_settings(text: str) -> bool:
+    """Return whether a JSON configuration has a setting for fetched keys, even an empty one.
+    Servers below feature level 14 refuse all logins with such a method."""
+    return any(_NAMES.get(key.lower()) in SOURCE_SETTINGS for key in json.loads(text or "{}"))
+
+
 def _is_valid_setting(name: str, value: object) -> bool:
+    if name in SOURCE_SETTINGS:
+        return value is None or isinstance(value, str)
     if name in _LISTS:
         return value is None or (isinstance(value, list) and all(isinstance(item, str) for item in value))
     if name in _MAPS:
@@ -117,38 +144,67 @@ def public_key(text: str) -> Any:
     return x509.load_pem_x509_certificate(data).public_key() if b"CERTIFICATE" in data else load_pem_public_key(data)
 
 
-def identity_of(method: AuthMethodInfo, bearer: str) -> Identity:
-    """Check the token of a login, and return its mapped claims. Raises: DeniedError if the method
-    does not accept the token, InvalidError if it can't be checked."""
+def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[SigningKey] = ()) -> Identity:
+    """Verify a login's token with the method's static keys, or else with the `fetched` ones, and
+    return its mapped claims. Raises: DeniedError if the method does not accept the token, which may
+    be an UnknownKeyError, or InvalidError if the token can't be checked."""
     try:
         import jwt
     except ImportError as error:
         raise InvalidError("PyJWT is missing on the servers: pip install 'coordd[jwt]' there") from error
-    config = check_config(method.config)
     if len(bearer) > _MAX_TOKEN:
         raise DeniedError("permission denied: the token is too long")
-    audiences = config.get("BoundAudiences") or None
-    reason = "no key fits"
-    for key in config["JWTValidationPubKeys"]:
+    static = config.get("JWTValidationPubKeys")
+    reason = ""
+    for key in static or _candidates(config, bearer, fetched):
         try:
-            claims = jwt.decode(
-                bearer,
-                public_key(key),
-                algorithms=config.get("JWTSupportedAlgs") or _ASYMMETRIC,
-                audience=audiences,
-                issuer=config.get("BoundIssuer") or None,
-                leeway=_seconds(config[_LEEWAY]) or 0.0 if config.get(_LEEWAY) else _DEFAULT_LEEWAY_S,
-                options={"require": ["exp"], "verify_aud": audiences is not None},
-            )
+            claims = _decode(config, bearer, public_key(key) if static else key)
         except Exception as error:  # anyone may send a token, so any error is possible
             if not isinstance(error, jwt.InvalidSignatureError):
-                reason = str(error)
+                reason = str(error) or type(error).__name__
             continue
-        if audiences is None and claims.get("aud"):
-            reason = "the token is for an audience (aud), and the auth method names none in BoundAudiences"
-            break
+        if not config.get("BoundAudiences") and claims.get("aud"):
+            raise _refusal("the token is for an audience (aud), and the auth method names none in BoundAudiences")
+        if config.get(DISCOVERY_URL) and claims.get("iss") != config[DISCOVERY_URL]:
+            raise _refusal(f"the token's issuer (iss) is not the {DISCOVERY_URL}")
         return _mapped(config, claims)
-    raise DeniedError(f"permission denied: the login is refused: {reason[:200]}")
+    if reason or static:
+        raise _refusal(reason or "no key fits")
+    raise _refusal("no key of the identity provider verifies the signature", UnknownKeyError)
+
+
+def _refusal(reason: str, kind: type[DeniedError] = DeniedError) -> DeniedError:
+    return kind(f"permission denied: the login is refused: {reason[:200]}")
+
+
+def _candidates(config: Mapping[str, Any], bearer: str, keys: Sequence[SigningKey]) -> list[Any]:
+    """Return the public keys that match the token's algorithm, and its key id if it has one. Keys
+    and URLs in the token's header (`jwk`, `jku`, `x5u`) are ignored. Raises: DeniedError."""
+    import jwt
+
+    try:
+        header = jwt.get_unverified_header(bearer)
+    except Exception as error:
+        raise _refusal(str(error)) from error
+    algorithm, key_id = header.get("alg"), header.get("kid")
+    if algorithm not in (config.get("JWTSupportedAlgs") or _ASYMMETRIC):
+        raise _refusal("the token's algorithm (alg) is not allowed")
+    return [key.public_key for key in keys if algorithm in key.algorithms and (not key_id or key.id == key_id)]
+
+
+def _decode(config: Mapping[str, Any], bearer: str, key: Any) -> dict[str, Any]:
+    import jwt
+
+    audiences = config.get("BoundAudiences") or None
+    return jwt.decode(
+        bearer,
+        key,
+        algorithms=config.get("JWTSupportedAlgs") or _ASYMMETRIC,
+        audience=audiences,
+        issuer=config.get("BoundIssuer") or None,
+        leeway=_seconds(config[_LEEWAY]) or 0.0 if config.get(_LEEWAY) else _DEFAULT_LEEWAY_S,
+        options={"require": ["exp"], "verify_aud": audiences is not None},
+    )
 
 
 def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
@@ -159,7 +215,11 @@ def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
         claimed = _claim(claims, claim)
         strings = map(_text, claimed if isinstance(claimed, list) else [claimed])
         lists[name] = tuple(text for text in strings if text)
-    return Identity(values, lists)
+    absent_values, absent_lists = (
+        frozenset(name for claim, name in (config.get(setting) or {}).items() if _claim(claims, claim) is None)
+        for setting in _MAPS
+    )
+    return Identity(values, lists, absent_values, absent_lists)
 
 
 def _claim(claims: Mapping[str, Any], name: str) -> object:
@@ -186,7 +246,8 @@ def _text(value: object) -> str:
 def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> Bound:
     """Return what the binding rules give to this identity. A rule gives nothing if its name refers
     to a value that is missing. Raises: InvalidError."""
-    document = {"value": dict(who.value), "list": {name: list(values) for name, values in who.list.items()}}
+    lists = {name: list(values) for name, values in who.list.items()}
+    document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(lists, who.absent_lists)}
     policies, services, nodes, roles = [], [], [], []
     for rule in rules:
         if rule.selector and not compile_expression(rule.selector, SELECTOR_SHAPE)(document):

@@ -17,6 +17,8 @@ _ESCAPED = re.compile(
 )
 """Matches a string that uses only Go's escapes. Python would accept others too."""
 
+_MISSING = object()
+
 _GRAMMAR = r"""
 ?start: any
 ?any: all ("or" all)*
@@ -168,7 +170,7 @@ def _reach(match: _Match, shape: Shape, names: tuple[str, ...]) -> Test:
         inner = _reach(match, shape.of, rest)
         # A missing key equals nothing and is empty.
         absent = match.negative != (match.verb == "Is Empty")
-        return lambda item: inner(item[name]) if item and name in item else absent
+        return lambda item: absent if not item or (value := item.get(name, _MISSING)) is _MISSING else inner(value)
     if isinstance(shape, Mapping) and name in shape:
         inner = _reach(match, shape[name], rest)
         return lambda item: inner(item.get(name) if item else None)

@@ -112,6 +112,8 @@ PERMISSION_WAKEUPS = Feature(13, "Blocking queries wake when their token gains p
 
 REFUSAL_CODES = Feature(14, "Refusals are stored as a code with arguments, so their wording can change.")
 ROLE_CAS = Feature(14, "A role can be changed with compare-and-swap, as the web UI does.")
+FETCHED_JWT_KEYS = Feature(14, "Auth methods can fetch their keys from a JWKS or OIDC discovery URL.")
+ABSENT_CLAIMS = Feature(14, 'The selector `"NAME" in value` of a binding rule is false if the JWT lacks that claim.')
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

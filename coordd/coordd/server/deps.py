@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from coordd.access.key_sources import KeySource
 from coordd.messages.peer import Hello
 from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
@@ -16,6 +17,7 @@ from coordd.server.rpc.answer_cache import AnswerCache
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.replies import Replies
 from coordd.server.runtime.child_process import Process
+from coordd.server.runtime.key_fetch import KeyFetch, start_key_fetch
 from coordd.server.runtime.metrics import ServerMetrics, log_event
 from coordd.server.runtime.small_writes import SmallWrites
 from coordd.server.runtime.tasks import Budget
@@ -68,6 +70,8 @@ class Deps:
     """Called with each of the server's lifecycle events."""
     metrics: Callable[[], dict[str, str | int | float | bool]] = dict
     """Returns further values for `coordctl info`."""
+    start_key_fetch: Callable[[KeySource], KeyFetch] = start_key_fetch
+    """Starts to download an identity provider's keys."""
     budget: Budget = field(default_factory=Budget)
     snapshot_idle_seconds: float = 30.0
     """Time without progress after which a snapshot transfer is aborted."""

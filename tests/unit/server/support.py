@@ -60,6 +60,7 @@ from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.rpc.replies import Waiter
+from coordd.server.runtime.key_fetch import KeyFetch
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.tasks import Budget
 from coordd.server.settings import ClientSettings, LimitSettings
@@ -295,6 +296,8 @@ class NodeHarness:
         self.watched: list[bool] = []
         """True for each registration with the poller, and False for each removal."""
         self.start_gateway: Callable[[], Any] = lambda: None
+        self.key_fetches: list[KeyFetch] = []
+        """The fetches of JWT keys that the server has started. The test sets their results."""
         self.settings = builders.settings(directory, clients=self.CLIENT_SETTINGS, limits=limits or LimitSettings())
         listed = [Contact(f"s{n}", f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", KEY(f"s{n}")) for n in (1, 2, 3)]
         self.roster = Roster(KEY("s1"), listed)
@@ -351,7 +354,12 @@ class NodeHarness:
             watch=lambda thing, begins: self.watched.append(begins),
             metrics=lambda: {"extra": 1},
             budget=self.budget,
+            start_key_fetch=self._start_key_fetch,
         )
+
+    def _start_key_fetch(self, source: object) -> KeyFetch:
+        self.key_fetches.append(KeyFetch())
+        return self.key_fetches[-1]
 
     @property
     def last_index(self) -> Index:

@@ -138,7 +138,7 @@ async def _set_method(request: Request, given: _Method) -> Answer:
     if given.token_locality not in ("", "local", "global"):
         raise HttpError(400, "Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
     config = json.dumps(given.config, ensure_ascii=False, sort_keys=True)
-    for number, key in enumerate(check_config(config)["JWTValidationPubKeys"]):
+    for number, key in enumerate(check_config(config).get("JWTValidationPubKeys") or ()):
         try:
             public_key(key)
         except ValueError as error:

@@ -277,6 +277,7 @@ class ClientHandler:
         self._run_duty(self._duties.tick, now, self._wall(), caught_up=caught_up, waiting_since=waiting_since)
         self._run_duty(self.coordinator.tick, now)
         self.barrier.intents.expire(now)
+        self.writes.key_cache.tick(now)
         self._propose(now)
         self._operator.run_once(now)
         self.proposals.expire(now)

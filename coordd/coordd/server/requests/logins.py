@@ -1,9 +1,14 @@
 """Log in with a JSON Web Token: create an ACL token according to the binding rules."""
 
+from collections.abc import Callable
+from typing import TypeAlias
+
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.access.logins import bound, identity_of
-from coordd.errors import ConflictError, DeniedError, InvalidError
-from coordd.messages.acl import AclSetToken
+from coordd.access.key_sources import KeySource, source_of
+from coordd.access.logins import Identity, UnknownKeyError, bound, check_config, has_source_settings, identity_of
+from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, RequestError
+from coordd.messages import levels as features
+from coordd.messages.acl import AclSetMethod, AclSetToken
 from coordd.messages.acl_query import (
     AuthMethodInfo,
     AuthMethods,
@@ -14,22 +19,101 @@ from coordd.messages.acl_query import (
     Login,
     Roles,
 )
+from coordd.messages.client import ReplyBody
 from coordd.messages.query import ListPolicies, Policies
+from coordd.server.consensus.node import Node
+from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.key_cache import MAX_AGE_S, MIN_INTERVAL_S, KeyCache
+from coordd.server.rpc.replies import Waiter
 from coordd.server.rpc.validation import require_lower_case
 from coordd.state.access.acl import HASH_BYTES
 from coordd.state.machine import Machine
 
 _MILLISECOND = 1_000_000
+_NO_RESPONSE = "no response before the request's deadline"
+
+Retry: TypeAlias = Callable[[float], ReplyBody | None]
+"""Handles a request again from its start, because the state may have changed while it waited."""
 
 
-def login_command(machine: Machine, login: Login, date: int) -> AclSetToken:
+class Logins:
+    """Verifies logins and auth methods on the leader, by the contract in `key_cache.py`."""
+
+    def __init__(self, node: Node, levels: Levels, keys: KeyCache) -> None:
+        self._node = node
+        self._levels = levels
+        self._keys = keys
+
+    def command(
+        self, login: Login, date: int, waiter: Waiter, retry: Retry, arrived: float, now: float
+    ) -> AclSetToken | None:
+        """Return the command that creates a login's token, or None if the login waits for keys.
+        Raises: RequestError."""
+        machine = self._node.machine
+        if not machine.acl_enabled:
+            raise ConflictError("access control is off: no login is needed")
+        if (method := _method(machine, login.method)) is None:
+            raise DeniedError("ACL token not found: there is no such auth method")
+        config, bearer = check_config(method.config), login.bearer.decode("ascii", "replace")
+        if (source := self._source(method.config)) is None:
+            return _token_command(machine, method, identity_of(config, bearer), login, date)
+        cached = self._keys.get(source, now)
+        try:
+            who = identity_of(config, bearer, cached.keys)
+        except UnknownKeyError:
+            is_current = cached.started_at >= arrived
+            if not (is_current or cached.is_failing(now)) and self._keys.wait(source, waiter, retry, arrived, now):
+                return None
+            if cached.error or not is_current:
+                cause = cached.error or _NO_RESPONSE
+                raise RequestError(f"cannot fetch the keys of auth method {method.name}: {cause}") from None
+            raise
+        if cached.is_older(MAX_AGE_S, now):
+            if self._keys.wait(source, waiter, retry, arrived, now):
+                return None
+            # A client must not be able to use a withdrawn key by choosing a short deadline.
+            raise BusyError(f"the keys of auth method {method.name} are being refreshed: try again")
+        if cached.error:
+            self._keys.refresh(source, now)
+        return _token_command(machine, method, who, login, date)
+
+    def check_method(self, command: AclSetMethod, waiter: Waiter, retry: Retry, arrived: float, now: float) -> bool:
+        """Fetch the keys of an auth method that is being written, and return False while the write
+        waits for them. A method that keeps its source can be changed while the provider is down.
+        Raises: RequestError."""
+        if (source := self._source(command.config)) is None:
+            return True
+        cached = self._keys.get(source, now)
+        is_old = cached.is_older(MIN_INTERVAL_S, arrived)
+        if is_old and not cached.is_failing(now) and self._keys.wait(source, waiter, retry, arrived, now):
+            return False
+        if (cached.error or is_old) and source != self._stored_source(command.name):
+            # `nomad setup consul` recognizes "error checking JWKSURL".
+            raise InvalidError(f"Invalid Auth Method: error checking {source.setting}: {cached.error or _NO_RESPONSE}")
+        return True
+
+    def _source(self, config: str) -> KeySource | None:
+        """Return a configuration's source of keys, if it has one. Raises: InvalidError, or as
+        `Levels.require_level` while an older server, which would refuse the logins, may lead."""
+        if not has_source_settings(config):
+            return None
+        self._levels.require_level(features.FETCHED_JWT_KEYS, "an auth method with JWKSURL or OIDCDiscoveryURL")
+        return source_of(check_config(config))
+
+    def _stored_source(self, name: str) -> KeySource | None:
+        method = _method(self._node.machine, name)
+        try:
+            return self._source(method.config) if method is not None else None
+        except InvalidError:
+            return None
+
+
+def _token_command(machine: Machine, method: AuthMethodInfo, who: Identity, login: Login, date: int) -> AclSetToken:
     """Return the command that creates the token for a login. Policies and roles that are bound but
     don't exist are left out, as in Consul. Raises: DeniedError, InvalidError, or ConflictError if
-    access control is off or the accessor is in use."""
-    if not machine.acl_enabled:
-        raise ConflictError("access control is off: no login is needed")
-    method = _method(machine, login.method)
-    who = identity_of(method, login.bearer.decode("ascii", "replace"))
+    the accessor is in use."""
+    if machine.feature_level < features.ABSENT_CLAIMS:
+        who = Identity(who.value, who.list)
     _require_new(machine, login)
     rules = machine.query(ListBindingRules(method=method.name), ALLOW_ALL).value
     own = list(rules.rules) if isinstance(rules, BindingRules) else []
@@ -68,8 +152,6 @@ def _require_new(machine: Machine, login: Login) -> None:
         raise ConflictError("Provided AccessorID is already in use")
 
 
-def _method(machine: Machine, name: str) -> AuthMethodInfo:
+def _method(machine: Machine, name: str) -> AuthMethodInfo | None:
     methods = machine.query(ListAuthMethods(name), ALLOW_ALL).value if name else None
-    if not isinstance(methods, AuthMethods) or not methods.methods:
-        raise DeniedError("ACL token not found: there is no such auth method")
-    return methods.methods[0]
+    return methods.methods[0] if isinstance(methods, AuthMethods) and methods.methods else None

@@ -18,7 +18,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, InvalidError, NotLeaderError, RequestError, invariant
 from coordd.messages import client as wire
 from coordd.messages import levels as features
-from coordd.messages.acl import AclEnrol, AclStart
+from coordd.messages.acl import AclEnrol, AclSetMethod, AclStart
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FinishRestore
 from coordd.messages.codec import MAX_COMMAND_BYTES
@@ -60,7 +60,8 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import ReadBarrier
-from coordd.server.requests.logins import login_command
+from coordd.server.requests.key_cache import KeyCache
+from coordd.server.requests.logins import Logins
 from coordd.server.requests.mirror_check import check_source
 from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.two_phase.coordinator import Coordinator
@@ -121,6 +122,8 @@ class Writes:
         self._gateway = gateway
         self.coordinator = coordinator
         self._clock = deps.clock
+        self.key_cache = KeyCache(deps, barrier)
+        self._logins = Logins(node, levels, self.key_cache)
         self._begun: dict[tuple[int, int], float] = {}
         """Deadlines of writes that need preceding commands, by client and sequence number. An entry
         is kept until its deadline."""
@@ -259,6 +262,20 @@ class Writes:
         else:
             self._propose_plain(write)
 
+    def _propose_method(self, write: _Checked) -> None:
+        """Propose `AclSetMethod` once its identity provider, if it has one, has been checked."""
+        body, command, _, waiter, arrived, _ = write
+        assert isinstance(command, AclSetMethod)
+
+        def attempt(now: float) -> None:
+            if not self._node.ready:
+                raise NotLeaderError("this server does not lead")
+            self._authority.require(waiter.token, command)  # the token may be revoked during the fetch
+            if self._is_duplicate_or_expired(body) or self._logins.check_method(command, waiter, attempt, arrived, now):
+                self._propose_plain(write._replace(now=now))
+
+        attempt(arrived)
+
     def _handle_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
     ) -> wire.ReplyBody | None:
@@ -371,8 +388,16 @@ class Writes:
 
     def log_in(self, body: Login, waiter: Waiter, now: float) -> None:
         """Propose a new token for a login. No token is needed for this: the auth method decides."""
+        self._attempt_login(body, waiter, now, now)
+
+    def _attempt_login(self, body: Login, waiter: Waiter, arrived: float, now: float) -> None:
+        if not self._node.ready:
+            raise NotLeaderError("this server does not lead")
         state_time = self._duties.state_time(now, self._wall())
-        command = login_command(self._node.machine, body, self._duties.date(now, self._wall()))
+        retry = partial(self._attempt_login, body, waiter, arrived)
+        command = self._logins.command(body, self._duties.date(now, self._wall()), waiter, retry, arrived, now)
+        if command is None:
+            return
         self._levels.require(command)
         self._require_space(command)
         self._proposals.add(_entry_without_client(state_time, _require_length(encode(command))), waiter)
@@ -410,6 +435,7 @@ class _Special(NamedTuple):
 
 _DEFAULT = _Special()
 _SPECIAL: dict[type, _Special] = {
+    AclSetMethod: _Special(Writes._propose_method),
     FinishRestore: _Special(Writes._propose_revocation),
     FollowKeys: _Special(Writes._propose_mirror),
     ForceLockRelease: _Special(Writes._propose_revocation),

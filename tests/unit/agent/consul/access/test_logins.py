@@ -156,7 +156,7 @@ async def test_unknown_auth_method_and_logout_without_login_are_denied(sso: AclA
     ("path", "body", "text"),
     [
         ("auth-method", {"Name": "a", "Type": "bogus"}, "Invalid Auth Method: Type should be one of: [jwt]"),
-        ("auth-method", {"Name": "a", "Type": "jwt"}, "Invalid Auth Method: JWTValidationPubKeys is needed"),
+        ("auth-method", {"Name": "a", "Type": "jwt"}, "Invalid Auth Method: exactly one of"),
         ("auth-method", {"Name": "a", "Type": "jwt", "Config": {"JWKSURL": "x"}}, "Invalid Auth Method: 'JWKSURL'"),
         ("auth-method", {"Name": "a b", "Type": "jwt"}, "Invalid Auth Method: invalid Name."),
         ("auth-method", {"Name": "a", "Type": "jwt", "MaxTokenTTL": "1s"}, "MaxTokenTTL 1s cannot be less than 1m0s"),

@@ -1,0 +1,75 @@
+"""Logins over HTTP, with keys that a real server fetches from a mock identity provider."""
+
+import json
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.e2e.agents import AgentProcess, run_coordctl
+from tests.e2e.cluster import ServerCluster
+from tests.support.identity_provider import DISCOVERY_PATH, Signer, identity_provider, jwks, response
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+OLD, NEW = Signer("old"), Signer("new")
+
+
+def call(method: str, url: str, document: object, token: str = "") -> tuple[int, str]:
+    request = urllib.request.Request(url, json.dumps(document).encode(), {"X-Consul-Token": token}, method=method)
+    try:
+        with urllib.request.urlopen(request, timeout=TIMEOUT_S) as reply:
+            return reply.status, reply.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
+def test_logins_follow_a_slow_rotation_and_survive_an_outage(tmp_path: Path) -> None:
+    with (
+        ServerCluster(tmp_path / "cluster", count=1) as cluster,
+        identity_provider(tmp_path) as provider,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        cluster.bootstrap()
+        root = json.loads(run_coordctl(cluster, "acl", "bootstrap", "-o", "json"))["secret"]
+        (tmp_path / "root").write_text(root)
+        provider.routes[DISCOVERY_PATH] = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
+        provider.routes["/keys"] = jwks(OLD)
+        asked, may_respond = threading.Event(), threading.Event()
+
+        def rotate_slowly() -> Iterator[bytes]:
+            asked.set()
+            may_respond.wait(TIMEOUT_S)
+            yield response(200, json.dumps(jwks(NEW)).encode())
+
+        with AgentProcess(cluster, "a") as agent:
+            agent.configure(f'token_file = "{tmp_path / "root"}"')
+            agent.start()
+            acl = f"{agent.http}/v1/acl"
+            wait_for(lambda: call("GET", f"{acl}/auth-methods", None, root)[0] == 200, "the agent to know of ACLs")
+
+            def log_in(signer: Signer) -> tuple[int, str]:
+                return call("POST", f"{acl}/login", {"AuthMethod": "ci", "BearerToken": signer.token(iss=provider.url)})
+
+            config = {"OIDCDiscoveryURL": provider.url}
+            method = {"Name": "ci", "Type": "jwt", "Config": config}
+            status, text = call("PUT", f"{acl}/auth-method", method, root)
+            assert (status, "error checking OIDCDiscoveryURL: TLS certificate" in text) == (400, True), text
+            config["OIDCDiscoveryCACert"] = provider.ca_cert
+            assert call("PUT", f"{acl}/auth-method", method, root)[0] == 200
+            rule = {"AuthMethod": "ci", "BindType": "service", "BindName": "web"}
+            assert call("PUT", f"{acl}/binding-rule", rule, root)[0] == 200
+
+            provider.routes["/keys"] = rotate_slowly
+            waiting = pool.submit(wait_for, lambda: log_in(NEW)[0] == 200, "a login with the new key")
+            assert asked.wait(TIMEOUT_S)
+            assert log_in(OLD)[0] == 200
+            may_respond.set()
+            waiting.result()
+
+            provider.routes["/keys"] = response(503)
+            failure = 500, "cannot fetch the keys of auth method ci: HTTP status 503"
+            wait_for(lambda: log_in(OLD) == failure, "an error with the cause")
+            assert log_in(NEW)[0] == 200
