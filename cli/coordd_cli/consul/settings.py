@@ -139,7 +139,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting(
         "ports.server", "server.raft_address", "ports 8310 and 8311 of the server's address, to be open in firewalls"
     ),
-    Setting("unix_sockets", "agent.local_socket", "for coordctl; Consul's API has none"),
+    Setting("unix_sockets", "agent.local_socket", "for coordctl only; `user`, `group` and `mode` are dropped"),
     Setting("ports.grpc ports.grpc_tls addresses.grpc addresses.grpc_tls xds", note=_NO_MESH),
     Setting("ports.serf_lan ports.serf_wan serf_lan serf_wan gossip_lan gossip_wan", note=_NO_GOSSIP),
     Setting("serf_lan_allowed_cidrs serf_wan_allowed_cidrs", note=_NO_GOSSIP),
