@@ -20,6 +20,7 @@ from typing import TypeAlias
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import BatchResults, Error, ReplyBody, Written
+from coordd.messages.keyspace import Deleted, KvOutcome, PutDone, TxnResult
 from coordd.messages.query import Transacted
 from coordd.messages.write_batch import MAX_WRITES
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal
@@ -29,6 +30,9 @@ from coordd.state.commands import Result
 from coordd.state.keys import transactions
 from coordd.storage.latency import Latency
 from coordd.types import Index, Term
+
+_WITHOUT_VALUES = PutDone(), TxnResult(True, (PutDone(),)), Deleted(1), Deleted(0)
+"""The results of a `KvChange` that may share a reply. Others may each hold several MiB of values."""
 
 
 def refusal_error(refusal: Refusal, hint: str = "") -> RequestError:
@@ -140,7 +144,9 @@ class Proposals:
             proposed_in, waiter = pending
             if proposed_in != term or done.result is None or waiter.authorizer is not None:
                 self._replies.send_to(waiter, _outcome(proposed_in == term, done.result, waiter.authorizer))
-            elif not waiter.is_batched:
+            elif not waiter.is_batched or (
+                type(done.result) is KvOutcome and done.result.result not in _WITHOUT_VALUES
+            ):
                 self._replies.send_to(waiter, Written(done.result))
             elif waiter.connection in batched:
                 batched[waiter.connection].append((waiter.request, Written(done.result)))

@@ -13,7 +13,7 @@ from coordd.messages import command as c
 from coordd.messages import keyspace, write_batch
 from coordd.messages import query as q
 from coordd.messages.client import BatchResults, Read, Reply, ReplyBody, Servers, ServersRequest, Written
-from coordd.messages.codec import decode_body, decode_reply, decode_request, encode_request
+from coordd.messages.codec import decode_body, decode_reply, decode_request, encode_reply, encode_request
 from coordd.messages.datacenter import RenewDatacenter, ServerElsewhere
 from coordd.messages.groups import AddGroup, MoveKeys
 from coordd.messages.local import decode_local_request
@@ -298,6 +298,17 @@ def test_large_results_are_sent_as_single_replies() -> None:
         assert replies.send_to(Waiter(b"c", 0, 0.0), BatchResults(results))
     expected = [Reply(0, BatchResults(((7, small), (8, small)))), Reply(9, small), Reply(10, large)]
     assert list(map(decode_reply, socket.frames)) == expected
+
+
+def test_results_with_values_are_never_encoded_together(leader: RequestHarness) -> None:
+    """A full batch of large results would take hundreds of MiB in one step."""
+    size = 100_000
+    leader.write_all(keyspace.SetHistory(), c.KvPut("mine/large", bytes(size)), token=ROOT)
+    leader.replies.bodies.clear()
+    read_back = keyspace.Choice((), (keyspace.Put("mine/k", b""), keyspace.ReadRange("mine/large")), ())
+    enqueue(leader, batch_of([keyspace.KvChange(read_back)] * 8))
+    leader.run()
+    assert [len(encode_reply(Reply(0, body))) // size for _, body in leader.replies.bodies] == [1] * 8
 
 
 def test_server_announces_batches_to_any_client(leader: RequestHarness) -> None:
