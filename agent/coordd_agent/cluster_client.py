@@ -3,6 +3,7 @@
 Each call raises a RequestError, or TransportError once the client was closed.
 """
 
+import copy
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol, TypeVar
@@ -97,9 +98,10 @@ async def send_with_downgrade(send: Callable[[C], Awaitable[R]], command: C) -> 
 
 
 def unwrap(reply: T | CoorddError) -> T:
-    """Return the reply, or raise it if it is an error. Callers may share an error, so its traceback is reset."""
+    """Return the reply, or raise a copy of it if it is an error. Callers may share the original, and
+    their frames refer to it, so a traceback on it would keep their requests in a reference cycle."""
     if isinstance(reply, CoorddError):
-        raise reply.with_traceback(None)
+        raise copy.copy(reply)
     return reply
 
 

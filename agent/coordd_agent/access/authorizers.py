@@ -25,7 +25,7 @@ from coordd.lru import LruCache
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import AcceptedTokens, token_key
-from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient, unwrap
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 
@@ -236,9 +236,7 @@ class Authorizers:
             # Access control may have been turned on, or the token deleted, during the wait.
             if not lookup.task.done() and (fallback := self._fallback(self._cached(token))) is not None:
                 return fallback.authorizer
-        if isinstance(result := await asyncio.shield(lookup.task), CoorddError):
-            raise result.with_traceback(None)
-        return result.authorizer
+        return unwrap(await asyncio.shield(lookup.task)).authorizer
 
     def _wait_s(self, known: _CacheEntry | None) -> float:
         is_invalidated = self.enabled is not False and known is not None and known.at == -math.inf

@@ -141,7 +141,7 @@ class SharedReads:
             if pages is not None and isinstance(reply, ConflictError | InvalidError):
                 pages.refused(reply)
             elif isinstance(reply, CoorddError):
-                raise reply
+                result, pages = reply, None
             else:
                 result = request_types.expect(reply, ReadResult)
                 if pages is not None:

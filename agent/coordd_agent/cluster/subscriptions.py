@@ -25,6 +25,7 @@ blocking queries.
 
 import asyncio
 import contextlib
+import copy
 import math
 import time
 from collections import Counter, OrderedDict
@@ -174,7 +175,7 @@ class SharedView:
         """Wait for a result other than `seen`. Raises: the error that has ended the subscription."""
         while True:
             if self.error is not None:
-                raise self.error.with_traceback(None)
+                raise copy.copy(self.error)  # as `unwrap` does
             if self.view is not None and self.view is not seen:
                 return self.view
             waiter = asyncio.get_running_loop().create_future()
@@ -470,7 +471,7 @@ class Subscriptions:
             await self._receive(key, shared)
             shared.error = TransportError("the subscription ended")
         except Exception as error:
-            shared.error = to_client_error(error)
+            shared.error = to_client_error(error).with_traceback(None)  # these frames refer to `shared`
         finally:
             # The next caller begins a new subscription.
             if self._shared.get(key) is shared:

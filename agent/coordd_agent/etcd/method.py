@@ -85,13 +85,13 @@ class Method(NamedTuple):
             try:
                 await caller.wait_for_admission()
             except Exception as error:
-                raise await self.failure(caller, error) from error
+                raise await self.failure(caller, error) from None
         if parse is not None:
             request = parse(self.request, request)
         try:
             response = await (rest or self.run)(caller, request)
         except Exception as error:
-            raise await self.failure(caller, error, request) from error
+            raise await self.failure(caller, error, request) from None  # it may be `error`, which would be a cycle
         finally:
             caller.release_memory()
         if caller.cluster.audit is not None:

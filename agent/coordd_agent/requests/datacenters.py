@@ -15,7 +15,7 @@ from coordd.messages.query import Query
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.cluster.remote import JoinedNames, Remote, RemoteQuery, joined
 from coordd_agent.cluster.subscriptions import Subscriptions
-from coordd_agent.cluster_client import ClusterClient
+from coordd_agent.cluster_client import ClusterClient, unwrap
 from coordd_agent.future import Future, StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
@@ -58,9 +58,7 @@ class Datacenters:
         RequestError."""
         datacenter = self._known.get(name)
         if datacenter is None:
-            if isinstance(result := await self._lookup(name).future(), CoorddError):
-                raise result.with_traceback(None)
-            return result
+            return unwrap(await self._lookup(name).future())
         if time.monotonic() - datacenter.refreshed_at > _FRESH_S:
             datacenter.refreshed_at = time.monotonic()
             self._start_task(self._refresh(datacenter))

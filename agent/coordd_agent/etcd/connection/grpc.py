@@ -336,7 +336,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         try:
             start(self, caller, request)
         except Exception as error:
-            self.continue_in_task(partial(_raise, error))
+            self.continue_in_task(partial(_raise, [error]))
 
     def callback(self, step: Callable[[FastCall, Caller, Message, T], None]) -> Callable[[T], None]:
         reference = weakref.ref(self)  # a cancelled call no longer counts against the memory quota
@@ -346,7 +346,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
                 try:
                     step(call, admitted[0], admitted[1], result)
                 except Exception as error:
-                    call.continue_in_task(partial(_raise, error))
+                    call.continue_in_task(partial(_raise, [error]))
 
         return run_step
 
@@ -408,8 +408,8 @@ async def _return(response: bytes, caller: Caller, request: Message) -> bytes:
     return response
 
 
-async def _raise(error: Exception, caller: Caller, request: Message) -> NoReturn:
-    raise error
+async def _raise(errors: list[Exception], caller: Caller, request: Message) -> NoReturn:
+    raise errors.pop()  # a frame that still referred to the error would form a cycle with its traceback
 
 
 def _timeout_s(header_value: str | None, maximum: float) -> float:

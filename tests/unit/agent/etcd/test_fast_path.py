@@ -32,6 +32,7 @@ from tests.unit.agent.etcd.grpc_client import GrpcClient, framed
 from tests.unit.agent.etcd.served import enable_auth
 from tests.unit.agent.etcd.with_feeds import EtcdWithFeeds
 from tests.unit.agent.support.cluster import SETTLE_S, UnitCluster, secret_hash
+from tests.unit.agent.support.cycles import no_frames_in_cycles
 from tests.unit.agent.support.fixtures import StartCluster
 
 SEEDS = int(os.environ.get("COORDD_FAST_PATH_SEEDS", "2"))
@@ -332,6 +333,21 @@ async def test_cancelled_call_is_freed_before_the_cluster_replies(agent: Agent) 
     agent.etcd.proxy.resume()
     assert await agent.call(put) == "0"
     agent.assert_idle()
+
+
+@pytest.mark.parametrize("fast", [True, False])
+@pytest.mark.parametrize(
+    ("method", "key", "fault"),
+    [("Put", b"a/1", "deadline"), ("Put", b"a/1", "no leader"), ("Range", b"a/1", "deadline"), ("Put", b"", "none")],
+)
+async def test_failed_call_is_freed_without_the_garbage_collector(
+    cluster: UnitCluster, method: str, key: bytes, fault: str, fast: bool
+) -> None:
+    agent = Agent(cluster, fast=fast)
+    await agent.prepare()
+    data = framed(wire.message_class(f"{method}Request")(key=key))
+    with no_frames_in_cycles():
+        await agent.run([Call(method, data, "acl", {"grpc_timeout": "200m"})], fault)
 
 
 async def test_exception_in_a_callback_fails_the_call(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
