@@ -27,6 +27,7 @@ class ExitCode(IntEnum):
     NO_LEADER = 5
     LOCK_LOST = 6
     OUTCOME_UNKNOWN = 7
+    DIFFERENT = 8
     TIMED_OUT = 124
 
 

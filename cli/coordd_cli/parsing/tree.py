@@ -25,7 +25,7 @@ GROUPS: Mapping[str, Mapping[str, str]] = {
         "demo": "demo.demo",
     },
     "Keys and locks": {
-        "kv": "keys.mirror.app",
+        "kv": "keys.sync.app",
         "txn": "keys.txn.transact",
         "lock": "locks.lock.app",
         "elect": "locks.elect.elect",

@@ -248,11 +248,12 @@ def _parse(text: str, path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{path}: is not valid TOML: {_with_character(str(error), text)}") from error
+        raise ConfigError(f"{path}: is not valid TOML: {describe_toml_error(error, text)}") from error
 
 
-def _with_character(message: str, text: str) -> str:
-    """Append a hint to a parser error if a confusable character caused it."""
+def describe_toml_error(error: Exception, text: str) -> str:
+    """Return the parser's message, with a hint if a confusable character caused the error."""
+    message = str(error)
     location = re.search(r"at line (\d+), column (\d+)", message)
     position = len(text)  # "at end of document"
     if location is not None:

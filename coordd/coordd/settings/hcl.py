@@ -56,10 +56,10 @@ def read_json(text: str) -> Any:
     try:
         return json.loads(text, object_pairs_hook=merge_pairs, parse_float=_decimal)
     except json.JSONDecodeError as error:
-        raise ValueError(f"line {error.lineno}, column {error.colno}: {_describe_json_error(error)}") from error
+        raise ValueError(f"line {error.lineno}, column {error.colno}: {describe_json_error(error)}") from error
 
 
-def _describe_json_error(error: json.JSONDecodeError) -> str:
+def describe_json_error(error: json.JSONDecodeError) -> str:
     char = error.doc[error.pos : error.pos + 1]
     if not char:
         return "unexpected end of input"

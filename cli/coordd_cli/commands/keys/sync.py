@@ -1,0 +1,85 @@
+"""`coordctl kv sync`: the options and output. `coordd_cli.sync` has the contract."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coordd.errors import InvalidError
+from coordd_cli.call import Call, UsageError, command
+from coordd_cli.commands.keys import mirror  # noqa: F401  adds its commands to `app`
+from coordd_cli.commands.keys.kv import app
+from coordd_cli.exits import ExitCode
+from coordd_cli.parsing import completion
+from coordd_cli.render import shortened
+
+if TYPE_CHECKING:
+    from coordd_cli.sync.plan import Plan
+
+
+@app.command("sync")
+@command
+def sync(
+    call: Call,
+    path: Annotated[str, typer.Argument(help="A directory, or a .json, .toml, .yaml or .yml file.")],
+    prefix: Annotated[str, typer.Argument(help="The key prefix; app means app/.", autocompletion=completion.keys)],
+    apply: Annotated[bool, typer.Option("--apply", help="Write the changes, in one transaction.")] = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Also delete keys under PREFIX that PATH lacks.")] = False,
+    non_atomic: Annotated[
+        bool, typer.Option("--non-atomic", help="Use several transactions if the changes don't fit in one.")
+    ] = False,
+) -> None:
+    """Make the keys under a prefix match a directory or a JSON, TOML or YAML file.
+
+    Each file of the directory becomes a key, or each leaf of the file does. Without --apply, only print the
+    difference; the exit code is 8 if there is one.
+    """
+    from coordd_cli.sync import cluster
+    from coordd_cli.sync.plan import MAX_STEPS, MAX_TRANSACTION_BYTES, make_plan, split_into_transactions, with_prefix
+    from coordd_cli.sync.source import read_source
+
+    # An empty argument is usually an unset shell variable.
+    if not path:
+        raise UsageError("PATH is empty; use . for the current directory")
+    if prune and not prefix.strip("/"):
+        raise UsageError("--prune requires a prefix, or it would delete every other key")
+    values = read_source(Path(path))
+    if prune and not values:
+        raise UsageError(f"{path} has no keys, so --prune would delete everything; use `kv delete --recurse` for that")
+    if not values:
+        call.render.note(f"{path} has no keys")
+    prefix = cluster.resolve_prefix(call.link, prefix)
+    desired = with_prefix(prefix, values)
+    plan = make_plan(desired, cluster.read_current(call.link, prefix, desired, prune=prune), prune=prune)
+    transactions = split_into_transactions(plan.changes)
+    too_large = ""
+    if len(transactions) > 1 and not non_atomic:
+        too_large = (
+            f"{len(plan.changes)} changes exceed one transaction ({MAX_STEPS} keys or "
+            f"{MAX_TRANSACTION_BYTES / 2**20:g} MiB); --non-atomic applies them in {len(transactions)}, "
+            "and readers may see part of the change"
+        )
+    if apply:
+        if too_large:
+            raise InvalidError(f"nothing was changed: {too_large}")
+        cluster.apply(call.link, transactions)
+    _show(call, prefix, plan, len(transactions), applied=apply)
+    if plan.kept:
+        reason = "they belong to a session, lease or lock" if prune else "no --prune"
+        call.render.note(f"keys that are not in {path} are kept ({reason}): {shortened(', '.join(plan.kept))}")
+    call.render.note(too_large)
+    if plan.changes and not apply:
+        raise typer.Exit(ExitCode.DIFFERENT)
+
+
+def _show(call: Call, prefix: str, plan: "Plan", transactions: int, *, applied: bool) -> None:
+    from coordd_cli.sync.diff import change_document, change_lines, summary
+
+    if call.render.json:
+        changes = [change_document(change) for change in plan.changes]
+        counts = {"unchanged": plan.unchanged, "kept": plan.kept, "transactions": transactions}
+        call.render.record({"prefix": prefix, "applied": applied, "changes": changes, **counts})
+        return
+    for change in plan.changes:
+        print(*change_lines(change), sep="\n")
+    print(summary(plan, applied=applied))

@@ -1,0 +1,69 @@
+"""Read the keys under a prefix, and apply a plan's transactions."""
+
+from collections.abc import Iterable, Sequence
+
+from coordd.client.request_types import expect
+from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
+from coordd.messages.command import Done
+from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
+from coordd_cli.connect import Link
+from coordd_cli.render import shortened
+from coordd_cli.sync.plan import Change
+
+_MAX_NAMED = 5
+"""How many failed steps an error names."""
+_STEP_ERRORS: dict[str, type[RequestError]] = {"denied": DeniedError, "invalid": InvalidError}
+
+
+def resolve_prefix(link: Link, prefix: str) -> str:
+    """Return the prefix with a trailing slash, so that `app` never matches `apple/`. As in
+    `kv list`, a leading slash is dropped unless keys begin with it."""
+    if prefix and not prefix.endswith("/"):
+        prefix += "/"
+    if not prefix.startswith("/"):
+        return prefix
+    keys = expect(link.client.read(KvList(prefix, keys_only=True, separator="/")).value, Keys).keys
+    return prefix if keys else prefix[1:]
+
+
+def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[KvPair, ...]:
+    """Return the keys under the prefix. The read is never stale, whatever the settings say.
+
+    Raises: DeniedError if the token may not read a desired key or, with `prune`, the whole prefix.
+    """
+    result = link.client.read(KvList(prefix))
+    pairs = expect(result.value, KvPairs).pairs
+    if result.filtered:
+        if prune:
+            raise DeniedError(f"--prune requires permission to read all keys under {prefix!r}")
+        # A list omits a forbidden key, but a read of that key fails.
+        for key in sorted(set(desired) - {pair.key for pair in pairs}):
+            link.client.read(KvGet(key))
+    return pairs
+
+
+def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
+    """Commit the transactions in order. Raises: the first error, with how much was applied before it."""
+    applied, total = 0, sum(map(len, transactions))
+    for changes in transactions:
+        try:
+            _commit(link, changes)
+        except RequestError as error:
+            if applied:
+                raise type(error)(f"{error.text}; {applied} of {total} changes were applied before that") from error
+            if isinstance(error, ConflictError | DeniedError | InvalidError):
+                raise type(error)(f"nothing was changed: {error.text}") from error
+            raise
+        applied += len(changes)
+
+
+def _commit(link: Link, changes: Sequence[Change]) -> None:
+    result = link.client.transact(tuple(change.step() for change in changes))
+    if isinstance(result, Done):  # the reply to a retry has no details
+        if not result.ok:
+            raise ConflictError("the transaction was rolled back; run the command again")
+    elif result.errors:
+        reasons = [f"{shortened(changes[error.step].key)}: {error.text}" for error in result.errors[:_MAX_NAMED]]
+        if len(result.errors) > _MAX_NAMED:
+            reasons.append(f"{len(result.errors) - _MAX_NAMED} more")
+        raise _STEP_ERRORS.get(result.errors[0].code, ConflictError)("; ".join(reasons))

@@ -1,0 +1,89 @@
+"""Compute the changes that make the current keys match the desired values. No I/O."""
+
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from coordd.errors import ConfigError, ConflictError
+from coordd.messages.codec import MAX_LARGE_VALUE_BYTES
+from coordd.messages.command import KvDelete, KvPut, Step
+from coordd.messages.key_bytes import is_own_text
+from coordd.messages.query import KvPair
+from coordd_cli.key_writes import records_holders
+from coordd_cli.render import shortened
+
+MAX_KEY_BYTES = 2048
+MAX_STEPS = 256
+MAX_TRANSACTION_BYTES = MAX_LARGE_VALUE_BYTES
+_STEP_BYTES = 64
+"""An upper bound for the encoding of a step, without its key and value."""
+
+
+class Change(NamedTuple):
+    """One key that differs. `old` is None if the key is created, and `new` if it is deleted."""
+
+    key: str
+    old: KvPair | None
+    new: bytes | None
+
+    @property
+    def action(self) -> Literal["create", "update", "delete"]:
+        return "create" if self.old is None else "delete" if self.new is None else "update"
+
+    def step(self) -> Step:
+        index, flags = (0, 0) if self.old is None else (self.old.modify_index, self.old.flags)
+        if self.new is None:
+            return Step(change=KvDelete(self.key, cas=index))
+        return Step(change=KvPut(self.key, self.new, flags, cas=index))
+
+
+class Plan(NamedTuple):
+    changes: list[Change]
+    """Writes in key order, then deletions in key order."""
+    unchanged: int
+    kept: list[str]
+    """Keys that are not in the source, and are not deleted."""
+
+
+def with_prefix(prefix: str, values: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Prepend the prefix to each key. Raises: ConfigError for a key that the servers would refuse."""
+    desired = {prefix + name: value for name, value in values.items()}
+    for key in desired:
+        if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
+            raise ConfigError(f"invalid key '{shortened(key)}': expected 1 to {MAX_KEY_BYTES} bytes")
+        if "\0" in key or not is_own_text(key):
+            raise ConfigError(f"invalid key '{shortened(key)}': it contains NUL or a reserved character")
+    return desired
+
+
+def make_plan(desired: Mapping[str, bytes], current: Iterable[KvPair], *, prune: bool) -> Plan:
+    """Compare the keys under one prefix. Raises: ConflictError if a held key would have to change."""
+    pairs = {pair.key: pair for pair in current}
+    writes = [
+        Change(key, pairs.get(key), value)
+        for key, value in sorted(desired.items())
+        if key not in pairs or pairs[key].value != value
+    ]
+    if held := [change.key for change in writes if change.old is not None and _is_held(change.old)]:
+        raise ConflictError(f"can't change keys that belong to a session, lease or lock: {shortened(', '.join(held))}")
+    extra = sorted(pairs.keys() - desired.keys())
+    deletions = [Change(key, pairs[key], None) for key in extra if prune and not _is_held(pairs[key])]
+    kept = [key for key in extra if not prune or _is_held(pairs[key])]
+    return Plan(writes + deletions, len(desired) - len(writes), kept)
+
+
+def _is_held(pair: KvPair) -> bool:
+    return bool(pair.session) or records_holders(pair.flags)
+
+
+def split_into_transactions(changes: Iterable[Change]) -> list[list[Change]]:
+    """Split the changes, in order, into as few transactions as the limits allow."""
+    batches: list[list[Change]] = []
+    free = 0
+    for change in changes:
+        size = len(change.key.encode()) + len(change.new or b"") + _STEP_BYTES
+        if size > free or len(batches[-1]) == MAX_STEPS:
+            batches.append([])
+            free = MAX_TRANSACTION_BYTES
+        batches[-1].append(change)
+        free -= size
+    return batches

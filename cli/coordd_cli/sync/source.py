@@ -1,0 +1,99 @@
+"""Read the desired values from a directory or a file."""
+
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from coordd.errors import ConfigError
+from coordd.messages.codec import MAX_VALUE_BYTES
+from coordd.settings.config import read_bytes, read_text
+from coordd_cli.render import shortened
+from coordd_cli.sync.formats import FORMATS
+from coordd_cli.sync.tree import MAX_DEPTH, TOO_DEEP, leaves
+
+MAX_ENTRIES = 100_000
+MAX_SOURCE_BYTES = 64 << 20
+
+
+def read_source(path: Path) -> dict[str, bytes]:
+    """Return the values by their keys, relative to the prefix. Raises: ConfigError."""
+    values: dict[str, bytes] = {}
+    size = 0
+    try:
+        is_directory = stat.S_ISDIR(path.stat().st_mode)
+        for key, value in _Directory(path).files(path) if is_directory else _document(path):
+            size += len(key.encode()) + len(value)
+            if key in values:
+                raise ValueError(f"duplicate key {key!r}")
+            if len(value) > MAX_VALUE_BYTES:
+                raise ValueError(f"the value of {shortened(key)} exceeds {MAX_VALUE_BYTES >> 10} KiB")
+            if size > MAX_SOURCE_BYTES or len(values) >= MAX_ENTRIES:
+                raise ValueError(f"exceeds {MAX_ENTRIES} keys or {MAX_SOURCE_BYTES >> 20} MiB; sync it in parts")
+            values[key] = value
+    except OSError as error:
+        raise ConfigError(
+            f"{error.filename or path}: can't be read: {os.strerror(error.errno or 0).lower()}"
+        ) from error
+    except UnicodeEncodeError as error:
+        # Without a cause, because `call.py` blames a UnicodeEncodeError on an argument.
+        raise ConfigError(f"{path}: {shortened(error.object)} is not valid UTF-8") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path}: {error if isinstance(error, ValueError) else TOO_DEEP}") from error
+    return values
+
+
+def _document(path: Path) -> Iterator[tuple[str, bytes]]:
+    if path.suffix.lower() not in FORMATS:
+        raise ValueError(f"expected a directory, or a file that ends in one of {', '.join(FORMATS)}")
+    name, parse = FORMATS[path.suffix.lower()]
+    text = read_text(path, name)
+    tree = parse(text) if text.strip() else {}
+    if isinstance(tree, list):
+        raise ValueError("the top level is a list, not keys with values; `kv import` reads the output of `kv export`")
+    if isinstance(tree, str):
+        raise ValueError(f"the top level is the single value '{shortened(tree)}', not keys with values")
+    for key, value in leaves(tree):
+        yield key, value.encode()
+
+
+class _Directory:
+    """Walks a directory. Symbolic links are followed, but only to what the walk could reach itself."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._real_root = Path(os.path.realpath(root))
+        self._entries = 0
+
+    def files(self, directory: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, bytes]]:
+        """Yield each file's relative path and content. `ancestors` are the real paths above `directory`."""
+        real = os.path.realpath(directory)
+        if real in ancestors:
+            raise ConfigError(f"{directory}: symbolic links form a loop")
+        if len(ancestors) >= MAX_DEPTH:
+            raise ValueError(TOO_DEEP)
+        for path in sorted(path for path in directory.iterdir() if not path.name.startswith(".")):
+            self._entries += 1
+            if self._entries > MAX_ENTRIES:
+                raise ValueError(f"exceeds {MAX_ENTRIES} files and directories; sync it in parts")
+            if stat.S_ISLNK(path.lstat().st_mode):
+                self._check_link(path)
+            status = path.stat()
+            if stat.S_ISDIR(status.st_mode):
+                yield from self.files(path, (*ancestors, real))
+            elif not stat.S_ISREG(status.st_mode):
+                raise ConfigError(f"{path}: is not a regular file or a directory")
+            elif status.st_size > MAX_VALUE_BYTES:
+                raise ConfigError(f"{path}: has {status.st_size} bytes; a value has at most {MAX_VALUE_BYTES}")
+            else:
+                yield path.relative_to(self._root).as_posix(), read_bytes(path, MAX_VALUE_BYTES)
+
+    def _check_link(self, link: Path) -> None:
+        target = Path(os.path.realpath(link))
+        if not target.is_relative_to(self._real_root):
+            raise ConfigError(f"{link}: is a symbolic link to {target}, outside {self._root}")
+        # .git/config may hold credentials. Kubernetes mounts a ConfigMap as links into ..data.
+        if any(
+            part.startswith(".") and not part.startswith("..") for part in target.relative_to(self._real_root).parts
+        ):
+            raise ConfigError(f"{link}: is a symbolic link to the hidden path {target}")

@@ -1,0 +1,135 @@
+"""Build a `Tree` from PyYAML's parser events.
+
+PyYAML's loaders would convert scalars, accept duplicate keys, and put no bound on aliases.
+"""
+
+import re
+from collections.abc import Iterator
+
+import yaml
+
+from coordd.settings.confusables import explain_character
+from coordd_cli.sync.tree import MAX_DEPTH, TOO_DEEP, Bare, Tree
+
+MAX_ALIAS_SIZE = 16 << 20
+"""How many characters all aliases may expand to. Each node counts as `_NODE_SIZE` more."""
+_NODE_SIZE = 16
+_STANDARD = "tag:yaml.org,2002:"
+_STRING_TAGS = ("!", f"{_STANDARD}str")
+_TAGS = {
+    None,
+    *_STRING_TAGS,
+    *(_STANDARD + name for name in ("int", "float", "bool", "null", "timestamp", "seq", "map")),
+}
+_MISPLACED = re.compile(r"^```|(?:^ *|:)(\xa0)", re.MULTILINE)
+"""Leftovers of copying from a web page. The parser reports them in a later line, or without a name."""
+_LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
+
+
+def parse_yaml(text: str) -> Tree:
+    """Parse the only document that is not empty. Raises: ValueError."""
+    try:
+        return _Builder(yaml.parse(text, _LOADER)).document()
+    except yaml.MarkedYAMLError as error:
+        raise ValueError(_describe(error, text)) from error
+    except OverflowError as error:  # only without libyaml
+        raise ValueError("a \\U escape is out of range") from error
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, text.find(chr(error.character))) + 1
+        raise ValueError(f"line {line}: YAML does not allow the character U+{error.character:04X}") from error
+
+
+def _describe(error: yaml.MarkedYAMLError, text: str) -> str:
+    mark = error.problem_mark
+    assert mark is not None
+    problem = error.problem
+    line = "".join(text.splitlines()[mark.line : mark.line + 1])
+    if line.lstrip(" ").startswith("\t"):
+        problem = "YAML does not allow tabs for indentation; use spaces"
+    elif error.context and error.context_mark:
+        problem = f"{problem} {error.context} that begins in line {error.context_mark.line + 1}"
+    if misplaced := _MISPLACED.search(text):
+        number = text.count("\n", 0, misplaced.start()) + 1
+        problem = f"{problem}; line {number}: {explain_character(text, misplaced.start(misplaced.lastindex or 0))}"
+    return f"line {mark.line + 1}, column {mark.column + 1}: {problem}"
+
+
+def _error(event: yaml.Event, problem: str) -> ValueError:
+    assert event.start_mark is not None
+    return ValueError(f"line {event.start_mark.line + 1}: {problem}")
+
+
+class _Builder:
+    def __init__(self, events: Iterator[yaml.Event]) -> None:
+        self._events = events
+        self._anchors: dict[str, tuple[Tree, int]] = {}
+        """The value and expanded size of each anchor."""
+        self._size = 0
+        self._alias_size = 0
+
+    def document(self) -> Tree:
+        document: Tree | None = None
+        for event in self._events:
+            if isinstance(event, yaml.DocumentStartEvent) and (value := self._node(next(self._events), 0)) != "":
+                if document is not None:
+                    raise _error(event, "a second document begins; use one file for each document")
+                document = value
+        return {} if document is None else document
+
+    def _node(self, event: yaml.Event, depth: int) -> Tree:
+        if isinstance(event, yaml.AliasEvent):
+            return self._alias(event)
+        assert isinstance(event, yaml.ScalarEvent | yaml.CollectionStartEvent)
+        if depth > MAX_DEPTH:
+            raise _error(event, TOO_DEEP)
+        if event.tag not in _TAGS:
+            tag = str(event.tag).replace(_STANDARD, "!!")
+            raise _error(event, f"unsupported tag {tag}; quote the value if the tag is part of it")
+        start = self._size
+        self._size += _NODE_SIZE
+        value: Tree
+        if isinstance(event, yaml.ScalarEvent):
+            self._size += len(event.value)
+            value = event.value if event.style or event.tag in _STRING_TAGS else Bare(event.value)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            value = [self._node(item, depth + 1) for item in self._children()]
+        else:
+            value = self._mapping(depth + 1)
+        if event.anchor:
+            self._anchors[event.anchor] = value, self._size - start
+        return value
+
+    def _children(self) -> Iterator[yaml.Event]:
+        while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
+            yield event
+
+    def _alias(self, event: yaml.AliasEvent) -> Tree:
+        if event.anchor not in self._anchors:
+            raise _error(event, f"the alias *{event.anchor} is undefined or recursive")
+        value, size = self._anchors[event.anchor]
+        self._size += size
+        self._alias_size += size
+        if self._alias_size > MAX_ALIAS_SIZE:
+            raise _error(event, f"aliases expand to more than {MAX_ALIAS_SIZE >> 20} MiB")
+        return value
+
+    def _mapping(self, depth: int) -> dict[str, Tree]:
+        """Build a mapping. Its own keys override merged ones, and an earlier merge overrides a later one."""
+        own: dict[str, Tree] = {}
+        merged: dict[str, Tree] = {}
+        for event in self._children():
+            name, value = self._node(event, depth), self._node(next(self._events), depth)
+            if not isinstance(name, str):
+                raise _error(event, "a key must be a scalar; quote a value that begins with {{")
+            if isinstance(name, Bare) and (name[:1].isspace() or ":\xa0" in name):
+                raise _error(event, f"the key {name!r} has a no-break or other special space; use plain spaces")
+            if isinstance(name, Bare) and name == "<<":
+                for table in value if isinstance(value, list) else [value]:
+                    if not isinstance(table, dict):
+                        raise _error(event, "<< requires a mapping or a list of mappings")
+                    merged.update({key: item for key, item in table.items() if key not in merged})
+            elif name in own:
+                raise _error(event, f"duplicate key {name!r}")
+            else:
+                own[name] = value
+        return merged | own

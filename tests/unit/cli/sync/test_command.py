@@ -1,0 +1,67 @@
+"""Tests of the options, output and exit codes of `coordctl kv sync`."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coordd.messages.client import Write
+from coordd.messages.command import KvPut
+from tests.unit.cli.small_cluster import SmallCluster
+from tests.unit.cli.support import Cli
+
+
+@pytest.fixture
+def file(tmp_path: Path, server: SmallCluster) -> Path:
+    for key in ("app/limit", "app/old", "apple"):
+        server.seed(KvPut(key, b"10"))
+    (tmp_path / "app.json").write_text('{"limit": 11, "new": ""}')
+    return tmp_path / "app.json"
+
+
+def writes(server: SmallCluster) -> int:
+    return sum(isinstance(body, Write) for body in server.seen)
+
+
+def test_difference_is_printed_then_applied(cli: Cli, server: SmallCluster, file: Path) -> None:
+    sync = ("kv", "sync", str(file), "app")
+    assert cli.stdout(*sync, "--prune", status=8).splitlines() == [
+        '~ app/limit: "10" -> "11"',
+        '+ app/new: ""',
+        '- app/old: "10"',
+        "1 to create, 1 to update, 1 to delete, 0 unchanged",
+    ]
+    assert writes(server) == 0
+    assert "(no --prune): app/old" in cli(*sync, "--apply")
+    assert json.loads(cli.stdout("kv", "sync", str(file), "/app/", "--apply", "--prune", "-o", "json")) == {
+        "prefix": "app/",
+        "applied": True,
+        "changes": [{"key": "app/old", "action": "delete", "old": "10", "new": None}],
+        "unchanged": 2,
+        "kept": [],
+        "transactions": 1,
+    }
+    before = writes(server)
+    assert cli(*sync, "--prune") == cli(*sync, "--prune", "--apply") == "no changes, 2 unchanged\n"
+    assert writes(server) == before
+    assert cli("kv", "get", "apple") == "10"
+
+
+def test_prune_refuses_an_empty_source_path_or_prefix(cli: Cli, server: SmallCluster, file: Path) -> None:
+    sync = ("kv", "sync", "--prune", "--apply")
+    assert "requires a prefix" in cli(*sync, str(file), "/", status=2)
+    assert "PATH is empty" in cli(*sync, "", "app", status=2)
+    file.write_text('{"table": {}}')
+    assert "has no keys" in cli(*sync, str(file), "app", status=2)
+    assert "has no keys" in cli("kv", "sync", str(file), "app")
+    assert writes(server) == 0
+
+
+def test_several_transactions_need_a_flag(cli: Cli, server: SmallCluster, file: Path) -> None:
+    file.write_text(json.dumps(dict.fromkeys(range(257), 1)))
+    sync = ("kv", "sync", str(file), "app")
+    assert "--non-atomic applies them in 2" in cli(*sync, status=8)
+    assert "nothing was changed: 257 changes exceed" in cli(*sync, "--apply", status=1)
+    assert writes(server) == 0
+    assert "257 created" in cli(*sync, "--apply", "--non-atomic")
+    cli(*sync)

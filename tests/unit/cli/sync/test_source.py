@@ -1,0 +1,160 @@
+"""Tests that directories and files become the expected keys, or an error that names the cause."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd.messages.codec import MAX_VALUE_BYTES
+from coordd_cli.sync import source
+from coordd_cli.sync.source import read_source
+
+SAME_KEYS = {
+    "app.json": '{"on": true, "db": {"v": 1.10, "hosts": ["é", 80, {"a": 1e3}]}, "a/b": "x\\ny\\n", "none": {}}',
+    "app.toml": 'on = true\n"a/b" = """\nx\ny\n"""\n[db]\nv = 1.10 # c\nhosts = [\n"é", 80,\n{a = 1e3},\n]\n[none]\n',
+    "app.YML": "---\non: true\ndb:\n  v: 1.10 # c\n  hosts:\n  - é\n  - 80\n  - a: 1e3\na/b: |\n  x\n  y\nnone: {}\n---\n",
+}
+ALIAS_BOMB = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(20))
+
+
+def read(path: Path, text: str) -> dict[str, str]:
+    path.write_text(text, encoding="utf-8")
+    return {key: value.decode() for key, value in read_source(path).items()}
+
+
+@pytest.mark.parametrize("name", SAME_KEYS)
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+def test_formats_and_encodings_give_the_same_keys(tmp_path: Path, name: str, encoding: str, newline: str) -> None:
+    (tmp_path / name).write_text(SAME_KEYS[name], encoding=encoding, newline=newline)
+    hosts = '["é",80,{"a":1e3}]'.encode()
+    assert read_source(tmp_path / name) == {"on": b"true", "db/v": b"1.10", "db/hosts": hosts, "a/b": b"x\ny\n"}
+
+
+@pytest.mark.parametrize(
+    ("name", "template", "values"),
+    [
+        ("a.yaml", "a: %s", ["no", "010", "1.10", "~", "null", "", "12:30", "2026-1-2", "0x1F", "True"]),
+        ("a.json", '{"a": %s}', ["-0", "1E+2", "null", "false", "9" * 5000]),
+        ("a.toml", "a = %s", ["0o755", "+1_000", "-inf", "1979-05-27 07:32:00.5Z", "2026-01-02", "07:32:00"]),
+    ],
+    ids=["yaml", "json", "toml"],
+)
+def test_values_stay_as_written(tmp_path: Path, name: str, template: str, values: list[str]) -> None:
+    for value in values:
+        assert read(tmp_path / name, template % value) == {"a": value}
+
+
+def test_toml_keys_strings_and_comments_are_not_taken_for_values(tmp_path: Path) -> None:
+    lines = [
+        "1.2 = 3.5e0 # it's = [",
+        "t = {10 = 0x1, 11 = [[1], 0b1], 12.true = false}",
+        r's = "= 1 \" # \\"',
+        "m = '''a = 1\n''b''''",
+        'q = """"= 2\\""""',
+        "[3.4]\n5 = ''\n[[6]]\n7 = 8\n[[6]]",
+    ]
+    assert read(tmp_path / "a.toml", "\n".join(lines)) == {
+        **{"1/2": "3.5e0", "t/10": "0x1", "t/11": '[[1],"0b1"]', "t/12/true": "false"},
+        **{"s": '= 1 " # \\', "m": "a = 1\n''b'", "q": '"= 2"', "3/4/5": "", "6": '[{"7":8},{}]'},
+    }
+
+
+def test_yaml_list_quotes_what_is_no_json_literal(tmp_path: Path) -> None:
+    assert read(tmp_path / "a.yaml", "a: [80, '80', !!str 80, no, 010, null]") == {
+        "a": '[80,"80","80","no","010",null]'
+    }
+
+
+def test_yaml_merges_yield_to_own_keys_and_earlier_merges(tmp_path: Path) -> None:
+    keys = read(tmp_path / "a.yaml", "a: &a {x: 1, y: 1}\nb: &b {y: 2, z: &z 2}\nc: {x: 3, <<: [*a, *b], '<<': *z}")
+    assert {key: keys[key] for key in keys if key[0] == "c"} == {"c/x": "3", "c/y": "1", "c/z": "2", "c/<<": "2"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("a.json", '{"a": {"b": 1}, "a": {"c": 1}}', "duplicate key 'a'"),
+        ("a.json", '{"a": {"b": 1}, "a/b": 1}', "duplicate key 'a/b'"),
+        ("a.json", '{\n// c\n"a": 1}', "line 2, column 1: JSON does not allow comments"),
+        ("a.json", '[{"key": "a"}]', "kv import"),
+        ("a.json", '{"a": "\\ud800"}', "is not valid UTF-8"),
+        ("a.json", '{"a":' * 70 + "1" + "}" * 70, "nesting exceeds"),
+        ("a.json", "[" * 200_000, "nesting exceeds"),
+        ("a.json", f'{{"a": "{"x" * (MAX_VALUE_BYTES + 1)}"}}', "the value of a exceeds 512 KiB"),
+        ("a.toml", "a = 1\nb = 010\n", "line 2"),
+        ("a.yaml", "a: 1\na: 2", "line 2: duplicate key 'a'"),
+        ("a.yaml", "a: 1\n---\nb: 2", "line 2: a second document"),
+        ("a.yaml", "a: !include b", "unsupported tag !include"),
+        ("a.yaml", "a:\n\tb: 1", "line 2, column 1: YAML does not allow tabs"),
+        ("a.yaml", "a: 'x\nb: 1\n", "begins in line 1"),
+        ("a.yaml", "é: 1\nb: \x1b", "line 2: YAML does not allow the character U+001B"),
+        ("a.yaml", "a: {{ b }}", "a key must be a scalar"),
+        ("a.yaml", "a: &a [*a]", "*a is undefined or recursive"),
+        ("a.yaml", "a:\n\xa0\xa0b: 1", "line 2: the key '\\xa0\\xa0b' has a no-break"),
+        ("a.yaml", "a:\xa01\nb: 1", "line 1: invisible character (no-break space)"),
+        ("a.yaml", "```yaml\na: 1\n```", "Markdown code fence"),
+        ("a.yaml", '"\\Uffffffff"', "escape"),
+        ("a.yaml", "<<: 1", "<< requires a mapping"),
+        ("a.yaml", "a=1", "the single value 'a=1'"),
+        ("a.yaml", "[" * 100, "nesting exceeds"),
+        ("a.yaml", ALIAS_BOMB, "aliases expand to more than"),
+        ("a.ini", "a=1", "expected a directory, or a file"),
+    ],
+    ids=lambda value: value[:24],
+)
+def test_invalid_file_is_refused_with_the_cause(tmp_path: Path, name: str, text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name}: .*{re.escape(message)}"):
+        read(tmp_path / name, text)
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    for name in ("root/db/url", "root/db/.swp", "root/.git/config", "root/..data/mounted", "root-2/secret"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(b"\xff\r\n")
+    return tmp_path / "root"
+
+
+def test_directory_gives_exact_bytes_of_visible_files_and_inner_links(root: Path) -> None:
+    (root / "alias").symlink_to("db")
+    (root / "mounted").symlink_to("..data/mounted")
+    (root.parent / ".current").symlink_to(root)
+    assert read_source(root.parent / ".current") == dict.fromkeys(("alias/url", "db/url", "mounted"), b"\xff\r\n")
+
+
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        ("../root-2/secret", "outside"),
+        ("..", "outside"),
+        (".git/config", "hidden path"),
+        (".", "form a loop"),
+        ("link", "too many levels"),
+        ("missing", "no such file"),
+    ],
+)
+def test_bad_link_is_refused(root: Path, target: str, message: str) -> None:
+    (root / "link").symlink_to(target)
+    with pytest.raises(ConfigError, match=f"link: .*{message}"):
+        read_source(root)
+
+
+def test_file_that_cannot_be_a_key_is_refused(root: Path) -> None:
+    (root / os.fsdecode(b"c\xff")).touch()
+    with pytest.raises(ConfigError, match="is not valid UTF-8"):
+        read_source(root)
+    (root / "b").write_bytes(bytes(MAX_VALUE_BYTES + 1))
+    with pytest.raises(ConfigError, match="b: has 524289 bytes"):
+        read_source(root)
+    os.mkfifo(root / "a")
+    with pytest.raises(ConfigError, match="a: is not a regular file"):
+        read_source(root)
+
+
+@pytest.mark.parametrize("limit", ["MAX_ENTRIES", "MAX_SOURCE_BYTES"])
+def test_source_size_is_bounded(root: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(source, limit, 1)
+    with pytest.raises(ConfigError, match="sync it in parts"):
+        read_source(root)
