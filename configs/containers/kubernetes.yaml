@@ -1,21 +1,17 @@
-# Three servers, and an agent on each node, in the namespace in use. First the secret that they share, once:
+# Generated from configs/helm/coordd by `make generate`. Edit only a copy.
+#
+# Three servers, and an agent on each node, in the namespace in use. First create the secret that they share, once:
 #
 #     kubectl create secret generic coordd --from-literal=cluster="$(openssl rand -hex 32)"
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
-# `image` is what you have built and pushed, three times. docs/kubernetes.md has the rest: the cluster's own DNS, access
-# control, more servers, another secret.
-apiVersion: v1
-kind: Service
+# Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
 metadata: {name: coordd}
 spec:
-  clusterIP: None
-  publishNotReadyAddresses: true # no server is ready before all have found each other
-  selector: {app: coordd}
-  ports:
-    - {name: raft, port: 8310}
-    - {name: client, port: 8311}
-    - {name: meeting, port: 8312}
+  maxUnavailable: 1
+  selector: {matchLabels: {app: coordd}}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -27,59 +23,6 @@ data:
     join = ["coordd-0.coordd", "coordd-1.coordd", "coordd-2.coordd"]
     secret_file = "/secret/cluster"
     data_dir = "/data"
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata: {name: coordd}
-spec:
-  maxUnavailable: 1
-  selector: {matchLabels: {app: coordd}}
----
-apiVersion: apps/v1
-kind: StatefulSet
-metadata: {name: coordd}
-spec:
-  serviceName: coordd
-  replicas: 3
-  podManagementPolicy: Parallel # as above
-  selector: {matchLabels: {app: coordd}}
-  template:
-    metadata: {labels: {app: coordd}}
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
-      # One server on each of three nodes, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
-      topologySpreadConstraints:
-        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {app: coordd}}}
-      containers:
-        - name: coordd
-          image: coordd
-          command: [coordd, --config, /etc/coordd/server.toml]
-          ports:
-            - {name: raft, containerPort: 8310}
-            - {name: client, containerPort: 8311}
-            - {name: meeting, containerPort: 8312}
-            - {name: health, containerPort: 8313}
-          # A server with a large state verifies it before it answers.
-          startupProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 2, failureThreshold: 900}
-          livenessProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-          readinessProbe: {httpGet: {path: /ready, port: health}, periodSeconds: 2, timeoutSeconds: 2}
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          resources:
-            requests: {cpu: 250m, memory: 512Mi}
-            limits: {memory: 1Gi}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: settings, mountPath: /etc/coordd, readOnly: true}
-            - {name: secret, mountPath: /secret, readOnly: true}
-      volumes:
-        - {name: settings, configMap: {name: coordd}}
-        - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 4Gi}}}
 ---
 # The service for pods: the agent of their own node.
 apiVersion: v1
@@ -103,6 +46,18 @@ spec:
     - {name: dns, port: 53, targetPort: dns, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: dns-tcp}
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: coordd}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # no server is ready before all have found each other
+  selector: {app: coordd}
+  ports:
+    - {name: raft, port: 8310}
+    - {name: client, port: 8311}
+    - {name: meeting, port: 8312}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: coordd-agent}
@@ -113,7 +68,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      tolerations: [{operator: Exists, effect: NoSchedule}] # also on nodes of the control plane
+      tolerations: [{"effect":"NoSchedule","operator":"Exists"}]
       securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, seccompProfile: {type: RuntimeDefault}}
       initContainers:
         - name: own-data # a directory of the node belongs to root
@@ -142,8 +97,11 @@ spec:
           readinessProbe: {httpGet: {path: /v1/coordd/ready, port: http}, periodSeconds: 5, timeoutSeconds: 2}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           resources:
-            requests: {cpu: 50m, memory: 128Mi}
-            limits: {memory: 512Mi}
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 50m
+              memory: 128Mi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secret, mountPath: /secret, readOnly: true}
@@ -152,5 +110,62 @@ spec:
         # Services registered at the agent, and its token: they outlive the pod.
         - {name: data, hostPath: {path: /var/lib/coordd-agent, type: DirectoryOrCreate}}
         - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
-        # Only with access control: docs/kubernetes.md
+        # The agents' token: docs/kubernetes.md
         - {name: token, secret: {secretName: coordd-agent, defaultMode: 0440, optional: true}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: coordd}
+spec:
+  serviceName: coordd
+  replicas: 3
+  podManagementPolicy: Parallel # no server is ready before all have found each other
+  selector: {matchLabels: {app: coordd}}
+  template:
+    metadata:
+      labels: {app: coordd}
+      annotations: {checksum/settings: "c30d344ec5ddde3d"}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext: {runAsNonRoot: true, runAsUser: 8310, runAsGroup: 8310, fsGroup: 8310, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+      # One server on each node, even after a drain. Where only two nodes may run servers, use ScheduleAnyway.
+      topologySpreadConstraints:
+        - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {app: coordd}}}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, podAffinityTerm: {topologyKey: topology.kubernetes.io/zone, labelSelector: {matchLabels: {app: coordd}}}}
+      containers:
+        - name: coordd
+          image: coordd
+          command: [coordd, --config, /etc/coordd/server.toml]
+          ports:
+            - {name: raft, containerPort: 8310}
+            - {name: client, containerPort: 8311}
+            - {name: meeting, containerPort: 8312}
+            - {name: health, containerPort: 8313}
+          # A server with a large state verifies it before it answers.
+          startupProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 2, failureThreshold: 900}
+          livenessProbe: {httpGet: {path: /alive, port: health}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+          readinessProbe: {httpGet: {path: /ready, port: health}, periodSeconds: 2, timeoutSeconds: 2}
+          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 250m
+              memory: 512Mi
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: settings, mountPath: /etc/coordd, readOnly: true}
+            - {name: secret, mountPath: /secret, readOnly: true}
+      volumes:
+        - {name: settings, configMap: {name: coordd}}
+        - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 4Gi}}

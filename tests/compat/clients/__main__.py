@@ -16,6 +16,7 @@ from tests.compat.clients import (
     consul_cli,
     containers,
     etcd,
+    helm,
     kubeadm,
     kubernetes,
     kubernetes_cluster,
@@ -47,6 +48,7 @@ CLIENTS: dict[str, Callable[[], bool]] = {
     "kubernetes-cluster": kubernetes_cluster.run,
     "kubernetes-day": kubernetes_day.run,
     "kubernetes-large": kubernetes_large.run,
+    "helm": helm.run,
     "kubeadm": kubeadm.run,
     "npm": npm.run,
     "prometheus": prometheus.run,
@@ -62,7 +64,7 @@ CLIENTS: dict[str, Callable[[], bool]] = {
     "containers": containers.run,
     "lowest-versions": lowest_versions.run,
 }
-LONG = {"patroni", "containers", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
+LONG = {"patroni", "containers", "helm", "kubernetes-cluster", "kubernetes-day", "kubernetes-large"}
 """These run only if they are named."""
 CONCURRENCY = 3
 WORKS, FAILED = range(2)

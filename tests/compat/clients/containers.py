@@ -52,9 +52,12 @@ def podman(*words: str) -> str:
 
 def built_image() -> str:
     """Return the name of an image of this checkout."""
-    if given := os.environ.get("COORDD_IMAGE"):
-        return given
-    containerfile = DIRECTORY / "Containerfile"
+    return os.environ.get("COORDD_IMAGE") or build_image(ROOT, "coordd-tests")
+
+
+def build_image(source: Path, name: str) -> str:
+    """Build the image of a source tree, and return `name`."""
+    containerfile = source / DIRECTORY.relative_to(ROOT) / "Containerfile"
     (base,) = set(re.findall(r"^FROM (\S+)", containerfile.read_text(), re.MULTILINE))
     if subprocess.run(["podman", "image", "exists", base], check=False).returncode:
         with tempfile.TemporaryDirectory() as directory:
@@ -63,8 +66,8 @@ def built_image() -> str:
             subprocess.run(["mmdebstrap", "--variant=minbase", packages, "bookworm", archive], check=True)
             podman("import", str(archive), base)
     options = shlex.split(os.environ.get("COORDD_BUILD_OPTIONS", ""))
-    subprocess.run(["podman", "build", *options, "-t", "coordd-tests", "-f", containerfile, ROOT], check=True)
-    return "coordd-tests"
+    subprocess.run(["podman", "build", *options, "-t", name, "-f", containerfile, source], check=True)
+    return name
 
 
 class Containers:

@@ -3,7 +3,7 @@ tests.compat.clients.kubernetes_cluster
 
 The API server authenticates to two agents with a certificate. The single node runs the image and
 configs/containers/kubernetes.yaml, with the unchanged commands of docs/kubernetes.md. Services and keys must survive
-replaced pods and a new image, and the API server must log no storage error.
+the step from the released manifest to this one, replaced pods and a new image. The API server must log no storage error.
 
 Everything runs in its own network, process and mount namespaces. The test needs root and the programs in `NEEDS`.
 """
@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -26,10 +26,23 @@ from tests.compat.clients.deployment import START_TIMEOUT_S
 from tests.compat.clients.packages import DIRECTORY, LeftOutError
 from tests.e2e.agents import AgentProcess, coordctl
 from tests.support.ports import own_ports
+from tests.support.released import LAST_RELEASE, is_in_history
 from tests.support.runner.needs import is_there
 from tests.support.waiting import wait_for
 
-__all__ = ["ISOLATED_ADDRESS", "installed", "run", "run_isolated", "storage"]
+__all__ = [
+    "IMAGE",
+    "ISOLATED_ADDRESS",
+    "Node",
+    "documented_commands",
+    "installed",
+    "on_node",
+    "require_needs",
+    "run",
+    "run_in_cluster",
+    "run_isolated",
+    "storage",
+]
 
 NEEDS = (
     "root",
@@ -175,7 +188,6 @@ class Node:
             "kubelet.yaml": KUBELET % (GROUP, self.directory / "resolv.conf"),
             "resolv.conf": "nameserver 10.199.0.1\n",
             "Corefile": NAMES,
-            "coordd.yaml": MANIFEST.read_text().replace("image: coordd\n", f"image: {IMAGE}\n"),
             "tokens": 'admintoken,admin,1,"system:masters"\n',
         }.items():
             (self.directory / name).parent.mkdir(exist_ok=True)
@@ -250,17 +262,24 @@ def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
                 agent.kill()
 
 
+def documented_commands() -> dict[str, str]:
+    """Return the first commands below each heading of docs/kubernetes.md."""
+    text = (ROOT / "docs" / "kubernetes.md").read_text()
+    return dict(re.findall(r"^##+ (.+)\n(?:(?!#).*\n)*?```sh\n((?:.+\n)+?)```", text, re.MULTILINE))
+
+
 class Operator:
     """Runs the commands of docs/kubernetes.md, and checks that services and keys survive them."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._token = ""
-        text = (ROOT / "docs" / "kubernetes.md").read_text()
-        text = text.replace(str(MANIFEST.relative_to(ROOT)), f"{node.directory}/coordd.yaml")
-        self._page = dict(re.findall(r"^##+ (.+)\n(?:(?!#).*\n)*?```sh\n((?:.+\n)+?)```", text, re.MULTILINE))
-        """The first commands below each heading."""
-        self._ctl = next(line for line in text.splitlines() if line.startswith("ctl()"))
+        self._manifest = node.directory / "coordd.yaml"
+        self._page = {
+            heading: script.replace(str(MANIFEST.relative_to(ROOT)), str(self._manifest))
+            for heading, script in documented_commands().items()
+        }
+        self._ctl = next(line for line in self._page["Install with Helm"].splitlines() if line.startswith("ctl()"))
 
     def type(self, heading: str, more: str = "") -> str:
         print(f"== {heading}", flush=True)
@@ -284,15 +303,30 @@ class Operator:
         assert self.ctl("kv get limit") == "10"
 
     def work(self) -> None:
-        self.type("Run coordd on Kubernetes")
+        released = f"git show {LAST_RELEASE}:{MANIFEST.relative_to(ROOT)}"
+        self._write_manifest(self._node.shell(released) if is_in_history() else MANIFEST.read_text())
+        self.type("Install without Helm", "kubectl rollout status daemonset/coordd-agent")
         self.ctl("services register web --port 80")
         self.ctl("kv put limit 10")
         self._replace_all()
-        self._token = self.type("Access control", 'echo "$COORD_TOKEN"').splitlines()[-1]
+        self._token = self.type("Access control without Helm", 'echo "$COORD_TOKEN"').splitlines()[-1]
+        self._apply_current_manifest()
         self._replace_all()
         self._roll_out()
         self.type("Rotate the secret", "kubectl rollout status daemonset/coordd-agent")
         self.assert_data_intact()
+
+    def _write_manifest(self, text: str) -> None:
+        self._manifest.write_text(text.replace("image: coordd\n", f"image: {IMAGE}\n"))
+
+    def _apply_current_manifest(self) -> None:
+        self._write_manifest(MANIFEST.read_text())
+        self._node.shell(f"kubectl apply -f {self._manifest}")
+        for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
+            self._node.shell(f"kubectl rollout status {pods}")
+        assert "/token/token" in self._node.shell("kubectl set env daemonset/coordd-agent --list")
+        self.assert_data_intact()
+        print("the current manifest is applied over the released one, and all is there", flush=True)
 
     def _roll_out(self) -> None:
         for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
@@ -320,7 +354,8 @@ class Operator:
         assert self.ctl("operator raft list-peers").count("coordd-") == SERVERS
 
 
-def _inside(directory: Path) -> None:
+def on_node(directory: Path, work: Callable[[Node], None]) -> None:
+    """Start Kubernetes in the namespaces that `run_in_cluster` has created, and call `work`."""
     # The first process of a PID namespace ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by a signal"))
     for path in ("/run", "/var/lib", "/var/log"):
@@ -333,7 +368,7 @@ def _inside(directory: Path) -> None:
         node.start(options)
         print(f"a node is ready after {time.monotonic() - began:.0f} s", flush=True)
         try:
-            Operator(node).work()
+            work(node)
         except BaseException:
             print(node.shell("kubectl get pod,pv,pvc -A -o wide; kubectl get events | tail -n 40", check=False))
             raise
@@ -362,9 +397,22 @@ def run_isolated(module: str, *arguments: str) -> bool:
     return not subprocess.run(command, check=False).returncode
 
 
-def run() -> bool:
+def require_needs() -> None:
+    """Raises: LeftOutError if this host can't run Kubernetes."""
     if missing := [need for need in NEEDS if not is_there(need)]:
         raise LeftOutError(f"Kubernetes needs {', '.join(missing)}")
+
+
+def run() -> bool:
+    require_needs()
+    return run_in_cluster("tests.compat.clients.kubernetes_cluster")
+
+
+def run_in_cluster(module: str, *images: str) -> bool:
+    """Run a module in new namespaces, with the directory for `on_node` as its argument. Return whether it succeeds.
+
+    The node has the image of this checkout, and `images`.
+    """
     installed()
     podman("tag", built_image(), IMAGE)
     with tempfile.TemporaryDirectory(prefix="kube") as name:
@@ -372,12 +420,10 @@ def run() -> bool:
         for image, line in ((PAUSE, 'ENTRYPOINT ["sleep", "infinity"]'), (NEXT_IMAGE, "LABEL next=1")):
             (directory / "Containerfile").write_text(f"FROM {IMAGE}\n{line}\n")
             podman("build", "-t", image, name)
-        podman("save", "--multi-image-archive", "-o", f"{directory}/images.tar", IMAGE, NEXT_IMAGE, PAUSE)
+        podman("save", "--multi-image-archive", "-o", f"{directory}/images.tar", IMAGE, NEXT_IMAGE, PAUSE, *images)
         own = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
         try:
-            done = subprocess.run(
-                [*own, sys.executable, "-m", "tests.compat.clients.kubernetes_cluster", name], check=False
-            )
+            done = subprocess.run([*own, sys.executable, "-m", module, name], check=False)
         finally:
             for cgroup in Path("/sys/fs/cgroup").glob(f"**/{GROUP}"):
                 subprocess.run(["find", cgroup, "-depth", "-type", "d", "-exec", "rmdir", "{}", ";"], check=False)
@@ -386,6 +432,6 @@ def run() -> bool:
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        _inside(Path(sys.argv[1]))
+        on_node(Path(sys.argv[1]), lambda node: Operator(node).work())
     else:
         sys.exit(not run())
