@@ -5,6 +5,7 @@ A request goes through these steps:
   1. `answer` rejects cross-origin requests, and requests over the connection or rate limit.
      Management tokens are exempt from both limits.
   2. If the same read was requested within the last second, its `Plan` is reused (`plans.py`).
+     A PUT of a key without parameters has nothing to route or check, and goes straight to step 5.
   3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
      redirected to its normalized form.
   4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
@@ -21,6 +22,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 
@@ -29,11 +31,13 @@ from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, invariant
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
+from coordd.messages.command import Done, LockGrant
 from coordd_agent.consul import filtering, replies, tenancy
 from coordd_agent.consul.cache import CachedReads
-from coordd_agent.consul.caller import Caller
+from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
+from coordd_agent.consul.keys import kv
 from coordd_agent.consul.parameters import CacheControl, read_options
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
 from coordd_agent.consul.services.plans import Plan, Plans
@@ -47,10 +51,12 @@ from coordd_agent.httpserver.rate_limit import RateLimiter, other_host
 from coordd_agent.httpserver.reply import PendingReply, Reply, await_reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.internal_errors import INTERNAL_ERRORS
-from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, OTHER
+from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, OTHER, RouteStats
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.datacenters import Datacenter, Datacenters
 from coordd_agent.requests.dispatch import Requests
+
+T = TypeVar("T")
 
 UNROUTED_BODY_LIMIT = 64 * 1024
 """Body limit in bytes for a request that matches no endpoint."""
@@ -102,6 +108,7 @@ class Application:
         self._datacenters = datacenters
         self._plans = Plans()
         self._unrouted = CONSUL_REQUESTS[OTHER]
+        self._kv_put = route.methods.get("PUT") if (route := routes.find("/v1/kv/key")) else None
         self._yes_or_no: dict[tuple[bool, str], Reply] = {}
         """The replies `true` and `false`, which most writes get, by value and default ACL policy."""
 
@@ -131,7 +138,22 @@ class Application:
                 return plan.answer()
             except BusyError:
                 pass  # `_run` words the refusal
+        if self._kv_put is not None and (key := _plain_put_key(incoming)):
+            return self._put_plain(self._kv_put, key, incoming)
         return self._route(incoming)
+
+    def _put_plain(self, endpoint: Endpoint, key: str, incoming: Incoming) -> PendingReply:
+        """Do what `_route` does for a PUT of a key without parameters, in fewer steps."""
+        incoming.stats = _stats(endpoint)
+        outcome = kv.plain_put(key, incoming.body)
+        later: Future[Reply] = Future()
+        answered = partial(self._written, endpoint, outcome.show, self._boolean_reply, later)
+        try:
+            body = request_types.write_body(outcome.command)
+            self._requests.post(body, incoming.token or self._default_token(), REQUEST_S, answered)
+        except Exception as error:
+            return self._with_common_headers(_error_reply(endpoint, error))
+        return later
 
     def _key(self, incoming: Incoming) -> Hashable:
         """Return a cache key of everything that a read's reply depends on, except the cluster's
@@ -171,7 +193,7 @@ class Application:
             return self._with_common_headers(reply.error_response(error))
         endpoint = route.methods.get(incoming.method)
         if endpoint is not None:
-            incoming.stats = CONSUL_REQUESTS[f"{endpoint.method} {endpoint.path}"]
+            incoming.stats = _stats(endpoint)
             incoming.may_block = path == NATIVE_PATH or parameters.get("index", [""])[0] not in ("", "0")
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
             remote = self._remote(endpoint, parameters)
@@ -183,6 +205,8 @@ class Application:
         return self._with_common_headers(answer)
 
     def body_limit(self, incoming: Incoming) -> int:
+        if self._kv_put is not None and _plain_put_key(incoming):
+            return self._kv_put.body_limit
         endpoint = self._endpoint(incoming)
         return endpoint.body_limit if endpoint else UNROUTED_BODY_LIMIT
 
@@ -231,7 +255,7 @@ class Application:
                     caller.cache = _cached_reads(endpoint, caller.options.cache)
             context = caller.token, caller, agent
             request = Request(endpoint.method, path, arguments, parameters, headers, incoming.body, *context, moved)
-            if parameters or "x-consul-namespace" in headers or "x-consul-partition" in headers:
+            if parameters or tenancy.has_header(headers):
                 tenancy.check_request(endpoint.path, parameters, headers)
             if endpoint.path.startswith(_ACL_PATHS) and not agent.acl_enabled:
                 raise HttpError(401, "ACL support disabled")
@@ -288,29 +312,40 @@ class Application:
     def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Future[Reply]:
         """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
         later: Future[Reply] = Future()
-
-        def answered(done: ReplyBody | CoorddError) -> None:
-            try:
-                if isinstance(done, CoorddError):
-                    raise done.with_traceback(None)
-                answer = self._write_reply(outcome.show(request_types.written(done)), request)
-            except Exception as error:
-                answer = self._with_common_headers(_error_reply(endpoint, error))
-            finally:
-                del done  # an exception refers to this frame: without `del` both would stay in memory
-            later.set_result(answer)
-
-        request.cluster.post(outcome.command, answered)
+        render = partial(self._write_reply, request)
+        request.cluster.post(outcome.command, partial(self._written, endpoint, outcome.show, render, later))
         return later
 
-    def _write_reply(self, shown: Json | Answer, request: Request) -> Reply:
+    def _written(
+        self,
+        endpoint: Endpoint,
+        show: Callable[[Done | LockGrant], T],
+        render: Callable[[T], Reply],
+        later: Future[Reply],
+        done: ReplyBody | CoorddError,
+    ) -> None:
+        """Complete `later` with the reply for a write's result or error."""
+        try:
+            if isinstance(done, CoorddError):
+                raise done.with_traceback(None)
+            answer = render(show(request_types.written(done)))
+        except Exception as error:
+            answer = self._with_common_headers(_error_reply(endpoint, error))
+        finally:
+            del done  # an exception refers to this frame: without `del` both would stay in memory
+        later.set_result(answer)
+
+    def _write_reply(self, request: Request, shown: Json | Answer) -> Reply:
+        if isinstance(shown, bool) and not request.has("pretty"):
+            return self._boolean_reply(shown)
+        return self._with_common_headers(_packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request))
+
+    def _boolean_reply(self, shown: bool | Answer) -> Reply:
         if not isinstance(shown, bool):
-            return self._with_common_headers(
-                _packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request)
-            )
+            return self._with_common_headers(replies.from_answer(shown, {}))
         key = shown, self._agent.default_policy
         if key not in self._yes_or_no:
-            self._yes_or_no[key] = self._with_common_headers(_packed(Answer(shown), {}, request))
+            self._yes_or_no[key] = self._with_common_headers(replies.from_answer(Answer(shown), {}))
         return self._yes_or_no[key]
 
     async def _read(self, endpoint: Endpoint, outcome: Read, request: Request, incoming: Incoming) -> Reply:
@@ -325,10 +360,12 @@ class Application:
             outcome, result = await _read_with_inputs(endpoint, outcome, request)
             show = partial(_render_read, endpoint, outcome, request, keep)
             if slow:
-                about = (_woken_key(request), *caller.cache_headers().items())
+                about = (_reply_key(request), *caller.cache_headers().items())
                 return self._with_common_headers(await self._plans.written_in_thread(about, result, show))
-            if options.index and caller.cache is None and not judged:
-                return self._with_common_headers(self._plans.written(_woken_key(request), result, show))
+            # The age of an outdated view is in the reply, and differs for each request.
+            if not judged and (not result.age_ms if caller.cache else options.index):
+                about = (_reply_key(request), *caller.cache_headers().items())
+                return self._with_common_headers(self._plans.written(about, result, show))
             return self._with_common_headers(show(result))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error, reading=True))
@@ -353,6 +390,18 @@ class Application:
         return plan.answer()
 
 
+def _stats(endpoint: Endpoint) -> RouteStats:
+    return CONSUL_REQUESTS[f"{endpoint.method} {endpoint.path}"]
+
+
+def _plain_put_key(incoming: Incoming) -> str:
+    """Return the key of a PUT that has no parameters and names no namespace or partition, or ""."""
+    if incoming.method != "PUT" or incoming.query or tenancy.has_header(incoming.headers):
+        return ""
+    match = kv.PLAIN_PATH.fullmatch(incoming.path)
+    return match[1].decode() if match else ""
+
+
 def _moved(incoming: Incoming, end: bytes = b"") -> Answer:
     """Return a redirect to the normalized path, with `end` appended."""
     location = clean(incoming.path.decode("latin-1")) + end.decode()
@@ -365,9 +414,9 @@ def _moved(incoming: Incoming, end: bytes = b"") -> Answer:
     return Answer(body, 301, "text/html; charset=utf-8", {"Location": location})
 
 
-def _woken_key(request: Request) -> Hashable:
-    """Return a key of everything that a blocking query's reply depends on, except its result.
-    `index` and `wait` are left out."""
+def _reply_key(request: Request) -> Hashable:
+    """Return a key of everything that the reply to a blocking or cached read depends on, except its
+    result. `index` and `wait` are left out."""
     parameters = tuple((name, *values) for name, values in request.parameters.items() if name not in ("index", "wait"))
     return request.path, parameters, request.token, request.headers.get("accept-encoding")
 

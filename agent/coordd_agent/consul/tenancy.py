@@ -32,6 +32,10 @@ _IN_NAMESPACES = tuple(
 """Path prefixes whose data Consul Enterprise keeps in namespaces."""
 
 
+def has_header(headers: Mapping[str, str]) -> bool:
+    return "x-consul-namespace" in headers or "x-consul-partition" in headers
+
+
 def check_request(path: str, parameters: Mapping[str, Sequence[str]], headers: Mapping[str, str]) -> None:
     """Raise HttpError if a header or query parameter names a namespace or another partition."""
     if path.startswith(_IN_NAMESPACES):

@@ -4,6 +4,7 @@ There may be millions of keys. So listings are paginated, and the servers scan i
 which lets other requests run in between.
 """
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Any, TypeAlias
@@ -23,6 +24,8 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
 
 MAX_VALUE_BYTES = 512 * 1024
+PLAIN_PATH = re.compile(rb"/v1/kv/((?:[\w-][\w.:@=-]*/)*[\w-][\w.:@=-]*)")
+"""Matches the path of a key that needs neither decoding nor normalizing."""
 _PART_S = 10.0
 _MAX_UINT64 = (1 << 64) - 1
 _ABSENT = Answer(status=404, content_type="")
@@ -114,13 +117,18 @@ def _raw(result: KvPairs) -> Answer:
 # --- writes -----------------------------------------------------------------------------------------------------------
 
 
+def plain_put(key: str, value: bytes) -> Write[bool]:
+    """Return the outcome of a PUT without parameters."""
+    return Write(KvPut(key, value), _ok)
+
+
 @_by_path
 def _put(request: Request) -> Write[bool] | Awaitable[Answer[bool]]:
     key = _key(request)
     if not key:
         raise HttpError(400, "Missing key name")
     if not request.parameters:
-        return Write(KvPut(key, request.body), _ok)
+        return plain_put(key, request.body)
     _refuse_two(request, ("cas", "acquire", "release"))
     flags = number(request.first("flags")) if request.has("flags") else 0
     cas = number(request.first("cas")) if request.has("cas") else None

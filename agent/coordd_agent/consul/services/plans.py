@@ -5,8 +5,8 @@ Two things are cached for about a second:
 - A `Plan` for each simple read: the query, and how to render its result. The next identical request
   skips routing, parameter parsing and permission checks. Concurrent requests share one read
   (`cluster/shared_reads.py`) and one reply, and an unchanged result is not encoded as JSON again.
-- The replies to blocking queries (`Plans.written`). A change wakes all waiting clients, and they
-  get the same reply.
+- The replies to blocking queries and to reads with `?cached` (`Plans.written`). Each request gets
+  its result on its own, and requests with equal results share one reply.
 """
 
 import asyncio
@@ -120,10 +120,9 @@ class Plans:
             del self._slow[key]
 
     def written(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
-        """Return the reply to a blocking query. All clients woken by one change share the same
-        result, and `write` is called only for the first of them."""
+        """Return the reply for a result, and call `write` only if the result differs from the last one."""
         known = self._written.get(key)
-        if known is not None and known[0] is result:
+        if known is not None and known[0] == result:
             return known[1]
         reply = write(result)
         if known is not None or (len(self._written) < MAX_PLANS and self._reserve(reply)):

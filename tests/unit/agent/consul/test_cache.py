@@ -9,8 +9,10 @@ from coordd.messages.acl import AclStart
 from coordd.messages.client import ReadResult
 from coordd.messages.command import AclPutPolicy, AclPutToken, Register, ServiceDefinition
 from coordd.messages.query import ListNodes, ListServices, Nodes
+from coordd_agent.consul import replies
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.parameters import cache_control
+from coordd_agent.consul.services import plans
 from coordd_agent.requests.dispatch import Cached
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cluster import secret_hash
@@ -123,3 +125,32 @@ async def test_cached_failover_result_follows_token_permissions(consul: ConsulAp
     assert await execute() == ("HIT", ["far"])
     await cluster.apply(AclPutPolicy("p", '{"node": {"far": "read"}}'))
     assert (await execute())[1] == []
+
+
+async def test_unchanged_result_is_encoded_once(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 600)
+    instance = {"Node": "n1", "Address": "10.0.0.2", "Service": {"Service": "web", "Port": 1, "Tags": ["a"]}}
+    await consul.put("/v1/catalog/register", instance)
+    target = "/v1/health/service/web?cached"
+    miss, hit = await consul.get(target), await consul.get(target)
+    assert (miss.headers["x-cache"], hit.headers["x-cache"]) == ("MISS", "HIT")
+    with monkeypatch.context() as patch:
+        patch.setattr(replies, "from_answer", None)
+        assert await consul.get(target) == hit
+    assert (await consul.get(f"{target}&tag=b")).json == []
+    revalidated = await consul.get(target, **{"Cache-Control": "must-revalidate"})
+    assert (revalidated.headers["x-cache"], revalidated.json) == ("MISS", hit.json)
+    await consul.put("/v1/catalog/register", instance | {"Service": {"Service": "web", "Port": 2}})
+    await consul.get(f"{target}&index={hit.index}&wait=10m")
+    assert [entry["Service"]["Port"] for entry in (await consul.get(target)).json] == [2]
+
+
+async def test_cached_reply_follows_its_other_inputs(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 600)
+    node = {"Node": "n1", "Address": "10.0.0.2", "Check": {"CheckID": "up", "Name": "up", "Status": "warning"}}
+    await consul.put("/v1/catalog/register", node)
+    target = "/v1/health/state/warning?cached&node-meta=rack:1"
+    assert [(await consul.get(target)).json for _ in range(2)] == [[], []]
+    await consul.put("/v1/catalog/register", node | {"NodeMeta": {"rack": "1"}})
+    await asyncio.sleep(1)
+    assert [check["Node"] for check in (await consul.get(target)).json] == ["n1"]
