@@ -91,7 +91,7 @@ NOT_BLOCKING = {
     *(f"/v1/operator/{path}" for path in ("raft/configuration", "usage")),
     *(f"/v1/operator/autopilot/{path}" for path in ("configuration", "health", "state")),
     *("/v1/query/{id}/execute", "/v1/query/{id}/explain"),
-    *("/metrics/servers", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
+    *("/metrics/servers", "/metrics/services", "/v1/snapshot", "/v1/status/leader", "/v1/status/peers"),
 }
 PRELOADED = 2
 """The length of a new server's log."""
