@@ -32,6 +32,7 @@ from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, in
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd.messages.command import Done, LockGrant
+from coordd_agent.cluster_client import unwrap
 from coordd_agent.consul import filtering, replies, tenancy
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
@@ -326,13 +327,9 @@ class Application:
     ) -> None:
         """Complete `later` with the reply for a write's result or error."""
         try:
-            if isinstance(done, CoorddError):
-                raise done.with_traceback(None)
-            answer = render(show(request_types.written(done)))
+            answer = render(show(request_types.written(unwrap(done))))
         except Exception as error:
             answer = self._with_common_headers(_error_reply(endpoint, error))
-        finally:
-            del done  # an exception refers to this frame: without `del` both would stay in memory
         later.set_result(answer)
 
     def _write_reply(self, request: Request, shown: Json | Answer) -> Reply:
@@ -451,8 +448,7 @@ def _render_read(
 ) -> Reply:
     options = request.cluster.options
     try:
-        if isinstance(result, CoorddError):
-            raise result.with_traceback(None)
+        result = unwrap(result)
         about = {
             **replies.query_meta_headers(result, options.consistency, request.token),
             **request.cluster.cache_headers(),

@@ -13,6 +13,8 @@ from tests.unit.agent.support.cycles import no_frames_in_cycles
 @pytest.mark.parametrize(
     ("method", "target"),
     [
+        ("PUT", "/v1/kv/a"),
+        ("PUT", "/v1/kv/a?flags=1"),
         ("PUT", "/v1/session/create"),
         ("PUT", "/v1/agent/check/pass/web"),
         ("GET", "/v1/kv/a"),
