@@ -135,6 +135,21 @@ async def test_lock_is_renewed_until_its_session_is_destroyed(tested: Any, rival
     assert lock.why_lost == "its session has ended"
 
 
+@pytest.mark.parametrize("tested", ["AsyncClient", "AsyncHttpClient"], indirect=True)
+async def test_leader_that_is_cancelled_while_it_resigns_releases_the_lock(
+    tested: Any, rival: Client, name: str
+) -> None:
+    election = tested.election(name, "host 1", ttl=TTL)
+    await election.campaign()
+    resigning = asyncio.create_task(election.resign())
+    await asyncio.sleep(0)  # the task runs until it waits for its first request
+    resigning.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await resigning
+    assert tested.renewer.is_idle
+    assert is_free(rival, name)
+
+
 PRELUDE = """
 import asyncio, multiprocessing, os, sys
 from coordd.client import *

@@ -81,10 +81,12 @@ class AsyncElection(AsyncLock):
         await self.release()
 
     async def release(self) -> None:
-        if self.value and self.token:
-            with suppress(CoorddError):  # clear the value, which would otherwise stay in the key
-                await self.proclaim("")
-        await super().release()
+        try:
+            if self.value and self.token:
+                with suppress(CoorddError):  # clear the value, which would otherwise stay in the key
+                    await self.proclaim("")
+        finally:  # even if interrupted, or the client would keep renewing the lock
+            await super().release()
 
     async def _resign_quietly(self) -> None:
         with suppress(CoorddError):
