@@ -41,7 +41,18 @@ from coordd.errors import (
     request_error,
 )
 from coordd.messages import write_batch
-from coordd.messages.client import PROTOCOL_VERSION, BatchResults, Body, Error, Read, ReplyBody, Request, Write, Written
+from coordd.messages.client import (
+    PROTOCOL_VERSION,
+    AgentBeat,
+    BatchResults,
+    Body,
+    Error,
+    Read,
+    ReplyBody,
+    Request,
+    Write,
+    Written,
+)
 from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 from coordd.messages.join import NOT_A_CLIENT_PORT
@@ -164,6 +175,8 @@ class Exchange:
     def lost(self, server: str, now: float) -> None:
         """Close all attempts on a disconnected server, and retry their calls on other servers."""
         self.reads_batches.pop(server, None)
+        if not self._servers.up:
+            self._last_refusal = None
         for request, call in [
             (attempt, call) for attempt, call in self._attempts.items() if call.attempts[attempt] == server
         ]:
@@ -385,7 +398,8 @@ class Exchange:
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
             if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
                 call.refusal = _more_informative(call.refusal, error)
-                self._last_refusal = _more_informative(self._last_refusal, error)
+                if type(call.body) is not AgentBeat:  # its error would mislead the callers of other requests
+                    self._last_refusal = _more_informative(self._last_refusal, error)
             call.refusals += 1
             if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
                 self._numbering.release(call)

@@ -3,7 +3,7 @@
 import pytest
 
 from coordd.errors import NoAnswerError, NoLeaderError, RequestError
-from coordd.messages.client import Error, Read
+from coordd.messages.client import AgentBeat, Error, Read
 from coordd.messages.query import KvGet
 from tests.unit.client.core_harness import CoreHarness, put
 
@@ -38,3 +38,23 @@ def test_timeout_of_a_retry_does_not_hide_a_missing_leader(
 def test_unknown_outcome_is_explained_once() -> None:
     text = "no response before the deadline; the write may or may not have taken effect"
     assert str(error_after(Error("outcome-unknown", text), is_write=True)) == text
+
+
+def test_refusal_is_not_quoted_after_its_server_has_disconnected() -> None:
+    harness = CoreHarness("a")
+    harness.submit(Read(KvGet("k")), timeout=1)
+    harness.reply(*harness.fetch_one(), Error("no-leader", "this server is cut off from the leader"))
+    harness.core.lost("a", harness.now)
+    call = harness.submit(Read(KvGet("k")), timeout=2)
+    harness.advance(3)
+    assert str(harness.error(call)) == "no server could be reached before the deadline: a"
+
+
+def test_refusal_of_a_heartbeat_is_not_quoted_for_a_write() -> None:
+    harness = CoreHarness("a")
+    call = harness.submit(put(), timeout=1, numbered=True)
+    harness.reply(*harness.fetch_one(), NO_LEADER)
+    harness.submit(AgentBeat("h1"))
+    harness.reply(*harness.fetch_one(), Error("no-leader", "no leader to forward the heartbeat to"))
+    harness.advance(2)
+    assert str(harness.error(call)) == NO_LEADER.text
