@@ -159,7 +159,7 @@ class AsyncHttpClient(AsyncRequests):
         finally:
             self._writers.discard(writer)
             writer.transport.abort()
-        return self._http.decode(status, content)
+        return self._http.decode(ask, status, content)
 
 
 async def _open_connection(agent: HttpAgent) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -87,13 +87,17 @@ class HttpAgent:
         frame = encode_request(Request(PROTOCOL_VERSION, 1, "", int(timeout * 1000), body))
         return self._headers | ({"X-Consul-Token": token} if token else {}), frame
 
-    def decode(self, status: int, content: bytes) -> ReplyBody:
+    def decode(self, ask: ClientRequest[Any], status: int, content: bytes) -> ReplyBody:
         """Return the reply in a response. Raises: ConflictError if the agent is too old for the
-        request, TransportError if the response is not an agent's."""
+        request, TransportError if the response is not an agent's, OutcomeUnknownError if a write
+        gets a 5xx status."""
         if status != 200:
             text = content[:200].decode(errors="replace")
             if status == 400 and text.startswith("unreadable request"):
                 raise request_types.outdated(self.address)
+            # A proxy sends such a status if the agent fails or is slow after it has received the request.
+            if status >= 500 and isinstance(ask.body, Write):
+                raise OutcomeUnknownError(f"the agent's answer was lost: {self.address} answered {status} {text}")
             raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
 

@@ -136,7 +136,7 @@ class HttpClient(AnyClient):
             raise self._http.response_error(ask, error) from error
         finally:
             connection.close()
-        return self._http.decode(answer.status, content)
+        return self._http.decode(ask, answer.status, content)
 
     def _find_agent_current(self) -> bool:
         """Return whether the agent knows feature level 5. An older one refuses this query as

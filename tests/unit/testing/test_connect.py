@@ -7,25 +7,31 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, KvGet, KvPairs, connect, connect_async, request_types
 from coordd.client.http_client import HttpClient
+from coordd.client.request_types import ClientRequest
 from coordd.errors import (
     AgentUnreachableError,
     BusyError,
     ConfigError,
+    CoorddError,
     InvalidError,
     NoAnswerError,
     NoLeaderError,
     OutcomeUnknownError,
     TransportError,
 )
+from coordd.messages.command import KvPut
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
+
+HttpKind = type[HttpClient] | type[AsyncHttpClient]
 
 DENIED = """
 import asyncio, os, sys
@@ -57,7 +63,9 @@ async def fake_agent(response: bytes | None) -> AsyncIterator[tuple[str, list[by
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            requests.append(await reader.read(1 << 16))
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = int(head.partition(b"Content-Length: ")[2].split()[0])
+            requests.append(head + await reader.readexactly(length))
             if response is None:
                 await reader.read()
             else:
@@ -175,6 +183,23 @@ async def test_async_http_write_without_a_response_has_an_unknown_outcome(respon
         errors = await asyncio.gather(client.kv_put("a", "1"), client.kv_get("a"), return_exceptions=True)
         assert [type(error) for error in errors] == [OutcomeUnknownError, NoLeaderError]
         assert len(requests) == 2
+
+
+async def error_of(kind: HttpKind, address: str, request: ClientRequest[Any], token: str = "") -> CoorddError:
+    client = kind(address, token=token, timeout=TIMEOUT_S)
+    with closing(client), pytest.raises(CoorddError) as raised:
+        await (client.ask(request) if isinstance(client, AsyncHttpClient) else asyncio.to_thread(client.ask, request))
+    return raised.value
+
+
+@pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
+@pytest.mark.parametrize("status", [404, 429, 500, 502, 503, 504])
+async def test_http_write_that_gets_a_server_error_has_an_unknown_outcome(kind: HttpKind, status: int) -> None:
+    """A proxy sends such a status if the agent fails after it has received the write."""
+    write = request_types.write(KvPut("a", b"1"))
+    async with fake_agent(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status) as (address, _):
+        assert (await error_of(kind, address, write)).may_have_taken_effect == (status >= 500)
+        assert type(await error_of(kind, address, request_types.read(KvGet("a")))) is AgentUnreachableError
 
 
 async def test_async_http_client_works_behind_a_proxy() -> None:
