@@ -17,10 +17,10 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coordd.client import request_types
-from coordd.client.calls import require_forwardable
+from coordd.client.calls import policy_of, require_forwardable
 from coordd.client.request_types import ClientRequest
 from coordd.errors import AgentUnreachableError, ConfigError, CoorddError, NoLeaderError, OutcomeUnknownError
-from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request, Write
+from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
@@ -96,7 +96,7 @@ class HttpAgent:
             if status == 400 and text.startswith("unreadable request"):
                 raise request_types.outdated(self.address)
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
-            if status >= 500 and isinstance(ask.body, Write):
+            if status >= 500 and policy_of(ask.body).has_effect:
                 raise OutcomeUnknownError(f"the agent's answer was lost: {self.address} answered {status} {text}")
             raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
@@ -112,7 +112,7 @@ class HttpAgent:
         # In TLS 1.3 the handshake succeeds even if the server refuses the client's certificate.
         hint = "; it may require a client certificate" if self.context and not self.tls.cert_file else ""
         reason = f"{str(error) or 'timed out'}{hint}"
-        if isinstance(ask.body, Write):
+        if policy_of(ask.body).has_effect:
             return OutcomeUnknownError(f"the agent's answer was lost: {reason}")
         return NoLeaderError(f"the agent did not answer: {reason}")
 

@@ -202,6 +202,16 @@ async def test_http_write_that_gets_a_server_error_has_an_unknown_outcome(kind: 
         assert type(await error_of(kind, address, request_types.read(KvGet("a")))) is AgentUnreachableError
 
 
+@pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
+async def test_http_write_to_a_remote_datacenter_without_a_response_has_an_unknown_outcome(kind: HttpKind) -> None:
+    requests = (request_types.write(KvPut("a", b"1")), request_types.read(KvGet("a")))
+    async with fake_agent(b"") as (address, _):
+        errors = [
+            await error_of(kind, address, request_types.forward_to_datacenter("dc2", request)) for request in requests
+        ]
+    assert [type(error) for error in errors] == [OutcomeUnknownError, NoLeaderError]
+
+
 async def test_async_http_client_works_behind_a_proxy() -> None:
     chunked = b"HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nno\r\n4\r\npe!!\r\n0\r\n\r\n"
     async with fake_agent(chunked) as (address, requests):
