@@ -19,7 +19,7 @@ from coordd.client.http_base import ANSWER_S, HttpAgent, Tls
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
-from coordd.errors import BusyError, ConflictError, InvalidError, RequestError, TransportError, request_error
+from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
 from coordd.messages.client import Error, ReplyBody, View
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.lock import ListSessionLocks
@@ -172,13 +172,11 @@ async def _open_connection(agent: HttpAgent) -> tuple[asyncio.StreamReader, asyn
 
 
 def _http_request(agent: HttpAgent, headers: dict[str, str], body: bytes) -> bytes:
-    """Return a POST request after which the agent closes the connection. Raises: InvalidError."""
-    fields = {"Host": agent.netloc, "Connection": "close", "Content-Length": str(len(body)), **headers}
-    for name, value in fields.items():
-        if not value.isprintable():
-            raise InvalidError(f"invalid {name} header: it contains a control character, such as a line break")
+    """Return a POST request after which the agent closes the connection."""
+    host = agent.netloc if agent.netloc.isascii() else agent.netloc.encode("idna").decode()
+    fields = {"Host": host, "Connection": "close", "Content-Length": str(len(body)), **headers}
     lines = [f"POST {agent.path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items()), "", ""]
-    return "\r\n".join(lines).encode() + body
+    return "\r\n".join(lines).encode("latin-1") + body
 
 
 class _Received(io.BytesIO):

@@ -9,6 +9,7 @@ the agent's socket, so every request is supported. Unlike on the socket:
 """
 
 import base64
+import re
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,7 +20,14 @@ from urllib.parse import quote, unquote, urlsplit
 from coordd.client import request_types
 from coordd.client.calls import policy_of, require_forwardable
 from coordd.client.request_types import ClientRequest
-from coordd.errors import AgentUnreachableError, ConfigError, CoorddError, NoLeaderError, OutcomeUnknownError
+from coordd.errors import (
+    AgentUnreachableError,
+    ConfigError,
+    CoorddError,
+    InvalidError,
+    NoLeaderError,
+    OutcomeUnknownError,
+)
 from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
@@ -29,6 +37,7 @@ WAIT_S = 30.0
 """Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
+_INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 
 
 @dataclass(frozen=True)
@@ -80,6 +89,10 @@ class HttpAgent:
     def encode(self, ask: ClientRequest[Any], timeout: float) -> tuple[dict[str, str], bytes]:
         """Return the headers and the body of a request. Raises: a RequestError if it can't be sent."""
         token = self._token if ask.token is None else ask.token
+        if _INVALID_IN_HEADER.search(token):
+            raise InvalidError(
+                "invalid token: it contains a control character, such as a line break, or a character outside Latin-1"
+            )
         body = ask.body
         if self._datacenter and not isinstance(body, Elsewhere | DatacentersRequest):
             require_forwardable(body, ask.server, self._datacenter)
@@ -120,14 +133,18 @@ class HttpAgent:
 def _parts(address: str) -> tuple[str, str, str, str]:
     """Split an address into the address to show, `host:port`, the path of requests, and
     `user:password`. Raises: ConfigError."""
-    split = urlsplit(address if "://" in address else f"http://{address}")
+    try:
+        split = urlsplit(address if "://" in address else f"http://{address}")
+    except ValueError:  # neither the address nor the error is shown, since they may contain a password
+        raise ConfigError("invalid HTTP address: expected a URL such as http://127.0.0.1:8500") from None
     auth, _, netloc = split.netloc.rpartition("@")
     shown = f"{split.scheme}://{netloc}{split.path.rstrip('/')}"
     try:
-        usable = split.scheme in ("http", "https") and split.hostname and split.port != 0 and split.path.isprintable()
-    except ValueError:  # the port is not a number
+        host = (split.hostname or "").encode("idna")
+        usable = split.scheme in ("http", "https") and host and split.port != 0
+    except ValueError:  # the port is not a number, or a label of the host is empty or too long
         usable = False
-    if not usable or split.query or split.fragment:
+    if not usable or " " in netloc or not shown.isprintable() or split.query or split.fragment:
         raise ConfigError(f"invalid HTTP address {shown!r}: expected a URL such as http://127.0.0.1:8500")
     return shown, netloc, quote(unquote(split.path.rstrip("/"))) + PATH, unquote(auth)
 

@@ -212,6 +212,24 @@ async def test_http_write_to_a_remote_datacenter_without_a_response_has_an_unkno
     assert [type(error) for error in errors] == [OutcomeUnknownError, NoLeaderError]
 
 
+@pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
+async def test_http_token_is_sent_as_latin_1_or_refused_without_showing_it(kind: HttpKind) -> None:
+    read = request_types.read(KvGet("a"))
+    async with fake_agent(b"") as (address, requests):
+        for token in ("secret\n", "\u201csecret\u201d"):
+            error = await error_of(kind, address, read, token)
+            assert (type(error), "secret" in str(error)) == (InvalidError, False)
+        await error_of(kind, address, read, "caf\xe9")
+    (request,) = requests
+    assert b"X-Consul-Token: caf\xe9\r\n" in request
+
+
+@pytest.mark.parametrize("address", ["h1..invalid:8500", "h1 .invalid:8500", "http://[::1:8500"])
+def test_malformed_http_host_is_a_config_error(address: str) -> None:
+    with pytest.raises(ConfigError, match="invalid HTTP address"):
+        connect({"COORD_HTTP": address})
+
+
 async def test_async_http_client_works_behind_a_proxy() -> None:
     chunked = b"HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nno\r\n4\r\npe!!\r\n0\r\n\r\n"
     async with fake_agent(chunked) as (address, requests):
