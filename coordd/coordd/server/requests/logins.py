@@ -68,7 +68,7 @@ class Logins:
                 cause = cached.error or _NO_RESPONSE
                 raise RequestError(f"cannot fetch the keys of auth method {method.name}: {cause}") from None
             raise
-        if cached.is_older(MAX_AGE_S, now):
+        if cached.is_older(MAX_AGE_S, now) and not cached.is_failing(now):
             if self._keys.wait(source, waiter, retry, arrived, now):
                 return None
             # A client must not be able to use a withdrawn key by choosing a short deadline.

@@ -5,6 +5,7 @@ import uuid
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from coordd.access.jwks import parse_keys
 from coordd.access.key_sources import FetchError
@@ -126,7 +127,8 @@ def test_stuck_fetch_counts_as_failed_and_starts_no_second_thread(sso: RequestHa
     age_keys(sso, MAX_AGE_S)
     known = login(sso, OLD.token())
     run_until(sso, lambda: sso.codes(known) == ["Written"])
-    age_keys(sso, MIN_INTERVAL_S)
+    age_keys(sso, MAX_AGE_S)
+    assert sso.codes(login(sso, OLD.token())) == ["Written"]
     assert "no complete response" in error_text(sso, login(sso, NEW.token()))
     assert len(sso.key_fetches) == 2
 
@@ -209,3 +211,18 @@ def test_absent_claim_is_not_in_the_map_but_compares_as_empty(
     sso.write_all(AclSetBindingRule("rule", "sso", "service", "web", selector), token=ROOT)
     assert (sso.codes(login(sso, OLD.token())) == ["Written"]) == matches_absent
     assert (sso.codes(login(sso, OLD.token(team="web", groups=["dev"]))) == ["Written"]) == matches_present
+
+
+def test_absent_claim_stays_in_the_map_while_an_older_server_may_lead(server: RequestHarness) -> None:
+    upgrade(server, levels.ABSENT_CLAIMS - 1)
+    pem = OLD.key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    config = json.dumps({"JWTValidationPubKeys": [pem], "ClaimMappings": {"team": "team"}})
+    server.write_all(
+        c.AclBootstrap("root", hashed(ROOT)),
+        AclSetMethod("sso", "jwt", config=config),
+        AclSetBindingRule("rule", "sso", "service", "web", '"team" in value'),
+        token=ROOT,
+    )
+    assert server.codes(login(server, OLD.token())) == ["Written"]
+    upgrade(server)
+    assert server.codes(login(server, OLD.token())) == ["denied"]
