@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from tests.e2e.agents import AgentProcess
+from tests.e2e.agents import AgentProcess, run_coordctl
 from tests.e2e.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class Deployment:
-    def __init__(self, work_dir: Path, stack: ExitStack) -> None:
+    def __init__(self, work_dir: Path, stack: ExitStack, *, access_control: bool = False) -> None:
         self.work_dir = work_dir
         self.etcd_address = f"127.0.0.1:{own_ports(1)[0]}"
         self._stack = stack
@@ -35,10 +35,21 @@ class Deployment:
         self._cluster = stack.enter_context(ServerCluster(work_dir / "coordd"))
         self._cluster.bootstrap()
         self.agent = AgentProcess(self._cluster, "a")
-        self.agent.configure(f'[etcd]\naddress = "{self.etcd_address}"')
+        self.root_token = ""
+        """The management token, if access control is on."""
+        enrolment = self._enable_access_control() if access_control else ""
+        self.agent.configure(f'{enrolment}\n[etcd]\naddress = "{self.etcd_address}"')
         self.consul_address = self.agent.http.removeprefix("http://")
         stack.callback(lambda: self.agent.kill() if self.agent.running else None)
         self._start_agent()
+
+    def _enable_access_control(self) -> str:
+        """Deny everything by default, and return the agent's setting for its join token."""
+        root, join = self.work_dir / "root.token", self.work_dir / "join.token"
+        run_coordctl(self._cluster, "acl", "bootstrap", "--out", root)
+        run_coordctl(self._cluster, "--token-file", root, "acl", "join-token", "--out", join)
+        self.root_token = root.read_text().strip()
+        return f'join_token_file = "{join}"'
 
     def start(self, name: str, command: Sequence[str | Path], **environment: str) -> "subprocess.Popen[bytes]":
         """Start a program in its own process group. Its output goes to `NAME.log`."""
@@ -57,16 +68,21 @@ class Deployment:
         return process
 
     def kill(self, process: "subprocess.Popen[bytes]") -> None:
+        """Kill a program and its descendants, which may have process groups of their own."""
         if process.returncode is None:
+            descendants = psutil.Process(process.pid).children(recursive=True)
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+            for descendant in descendants:
+                with suppress(psutil.NoSuchProcess):
+                    descendant.kill()
             process.wait()
 
     def inject_faults(self) -> None:
         """Kill and restart the leader, and then the agent."""
-        leader = self._cluster.leader()
+        leader = self._cluster.leader(self.root_token)
         leader.kill()
-        self._cluster.leader()
+        self._cluster.leader(self.root_token)
         leader.start()
         self.agent.kill()
         self._start_agent()
@@ -86,13 +102,13 @@ class Deployment:
 
 
 @contextmanager
-def deployment() -> Iterator[Deployment]:
+def deployment(*, access_control: bool = False) -> Iterator[Deployment]:
     """Run a deployment. After an error, print the end of each program's log."""
     # The programs have process groups of their own, so only the exit stack stops them.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         try:
-            yield Deployment(Path(name), stack)
+            yield Deployment(Path(name), stack, access_control=access_control)
         except BaseException:
             for log in [*sorted(Path(name).glob("*.log")), *Path(name).glob("coordd/agent-*/*log")]:
                 print(f"--- end of {log.relative_to(name)} ---\n{log.read_text(errors='replace')[-4000:]}")
