@@ -60,8 +60,8 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import ReadBarrier
-from coordd.server.requests.key_cache import KeyCache
-from coordd.server.requests.logins import Logins
+from coordd.server.requests.logins.key_cache import KeyCache
+from coordd.server.requests.logins.verification import Logins
 from coordd.server.requests.mirror_check import check_source
 from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.two_phase.coordinator import Coordinator

@@ -524,7 +524,7 @@ def test_largest_command_may_grow_by_the_leaders_additions(guarded: RequestHarne
 
 def test_login_command_has_the_size_limit_of_commands(guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     command = acl.AclSetToken("a", bytes(MAX_COMMAND_BYTES))
-    monkeypatch.setattr("coordd.server.requests.logins.Logins.command", lambda *_: command)
+    monkeypatch.setattr("coordd.server.requests.logins.verification.Logins.command", lambda *_: command)
     applied = guarded.node.machine.applied
     assert code(guarded.request(acl_query.Login("none", b"x", "a", b""))) == "invalid"
     assert guarded.node.machine.applied == applied

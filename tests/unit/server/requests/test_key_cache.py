@@ -13,8 +13,8 @@ from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.acl import AclRemoveMethod, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import Login
-from coordd.server.requests import key_cache
-from coordd.server.requests.key_cache import MAX_AGE_S, MIN_INTERVAL_S
+from coordd.server.requests.logins import key_cache
+from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S
 from tests.support.identity_provider import Signer, jwks
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
 from tests.unit.server.builders import write

@@ -23,7 +23,7 @@ from coordd.messages.client import ReplyBody
 from coordd.messages.query import ListPolicies, Policies
 from coordd.server.consensus.node import Node
 from coordd.server.members.feature_levels import Levels
-from coordd.server.requests.key_cache import MAX_AGE_S, MIN_INTERVAL_S, KeyCache
+from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S, KeyCache
 from coordd.server.rpc.replies import Waiter
 from coordd.server.rpc.validation import require_lower_case
 from coordd.state.access.acl import HASH_BYTES
