@@ -67,3 +67,15 @@ class LoopDisk:
             fcntl.ioctl(descriptor, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
         finally:
             os.close(descriptor)
+
+    def restore_power(self) -> None:
+        """Mount a copy of the image after `cut`.
+
+        Another mount namespace, such as a container's, may still have the disk mounted. For the same image
+        file, `mount` would reuse that file system, which returns EIO for every file.
+        """
+        self.unmount()
+        copy = self._image.with_suffix(".copy")
+        subprocess.run(["cp", "--sparse=always", str(self._image), str(copy)], check=True)
+        copy.replace(self._image)
+        self.mount()

@@ -33,8 +33,7 @@ def cut_power(disk: LoopDisk, cluster: ServerCluster) -> None:
     disk.cut()
     for server in cluster.servers:
         server.kill()
-    disk.unmount()
-    disk.mount()
+    disk.restore_power()
 
 
 def find_losses(cluster: ServerCluster, directory: Path) -> list[str]:

@@ -5,6 +5,7 @@ Unlike a SIGKILL, this discards the page cache, and so reveals a missing fsync. 
 
 import os
 import random
+import subprocess
 import time
 from pathlib import Path
 
@@ -72,3 +73,18 @@ def test_checker_detects_a_log_that_is_not_synced(tmp_path: Path) -> None:
         workload.writers.stop()
     print("\n".join(losses))
     assert len(losses) >= 2
+
+
+def test_disk_recovers_while_another_mount_namespace_keeps_it_mounted(tmp_path: Path) -> None:
+    """A container that another test starts gets a copy of all mounts."""
+    command = ["unshare", "--mount", "--propagation=private", "sh", "-c", "echo started && exec cat"]
+    with LoopDisk(tmp_path) as disk:
+        with (disk.path / "synced").open("wb", buffering=0) as file:
+            file.write(b"content")
+            os.fsync(file)
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+            assert container.stdout is not None
+            assert container.stdout.readline() == b"started\n"
+            disk.cut()
+            disk.restore_power()
+            assert (disk.path / "synced").read_bytes() == b"content"

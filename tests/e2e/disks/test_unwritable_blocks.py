@@ -48,7 +48,7 @@ class ThinDisk(LoopDisk):
     def _format(self, mounts: ExitStack) -> None:
         self._memory.mkdir()
         _run("mount", "-t", "tmpfs", "-o", f"size={IMAGE_MIB + 8}m", "tmpfs", self._memory)
-        mounts.callback(_run, "umount", self._memory)
+        mounts.callback(_run, "umount", "--lazy", self._memory)  # another mount namespace may still use the image
         self._image.write_bytes(bytes(IMAGE_MIB << 20))
         _run("mkfs.ext4", "-q", "-F", "-b", BLOCK, "-E", "nodiscard,lazy_itable_init=0", self._image)
         self._image.write_bytes(self._image.read_bytes())  # allocate the holes that mkfs has punched
