@@ -113,6 +113,7 @@ _HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
 """A transaction that reaches one of these limits is committed. A rollback has to repeat its work."""
 _NEVER_SPILL = 2**31 - 1
 """A number of dirty pages that SQLite's cache never reaches."""
+_ROLLED_BACK = "SQLite has rolled back applied entries, probably for lack of memory: restart the server"
 _MANY_CHANGES = 4_096
 """After more changed topics, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
@@ -329,6 +330,8 @@ class Machine(LeaderQueries):
     def _take(self, first: Index, entries: Iterable[tuple[Term, bytes]], held: bool) -> list[Applied]:
         self._allow_spill(not held)
         if not self._connection.in_transaction:
+            if self.held:
+                raise StorageError(_ROLLED_BACK)
             self._connection.execute("BEGIN IMMEDIATE")
         applied, meter, used, rows = [], self.meter, self.meter.used, self._rows
         by_entry = self._changes_by_entry
@@ -362,11 +365,16 @@ class Machine(LeaderQueries):
             return
         used = self.meter.used
         try:
+            if not self._connection.in_transaction:  # each row would be committed, without its digest
+                raise StorageError(_ROLLED_BACK)
             with self.meter.unlimited():
                 yield
         except FAILURES as error:
             self.close()  # applied changes are lost, so the transaction must never be committed
             raise _fatal(storage_error(error)) from error
+        except MemoryError as error:
+            self.close()
+            raise StorageError("the replicated state can't be written (out of memory): restart the server") from error
         self._held_work += self.meter.used - used
 
     def _allow_spill(self, allowed: bool) -> None:

@@ -1,10 +1,11 @@
 """Changes to keys stay buffered between held batches. No reader, full disk or crash can tell."""
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import cycle, islice
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -189,6 +190,29 @@ def test_failed_flush_for_a_query_is_fatal(tmp_path: Path, machine: Machine) -> 
         with pytest.raises(StorageError) as caught:
             use(machine)
         assert not isinstance(caught.value, DiskFullError)
+    with closing(Machine.open(str(tmp_path / "state.db"))) as reopened:
+        assert reopened.applied == len(SETUP)
+
+
+def test_lack_of_memory_in_a_flush_for_a_query_is_fatal(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server answers any other exception of a query with an internal error, and continues."""
+    hold(machine, *PUTS)
+    with monkeypatch.context() as patch:
+        patch.setattr(machine._rows.kv, "_connection", Mock(executemany=Mock(side_effect=MemoryError)))
+        with pytest.raises(StorageError, match="out of memory"):
+            key_count(machine)
+    with pytest.raises(StorageError):
+        machine.commit()
+
+
+@pytest.mark.parametrize("use", [key_count, Machine.commit])
+def test_rollback_by_sqlite_is_fatal(tmp_path: Path, machine: Machine, use: Callable[[Machine], object]) -> None:
+    hold(machine, *PUTS[:50])
+    key_count(machine)
+    hold(machine, *PUTS[50:])
+    machine._connection.execute("ROLLBACK")  # as SQLite does if even a SELECT runs out of memory
+    with pytest.raises(StorageError, match="rolled back"):
+        use(machine)
     with closing(Machine.open(str(tmp_path / "state.db"))) as reopened:
         assert reopened.applied == len(SETUP)
 
