@@ -185,7 +185,8 @@ def execute_sql(path: Path, sql: str) -> None:
 
 
 def rows(machine: Machine) -> dict[str, list[tuple[Any, ...]]]:
-    """Return the rows of all tables except `digests`, bypassing the caches."""
+    """Return the rows of all tables except `digests`, bypassing the caches. Buffered rows are flushed first."""
+    machine._rows.flush()
     connection = machine._connection
     names = [
         name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name")
