@@ -1,5 +1,5 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
-.PHONY: demo install test test-all dev check coverage clients format generate bench sim screenshots
+.PHONY: demo install test test-all dev check coverage clients format generate bench sim screenshots deb release
 
 demo:
 	python3 -m venv .venv && .venv/bin/pip install . && .venv/bin/coordctl demo
@@ -17,6 +17,11 @@ install:
 # An editable installation. `demo` and `test` replace it with the built package.
 dev:
 	python3 -m venv .venv && .venv/bin/pip install -e '.[dev]'
+
+# Both write to dist/ (docs/packages.md). The Debian package runs on the distribution's Python, so that one builds it.
+deb release:
+	@/usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11) and "coordd needs Python 3.11: Debian 12 or Ubuntu 24.04, or later")'
+	/usr/bin/python3 -m release $@
 
 # The following targets use the existing .venv. `check` examines the source, not the installed copy.
 check: | .venv/bin/lint-imports

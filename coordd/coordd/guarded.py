@@ -1,4 +1,4 @@
-"""A legacy entry point: the guard's path up to release 215bbca5. Do not move or remove this file.
+"""A legacy entry point: the guard's path up to feature level 8. Do not move or remove this file.
 
 A `coordctl lock` or `coordctl elect` of such a version runs it when it gets its lock, which may be
 long after an upgrade. Its arguments are those of `processes/guarded.py`, without GRACE.

@@ -4,28 +4,13 @@ import re
 from pathlib import Path
 
 from coordd.messages import levels
+from package_version import HISTORY, NEXT
 from tests.reference.markdown import table
 
 PAGE = Path(__file__).parents[2] / "docs" / "upgrade.md"
 FEATURES = {name: row for name, row in vars(levels).items() if isinstance(row, levels.Feature)}
-_COMMITS = {
-    1: "7b237d0",
-    2: "2143993, 3776524",
-    3: "2b4772c",
-    4: "999b97c",
-    5: "3e22ae6",
-    6: "94e9624",
-    7: "6aec5a5",
-    8: "a9fd9e0, 215bbca5",
-    9: "594f3263",
-    10: "9f50e405, d2d2f475",
-    11: "f22c236b",
-    12: "1118ba4f, 44653a7d",
-    13: "223180bd",
-    14: "b119adf1",
-}
 _NEW_COMMANDS = {
-    1: "The first release.",
+    1: "The first version.",
     5: "Adds the key history and etcd's API.",
     7: "Adds automatic address changes, the timeline and joined datacenters.",
     8: "Adds Raft groups.",
@@ -33,13 +18,23 @@ _NEW_COMMANDS = {
 """What a level added through new kinds of command, which need no gate."""
 
 
+def _commits(level: int) -> str:
+    return ", ".join(milestone.commit for milestone in HISTORY if milestone.level == level)
+
+
+def _releases(level: int) -> str:
+    releases = [f"{row.release} is {row.commit}" for row in HISTORY if row.level == level and row.release]
+    return ", ".join([*releases, NEXT] if level == levels.SUPPORTED else releases) or "none"
+
+
 def page() -> str:
     """Return the page with a current table."""
     rows = []
     for level in range(levels.FIRST, levels.SUPPORTED + 1):
         changes = [feature.description for feature in FEATURES.values() if feature == level]
-        rows.append((str(level), _COMMITS[level], " ".join([_NEW_COMMANDS.get(level, ""), *changes])))
-    current = table(("Level", "Commits", "Changes"), rows) + "\n"
+        summary = " ".join([_NEW_COMMANDS.get(level, ""), *changes])
+        rows.append((str(level), _releases(level), _commits(level), summary))
+    current = table(("Level", "Release", "Commits", "Changes"), rows) + "\n"
     return re.sub(r"\| Level \|.*\n(\|.*\n)+", lambda _: current, PAGE.read_text(encoding="utf-8"))
 
 

@@ -4,8 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from package_version import RELEASES
+
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "44653a7d"
+LAST_RELEASE = list(RELEASES.values())[-1]
 
 
 def is_in_history(revision: str = LAST_RELEASE) -> bool:
@@ -17,7 +19,8 @@ def is_in_history(revision: str = LAST_RELEASE) -> bool:
 
 
 def unpack(directory: Path, revision: str = LAST_RELEASE) -> str:
-    """Unpack a version into an empty directory, and return its PYTHONPATH."""
+    """Unpack a commit or a release number into an empty directory, and return its PYTHONPATH."""
+    revision = RELEASES.get(revision, revision)
     archive = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
     subprocess.run(["tar", "x"], cwd=directory, input=archive, check=True)
     if (hook := directory / "build_hook.py").exists():

@@ -210,7 +210,7 @@ def _send_acquire(hold: Hold, command: AcquireLocks) -> Steps[AcquiredLocks]:
 def _acquire_below_level_5(
     hold: Hold, wait_ms: int, deadline: float | None, clock: Callable[[], float]
 ) -> Steps[tuple[Index, ...]]:
-    """Acquire a lock from servers or an agent older than feature level 5 (release 3e22ae6)."""
+    """Acquire a lock from servers or an agent older than feature level 5."""
     settings = hold.settings
     grant = request_types.expect(
         (yield request_types.write(LockAcquire(settings.name, hold.session, wait_ms))), LockGrant

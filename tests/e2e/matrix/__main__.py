@@ -4,7 +4,7 @@
     python -m tests.e2e.matrix --part 3/40                               a fortieth of them
     python -m tests.e2e.matrix --feature lease-freed --event imported    one pair
     python -m tests.e2e.matrix --event upgraded --old 61c3528b           from that version; skipped without one
-    python -m tests.e2e.matrix --initial all --old 44653a7d              all drills from each initial state
+    python -m tests.e2e.matrix --initial all --old 0.2.0                 all drills from each initial state
     python -m tests.e2e.matrix --initial grown --event disk-replaced     one drill
 
 After the event, the user must observe the same as before, or the command must have been refused with a reason and

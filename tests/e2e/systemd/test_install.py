@@ -1,4 +1,4 @@
-"""Runs docs/install.md verbatim on four hosts with systemd, and tests the installed units."""
+"""Runs docs/install.md verbatim on four hosts with systemd, after an installation with pip, and tests the installed units."""
 
 import re
 import shlex
@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.systemd.guide import NUMBERS, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
-from tests.e2e.systemd.installed import ROOT, blocks, installed_hosts
+from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
 from tests.unit.testing.programs import documented_programs, with_long_timeouts
-
-NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
 
 pytestmark = [
     pytest.mark.needs("mounts", "systemd-nspawn", "ip"),
@@ -24,41 +23,9 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def installed(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Container]]:
     """Yield the hosts after all commands of the guide have run."""
-    (everywhere, _), *rest = blocks()
-    assert everywhere == list(NUMBERS)
-    replaced: dict[str, str] = {}
     with installed_hosts(tmp_path_factory.mktemp("install") / "hosts", programs, NUMBERS) as hosts:
-        for names, lines in rest:
-            for placeholder, value in replaced.items():
-                lines = lines.replace(placeholder, value)
-            for name in names:
-                if "list-peers" in lines:
-                    wait_for_leader(hosts[name], lines)
-                if "acl bootstrap" in lines:
-                    wait_for_feature_level(hosts[name])
-                printed = hosts[name].shell(lines)
-                if "keygen cluster" in lines:
-                    replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
-                    replaced["PUBLIC KEY OF THE SECRET"] = re.findall(r"cluster_key\s+(\S+)", printed)[0]
-                if "acl join-token" in lines:
-                    replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
+        set_up_cluster(hosts)
         yield hosts
-
-
-def wait_for_leader(host: Container, lines: str) -> None:
-    """Repeat the guide's `list-peers`, which fails until a leader is elected."""
-    wait_for(lambda: " leader " in host.shell(lines.replace("list-peers", "list-peers || true")), "a leader")
-
-
-def wait_for_feature_level(host: Container) -> None:
-    """Wait until the new cluster has left feature level 1, which is faster than a person types."""
-    risen = re.compile(r"^feature_level +(?!1$)\d+$", re.MULTILINE)
-    wait_for(lambda: risen.search(host.shell("coordctl info || true")), "the feature level to rise")
-
-
-def secret_in(printed: str) -> str:
-    """Return the secret from the output of a command that creates one."""
-    return str(re.findall(r"secret\S*\s+(\S+)", printed)[-1])
 
 
 def leader(host: Container) -> str:

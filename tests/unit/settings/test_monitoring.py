@@ -169,7 +169,7 @@ def test_promtool_accepts_the_manuals_configuration(tmp_path: Path) -> None:
     examples = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     assert examples
     for example in examples:
-        (file := tmp_path / "prometheus.yml").write_text(example.replace("/opt/coordd/share/coordd", str(RULES.parent)))
+        (file := tmp_path / "prometheus.yml").write_text(example.replace("/usr/share/coordd", str(RULES.parent)))
         done = subprocess.run(["promtool", "check", "config", str(file)], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 

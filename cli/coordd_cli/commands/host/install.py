@@ -57,16 +57,17 @@ def install_units(
         except OSError as error:
             raise ConfigError(f"{path} can't be written: {os.strerror(error.errno or 0).lower()}") from error
         call.render.done(f"{path}", file=str(path))
-    for closed in _close_files(root / _DIRECTORY):
+    for closed in close_files(root / _DIRECTORY):
         call.render.note(f"{closed} remains inaccessible to other users, although its directory becomes accessible")
 
 
-def _close_files(directory: Path) -> list[Path]:
+def close_files(directory: Path) -> list[Path]:
     """Remove other users' permissions from files in a directory that those users can't enter.
     Return the changed paths.
 
     `systemd-tmpfiles` is about to make the directory accessible, after which only its own mode
-    protects each file. The set of users who can read a file does not change.
+    protects each file. The set of users who can read a file does not change. The Debian package's
+    postinst script calls this too.
     """
     changed = []
     try:

@@ -1,0 +1,1 @@
+"""Builds the Debian package and the files of a release. It needs only Python's standard library."""

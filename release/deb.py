@@ -1,0 +1,145 @@
+"""Builds the Debian package for the distribution and the Python that run this module.
+
+A running program must keep its files through an upgrade: it imports modules lazily, and starts child processes from its
+own installation. dpkg replaces the files that it owns, so no program runs from those:
+
+    /usr/lib/coordd/package/        a virtual environment with all dependencies; owned by dpkg
+    /usr/lib/coordd/builds/BUILD/   hard links to it, made by postinst, and kept while a process uses them
+    /usr/lib/coordd/bin/coordd      a launcher whose first line names one build; postinst replaces it atomically
+    /usr/bin/coordd                 a symbolic link to the launcher
+
+The launchers are files and not links into a build, because `coordctl install-units` writes their resolved path.
+"""
+
+import hashlib
+import platform
+import re
+import shutil
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from package_version import ROOT
+from release.tools import PYPROJECT, BuildError, Tools, require, run
+
+HOME = "usr/lib/coordd"
+PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
+TEMPLATES = Path(__file__).with_name("debian")
+SCRIPTS = ("postinst", "prerm", "postrm")
+NEEDRESTART = "etc/needrestart/conf.d/coordd.conf"
+FILES = {
+    "LICENSE": "usr/share/doc/coordd/copyright",
+    "configs/agent.toml": "usr/share/coordd/agent.toml",
+    "configs/coordctl.toml": "usr/share/coordd/coordctl.toml",
+    "configs/grafana.json": "usr/share/coordd/grafana.json",
+    "configs/prometheus-rules.yml": "usr/share/coordd/prometheus-rules.yml",
+    "configs/server.toml": "usr/share/coordd/server.toml",
+    "configs/services.d/web.toml": "usr/share/coordd/services.d/web.toml",
+    "release/debian/needrestart.conf": NEEDRESTART,
+    "systemd/coordd.sysusers": "usr/lib/sysusers.d/coordd.conf",
+    "systemd/coordd.tmpfiles": "usr/lib/tmpfiles.d/coordd.conf",
+}
+"""The examples are not in /usr/share/doc, which minimal images exclude."""
+COMPLETIONS = {
+    "bash": "usr/share/bash-completion/completions/coordctl",
+    "fish": "usr/share/fish/vendor_completions.d/coordctl.fish",
+    "zsh": "usr/share/zsh/vendor-completions/_coordctl",
+}
+
+
+def check_host() -> None:
+    require("dpkg", "dpkg-deb")
+    if Path(sys.executable).resolve() != Path("/usr/bin", PYTHON):
+        raise BuildError(f"{sys.executable} is not the distribution's Python; use /usr/bin/python3")
+
+
+def debian_version(version: str, os_release: Mapping[str, str]) -> str:
+    """Return a version that dpkg orders as pip orders `version`, such as 0.3.0~dev7+1f0c2b7a-debian12."""
+    distribution = os_release["ID"] + os_release.get("VERSION_ID", os_release.get("VERSION_CODENAME", ""))
+    return f"{version.replace('.dev', '~dev')}-{re.sub('[^a-z0-9.]', '', distribution)}"
+
+
+def build(tools: Tools, wheel: Path, directory: Path) -> Path:
+    """Build the package of a wheel in a new directory, and return its path."""
+    tree, version = directory / "tree", wheel.name.split("-")[1]
+    environment = tree / HOME / "package"
+    site_packages = _create_environment(tools, wheel, environment)
+    build_name = f"{version}-{_digest(site_packages)}"
+    _add_launchers(tree, environment, build_name)
+    _add_files(tree, environment)
+    fields = {
+        "ARCHITECTURE": run("dpkg", "--print-architecture").strip(),
+        "BUILD": build_name,
+        "PYTHON": PYTHON,
+        "SIZE": run("du", "--summarize", "--apparent-size", "--block-size=1K", tree).split()[0],
+        "VERSION": debian_version(version, platform.freedesktop_os_release()),
+    }
+    _add_control_files(tree, fields)
+    package = directory / f"coordd_{fields['VERSION']}_{fields['ARCHITECTURE']}.deb"
+    run("chmod", "--recursive", "u+w,go=rX,a-s", tree)
+    run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z9", "--build", tree, package)
+    return package
+
+
+def _create_environment(tools: Tools, wheel: Path, environment: Path) -> Path:
+    """Create a relocatable virtual environment with coordd and its extras, and return its site-packages."""
+    site_packages = environment / "lib" / PYTHON / "site-packages"
+    extras = ",".join(extra for extra in PYPROJECT["project"]["optional-dependencies"] if extra != "dev")
+    # A dependency that was compiled here could need libraries that the control file does not list.
+    tools.install("--only-binary=:all:", "--target", site_packages, f"{wheel}[{extras}]")
+    for unused in ("bin", "share"):
+        shutil.rmtree(site_packages / unused)
+    for origin in site_packages.glob("*.dist-info/direct_url.json"):
+        origin.unlink()
+    _write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
+    (environment / "bin").mkdir()
+    (environment / "bin" / "python").symlink_to(f"/usr/bin/{PYTHON}")
+    # The daemons can't write compiled files.
+    run(sys.executable, "-I", "-m", "compileall", "-q", "-j", "0", "-s", environment, site_packages)
+    return site_packages
+
+
+def _digest(site_packages: Path) -> str:
+    """Return a hash that distinguishes builds of one version with different dependencies."""
+    names = sorted(path.name for path in site_packages.glob("*.dist-info"))
+    return hashlib.sha256(" ".join([PYTHON, *names]).encode()).hexdigest()[:8]
+
+
+def _add_launchers(tree: Path, environment: Path, build_name: str) -> None:
+    (tree / "usr" / "bin").mkdir()
+    for program, entry_point in PYPROJECT["project"]["scripts"].items():
+        module, function = entry_point.split(":")
+        code = f"import sys\n\nfrom {module} import {function}\n\nsys.exit({function}())\n"
+        _write(environment / "bin" / program, f"#!/{HOME}/builds/{build_name}/bin/python\n{code}", 0o755)
+        (tree / "usr" / "bin" / program).symlink_to(f"../lib/coordd/bin/{program}")
+
+
+def _add_files(tree: Path, environment: Path) -> None:
+    for source, target in FILES.items():
+        _write(tree / target, (ROOT / source).read_text(encoding="utf-8"))
+    for unit in (ROOT / "systemd").iterdir():
+        if unit.suffix in (".service", ".timer"):
+            text = unit.read_text(encoding="utf-8").replace("/usr/local/bin/", "/usr/bin/")
+            _write(tree / "usr/lib/systemd/system" / unit.name, text)
+    for shell, target in COMPLETIONS.items():
+        script = run(environment / "bin" / "python", "-I", "-B", environment / "bin" / "coordctl", "completion", shell)
+        _write(tree / target, script)
+
+
+def _add_control_files(tree: Path, fields: Mapping[str, str]) -> None:
+    files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
+    sums = [
+        f"{hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest()}  {path.relative_to(tree)}\n"
+        for path in files
+    ]
+    _write(tree / "DEBIAN" / "md5sums", "".join(sums))
+    _write(tree / "DEBIAN" / "conffiles", f"/{NEEDRESTART}\n")
+    for name in ("control", *SCRIPTS):
+        text = re.sub(r"@([A-Z]+)@", lambda match: fields[match[1]], (TEMPLATES / name).read_text(encoding="utf-8"))
+        _write(tree / "DEBIAN" / name, text, 0o755 if name in SCRIPTS else 0o644)
+
+
+def _write(path: Path, text: str, mode: int = 0o644) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding="utf-8")
+    path.chmod(mode)

@@ -1,0 +1,46 @@
+"""The external programs of a build."""
+
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+from package_version import ROOT
+
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+
+
+class BuildError(Exception):
+    pass
+
+
+def require(*programs: str) -> None:
+    if missing := [program for program in programs if shutil.which(program) is None]:
+        raise BuildError(f"not found on PATH: {', '.join(missing)}; see docs/packages.md")
+
+
+def run(*command: str | Path) -> str:
+    """Run a command in the repository, and return its standard output."""
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        raise BuildError(f"{' '.join(map(str, command))} exited with {done.returncode}\n{done.stdout}".rstrip())
+    return done.stdout
+
+
+class Tools:
+    """A virtual environment with pip and the build backend."""
+
+    def __init__(self, directory: Path) -> None:
+        run(sys.executable, "-m", "venv", directory)
+        self._python = directory / "bin" / "python"
+        self.install(*PYPROJECT["build-system"]["requires"])
+
+    def install(self, *arguments: str | Path) -> None:
+        run(self._python, "-I", "-m", "pip", "install", "--quiet", "--no-compile", *arguments)
+
+    def build(self, target: str, directory: Path) -> Path:
+        """Build the "wheel" or the "sdist" in a new directory, and return its path."""
+        run(self._python, "-I", "-m", "hatchling", "build", "--target", target, "--directory", directory)
+        [built] = directory.iterdir()
+        return built

@@ -1,0 +1,197 @@
+"""The Debian package on four clean hosts with systemd and no network: installation, upgrade and removal.
+
+The tests are the steps of one history, and run in order. Only `.ci/run --all` runs them.
+"""
+
+import os
+import platform
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.systemd.guide import NUMBERS, blocks, first_block, public_key_in, secret_in, set_up_cluster
+from tests.e2e.systemd.hosts import Container, hosts
+from tests.e2e.systemd.installed import copy_sources, installed_hosts
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.needs("mounts", "systemd-nspawn", "ip", "make", "mmdebstrap"),
+    pytest.mark.timeout(1800),
+    pytest.mark.xdist_group("hosts"),
+]
+
+OLD, NEW = "9", "10"
+"""The commit counts of two builds. Compared as strings, they would have the wrong order."""
+UNITS = {"alpha": "coordd", "beta": "coordd", "gamma": "coordd", "h1": "coordd-agent"}
+BUILDS = "/usr/lib/coordd/builds"
+CHECKSUMS = "find {} -type f -exec sha256sum {{}} + | sort"
+SINGLE_SERVER = 'cluster_name = "prod"\nexpect = 1\njoin = ["alpha=10.0.0.1"]\nsecret_file = "cluster.secret"'
+Hosts = dict[str, Container]
+
+
+@pytest.fixture(scope="module")
+def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Yield a minimal installation of this machine's distribution, with the two builds in /srv."""
+    root, clone = tmp_path_factory.mktemp("debian"), tmp_path_factory.mktemp("clone")
+    suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    include = "--include=iproute2,procps,python3,systemd"
+    subprocess.run(["mmdebstrap", "--quiet", "--variant=minbase", include, suite, root], check=True)
+    copy_sources(clone)
+    for commits in (OLD, NEW):
+        subprocess.run(["make", "deb"], cwd=clone, env={**os.environ, "PACKAGE_COMMITS": commits}, check=True)
+        shutil.move(clone / "dist", root / "srv" / commits)
+    yield root
+    shutil.rmtree(root)
+
+
+@pytest.fixture(scope="module")
+def site(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
+    with hosts(tmp_path_factory.mktemp("package") / "hosts", [str(debian)], NUMBERS) as containers:
+        yield containers
+
+
+def apt(host: Container, command: str, build: str = NEW) -> str:
+    """Run a command in the directory of a build. apt must not read the shell's input."""
+    return host.shell(f"(cd /srv/{build} && {command.strip()}\n) </dev/null")
+
+
+def main_pid(host: Container) -> int:
+    return int(host.shell(f"systemctl show -P MainPID {UNITS[host.name]}"))
+
+
+def builds(host: Container) -> list[str]:
+    return sorted(map(commits_in, host.shell(f"ls {BUILDS}").split()))
+
+
+def running(host: Container) -> list[str]:
+    """Return the build of each process of the user coordd."""
+    return [commits_in(line) for line in host.shell("ps -ww -u coordd -o args= || true").splitlines() if ".dev" in line]
+
+
+def commits_in(text: str) -> str:
+    return text.partition(".dev")[2].partition("+")[0]
+
+
+def wait_for_value(host: Container) -> None:
+    wait_for(lambda: host.shell("coordctl kv get hot/color || true").strip() == "red", "the stored value")
+
+
+def test_installation_starts_and_enables_nothing(site: Hosts) -> None:
+    site["h1"].shell("install -d -m 750 /etc/coordd; install -m 644 /dev/null /etc/coordd/early.key")
+    for host in site.values():
+        assert "overrides" not in apt(host, blocks()[0][1], OLD)
+        assert host.shell("systemctl list-units --no-legend 'coordd*'").strip() == ""
+        assert host.shell("find /etc/systemd -name 'coordd*'").strip() == ""
+        assert host.shell("stat -c '%a %U %G' /etc/coordd").split() == ["755", "root", "coordd"]
+    assert site["h1"].shell("stat -c %a /etc/coordd/early.key").strip() == "640", "the key stays private"
+
+
+def test_package_has_extras_examples_and_completion(site: Hosts) -> None:
+    h1 = site["h1"]
+    assert h1.shell("dpkg --verify coordd | grep -v /usr/share/doc/ || true").strip() == ""
+    assert h1.shell("find /usr/lib/coordd ! -type l '(' ! -user root -o -perm /022 -o ! -perm -004 ')'").strip() == ""
+    h1.shell(f"{BUILDS}/*/bin/python -c 'import google.protobuf, jwt'")
+    h1.shell("(cd /usr/share/coordd && ls agent.toml server.toml services.d grafana.json prometheus-rules.yml)")
+    h1.shell("source /usr/share/bash-completion/completions/coordctl; complete -p coordctl")
+    h1.shell("perl -c /etc/needrestart/conf.d/coordd.conf")
+    h1.shell("systemd-analyze verify --man=no /usr/lib/systemd/system/coordd*")
+
+
+def test_install_guide_leads_to_a_cluster_with_a_service(site: Hosts) -> None:
+    set_up_cluster(site)
+    wait_for(lambda: "10.0.0.21" in site["h1"].shell("coordctl resolve web.service.coord || true"), "web to be found")
+    site["alpha"].shell("coordctl kv put hot/color red")
+
+
+def test_upgrade_restarts_nothing(site: Hosts) -> None:
+    install = first_block("upgrade.md", "Upgrade").splitlines()[0]
+    for host in site.values():
+        pid = main_pid(host)
+        apt(host, install)
+        assert commits_in(host.shell("coordctl version")) == NEW
+        assert (main_pid(host), set(running(host))) == (pid, {OLD})
+
+
+def test_reinstallation_keeps_the_build_of_a_running_daemon(site: Hosts) -> None:
+    apt(site["beta"], "apt install --reinstall ./coordd_*.deb")
+    assert builds(site["beta"]) == sorted([OLD, NEW])
+
+
+def test_running_server_starts_children_of_its_own_version(site: Hosts) -> None:
+    """A Raft group needs new processes on each server, which import all their modules after the upgrade."""
+    site["alpha"].shell("coordctl group add hot --prefix hot/")
+    wait_for_value(site["alpha"])
+    for name in ("alpha", "beta", "gamma"):
+        wait_for(lambda name=name: len(running(site[name])) > 1, "a child process")
+        assert set(running(site[name])) == {OLD}
+
+
+def test_restart_runs_the_new_version(site: Hosts) -> None:
+    restart = first_block("upgrade.md", "Upgrade").splitlines()[1]
+    for name, host in site.items():
+        host.shell(restart.replace("restart coordd", f"restart {UNITS[name]}"))
+        assert set(running(host)) == {NEW}
+        wait_for_value(site["alpha"])
+
+
+def test_unused_build_is_deleted(site: Hosts) -> None:
+    apt(site["beta"], "apt install --reinstall ./coordd_*.deb")
+    assert builds(site["beta"]) == [NEW]
+
+
+def test_downgrade_keeps_the_running_daemon(site: Hosts) -> None:
+    beta = site["beta"]
+    pid = main_pid(beta)
+    apt(beta, "apt install --yes --allow-downgrades ./coordd_*.deb", OLD)
+    assert commits_in(beta.shell("coordctl version")) == OLD
+    assert (main_pid(beta), builds(beta)) == (pid, sorted([OLD, NEW]))
+
+
+def test_install_units_names_no_build(site: Hosts) -> None:
+    """A unit that named a build would break when an upgrade deletes that build."""
+    units = site["h1"].shell("coordctl install-units --root /tmp/units; grep -rh ^ExecStart= /tmp/units")
+    assert "ExecStart=/usr/lib/coordd/bin/coordd " in units
+
+
+def test_removal_stops_the_daemons_and_keeps_data_and_keys(site: Hosts) -> None:
+    checksums = CHECKSUMS.format("/etc/coordd /var/lib/coordd*")
+    for host in site.values():
+        keys = host.shell(CHECKSUMS.format("/etc/coordd"))
+        apt(host, "apt remove --yes coordd")
+        assert running(host) == []
+        assert host.shell(CHECKSUMS.format("/etc/coordd")) == keys
+        kept = host.shell(checksums)
+        assert "/var/lib/coordd" in kept
+        apt(host, "apt purge --yes coordd")
+        assert host.shell(checksums) == kept
+        assert host.shell("find /usr /etc/systemd -name '*coordd*' -o -name '*coordctl*'").strip() == ""
+    for name in ("alpha", "beta", "gamma"):
+        apt(site[name], blocks()[0][1])
+        site[name].shell("systemctl start coordd")
+    wait_for_value(site["alpha"])
+
+
+def test_switch_from_pip_keeps_the_server_and_its_data(debian: Path, programs: Path, tmp_path: Path) -> None:
+    """This host is an overlay of this machine, on which pip has installed coordd."""
+    with installed_hosts(tmp_path / "hosts", programs, {"alpha": 1}) as site:
+        host = site["alpha"]
+        shutil.copytree(debian / "srv" / NEW, host.root / "srv" / NEW)
+        keys = host.shell("coordctl keygen cluster")
+        host.shell(
+            f"install -m 600 -o coordd /dev/stdin /etc/coordd/cluster.secret <<< '{secret_in(keys)}'\n"
+            f"echo '{SINGLE_SERVER}' > /etc/coordd/server.toml; systemctl enable --now coordd\n"
+            f"export COORD_SERVERS='10.0.0.1:8312@{public_key_in(keys)}'"
+        )
+        wait_for(lambda: "index" in host.shell("coordctl kv put hot/color red || true"), "the write")
+        pid = main_pid(host)
+        assert "coordd.service overrides" in apt(host, "apt install ./coordd_*.deb")
+        apt(host, "apt remove --yes coordd")
+        assert main_pid(host) == pid, "the package leaves another installation's units alone"
+        assert "overrides" not in apt(host, f"set -e\n{first_block('packages.md', 'Switch from pip')}")
+        assert main_pid(host) == pid
+        host.shell("hash -r; systemctl restart coordd; rm -r /opt/coordd; systemctl is-enabled coordd")
+        assert running(host) == [NEW]
+        wait_for_value(host)

@@ -1,0 +1,1 @@
+"""Tests of release numbers and of the build in release/."""
