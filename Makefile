@@ -54,6 +54,7 @@ generate: | .venv/bin/lint-imports
 	.venv/bin/python -m tests.unit.cli.consul.consul_settings
 	.venv/bin/python -m tests.reference
 	.venv/bin/python -m tests.reference.feature_levels
+	.venv/bin/python -m tests.reference.kubernetes_manifest
 	.venv/bin/python -m tests.unit.access.permission_matrix
 
 # Options go into ARGS: make sim ARGS=--help
