@@ -1,6 +1,7 @@
 """Release numbers, their order for pip and dpkg, and the checks of `make release`."""
 
 import itertools
+import re
 import subprocess
 from pathlib import Path
 
@@ -72,3 +73,8 @@ def test_checksums_are_accepted_by_sha256sum(tmp_path: Path) -> None:
     (tmp_path / "a.deb").write_bytes(b"content")
     sums = release.checksums([tmp_path / "a.deb"])
     subprocess.run(["sha256sum", "--check", "--strict", "--quiet"], input=sums, text=True, cwd=tmp_path, check=True)
+
+
+def test_chart_has_the_number_of_the_next_release() -> None:
+    chart = (release.CHART / "Chart.yaml").read_text(encoding="utf-8")
+    assert re.findall(r'^(?:version|appVersion): "?([^"\s]+)', chart, re.MULTILINE) == [NEXT, NEXT]
