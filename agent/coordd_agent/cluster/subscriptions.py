@@ -385,6 +385,15 @@ class Subscriptions:
                         await shared.past(index, 0)
             return Latest(await shared.after(None), hit, shared.freshness)
 
+    def peek(self, query: AnyQuery, token: str) -> Latest | None:
+        """Like `latest`, but return None unless it has kept a result already. Raises: BusyError."""
+        key = _Key.to_keep(query, token)
+        shared = self._shared.get(key)
+        if shared is None or shared.view is None or shared.error is not None or not shared.is_kept:
+            return None
+        with self._following(key):
+            return Latest(shared.view, True, shared.freshness)
+
     async def _authenticate(self, key: _Key) -> None:
         if key not in self._shared:
             await self.quota.authenticate(key.token, encoded_size(key.query))

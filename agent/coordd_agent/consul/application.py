@@ -41,7 +41,7 @@ from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.keys import kv
 from coordd_agent.consul.parameters import CacheControl, read_options
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
-from coordd_agent.consul.services.plans import Plan, Plans
+from coordd_agent.consul.services.plans import CachedPlan, Plan, Plans
 from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
@@ -136,7 +136,8 @@ class Application:
         if incoming.method == "GET" and (plan := self._plans.get(self._key(incoming))) is not None:
             incoming.stats = plan.stats
             try:
-                return plan.answer()
+                if (answer := plan.answer()) is not None:
+                    return answer
             except BusyError:
                 pass  # `_run` words the refusal
         if self._kv_put is not None and (key := _plain_put_key(incoming)):
@@ -362,7 +363,12 @@ class Application:
             # The age of an outdated view is in the reply, and differs for each request.
             if not judged and (not result.age_ms if caller.cache else options.index):
                 about = (_reply_key(request), *caller.cache_headers().items())
-                return self._with_common_headers(self._plans.written(about, result, show))
+                answer = self._with_common_headers(self._plans.written(about, result, show))
+                if caller.cache and caller.cache.is_fresh_hit and not options.index:
+                    plan = CachedPlan(caller.requests, outcome.query, caller.token, result, answer)
+                    plan.stats = incoming.stats
+                    self._plans.put(self._key(incoming), plan)
+                return answer
             return self._with_common_headers(show(result))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error, reading=True))

@@ -57,6 +57,12 @@ class CachedReads:
         self._reads[query] = cached
         self._missed = self._missed or not cached.hit
 
+    @property
+    def is_fresh_hit(self) -> bool:
+        """Whether all reads were hits on up-to-date views, which the request accepts without revalidation."""
+        is_fresh = not any(read.age_s for read in self._reads.values())
+        return is_fresh and not self._missed and not self._control.requires_revalidation(0.0)
+
     def headers(self) -> dict[str, str]:
         """Return the headers that describe all reads so far. A miss has an `Age` only if some of
         its data is old."""

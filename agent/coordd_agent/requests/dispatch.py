@@ -36,7 +36,7 @@ from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.remote import AnyQuery, Remote
 from coordd_agent.cluster.shared_reads import SharedReads
-from coordd_agent.cluster.subscriptions import QUERY_BYTES, Subscriptions, encoded_size
+from coordd_agent.cluster.subscriptions import QUERY_BYTES, Latest, Subscriptions, encoded_size
 from coordd_agent.cluster_client import ClusterClient, unwrap
 from coordd_agent.future import Future, StartTask
 from coordd_agent.internal_errors import to_client_error
@@ -267,6 +267,15 @@ class Requests:
                         view, _, freshness = await self._subscriptions.latest(query, token, index, wait_s)
             except TimeoutError:
                 raise NoLeaderError("no server can be reached, and the agent has no cached result") from None
+        return self._as_cached(query, token, Latest(view, hit, freshness))
+
+    def peek_cached(self, query: AnyQuery, token: str) -> Cached | None:
+        """Like `cached`, but return None on a miss. Raises: BusyError."""
+        latest = self._subscriptions.peek(query, token)
+        return None if latest is None else self._as_cached(query, token, latest)
+
+    def _as_cached(self, query: AnyQuery, token: str, latest: Latest) -> Cached:
+        view, hit, freshness = latest
         age_s = freshness.age()
         value = view.value
         if self._local is not None and self._local.overlay is not None:

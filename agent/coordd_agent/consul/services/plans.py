@@ -1,10 +1,12 @@
 """Caches for hot reads, such as the instances of one service.
 
-Two things are cached for about a second:
+Three things are cached for about a second:
 
 - A `Plan` for each simple read: the query, and how to render its result. The next identical request
   skips routing, parameter parsing and permission checks. Concurrent requests share one read
   (`cluster/shared_reads.py`) and one reply, and an unchanged result is not encoded as JSON again.
+- A `CachedPlan` for each read with `?cached`: its reply, which is reused while the view is unchanged
+  and up to date.
 - The replies to blocking queries and to reads with `?cached` (`Plans.written`). Each request gets
   its result on its own, and requests with equal results share one reply.
 """
@@ -15,12 +17,13 @@ from functools import partial
 
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult
+from coordd.messages.query import Query
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.filtering import SerialWorker
 from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.metrics.api_requests import RouteStats
-from coordd_agent.requests.dispatch import Requests
+from coordd_agent.requests.dispatch import Cached, Requests
 
 KEPT_S = 1.0
 MAX_PLANS = 1024
@@ -68,25 +71,46 @@ class Plan:
         shared.set_result(self._shown)
 
 
+class CachedPlan:
+    """The reply to a read with `?cached` that was a hit on an up-to-date view."""
+
+    __slots__ = ("_cached", "_query", "_requests", "_token", "reply", "stats")
+
+    def __init__(self, requests: Requests, query: Query, token: str, result: ReadResult, reply: Reply) -> None:
+        self._requests = requests
+        self._query = query
+        self._token = token
+        self._cached = Cached(result, True, 0.0)
+        self.reply = reply
+        self.stats: RouteStats | None = None
+
+    def answer(self) -> Reply | None:
+        """Return the reply, or None if the view has changed, aged or ended. Raises: BusyError."""
+        return self.reply if self._requests.peek_cached(self._query, self._token) == self._cached else None
+
+
 class Plans:
     """A cache of plans and rendered replies, keyed by everything a reply depends on except the
     cluster's state."""
 
     def __init__(self) -> None:
-        self._plans: dict[Hashable, Plan] = {}
+        self._plans: dict[Hashable, Plan | CachedPlan] = {}
         self._written: dict[Hashable, tuple[ReadResult, Reply]] = {}
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
         self._bytes = 0
         self.aside = SerialWorker()
 
-    def get(self, key: Hashable) -> Plan | None:
+    def get(self, key: Hashable) -> Plan | CachedPlan | None:
         return self._plans.get(key)
 
-    def put(self, key: Hashable, plan: Plan) -> None:
+    def put(self, key: Hashable, plan: Plan | CachedPlan) -> None:
         """Cache a plan for a second, unless the cache is full."""
         if key not in self._plans and len(self._plans) < MAX_PLANS:
             self._plans[key] = plan
-            plan.on_reply = partial(self._count, key)
+            if isinstance(plan, Plan):
+                plan.on_reply = partial(self._count, key)
+            else:
+                self._count(key, plan.reply)
             asyncio.get_running_loop().call_later(KEPT_S, self._plans.pop, key, None)
 
     def _count(self, key: Hashable, reply: Reply) -> None:

@@ -1,9 +1,12 @@
 """`?cached`: `Cache-Control`, the headers of a response with several reads, and blocking queries."""
 
 import asyncio
+import itertools
+import random
 
 import pytest
 
+from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.messages.acl import AclStart
 from coordd.messages.client import ReadResult
@@ -154,3 +157,47 @@ async def test_cached_reply_follows_its_other_inputs(consul: ConsulApi, monkeypa
     await consul.put("/v1/catalog/register", node | {"NodeMeta": {"rack": "1"}})
     await asyncio.sleep(1)
     assert [check["Node"] for check in (await consul.get(target)).json] == ["n1"]
+
+
+async def test_planned_and_routed_reads_agree(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 600)
+    cluster, application, rng = consul.cluster, consul.application, random.Random(1)
+    rules = '{"service": {"web": "read"}, "node": {"n1": "read"}}'
+    await cluster.apply(AclStart("root", secret_hash("root")))
+    await cluster.apply(AclPutPolicy("p", rules))
+    consul.agent.acl_enabled = True
+    web, token = ServiceDefinition("web", "web"), AclPutToken("id", secret_hash("reader"), ("p",))
+    changes = (
+        token,
+        Register("n1", "10.0.0.2", services=(web,)),
+        Register("n1", "10.0.0.3", services=(web,)),
+        AclPutPolicy("p", "{}"),
+        AclPutPolicy("p", rules),
+        AclPutToken("id", secret_hash("reader"), ()),
+    )
+    target, statuses = "/v1/health/service/web?cached", set()
+    for change in (*changes, *rng.choices(changes, k=10)):
+        await cluster.apply(change)
+        await asyncio.sleep(1)
+        for secret, control in itertools.product(("root", "reader", "unknown"), ("", "must-revalidate")):
+            headers = {"X-Consul-Token": secret, "Cache-Control": control}
+            if not statuses or secret == "reader":
+                await consul.get(target, **headers)  # a miss
+            planned = await consul.get(target, **headers)
+            with monkeypatch.context() as patch:
+                patch.setattr(application, "_plans", plans.Plans())
+                assert planned == await consul.get(target, **headers), (change, headers)
+            statuses.add(planned.status)
+    assert statuses == {200, 403}
+
+
+async def test_hit_is_not_routed_until_its_view_ages(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plans, "KEPT_S", 600)
+    target = "/v1/health/service/web?cached"
+    _, hit = await consul.get(target), await consul.get(target)
+    with monkeypatch.context() as patch:
+        patch.setattr(consul.application, "_route", None)
+        assert await consul.get(target) == hit
+    monkeypatch.setattr(Freshness, "age", lambda self: 7.0)
+    aged = (await consul.get(target)).headers
+    assert (aged["age"], aged["x-consul-knownleader"]) == ("7", "false")
