@@ -64,6 +64,8 @@ class Proposals:
         """Time from proposal to answer. Only one write at a time is measured."""
         self._batch_at = 0.0
         self._timed: tuple[Index, float] | None = None
+        self._is_batch_marked = False
+        self._marked_index: Index = 0
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self.batch)
@@ -103,6 +105,14 @@ class Proposals:
         self.batch.append(entry)
         self._concerned.append(refused)
 
+    def mark(self) -> None:
+        """Mark the entries that were added so far, for `has_marked`."""
+        self._is_batch_marked = True
+
+    def has_marked(self, applied: Index) -> bool:
+        """Return whether a marked entry may still be applied, even if its client has stopped waiting."""
+        return (self._is_batch_marked and bool(self.batch)) or applied < self._marked_index
+
     def take_batch(self, now: float) -> list[bytes]:
         """Return the entries to propose now, without those whose client has stopped waiting."""
         if self._deadline <= now:
@@ -114,7 +124,10 @@ class Proposals:
         """Handle the core's answer to the batch."""
         concerned = self._concerned
         self.batch, self._concerned, self._deadline = [], [], math.inf
+        is_marked, self._is_batch_marked = self._is_batch_marked, False
         if isinstance(answer, Accepted):
+            if is_marked:
+                self._marked_index = answer.first + len(concerned) - 1
             term = answer.term
             self._timed = self._timed or (answer.first, self._batch_at)
             for index, owner in enumerate(concerned, answer.first):
@@ -161,6 +174,7 @@ class Proposals:
 
     def leadership_lost(self) -> None:
         self._timed = None
+        self._marked_index = 0  # the log may be truncated, and a new leader applies all of it first
         self._fail_unknown_outcome(
             list(self._waiting), "leadership was lost before the write was known to be committed"
         )

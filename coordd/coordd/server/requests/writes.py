@@ -18,7 +18,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, InvalidError, NotLeaderError, RequestError, invariant
 from coordd.messages import client as wire
 from coordd.messages import levels as features
-from coordd.messages.acl import AclEnrol, AclSetMethod, AclStart
+from coordd.messages.acl import AclEnrol, AclRemoveMethod, AclSetMethod, AclStart
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FinishRestore
 from coordd.messages.codec import MAX_COMMAND_BYTES
@@ -276,6 +276,11 @@ class Writes:
 
         attempt(arrived)
 
+    def _propose_method_removal(self, write: _Checked) -> None:
+        """Propose `AclRemoveMethod`, and refuse logins until it is applied: their tokens would survive it."""
+        self._propose_plain(write)
+        self._proposals.mark()
+
     def _handle_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
     ) -> wire.ReplyBody | None:
@@ -393,6 +398,8 @@ class Writes:
     def _attempt_login(self, body: Login, waiter: Waiter, arrived: float, now: float) -> None:
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
+        if self._proposals.has_marked(self._node.machine.applied):
+            raise BusyError("an auth method is being deleted: try again")
         state_time = self._duties.state_time(now, self._wall())
         retry = partial(self._attempt_login, body, waiter, arrived)
         command = self._logins.command(body, self._duties.date(now, self._wall()), waiter, retry, arrived, now)
@@ -435,6 +442,7 @@ class _Special(NamedTuple):
 
 _DEFAULT = _Special()
 _SPECIAL: dict[type, _Special] = {
+    AclRemoveMethod: _Special(Writes._propose_method_removal),
     AclSetMethod: _Special(Writes._propose_method),
     FinishRestore: _Special(Writes._propose_revocation),
     FollowKeys: _Special(Writes._propose_mirror),

@@ -140,6 +140,22 @@ def test_login_is_verified_against_the_state_after_its_wait(sso: RequestHarness)
     assert "no such auth method" in error_text(sso, request)
 
 
+@pytest.mark.parametrize("is_in_log", [False, True], ids=["same batch", "earlier batch"])
+def test_login_during_the_deletion_of_its_method_leaves_no_token(sso: RequestHarness, is_in_log: bool) -> None:
+    removal = sso.enqueue(write(AclRemoveMethod("sso")), token=ROOT)
+    if is_in_log:
+        sso.run_once()
+    assert not sso.codes(removal)
+    request = login(sso, OLD.token())
+    assert (sso.codes(removal), sso.codes(request)) == (["Written"], ["busy"])
+    assert "no such auth method" in error_text(sso, login(sso, OLD.token()))
+
+
+def test_logins_resume_after_the_deletion_of_another_method(sso: RequestHarness) -> None:
+    sso.write_all(AclRemoveMethod("other"), token=ROOT)
+    assert sso.codes(login(sso, OLD.token())) == ["Written"]
+
+
 def test_waiting_login_is_not_proposed_after_a_step_down(sso: RequestHarness) -> None:
     age_keys(sso, MIN_INTERVAL_S)
     request = login(sso, NEW.token())

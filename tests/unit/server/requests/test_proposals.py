@@ -214,3 +214,21 @@ def test_latency_is_sampled_one_batch_at_a_time(proposals: Proposals) -> None:
     proposals.proposed(Accepted(7, 1, 8), "")
     proposals.applied(batch(7, 8), 4.5)
     assert proposals.latency.quantile(0.5) == 0.5
+
+
+def test_marked_entry_is_pending_until_it_is_applied_or_leadership_is_lost(proposals: Proposals) -> None:
+    add(proposals, 1, 2)
+    proposals.mark()
+    assert proposals.has_marked(4)
+    proposals.proposed(Accepted(first=5, count=2, term=1), "")
+    proposals.expire(100.0)
+    assert (proposals.has_marked(5), proposals.has_marked(6)) == (True, False)
+    proposals.leadership_lost()
+    assert not proposals.has_marked(5)
+
+
+def test_marked_entry_that_is_never_proposed_is_not_pending(proposals: Proposals) -> None:
+    add(proposals, 1)
+    proposals.mark()
+    assert not proposals.take_batch(100.0)
+    assert not proposals.has_marked(0)
