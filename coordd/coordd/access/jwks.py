@@ -49,7 +49,8 @@ def fetch_keys(source: KeySource, timeout_s: float = FETCH_TIMEOUT_S) -> tuple[S
     except TimeoutError as error:
         raise FetchError(f"no complete response within {timeout_s:g} s") from error
     except ssl.SSLCertVerificationError as error:
-        raise FetchError(f"TLS certificate verification failed: {error.verify_message}") from error
+        cause = error.verify_message.partition(",")[0]  # after a mismatch, the rest names the host
+        raise FetchError(f"TLS certificate verification failed: {cause}") from error
     except OSError as error:
         raise FetchError(f"connection failed: {error.strerror or error}") from error
     except (http.client.HTTPException, ValueError) as error:  # the message may quote the response

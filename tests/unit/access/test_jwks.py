@@ -121,8 +121,9 @@ def test_https_trusts_only_the_configured_ca_or_else_the_system(
         right.routes["/"] = misnamed.routes["/"] = jwks(A)
         assert key_ids(right.url, f"# Főtanúsítvány\n{right.ca_cert}") == ["a"]
         for url, ca_cert in ((right.url, ""), (misnamed.url, misnamed.ca_cert)):
-            with pytest.raises(FetchError, match="certificate verification failed"):
+            with pytest.raises(FetchError, match="certificate verification failed") as raised:
                 key_ids(url, ca_cert)
+            assert "localhost" not in str(raised.value)
         with pytest.raises(FetchError, match="not valid PEM"):
             key_ids(right.url, "é")
         (tmp_path / "system.crt").write_text(right.ca_cert)
