@@ -215,11 +215,14 @@ def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
         claimed = _claim(claims, claim)
         strings = map(_text, claimed if isinstance(claimed, list) else [claimed])
         lists[name] = tuple(text for text in strings if text)
-    absent_values, absent_lists = (
-        frozenset(name for claim, name in (config.get(setting) or {}).items() if _claim(claims, claim) is None)
-        for setting in _MAPS
-    )
+    absent_values, absent_lists = (_absent_names(config.get(setting) or {}, claims) for setting in _MAPS)
     return Identity(values, lists, absent_values, absent_lists)
+
+
+def _absent_names(mappings: Mapping[str, str], claims: Mapping[str, Any]) -> frozenset[str]:
+    """Return the names for which the token has no claim. Several claims may map to one name."""
+    present = {name for claim, name in mappings.items() if _claim(claims, claim) is not None}
+    return frozenset(mappings.values()) - present
 
 
 def _claim(claims: Mapping[str, Any], name: str) -> object:

@@ -200,6 +200,13 @@ def test_token_cannot_choose_its_key_or_algorithm() -> None:
         identity_of({**CONFIG, "JWTSupportedAlgs": ["RS256"]}, A.token(), keys)
 
 
+def test_name_that_several_claims_map_to_is_absent_only_if_all_are() -> None:
+    config, keys = {JWKS_URL: URL, "ClaimMappings": {"a": "team", "b": "team"}}, parse_keys(jwks(A))
+    assert identity_of(config, A.token(), keys).absent_values == {"team"}
+    for claim in "ab":
+        assert not identity_of(config, A.token(None, **{claim: "web"}), keys).absent_values
+
+
 @pytest.mark.parametrize("claims", [{"iss": "other"}, {}, {"iss": URL, "exp": 1}, {"iss": URL, "aud": "other"}])
 def test_wrong_claims_are_refused_without_asking_for_newer_keys(claims: dict[str, Any]) -> None:
     keys = parse_keys(jwks(A))
