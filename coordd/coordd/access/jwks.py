@@ -24,6 +24,8 @@ MAX_RESPONSE_BYTES = 256 * 1024
 MAX_REDIRECTS = 3
 MAX_KEYS = 64
 _MIN_RSA_BITS = 2048
+_PRIVATE_PARAMETERS = frozenset(("d", "p", "q", "dp", "dq", "qi", "oth"))
+"""Anybody may be able to sign with a key that is published with one of these (RFC 7518, 6.3.2)."""
 _REDIRECTS = frozenset((301, 302, 303, 307, 308))
 _ALGORITHMS = {
     ("RSA", None): ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -74,7 +76,7 @@ def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
         supported = _ALGORITHMS[entry["kty"], entry.get("crv")]
         algorithms = tuple(name for name in supported if entry.get("alg") in (None, "", name))
         may_verify = entry.get("use") in (None, "", "sig") and "verify" in entry.get("key_ops", ["verify"])
-        if not algorithms or not may_verify or "d" in entry:  # anybody can sign with a published private key
+        if not algorithms or not may_verify or not _PRIVATE_PARAMETERS.isdisjoint(entry):
             return None
         key = jwt.PyJWK(entry, algorithms[0]).key
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):

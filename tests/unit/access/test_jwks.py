@@ -170,6 +170,11 @@ def test_unusable_keys_are_skipped() -> None:
     assert [key.id for key in parse_keys({"keys": [*unusable, A.jwk]})] == ["a"]
 
 
+def test_rsa_key_is_skipped_if_any_private_parameter_is_published() -> None:
+    private = jwt.get_algorithm_by_name("RS256").to_jwk(RSA.key, as_dict=True)
+    assert not parse_keys({"keys": [RSA.jwk | {name: private[name]} for name in ("d", "p", "q", "dp", "dq", "qi")]})
+
+
 def test_token_is_verified_with_or_without_a_key_id() -> None:
     signers = A, B, RSA, Signer("rsa", RSA.key, "PS384"), Signer("ed", ed25519.Ed25519PrivateKey.generate(), "EdDSA")
     keys = parse_keys(jwks(*signers))
