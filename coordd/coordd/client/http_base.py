@@ -27,6 +27,7 @@ from coordd.errors import (
     InvalidError,
     NoLeaderError,
     OutcomeUnknownError,
+    TransportError,
 )
 from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
@@ -38,6 +39,10 @@ WAIT_S = 30.0
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
+
+
+class _ServerStatusError(OutcomeUnknownError, TransportError):
+    """A write got a 5xx status. Programs written for 0.2.0 catch this as a TransportError."""
 
 
 @dataclass(frozen=True)
@@ -110,7 +115,7 @@ class HttpAgent:
                 raise request_types.outdated(self.address)
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
             if status >= 500 and policy_of(ask.body).has_effect:
-                raise OutcomeUnknownError(f"the agent's answer was lost: {self.address} answered {status} {text}")
+                raise _ServerStatusError(f"the agent's answer was lost: {self.address} answered {status} {text}")
             raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
 

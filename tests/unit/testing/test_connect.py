@@ -198,7 +198,9 @@ async def test_http_write_that_gets_a_server_error_has_an_unknown_outcome(kind: 
     """A proxy sends such a status if the agent fails after it has received the write."""
     write = request_types.write(KvPut("a", b"1"))
     async with fake_agent(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status) as (address, _):
-        assert (await error_of(kind, address, write)).may_have_taken_effect == (status >= 500)
+        error = await error_of(kind, address, write)
+        assert error.may_have_taken_effect == isinstance(error, OutcomeUnknownError) == (status >= 500)
+        assert isinstance(error, TransportError)  # programs written for 0.2.0 catch this type
         assert type(await error_of(kind, address, request_types.read(KvGet("a")))) is AgentUnreachableError
 
 
