@@ -22,7 +22,7 @@ def read_source(path: Path) -> dict[str, bytes]:
     size = 0
     try:
         is_directory = stat.S_ISDIR(path.stat().st_mode)
-        for key, value in _Directory(path).files(path) if is_directory else _document(path):
+        for key, value in _Directory(path).read() if is_directory else _document(path):
             size += len(key.encode()) + len(value)
             if key in values:
                 raise ValueError(f"duplicate key {key!r}")
@@ -64,9 +64,19 @@ class _Directory:
         self._root = root
         self._real_root = Path(os.path.realpath(root))
         self._entries = 0
+        self._targets = {root: self._real_root}
+        """The real path of the root and of each link, when the walk reached it."""
 
-    def files(self, directory: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, bytes]]:
-        """Yield each file's relative path and content. `ancestors` are the real paths above `directory`."""
+    def read(self) -> Iterator[tuple[str, bytes]]:
+        """Yield each file's relative path and content."""
+        yield from self._files(self._root)
+        # git-sync and Kubernetes publish a new version by switching a link, which would mix two versions.
+        for link, target in self._targets.items():
+            if Path(os.path.realpath(link)) != target:
+                raise ConfigError(f"{link}: the symbolic link changed while it was read; run the command again")
+
+    def _files(self, directory: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, bytes]]:
+        """Yield the files under `directory`. `ancestors` are the real paths above it."""
         real = os.path.realpath(directory)
         if real in ancestors:
             raise ConfigError(f"{directory}: symbolic links form a loop")
@@ -80,7 +90,7 @@ class _Directory:
                 self._check_link(path)
             status = path.stat()
             if stat.S_ISDIR(status.st_mode):
-                yield from self.files(path, (*ancestors, real))
+                yield from self._files(path, (*ancestors, real))
             elif not stat.S_ISREG(status.st_mode):
                 raise ConfigError(f"{path}: is not a regular file or a directory")
             elif status.st_size > MAX_VALUE_BYTES:
@@ -89,7 +99,7 @@ class _Directory:
                 yield path.relative_to(self._root).as_posix(), read_bytes(path, MAX_VALUE_BYTES)
 
     def _check_link(self, link: Path) -> None:
-        target = Path(os.path.realpath(link))
+        target = self._targets[link] = Path(os.path.realpath(link))
         if not target.is_relative_to(self._real_root):
             raise ConfigError(f"{link}: is a symbolic link to {target}, outside {self._root}")
         # .git/config may hold credentials. Kubernetes mounts a ConfigMap as links into ..data.

@@ -141,6 +141,29 @@ def test_bad_link_is_refused(root: Path, target: str, message: str) -> None:
         read_source(root)
 
 
+@pytest.mark.parametrize(("link", "path"), [("current", "current"), ("..data", ".")], ids=["git-sync", "configmap"])
+def test_versions_are_not_mixed_if_a_link_is_switched_during_the_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, link: str, path: str
+) -> None:
+    for name in ("a", "b"):
+        (tmp_path / name).symlink_to(f"{link}/{name}")
+        for version in ("..1", "..2"):
+            (tmp_path / version).mkdir(exist_ok=True)
+            (tmp_path / version / name).write_text(version)
+    (tmp_path / link).symlink_to("..1")
+
+    def read_then_switch(file: Path, _maximum: int) -> bytes:
+        content = file.read_bytes()
+        (tmp_path / link).unlink()
+        (tmp_path / link).symlink_to("..2")
+        return content
+
+    monkeypatch.setattr(source, "read_bytes", read_then_switch)
+    with pytest.raises(ConfigError, match="changed while it was read"):
+        read_source(tmp_path / path)
+    assert read_source(tmp_path / path) == {"a": b"..2", "b": b"..2"}
+
+
 def test_file_that_cannot_be_a_key_is_refused(root: Path) -> None:
     (root / os.fsdecode(b"c\xff")).touch()
     with pytest.raises(ConfigError, match="is not valid UTF-8"):
