@@ -1,6 +1,7 @@
 """Read the keys under a prefix, and apply a plan's transactions."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from coordd.client.request_types import expect
 from coordd.errors import ConflictError, DeniedError, InvalidError, RequestError
@@ -17,13 +18,21 @@ _STEP_ERRORS: dict[str, type[RequestError]] = {"denied": DeniedError, "invalid":
 
 def resolve_prefix(link: Link, prefix: str) -> str:
     """Return the prefix with a trailing slash, so that `app` never matches `apple/`. As in
-    `kv list`, a leading slash is dropped unless keys begin with it."""
+    `kv put`, a leading slash is dropped unless keys in the same top-level directory have one."""
     if prefix and not prefix.endswith("/"):
         prefix += "/"
     if not prefix.startswith("/"):
         return prefix
-    keys = expect(link.client.read(KvList(prefix, keys_only=True, separator="/")).value, Keys).keys
-    return prefix if keys else prefix[1:]
+    if _has_keys(link, prefix):
+        return prefix
+    with suppress(DeniedError):  # the token may be limited to the prefix
+        if _has_keys(link, prefix[: prefix.find("/", 1) + 1] or prefix):
+            return prefix
+    return prefix[1:]
+
+
+def _has_keys(link: Link, prefix: str) -> bool:
+    return bool(expect(link.client.read(KvList(prefix, keys_only=True, separator="/")).value, Keys).keys)
 
 
 def read_current(link: Link, prefix: str, desired: Iterable[str], *, prune: bool) -> tuple[KvPair, ...]:

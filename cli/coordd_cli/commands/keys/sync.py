@@ -48,7 +48,9 @@ def sync(
         raise UsageError(f"{path} has no keys, so --prune would delete everything; use `kv delete --recurse` for that")
     if not values:
         call.render.note(f"{path} has no keys")
-    prefix = cluster.resolve_prefix(call.link, prefix)
+    requested, prefix = prefix, cluster.resolve_prefix(call.link, prefix)
+    if prefix and not prefix.startswith(requested):
+        call.render.note(f"the prefix is {prefix}, without the first slash")
     desired = with_prefix(prefix, values)
     plan = make_plan(desired, cluster.read_current(call.link, prefix, desired, prune=prune), prune=prune)
     transactions = split_into_transactions(plan.changes)

@@ -65,3 +65,12 @@ def test_several_transactions_need_a_flag(cli: Cli, server: SmallCluster, file: 
     assert writes(server) == 0
     assert "257 created" in cli(*sync, "--apply", "--non-atomic")
     cli(*sync)
+
+
+def test_leading_slash_is_kept_or_dropped_as_in_kv_put(cli: Cli, server: SmallCluster, file: Path) -> None:
+    sync = ("kv", "sync", str(file), "/app/web")
+    assert "the prefix is app/web/, without the first slash" in cli(*sync, status=8)
+    server.seed(KvPut("/app/db/host", b"db1"))
+    output = cli(*sync, status=8)
+    assert "+ /app/web/limit" in output
+    assert "first slash" not in output
