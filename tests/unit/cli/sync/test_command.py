@@ -2,11 +2,15 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from coordd.errors import AgentUnreachableError
 from coordd.messages.client import Write
-from coordd.messages.command import KvPut
+from coordd.messages.command import Done, KvPut
+from coordd_cli.sync.cluster import apply
+from coordd_cli.sync.plan import Change
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
@@ -74,3 +78,10 @@ def test_leading_slash_is_kept_or_dropped_as_in_kv_put(cli: Cli, server: SmallCl
     output = cli(*sync, status=8)
     assert "+ /app/web/limit" in output
     assert "first slash" not in output
+
+
+def test_partial_change_is_reported_if_the_agent_becomes_unreachable() -> None:
+    link = Mock()
+    link.client.transact.side_effect = [Done(1), AgentUnreachableError("refused")]
+    with pytest.raises(AgentUnreachableError, match="refused; 1 of 2 changes were applied"):
+        apply(link, [[Change("a", None, b"")], [Change("b", None, b"")]])
