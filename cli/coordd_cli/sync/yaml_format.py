@@ -28,6 +28,10 @@ _LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
 
 def parse_yaml(text: str) -> Tree:
     """Parse the only document that is not empty. Raises: ValueError."""
+    # Concatenated files have a byte order mark in the middle, which libyaml counts as indentation.
+    if position := text.find("\n\ufeff") + 1:
+        line = text.count("\n", 0, position) + 1
+        raise ValueError(f"line {line}: {explain_character(text, position)}")
     try:
         return _Builder(yaml.parse(text, _LOADER)).document()
     except yaml.MarkedYAMLError as error:
@@ -121,7 +125,7 @@ class _Builder:
             name, value = self._node(event, depth), self._node(next(self._events), depth)
             if not isinstance(name, str):
                 raise _error(event, "a key must be a scalar; quote a value that begins with {{")
-            if isinstance(name, Bare) and (name[:1].isspace() or ":\xa0" in name):
+            if isinstance(name, Bare) and (name[:1].isspace() or ":\xa0" in name or "\u200b" in name):
                 raise _error(event, f"the key {name!r} has a no-break or other special space; use plain spaces")
             if isinstance(name, Bare) and name == "<<":
                 for table in value if isinstance(value, list) else [value]:

@@ -96,6 +96,8 @@ def test_yaml_merges_yield_to_own_keys_and_earlier_merges(tmp_path: Path) -> Non
         ("a.yaml", "a:\xa01\nb: 1", "line 1: invisible character (no-break space)"),
         ("a.yaml", "```yaml\na: 1\n```", "Markdown code fence"),
         ("a.yaml", '"\\Uffffffff"', "escape"),
+        ("a.yaml", "a:\n\ufeffb: 1", "line 2: invisible character (zero width no-break space)"),
+        ("a.yaml", "a: 1\n\u200bb: 1", "line 2: the key '\\u200bb' has"),
         ("a.yaml", "<<: 1", "<< requires a mapping"),
         ("a.yaml", "a=1", "the single value 'a=1'"),
         ("a.yaml", "[" * 100, "nesting exceeds"),
