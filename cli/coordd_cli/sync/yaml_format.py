@@ -23,6 +23,15 @@ _TAGS = {
 }
 _MISPLACED = re.compile(r"^```|(?:^ *|:)(\xa0)", re.MULTILINE)
 """Leftovers of copying from a web page. The parser reports them in a later line, or without a name."""
+_HINTS = (
+    (r"^<{7} ", "resolve the merge conflict"),
+    (r"^ *\{[{%]", "render the template first"),
+    (r"[:-] +([@`%]|\*(?!\w))", r"quote a value that begins with \1"),
+    (r': +"[^"]*\\', "a backslash in double quotes begins an escape; use single quotes for a path"),
+    (r": +[^\s\"'\[{#][^#]*: ", "quote a value that contains ': '"),
+)
+"""Common mistakes in the line of a syntax error, and their fixes."""
+_MAX_HINTED_COLUMNS = 500
 _LOADER = yaml.CBaseLoader if yaml.__with_libyaml__ else yaml.BaseLoader
 
 
@@ -47,15 +56,26 @@ def _describe(error: yaml.MarkedYAMLError, text: str) -> str:
     mark = error.problem_mark
     assert mark is not None
     problem = error.problem
-    line = "".join(text.splitlines()[mark.line : mark.line + 1])
-    if line.lstrip(" ").startswith("\t"):
+    lines = text.splitlines()
+    if "".join(lines[mark.line : mark.line + 1]).lstrip(" ").startswith("\t"):
         problem = "YAML does not allow tabs for indentation; use spaces"
     elif error.context and error.context_mark:
         problem = f"{problem} {error.context} that begins in line {error.context_mark.line + 1}"
     if misplaced := _MISPLACED.search(text):
         number = text.count("\n", 0, misplaced.start()) + 1
         problem = f"{problem}; line {number}: {explain_character(text, misplaced.start(misplaced.lastindex or 0))}"
+    else:
+        # The parser notices a missing colon only in the next line.
+        start = error.context_mark if error.context_mark and "simple key" in str(error.context) else mark
+        problem = f"{problem}{_hint(''.join(lines[start.line : start.line + 1]))}"
     return f"line {mark.line + 1}, column {mark.column + 1}: {problem}"
+
+
+def _hint(line: str) -> str:
+    for pattern, hint in _HINTS:
+        if match := re.search(pattern, line[:_MAX_HINTED_COLUMNS]):
+            return f"; {match.expand(hint)}"
+    return ""
 
 
 def _error(event: yaml.Event, problem: str) -> ValueError:
