@@ -43,6 +43,8 @@ class OwnToken:
         self.state = "unknown"
         """ "valid", "anonymous", "denied" or "unknown"."""
         self.acl_enabled: bool | None = None
+        self.acl_known = asyncio.Event()
+        """Set once the cluster has shown whether access control is on."""
         self.default_policy = "allow"
         """The policy that applies if no rule of a token matches."""
         self.refused = asyncio.Event()
@@ -57,14 +59,14 @@ class OwnToken:
         self._on_answer = on_answer
         self._ask = asyncio.Event()
         self._asked = False
-        self._anonymous_by_choice = False
+        self._anonymous_by_choice: bool | None = None
         """Whether ACLs were already enabled when this agent started without a token. If so, results
-        are filtered intentionally."""
+        are filtered intentionally. None until a token was resolved."""
 
     def trusted(self) -> bool:
         """Return whether ACL filtering is intentional, rather than caused by a missing or invalid
         token."""
-        return self.state == "valid" or (self.state == "anonymous" and self._anonymous_by_choice)
+        return self.state == "valid" or (self.state == "anonymous" and bool(self._anonymous_by_choice))
 
     def ask_again(self) -> None:
         """Revalidate the token soon, because it was replaced or refused, and then call
@@ -106,7 +108,8 @@ class OwnToken:
         except (DeniedError, NotFoundError) as error:
             if self.state != "denied":
                 log.warning("the agent's token is not valid: %s; answers continue from the cache", error)
-            self.state = "denied"
+            self.state, self.acl_enabled = "denied", True  # without access control, no token is denied
+            self.acl_known.set()
             self.refused.set()
             self.on_unknown()
             return True
@@ -121,9 +124,10 @@ class OwnToken:
         self._fingerprint = fingerprint(rules.accessor)
         was = (self.acl_enabled, self.state)
         self.acl_enabled = rules.enabled
+        self.acl_known.set()
         self.default_policy = rules.default if rules.enabled else "allow"
         self.state = "valid" if rules.accessor else "anonymous"
-        if was[0] is None:
+        if self._anonymous_by_choice is None:
             self._anonymous_by_choice = rules.enabled and self.state == "anonymous"
         if not rules.enabled and was[0] is not False:
             log.warning("everything is allowed: ACLs are off until `coordctl acl bootstrap`")

@@ -16,6 +16,7 @@ A request goes through these steps:
 There is no web framework, because the table of endpoints is all the routing that is needed.
 """
 
+import asyncio
 import dataclasses
 import html
 import math
@@ -260,6 +261,8 @@ class Application:
             if parameters or tenancy.has_header(headers):
                 tenancy.check_request(endpoint.path, parameters, headers)
             if endpoint.path.startswith(_ACL_PATHS) and not agent.acl_enabled:
+                if there is None and not agent.acl_known.is_set():
+                    return self._route_once_acl_is_known(endpoint, incoming)
                 raise HttpError(401, "ACL support disabled")
             if endpoint.access.resource:
                 return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
@@ -271,6 +274,15 @@ class Application:
             return self._finish(endpoint, outcome, request, incoming)
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error))
+
+    async def _route_once_acl_is_known(self, endpoint: Endpoint, incoming: Incoming) -> Reply:
+        """Wait until an agent that has just started learns whether access control is on."""
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                await self._agent.acl_known.wait()
+        except TimeoutError:
+            return self._with_common_headers(_error_reply(endpoint, NoLeaderError("no server has responded yet")))
+        return await await_reply(self._route(incoming))
 
     def _remote(self, endpoint: Endpoint, parameters: Mapping[str, list[str]]) -> str:
         """Return the remote datacenter that the request names, or ""."""

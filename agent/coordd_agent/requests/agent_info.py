@@ -1,5 +1,6 @@
 """The view of the agent that the HTTP API's handlers use."""
 
+import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NoReturn, Protocol
@@ -65,6 +66,10 @@ class AboutAgent:
     @property
     def acl_enabled(self) -> bool:
         return bool(self.permissions.acl_enabled)
+
+    @property
+    def acl_known(self) -> asyncio.Event:
+        return self.permissions.acl_known
 
     @property
     def default_policy(self) -> str:

@@ -75,6 +75,23 @@ async def test_anonymous_permissions_are_trusted_only_from_the_start(cluster: Un
         assert permissions.trusted() is (first == "anonymous")
 
 
+@pytest.mark.parametrize("starts_before_acls", [False, True])
+async def test_denied_token_shows_that_acls_are_enabled(cluster: UnitCluster, starts_before_acls: bool) -> None:
+    if not starts_before_acls:
+        await cluster.enable_acls()
+    cluster.agent_client.token = "not created yet"
+    permissions = OwnToken(cluster.agent_client, lambda: None)
+    async with running(permissions.run()):
+        await eventually(lambda: permissions.state != "unknown")
+        if starts_before_acls:
+            assert permissions.acl_enabled is False
+            await cluster.enable_acls()
+            permissions.ask_again()
+        await eventually(lambda: permissions.state == "denied")
+        assert permissions.acl_enabled
+        assert permissions.acl_known.is_set()
+
+
 async def test_token_state_is_unknown_without_servers(cluster: UnitCluster) -> None:
     await cluster.enable_acls()
     cluster.agent_client.token = cluster.token

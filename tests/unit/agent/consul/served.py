@@ -1,5 +1,6 @@
 """The HTTP API of an agent with a simulated server. Requests go through the whole application, without HTTP parsing."""
 
+import asyncio
 import json
 from collections.abc import Mapping
 from typing import Any, cast
@@ -113,6 +114,8 @@ class AgentStub:
 
     def __init__(self, client: AsyncClient, spawn: StartTask, servers: tuple[ServerInfo, ...] = ()) -> None:
         self.servers = servers
+        self.acl_known = asyncio.Event()
+        self.acl_known.set()
         self.registry = Registry()
         node = LocalNode(self.node, self.address, self.node_id)
         runner = CheckRunner(self.registry, CheckSettings(), spawn, client, self.node)

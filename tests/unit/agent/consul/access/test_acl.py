@@ -1,5 +1,6 @@
 """Consul's ACL endpoints, the enforcement of ACLs over HTTP, and the audit log."""
 
+import asyncio
 import json
 
 import pytest
@@ -29,6 +30,18 @@ async def test_acl_endpoints_return_401_while_acls_are_disabled(consul: ConsulAp
     for method, path in (("GET", "tokens"), ("GET", "policies"), ("PUT", "bootstrap"), ("GET", "token/self")):
         response = await consul.ask(method, f"/v1/acl/{path}")
         assert (response.status, response.text) == (401, "ACL support disabled")
+
+
+async def test_new_agent_waits_until_it_knows_whether_acls_are_enabled(acl_api: AclApi) -> None:
+    acl_api.agent.acl_enabled, acl_api.agent.acl_known = False, asyncio.Event()
+    response = await acl_api.as_root("GET", "/v1/acl/tokens")
+    assert (response.status, response.text) == (500, "No cluster leader")
+
+    waiting = asyncio.create_task(acl_api.as_root("GET", "/v1/acl/tokens"))
+    await asyncio.sleep(1)
+    acl_api.agent.acl_enabled = True
+    acl_api.agent.acl_known.set()
+    assert (await waiting).status == 200
 
 
 async def test_second_bootstrap_is_denied_with_the_reset_index(acl_api: AclApi) -> None:
