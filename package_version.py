@@ -40,7 +40,7 @@ HISTORY = (
     Milestone(12, "1118ba4f"),
     Milestone(12, "44653a7d", "0.2.0"),
     Milestone(13, "223180bd"),
-    Milestone(14, "b119adf1"),
+    Milestone(14, "396f1da1"),
 )
 """Oldest first. The table in docs/upgrade.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}
