@@ -70,14 +70,17 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._waiting) + len(self.batch)
 
-    def add(self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = ()) -> None:
+    def add(self, entry: bytes, waiter: Waiter, before: Sequence[bytes] = (), *, marked: bool = False) -> None:
         """Queue a client's entry for proposal. The commands in `before` are proposed first, one at a
-        time; if one fails, the client gets its error. Raises: BusyError."""
+        time; if one fails, the client gets its error. `has_marked` reports a `marked` entry once it
+        is its turn. Raises: BusyError."""
         if len(self._waiting) + len(self.batch) >= self.limit:
             raise BusyError("too many writes are waiting to commit: try again")
         if before:
             first, *rest = before
-            entry, waiter = first, waiter._replace(then=partial(self._propose_next, entry, waiter, rest))
+            entry, waiter = first, waiter._replace(then=partial(self._propose_next, entry, waiter, rest, marked))
+        elif marked:
+            self._is_batch_marked = True
         if waiter.deadline < self._deadline:
             self._deadline = waiter.deadline
         self.batch.append(entry)
@@ -89,14 +92,16 @@ class Proposals:
         self.batch += entries
         self._concerned += waiters
 
-    def _propose_next(self, entry: bytes, waiter: Waiter, before: Sequence[bytes], body: ReplyBody) -> None:
+    def _propose_next(
+        self, entry: bytes, waiter: Waiter, before: Sequence[bytes], marked: bool, body: ReplyBody
+    ) -> None:
         """Propose the next entry after a preceding command has returned `body`. An error goes to
         the client; a retry generates the preceding commands again."""
         if isinstance(body, Error):
             self._replies.send_to(waiter, body)
             return
         try:
-            self.add(entry, waiter, before)
+            self.add(entry, waiter, before, marked=marked)
         except BusyError as error:
             self._replies.send_to(waiter, error_body(error))
 
@@ -104,10 +109,6 @@ class Proposals:
         """Add one of the server's own entries. `refused` is called if the Raft core rejects it."""
         self.batch.append(entry)
         self._concerned.append(refused)
-
-    def mark(self) -> None:
-        """Mark the entries that were added so far, for `has_marked`."""
-        self._is_batch_marked = True
 
     def has_marked(self, applied: Index) -> bool:
         """Return whether a marked entry may still be applied, even if its client has stopped waiting."""

@@ -278,8 +278,7 @@ class Writes:
 
     def _propose_method_removal(self, write: _Checked) -> None:
         """Propose `AclRemoveMethod`, and refuse logins until it is applied: their tokens would survive it."""
-        self._propose_plain(write)
-        self._proposals.mark()
+        self._add(write.body, write.raw, write.waiter, write.now, write.before, marked=True)
 
     def _handle_confirmed(
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float
@@ -343,7 +342,14 @@ class Writes:
         return wire.Written(machine.clients.result_of(body.client, body.number) or refusal)
 
     def _add(
-        self, body: wire.Write, command: bytes, waiter: Waiter, now: float, before: Sequence[Command] = ()
+        self,
+        body: wire.Write,
+        command: bytes,
+        waiter: Waiter,
+        now: float,
+        before: Sequence[Command] = (),
+        *,
+        marked: bool = False,
     ) -> None:
         client, number, lowest = body.client, body.number, body.lowest
         if not (0 <= client <= _MAX_NUMBER and 0 <= number <= _MAX_NUMBER and 0 <= lowest <= _MAX_NUMBER):
@@ -355,6 +361,7 @@ class Writes:
             pack_header(state_time, client, number, lowest) + command,
             waiter,
             [_entry_without_client(state_time, encode(earlier)) for earlier in before] if before else (),
+            marked=marked,
         )
 
     def _stamped(self, command: Command, authorizer: Authorizer) -> Command:

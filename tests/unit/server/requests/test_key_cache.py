@@ -151,6 +151,20 @@ def test_login_during_the_deletion_of_its_method_leaves_no_token(sso: RequestHar
     assert "no such auth method" in error_text(sso, login(sso, OLD.token()))
 
 
+def test_deletion_that_first_revokes_tokens_leaves_none_of_concurrent_logins(sso: RequestHarness) -> None:
+    assert sso.codes(login(sso, OLD.token())) == ["Written"]
+    removal = sso.enqueue(write(AclRemoveMethod("sso")), token=ROOT)
+    accessors = [str(uuid.uuid4()) for _ in range(10)]
+    for accessor in accessors:
+        sso.enqueue(Login("sso", OLD.token().encode(), accessor, hashed(accessor)))
+        sso.run_once()
+        sso.persist()
+        sso.deliver_peer_responses()
+    sso.run()
+    assert sso.codes(removal) == ["Written"]
+    assert all(map(sso.node.machine.accessor_is_free, accessors))
+
+
 def test_logins_resume_after_the_deletion_of_another_method(sso: RequestHarness) -> None:
     sso.write_all(AclRemoveMethod("other"), token=ROOT)
     assert sso.codes(login(sso, OLD.token())) == ["Written"]

@@ -217,8 +217,8 @@ def test_latency_is_sampled_one_batch_at_a_time(proposals: Proposals) -> None:
 
 
 def test_marked_entry_is_pending_until_it_is_applied_or_leadership_is_lost(proposals: Proposals) -> None:
-    add(proposals, 1, 2)
-    proposals.mark()
+    add(proposals, 1)
+    proposals.add(b"marked", waiter(2), marked=True)
     assert proposals.has_marked(4)
     proposals.proposed(Accepted(first=5, count=2, term=1), "")
     proposals.expire(100.0)
@@ -228,7 +228,6 @@ def test_marked_entry_is_pending_until_it_is_applied_or_leadership_is_lost(propo
 
 
 def test_marked_entry_that_is_never_proposed_is_not_pending(proposals: Proposals) -> None:
-    add(proposals, 1)
-    proposals.mark()
+    proposals.add(b"marked", waiter(1), marked=True)
     assert not proposals.take_batch(100.0)
     assert not proposals.has_marked(0)
