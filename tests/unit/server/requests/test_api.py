@@ -1066,6 +1066,7 @@ def test_bytes_in_use_exclude_free_pages(server: RequestHarness, monkeypatch: py
     in_use = []
     for command in (KvPut("large", bytes(500_000)), KvDelete("large")):
         server.write(command)
+        server.node.commit_state(server.now)  # buffered rows reach the file only then
         state = expect(Servers, server.request(ServersRequest(state=True))).state
         assert state is not None
         in_use.append(state.bytes_in_use)
