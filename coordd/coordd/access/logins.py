@@ -110,7 +110,11 @@ def check_config(text: str) -> dict[str, Any]:
 def has_source_settings(text: str) -> bool:
     """Return whether a JSON configuration has a setting for fetched keys, even an empty one.
     Servers below feature level 14 refuse all logins with such a method."""
-    return any(_NAMES.get(key.lower()) in SOURCE_SETTINGS for key in json.loads(text or "{}"))
+    try:
+        config = json.loads(text)
+    except (ValueError, RecursionError):  # the state machine refuses it
+        return False
+    return isinstance(config, dict) and any(_NAMES.get(key.lower()) in SOURCE_SETTINGS for key in config)
 
 
 def _is_valid_setting(name: str, value: object) -> bool:
