@@ -44,6 +44,7 @@ def test_recursive_deletion_does_not_count_a_large_prefix(
     monkeypatch.setattr(leader_queries, "_MAX_COUNTED", 16)
     for first in range(0, 640, 64):
         server.write(c.Transaction(tuple(c.Step(change=c.KvPut(f"k{first + n}", b"")) for n in range(64))))
+    server.node.commit_state(server.now)  # or the count would include the flush of buffered rows
     before = machine.meter.used
     assert len(machine.preceding(c.KvDeleteTree("k"), 1)) == 2
     assert machine.meter.used - before < 30
