@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
-from coordd.messages import levels
+from coordd.messages import levels, write_batch
 from coordd.messages.client import (
     Body,
     Error,
@@ -17,6 +17,7 @@ from coordd.messages.client import (
     ServersRequest,
     Write,
 )
+from coordd.messages.codec import encode_request
 from coordd.messages.command import Command, command_decoder
 from coordd.messages.local import LocalBody, decode_local_request
 from tests.support import fork_server
@@ -79,6 +80,11 @@ class SmallCluster(Listening):
             self.state.close()
 
     def receive(self, connection: bytes, frame: bytes) -> None:
+        if frame[1:4] == write_batch.TAG:
+            batch = write_batch.decode_batch(frame)
+            for write in batch.writes:
+                self.receive(connection, encode_request(batch.request(write)))
+            return None
         request = decode_local_request(frame)
         body = request.body
         if not isinstance(body, ServersRequest):
