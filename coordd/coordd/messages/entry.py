@@ -51,7 +51,7 @@ pack_header: Callable[[int, int, int, int], bytes] = partial(_HEADER.pack, COMMA
 
 def encode_command(header: CommandHeader, command: bytes) -> bytes:
     """Return an entry with this header and an encoded command."""
-    return _HEADER.pack(COMMAND, header.state_time, header.client, header.number, header.lowest) + command
+    return pack_header(header.state_time, header.client, header.number, header.lowest) + command
 
 
 def decode_command(entry: bytes) -> tuple[CommandHeader, bytes]:
