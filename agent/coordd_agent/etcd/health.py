@@ -30,7 +30,7 @@ class Health:
 
     @property
     def is_leader_confirmed(self) -> bool:
-        """Whether `has_leader` would return True from its cache."""
+        """Whether a probe has reached the leader within `CACHE_TTL_S`, so that no new one is needed."""
         return self._had_leader and time.monotonic() - self._probed_at <= CACHE_TTL_S
 
     async def has_leader(self) -> bool:

@@ -1,4 +1,4 @@
-"""Tests how a program finds its agent, and what it is told if it can't."""
+"""Tests how a program finds its agent, and the errors that it gets if it can't."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Changes to keys stay buffered between held batches. No reader, full disk or crash can tell."""
+"""Tests that buffering changed keys between held batches affects no read, and survives a full disk or crash."""
 
 import shutil
 from collections.abc import Callable, Iterator

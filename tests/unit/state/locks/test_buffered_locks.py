@@ -1,4 +1,4 @@
-"""Changes to locks stay buffered between held batches, and no command or query can tell."""
+"""Tests that buffering changed locks between held batches affects no command or query."""
 
 from contextlib import closing
 
