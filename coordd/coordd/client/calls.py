@@ -2,7 +2,7 @@
 
 A **call** is one operation of the application. It may take several **attempts**, each a request to
 one server. For example, server A does not answer a write within 1 s, so the client sends the write
-to server B with the same sequence number. The call now has two open attempts, and the first reply
+to server B with the same sequence number. The call now has two open attempts, and the first result
 completes it.
 """
 
@@ -117,7 +117,7 @@ class Call(msgspec.Struct, eq=False):
     client: int = 0
     number: int = 0
     attempts: dict[int, str] = {}
-    """Open attempts, as request id → address of the server. An answer to any of them ends the call."""
+    """Open attempts, as request id → address of the server. A result of any of them ends the call."""
     overdue: set[int] = set()
     """Open attempts that took too long, so that another server was tried."""
     tries: int = 0
@@ -125,7 +125,7 @@ class Call(msgspec.Struct, eq=False):
     """Why a closed attempt may have taken effect, or None if certainly none has."""
     refusals: int = 0
     refusal: RequestError | None = None
-    """The last answer that refused the request without effect, and allowed another attempt."""
+    """The last answer that refused the request without effect, and did not end the call."""
     followed: set[str] = set()
     """Leaders named by other servers to which this call was redirected without a pause."""
     avoid: str = ""

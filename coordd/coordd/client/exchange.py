@@ -3,7 +3,8 @@
 Every call completes by its deadline, with a reply or with an error that says whether the request
 may have taken effect. Each attempt has one of four outcomes:
 
-- **A result or a permanent error** completes the call.
+- **A result or a permanent error** completes the call. After such an error, a write still waits for
+  its other attempts at responsive servers, because they determine whether it took effect.
 - **Rejected without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): retry with a backoff
   of 20 to 250 ms, or immediately if the reply names a leader that was not tried yet.
 - **No reply** after `Call.patience` seconds: hedge to another server, and accept the first reply. A
@@ -412,11 +413,18 @@ class Exchange:
         elif code == "outcome-unknown" and call.policy is not Policy.ONCE:
             call.doubt = error
             self._retry(call, now)
-        elif call.may_have_taken_effect:
-            # This attempt had no effect, but an earlier one may have had.
-            self.complete(call, _unknown(call, error))
-        else:
+        elif not call.may_have_taken_effect:
             self.complete(call, error)
+        elif not error.may_have_taken_effect and self._expects_outcome(call):
+            call.refusal = error
+        else:
+            # This attempt had no effect, but another one may have had.
+            self.complete(call, _unknown(call, error, "a server has not responded"))
+
+    def _expects_outcome(self, call: Call) -> bool:
+        """Return whether an open attempt is likely to settle a write's outcome. Waiting for a silent
+        server would hold the write's sequence number, and so stall later writes."""
+        return call.doubt is None and not self._servers.silent.issuperset(call.attempts.values())
 
     def _registration_expired(self, call: Call) -> None:
         """Handle a server's report that this client's registration is unknown. If an earlier
@@ -489,7 +497,7 @@ class Exchange:
         # A follower has named the leader, which got the request and is still working on it.
         is_at_leader = isinstance(call.refusal, NotLeaderError) and call.refusal.hint in call.attempts.values()
         if call.may_have_taken_effect:
-            return _unknown(call, None if is_at_leader else call.refusal)
+            return _unknown(call, None if is_at_leader else call.refusal, "no response before the deadline")
         if is_at_leader:
             return NoAnswerError("no response from the leader before the deadline")
         # A write that never got a number was not sent. Its error is that of the registration.
@@ -535,9 +543,10 @@ class Exchange:
         heapq.heappush(self._timers, (when, next(self._timer_order), call, request))
 
 
-def _unknown(call: Call, refusal: RequestError | None) -> OutcomeUnknownError:
-    """Return the error of a call that may have taken effect; `refusal` answered another attempt."""
-    uncertainty = call.doubt.text if call.doubt else "no response before the deadline"
+def _unknown(call: Call, refusal: RequestError | None, unanswered: str) -> OutcomeUnknownError:
+    """Return the error of a call that may have taken effect. `refusal` answered another attempt, and
+    `unanswered` is the reason to report if only open attempts are in doubt."""
+    uncertainty = call.doubt.text if call.doubt else unanswered
     if _MAYBE_APPLIED in uncertainty:  # an agent's error, which this function has built there
         return OutcomeUnknownError(uncertainty)
     another = f"; another attempt was refused: {refusal.text}" if refusal else ""

@@ -11,7 +11,7 @@ import pytest
 
 from coordd.backups.recovery import force_new_cluster, inspect_server
 from coordd.client import Client, request_types
-from coordd.errors import DeniedError
+from coordd.errors import DeniedError, OutcomeUnknownError
 from coordd.messages.client import Error, Read, Servers, ServersRequest
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
@@ -129,6 +129,8 @@ def test_root_cluster_decides_permissions_in_a_group(tmp_path: Path) -> None:
                         user.kv_put("metrics/a", "2")
                     except DeniedError:
                         return True
+                    except OutcomeUnknownError:  # a stalled server had another attempt
+                        pass
                     return False
 
                 wait_for(is_denied, "a deleted token to be refused")

@@ -599,6 +599,57 @@ def test_refused_retry_leaves_the_outcome_unknown(harness: CoreHarness) -> None:
     harness.advance(1.0)
     harness.reply(*harness.sent[-1], Error("denied", ""))
     assert isinstance(harness.error(doubtful), OutcomeUnknownError)
+    assert harness.error(doubtful).text.startswith("a server has not responded;"), "the deadline has not passed"
+
+
+def with_two_attempts_at_a_slow_leader() -> tuple[CoreHarness, Call, list[tuple[str, Request]]]:
+    """Return a write that was hedged and redirected back to the leader, and both its open attempts."""
+    harness = CoreHarness("a", "b")
+    call = harness.submit(put(), numbered=True)
+    harness.registered()
+    leader, first = harness.fetch_one()
+    harness.advance(1.0)
+    harness.reply(*harness.sent[-1], Error("not-leader", "", leader))
+    attempts = [(leader, first), harness.fetch_one()]
+    assert list(call.attempts.values()) == [leader, leader]
+    return harness, call, attempts
+
+
+@pytest.mark.parametrize("denied", [0, 1], ids=["first", "second"])
+@pytest.mark.parametrize("last_reply", [Error("denied", "no"), Written(Done(9))], ids=["denied", "written"])
+def test_denied_write_waits_for_its_other_attempt(denied: int, last_reply: Error | Written) -> None:
+    harness, call, attempts = with_two_attempts_at_a_slow_leader()
+    harness.reply(*attempts.pop(denied), Error("denied", "no"))
+    assert call not in harness.done
+    harness.reply(*attempts.pop(), last_reply)
+    assert harness.done[call] == last_reply if isinstance(last_reply, Written) else harness.error(call).code == "denied"
+
+
+def test_internal_error_of_one_attempt_leaves_the_outcome_unknown() -> None:
+    harness, call, attempts = with_two_attempts_at_a_slow_leader()
+    harness.reply(*attempts[0], Error("internal", "a bug"))
+    harness.reply(*attempts[1], Error("denied", "no"))
+    assert isinstance(harness.error(call), OutcomeUnknownError)
+
+
+def test_denied_write_waits_for_the_redirect_of_its_hedged_attempt(harness: CoreHarness) -> None:
+    call = harness.submit(put(), numbered=True)
+    harness.registered()
+    leader, first = harness.fetch_one()
+    harness.advance(1.0)
+    harness.reply(leader, first, Error("denied", "no"))
+    harness.reply(*harness.sent[-1], Error("not-leader", "", leader))
+    harness.reply(*harness.fetch_one(), Error("denied", "no"))
+    assert harness.error(call).code == "denied"
+
+
+def test_denied_write_waits_for_its_other_attempt_only_until_the_deadline() -> None:
+    harness, call, attempts = with_two_attempts_at_a_slow_leader()
+    harness.reply(*attempts[1], Error("denied", "no"))
+    harness.advance(10)
+    assert isinstance(harness.error(call), OutcomeUnknownError)
+    assert harness.error(call).text.startswith("no response before the deadline;")
+    assert harness.error(call).text.endswith("another attempt was refused: no")
 
 
 def test_lost_attempt_leaves_the_outcome_unknown(harness: CoreHarness) -> None:

@@ -77,6 +77,21 @@ def test_deleted_token_is_denied_within_seconds_despite_a_flood(host: GroupAndRo
     assert last == "denied"
 
 
+@pytest.mark.parametrize("cache_age_s", [0, 0.6 * KEPT_S, 2 * KEPT_S], ids=["fresh", "refreshing", "expired"])
+def test_each_write_is_answered_if_its_token_is_deleted_during_a_lookup(host: GroupAndRoot, cache_age_s: float) -> None:
+    assert host.code(PUT, USER) == "Written"
+    host.advance(cache_age_s)
+    forbidden = write(c.KvPut("other/a", b"1"))
+    host.root_responds = False
+    numbers = [host.send(forbidden, USER)]
+    host.root.request(write(c.AclDeleteToken("user")), token=ROOT)
+    host.advance(1)
+    numbers.append(host.send(forbidden, USER))
+    host.root_responds = True
+    host.run()
+    assert [host.group.codes(number) for number in numbers] == [["denied"], ["denied"]]
+
+
 def test_unauthenticated_clients_take_no_capacity_from_others(host: GroupAndRoot) -> None:
     host.delegated_acl._quota.maximum = 64 * 1024
     host.root_responds = False
