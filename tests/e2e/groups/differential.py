@@ -204,6 +204,8 @@ def _library_request(rng: random.Random) -> Request:
 
 def _consul_request(rng: random.Random) -> Request:
     key, prefix, value = rng.choice(KEYS), rng.choice(PREFIXES), str(rng.randrange(100))
+    spanning = _if_spanning(WATCH, prefixes=[prefix])
+    wait = "5m" if spanning else "1ms"  # a wait that ends before the refusal arrives is answered by a plain read
 
     def request(method: str, path: str, body: str = "", difference: str = "") -> Request:
         def send(side: Deployment, token: str) -> object:
@@ -225,7 +227,7 @@ def _consul_request(rng: random.Random) -> Request:
         (
             request("GET", f"kv/{key}"),
             request("GET", f"kv/{prefix}?{rng.choice(('recurse', 'keys', 'keys&separator=/', 'recurse&consistent'))}"),
-            request("GET", f"kv/{prefix}?recurse&index=1&wait=1ms", "", _if_spanning(WATCH, prefixes=[prefix])),
+            request("GET", f"kv/{prefix}?recurse&index=1&wait={wait}", "", spanning),
             request("PUT", f"kv/{key}{rng.choice(('', '?cas=0', f'?cas=<index of {key}>'))}", value),
             request("PUT", f"kv/{key}?{rng.choice(('acquire', 'release'))}=<session>", value, _if_in_group(key)),
             request("DELETE", f"kv/{prefix}?recurse", "", _if_spanning(DELETE, prefixes=[prefix])),
