@@ -343,7 +343,7 @@ class Exchange:
             return
         server: str | None = call.server
         if not server:
-            server = self._servers.choose(now, leading=not call.any_server, avoid=call.avoid)
+            server = self._servers.choose(now, leading=not call.any_server, avoid=call.avoid, refusals=call.refusals)
         if server is None or server not in self._servers.up:
             call.waiting = True
             self._parked[call] = None
@@ -443,6 +443,8 @@ class Exchange:
         since two servers may redirect to each other."""
         if self._servers.leader == server:
             self._servers.leader = ""
+        if self._last_leader == server:  # if it is elected again, requests must return to it
+            self._last_leader = ""
         call.avoid = server
         if hint and hint != server:
             self._servers.named = hint

@@ -33,6 +33,8 @@ MAX_SERVERS = 32
 """More than a cluster ever has, including some servers that were replaced."""
 
 _SUSPICION_S = 5.0
+_REFUSALS_BEFORE_SILENT = 3
+"""A search for the leader leaves out silent servers at first. A blocking read would wait seconds at a frozen one."""
 
 
 class ServerList:
@@ -190,14 +192,14 @@ class ServerList:
         for gone in {self.leader, self._sticky} - self.targets.keys():
             self._forget(gone)
 
-    def choose(self, now: float, *, leading: bool, avoid: str = "") -> str | None:
+    def choose(self, now: float, *, leading: bool, avoid: str = "", refusals: int = 0) -> str | None:
         """Return a connected server, or None. With `leading`, that is the leader if it is known,
         and any server if not. Without `leading`, the same server is chosen each time while it
-        works. `avoid` is chosen only if there is no other."""
+        works. `avoid` is chosen only if there is no other. `refusals` counts those that the request has had."""
         if leading and self.leader in self.up and self.leader != avoid:
             return self.leader
         if leading:
-            return self._pick(now, avoid)
+            return self._pick(now, avoid, self.silent if refusals < _REFUSALS_BEFORE_SILENT else ())
         if self._sticky not in self.up or self._sticky == avoid:
             self._sticky = self._pick(now, avoid) or ""
         return self._sticky or None
@@ -211,11 +213,11 @@ class ServerList:
         """Prefer another connected server, if there is one."""
         self._sticky = self._pick(now, self._sticky) or ""
 
-    def _pick(self, now: float, avoid: str) -> str | None:
+    def _pick(self, now: float, avoid: str, last: Collection[str] = ()) -> str | None:
         usable = sorted(self.up & self.targets.keys())
         trusted = [address for address in usable if address != avoid and self._suspect.get(address, 0.0) <= now]
         others = [address for address in usable if address != avoid]
-        candidates = trusted or others or usable
+        candidates = [address for address in trusted if address not in last] or trusted or others or usable
         return self._rng.choice(candidates) if candidates else None
 
     def _forget(self, address: str) -> None:

@@ -24,7 +24,9 @@ from coordd.messages.query import KvGet
 from coordd.types import ServerId
 from tests.unit.client.core_harness import EMPTY_RESULT, PROBE, CoreHarness, put, subscribe
 
+READ = Read(KvGet("k"))
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
+NOT_LEADER = Error("not-leader", "this server does not lead")
 DENIED = Error("denied", "ACL token not found")
 
 
@@ -152,3 +154,30 @@ def test_agent_heartbeats_replace_probes(interval: int) -> None:
         harness.reply(*harness.fetch_one(), HeartbeatAck(interval * 1000, progress=Progress("id", 0, 1)))
         harness.advance(interval / 2 + 0.5)
     assert harness.probes == before
+
+
+def test_blocking_read_returns_to_a_leader_that_was_elected_again() -> None:
+    harness = CoreHarness("a", "b")
+    harness.submit(READ)
+    leader, request = harness.fetch_one()
+    harness.reply(leader, request, EMPTY_RESULT)
+    harness.submit(BLOCKING_READ, timeout=70, patience=31)
+    harness.reply(*harness.fetch_one(), NOT_LEADER)
+    harness.advance(0.5)
+    assert harness.sent[-1][0] != leader, "the other server has the read now, and never answers"
+    harness.core.servers.leader = leader
+    harness.submit(READ)
+    harness.reply(*harness.fetch_one(), EMPTY_RESULT)
+    assert [(server, request.body) for server, request in harness.fetch()] == [(leader, BLOCKING_READ)]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_search_for_the_leader_tries_a_silent_server_last(seed: int) -> None:
+    harness = CoreHarness("a", "b", "c", seed=seed)
+    harness.core.servers.silent.add("c")
+    harness.submit(BLOCKING_READ, timeout=70, patience=31)
+    harness.fetch()
+    while harness.sent[-1][0] != "c":
+        harness.reply(*harness.sent[-1], NOT_LEADER)
+        harness.advance(1)
+    assert {server for server, _ in harness.sent[:2]} == {"a", "b"}
