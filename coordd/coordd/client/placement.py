@@ -36,6 +36,7 @@ class Placement:
     def __init__(self, servers: ServerList, exchange: Exchange, rng: random.Random, log: Callable[[str], None]) -> None:
         self.subscriptions = Subscriptions(exchange.next_request)
         self.on_placed: Callable[[str, float], None] = lambda server, now: None
+        """Called just before a subscription is sent to a server."""
         self.on_first_view: Callable[[Subscription, float], None] = lambda subscription, now: None
         """Called when a subscription has its first complete view from a server."""
         self._servers = servers
@@ -115,8 +116,8 @@ class Placement:
 
     def place_at(self, server: str, subscription: Subscription, now: float) -> None:
         self.subscriptions.place(subscription, server)
-        self._send(subscription, subscription.subscribe(), now, subscription.request)
         self.on_placed(server, now)
+        self._send(subscription, subscription.subscribe(), now, subscription.request)
 
     def move(self, subscription: Subscription, server: str | None, now: float) -> None:
         """Subscribe again at this server, or once there is one."""

@@ -58,6 +58,8 @@ class Prober:
         self._interval = INTERVAL_S
         self._reports: dict[str, Report] = {}
         """The last progress report of each connected server."""
+        self._foreign_reports: dict[str, Report] = {}
+        """The same for servers of another cluster, such as the client's own after a new bootstrap."""
         self._polled_at: dict[str, float] = {}
         """When each connected server was last asked for a report."""
         self._legacy_move_at = -math.inf
@@ -69,7 +71,7 @@ class Prober:
         self._schedule(now + self._interval)
 
     def lost(self, server: str) -> None:
-        for known in (self.heard_at, self._reports, self._polled_at):
+        for known in (self.heard_at, self._reports, self._foreign_reports, self._polled_at):
             known.pop(server, None)
         self._probing.discard(server)
         for subscription in () if self._servers.up else self._subscriptions:
@@ -77,6 +79,7 @@ class Prober:
 
     def switch_cluster(self) -> None:
         self._reports.clear()
+        self._foreign_reports.clear()
         self._polled_at.clear()
 
     def heartbeat_answered(self, server: str, reply: HeartbeatAck, sent_at: float, now: float) -> None:
@@ -100,16 +103,19 @@ class Prober:
 
     def _placed(self, server: str, now: float) -> None:
         self.expect_wait(now)
-        if not self._servers.agent:  # the first view needs an age
+        if not self._servers.agent:  # the first view needs an age, so the report must arrive before it
             self._probe_if_due(server, now)
 
     def _first_view(self, subscription: Subscription, now: float) -> None:
         self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
-        if self._servers.agent:  # the agent may have had this view for long: ask for its age
-            self._polled_at.pop(subscription.server, None)
-            self._schedule(now)
-        elif (report := self._reports.get(subscription.server)) is not None:
+        server = subscription.server
+        if not self._servers.agent and (report := self._foreign_reports.get(server)) is not None:
+            subscription.freshness.backdate(report.current_at)
+        elif not self._servers.agent and (report := self._reports.get(server)) is not None:
             subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
+        else:  # ask for its age: an agent may have had it for long, and a legacy server reports only to subscribers
+            self._polled_at.pop(server, None)
+            self._schedule(now)
 
     def _schedule(self, at: float) -> None:
         self._probe_at = min(self._probe_at, at)
@@ -183,7 +189,9 @@ class Prober:
         """Confirm the subscriptions at a server, and move those that another server would serve better."""
         if self._servers.cluster_id not in ("", progress.cluster_id):
             self._exchange.list_wanted = True
+            self._foreign_reports[server] = report
             return
+        self._foreign_reports.pop(server, None)
         self._reports[server] = report
         margin_s = 0.0 if is_exact else _LEGACY_LAG_S
         for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):

@@ -265,7 +265,7 @@ def test_subscription_survives_its_server_and_can_be_closed(monkeypatch: pytest.
         with Client([server.target]) as client:
             subscribed = client.subscribe(KvGet("k"), views.append)
             wait_for(lambda: len(views) == 1)
-            request = server.seen[0].id
+            request = next(request.id for request in server.seen if isinstance(request.body, Subscribe))
             for index in range(8, 20):
                 server.push(request, View(1, index, index - 1, KvPairs(())))
             wait_for(lambda: len(views) == 13)

@@ -7,7 +7,9 @@ import pytest
 from coordd.client.freshness import Freshness
 from coordd.client.subscriptions import Subscription
 from coordd.messages.client import Error, Ok, Progress, ReplyBody, Request, Subscribe
-from tests.unit.client.core_harness import CoreHarness, indexes, subscribe, view
+from coordd.messages.codec import decode_request
+from coordd.messages.query import KvGet
+from tests.unit.client.core_harness import PROBE, CoreHarness, indexes, subscribe, view
 
 
 class Subscriber(CoreHarness):
@@ -159,3 +161,31 @@ def test_subscription_leaves_a_stale_server_for_an_older_one() -> None:
 
     answer_probes(harness, 10, reply_of)
     assert [server == harness.first_server for server, _ in harness.subscribes] == [True, False]
+
+
+@pytest.mark.parametrize("cluster_id", ["id", "another"])
+def test_first_view_has_the_age_of_its_server_at_once(cluster_id: str) -> None:
+    harness = CoreHarness("a")
+    harness.core.servers.cluster_id = "id"
+    subscription = harness.core.new_subscription(KvGet("k"))
+    subscription.freshness = Freshness(harness.now)
+    harness.core.follow(subscription, harness.now)
+    for send in harness.core.take_sends(harness.now):  # the server answers in this order
+        request = decode_request(send.frame)
+        if request.body != PROBE:
+            harness.reply("a", request, view(request, 100, 0))
+            break
+        harness.reply("a", request, Ok(progress=Progress(cluster_id, 20_000, 1)))
+    assert indexes(harness) == [100]
+    assert subscription.freshness.age(harness.now) == pytest.approx(20)
+
+
+def test_first_view_from_an_older_server_is_confirmed_without_delay() -> None:
+    """An older server refuses a probe that arrives before the subscription."""
+    harness = CoreHarness("a")
+    server, request = subscribe(harness)
+    harness.reply(*harness.probes.pop(), Error("not-found", "no subscriptions"))
+    harness.reply(server, request, view(request, 100, 0))
+    harness.advance(0)
+    harness.reply(*harness.probes.pop(), Ok())
+    assert harness.core.take_views()[0][0].freshness.is_current(harness.now)
