@@ -8,6 +8,8 @@ The reserve is a preallocated file in the data directory. An example with 64 MiB
    others wait for, a vote, a new leader's first entry, a compaction.
 3. Once 128 MiB are free, the file is allocated again and `whole` becomes true.
 
+In steps 1 and 3, space that accepted writes will still need does not count as free.
+
 A `Reserve` is not thread-safe. Its methods raise no errors of their own: without a reserve, a full
 disk is merely handled less gracefully.
 """
@@ -28,6 +30,8 @@ T = TypeVar("T")
 _NAME = "reserve"
 _SHARE = 8
 """The reserve takes at most 1/_SHARE of the disk."""
+_CHECKS = 16
+"""Free space is checked after each 1/_CHECKS of the reserve's size in new writes."""
 _RETRY_S = 1.0
 _BLOCK_BYTES = 512
 """The unit of `st_blocks` on every file system."""
@@ -61,7 +65,19 @@ class Reserve:
         self._path = directory / _NAME
         self._maximum = maximum
         self._not_before = 0.0
+        self._pending = 0
+        self._until_check = 0
+        """Bytes of new writes after which `renew` is due."""
         self.whole = maximum == 0
+
+    @property
+    def is_enabled(self) -> bool:
+        return self._maximum > 0
+
+    def count_write(self, size: int) -> bool:
+        """Count a new write of `size` bytes, and return whether `renew` is due."""
+        self._until_check -= size
+        return self._until_check < 0 and self.is_enabled
 
     def give_up(self) -> bool:
         """Delete the reserve because the disk is full. Returns False if there was none."""
@@ -72,10 +88,13 @@ class Reserve:
             return False
         return True
 
-    def renew(self, now: float) -> None:
-        """Update `whole`, and try to allocate a missing reserve about once a second."""
+    def renew(self, now: float, pending: int = 0) -> None:
+        """Update `whole`, and try to allocate a missing reserve about once a second. `pending` is
+        the number of bytes that accepted writes will still need."""
+        size = self.size if self._maximum else 0
+        self._pending, self._until_check = pending, size // _CHECKS
         if self.whole and self._maximum:
-            self.whole = self.has_free(self.size // 2)
+            self.whole = self.has_free(size // 2 + pending)
         if self.whole or now < self._not_before:
             return
         self._not_before = now + _RETRY_S
@@ -115,7 +134,7 @@ class Reserve:
             size, held, free = _measured(self._path.parent, self._maximum)
         except OSError:
             return 0
-        return max(0, 2 * size - held - free)
+        return max(0, 2 * size + self._pending - held - free)
 
     def has_free(self, size: int) -> bool:
         """Return whether `size` bytes are free outside the reserve. Return True if that is unknown;

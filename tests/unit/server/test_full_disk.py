@@ -1,5 +1,8 @@
 """Tests which commands and reads a server serves while its disk is full."""
 
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -9,8 +12,34 @@ from coordd.messages import command as c
 from coordd.messages.client import Error, Written
 from coordd.messages.command import KvPut
 from coordd.raft.output import Accepted
+from coordd.storage.reserve import Reserve
+from tests.support.small_disk import small_disk
 from tests.unit.server.builders import expect, put, write
+from tests.unit.server.maintenance.compaction_harness import CompactionFixture
 from tests.unit.server.support import MakeServer, NodeHarness, get, value
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def on_small_disk(tmp_path: Path) -> Iterator[CompactionFixture]:
+    """Yield a sole server with its reserve, on the smallest supported volume."""
+    with small_disk(tmp_path / "disk", 24) as disk, closing(NodeHarness(disk / "data")) as harness:
+        harness.become_leader()
+        harness.node.reserve = Reserve(harness.directory, 64 * MIB)
+        harness.node.renew_reserve(harness.now)
+        yield CompactionFixture(harness, compact_after_bytes=3 * MIB)
+
+
+def run_maintenance(fixture: CompactionFixture, seconds: int) -> None:
+    harness = fixture.harness
+    for _ in range(seconds * 2):
+        harness.now += 0.5
+        fixture.round()
+        harness.settle()
+        while harness.store.upkeep_due:
+            harness.store.upkeep()
+        harness.node.renew_reserve(harness.now)
 
 
 def test_full_disk_accepts_commands_that_free_space(make_server: MakeServer) -> None:
@@ -70,3 +99,30 @@ def test_disk_stays_full_until_the_state_commits(harness: NodeHarness, monkeypat
         assert harness.apply(1) is None
         harness.now += 0.3
     assert events == ["disk full"]
+
+
+@pytest.mark.needs("mounts")
+@pytest.mark.parametrize("delay", ["no tick", "slow checkpoint", "applying paused"])
+def test_writes_are_refused_while_a_checkpoint_still_fits(on_small_disk: CompactionFixture, delay: str) -> None:
+    """Only a checkpoint frees the log and the state's WAL, so a server without space for one is stuck."""
+    harness, node = on_small_disk.harness, on_small_disk.node
+    node.holding = delay == "applying paused"
+    written = 0
+    while not node.lacks_space():
+        harness.commit(put(f"k{written}", bytes(200_000)))
+        harness.store.checkpoint()
+        written += 1
+        if delay != "no tick":
+            harness.now += 1.0
+            node.renew_reserve(harness.now)
+    assert written > 25, "a quarter of the volume is usable without a checkpoint"
+    harness.now += 2.0
+    node.renew_reserve(harness.now)
+    assert node.lacks_space()
+    node.holding = False
+    run_maintenance(on_small_disk, 2)
+    assert on_small_disk.reports == []
+    assert node.machine.row_counts["kv"] == written
+    on_small_disk.delete_all()
+    run_maintenance(on_small_disk, 12)
+    assert (node.machine.row_counts["kv"], node.disk_full) == (0, False)

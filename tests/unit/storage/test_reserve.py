@@ -89,6 +89,16 @@ def test_reserve_is_whole_only_with_free_space_beside_it(disk: Path) -> None:
     assert reserve.whole
 
 
+def test_check_is_due_after_a_sixteenth_of_the_reserve_is_written(tmp_path: Path) -> None:
+    """A new server creates its `Reserve` before its data directory."""
+    reserve = Reserve(tmp_path / "data", 16_000)
+    (tmp_path / "data").mkdir()
+    for now in (1.0, 1.1):
+        reserve.renew(now)
+        assert [reserve.count_write(400) for _ in range(3)] == [False, False, True]
+    assert not Reserve(tmp_path, 0).count_write(MIB)
+
+
 def test_zero_reserve_creates_no_file(tmp_path: Path) -> None:
     reserve = Reserve(tmp_path, 0)
     reserve.renew(1.0)

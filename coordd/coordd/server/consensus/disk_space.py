@@ -13,6 +13,7 @@ from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.progress import FULL
 from coordd.raft.quorum import has_quorum
 from coordd.raft.replica import Replica
+from coordd.state.file.checkpoint import pending_growth
 from coordd.state.machine import Machine
 from coordd.types import ServerId
 
@@ -38,6 +39,17 @@ def successor(replica: Replica, now: float) -> ServerId | None:
     if leading is None or leading.transfer is not None:
         return None
     return replica.best_successor([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
+
+
+def pending_bytes(replica: Replica, machine: Machine) -> int:
+    """Estimate the disk space that the state needs until the whole log is checkpointed.
+
+    Neither the log nor the state's WAL can shrink before that checkpoint. An entry that the state
+    has not committed yet counts twice: for the WAL and for the file. Only entries in memory count.
+    """
+    log = replica.log
+    first = max(log.first, machine.applied - len(machine.held) + 1)
+    return pending_growth(machine) + 2 * log.size_between(first, log.last)
 
 
 _RETRY_S = 0.2

@@ -37,7 +37,7 @@ from coordd.processes.internal_errors import InternalErrors
 from coordd.raft import events
 from coordd.raft.output import LogEvent, Output, ProposalAnswer, ReadReady, Refusal
 from coordd.server.consensus.clock_skew import Clocks
-from coordd.server.consensus.disk_space import StateSpace, quorum_has_space, successor, without_space
+from coordd.server.consensus.disk_space import StateSpace, pending_bytes, quorum_has_space, successor, without_space
 from coordd.server.consensus.long_entry import LongEntry
 from coordd.server.consensus.replay import Replay
 from coordd.server.consensus.role import Role, Staleness
@@ -236,6 +236,8 @@ class Node(Role):
         answer = self._step(events.Proposed(entries), now).proposal
         if answer is None:
             raise InvariantError("the core did not answer a proposal")
+        if self.reserve.count_write(sum(map(len, entries))):  # clients can fill a small disk between two ticks
+            self.renew_reserve(now)
         return answer
 
     def read(self, read: int, now: float) -> None:
@@ -397,9 +399,10 @@ class Node(Role):
         self._long_index = 0
 
     def renew_reserve(self, now: float) -> None:
-        """Reallocate the disk reserve, unless writes are waiting for space."""
+        """Check the free space and reallocate the disk reserve, unless writes are waiting for space."""
         if not self._log_full and not self._space.lacking:
-            self.reserve.renew(now)
+            is_needed = self.reserve.is_enabled and self.has_state
+            self.reserve.renew(now, pending_bytes(self.raft.replica, self.machine) if is_needed else 0)
         self.observed.disk_lacks_bytes = self.reserve.lacks if self.disk_full else 0
 
     # --- compaction ---------------------------------------------------------------------------------------------------
