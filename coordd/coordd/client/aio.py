@@ -190,7 +190,7 @@ class AsyncClient(AsyncRequests):
         client was closed or the reply has the wrong type."""
         loop = self._begin()
         future: asyncio.Future[ReplyBody] = loop.create_future()
-        timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
+        timeout = ask.total_timeout(self.timeout)
         now = settings.clock()
         call = self._core.root.new_call(
             ask.body,

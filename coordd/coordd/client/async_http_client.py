@@ -56,7 +56,9 @@ class AsyncHttpClient(AsyncRequests):
         self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._writers: set[asyncio.StreamWriter] = set()
         self._closed = self._is_inherited = False
-        self.renewer = AsyncRenewer(lambda ask: self._begin().create_task(self._ask(ask, self._timeout_of(ask))))
+        self.renewer = AsyncRenewer(
+            lambda ask: self._begin().create_task(self._ask(ask, ask.total_timeout(self.timeout)))
+        )
         forks.register(self)
 
     async def __aenter__(self) -> Self:
@@ -81,7 +83,7 @@ class AsyncHttpClient(AsyncRequests):
     async def ask(self, ask: ClientRequest[T]) -> T:
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         client was closed, or the agent can't be reached or does not answer as an agent would."""
-        loop, timeout = self._begin(), self._timeout_of(ask)
+        loop, timeout = self._begin(), ask.total_timeout(self.timeout)
         if ask.wait:
             return await self._ask(ask, timeout)
         deadline, slots = loop.time() + timeout, self._slots
@@ -113,9 +115,6 @@ class AsyncHttpClient(AsyncRequests):
         except RequestError:
             pass
         return True
-
-    def _timeout_of(self, ask: ClientRequest[Any]) -> float:
-        return (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
 
     def _require_open(self) -> None:
         if self._closed:

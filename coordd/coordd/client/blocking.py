@@ -163,7 +163,7 @@ class Client(AnyClient):
         def begin(now: float) -> None:
             if ended is not None:
                 future.add_done_callback(ended)
-            timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
+            timeout = ask.total_timeout(self.timeout)
             waiting = _Waiting(future, watched(ask, self.renewer.refused))
             try:
                 call = self._core.root.new_call(

@@ -110,7 +110,7 @@ class HttpClient(AnyClient):
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         agent can't be reached or does not answer as an agent would."""
         self._check_process()
-        timeout = (self.timeout if ask.timeout is None else ask.timeout) + ask.wait
+        timeout = ask.total_timeout(self.timeout)
         try:
             reply = self._post(ask, timeout)
         except CoorddError:

@@ -82,6 +82,10 @@ class ClientRequest(Generic[T]):
         if self.timeout is not None:
             seconds(self.timeout)
 
+    def total_timeout(self, default: float) -> float:
+        """Return the seconds until the deadline, including `wait`. `default` is the client's timeout."""
+        return (default if self.timeout is None else self.timeout) + self.wait
+
 
 def request(body: Body, timeout: float | None = None, server: str = "") -> ClientRequest[ReplyBody]:
     """Send any message, and return the reply as it is."""
