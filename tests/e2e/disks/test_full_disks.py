@@ -125,12 +125,18 @@ def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> 
         cluster.wait_for_feature_level()
         retry(lambda: client.write(SetHistory()))
         ballast, written = fill(cluster.servers[0].data), list[str]()
-        with suppress(*TRANSIENT_ERRORS):
-            for number in range(10_000):
-                client.kv_put(key := f"{number:05}/", bytes(50_000))
-                written.append(key)
-                assert [pair.key for pair in client.kv_list(key)] == [key]
-        wait_for_log(cluster.servers[0], "no space left")
+        keys = (f"{number:05}/" for number in range(10_000))
+
+        def write_until_error() -> bool:
+            """Return whether the disk is full. On a busy machine, a request may time out before that."""
+            with suppress(*TRANSIENT_ERRORS):
+                for key in keys:
+                    client.kv_put(key, bytes(50_000))
+                    written.append(key)
+                    assert [pair.key for pair in client.kv_list(key)] == [key]
+            return "no space left" in cluster.servers[0].log
+
+        wait_for(write_until_error, "the full disk in the log", timeout_s=2 * TIMEOUT_S)
         for key in written[-10:]:
             assert len(retry(partial(client.kv_list, key, consistency="stale"))) == 1
         ballast.unlink()

@@ -23,6 +23,11 @@ def test_group_add_and_merge_lose_no_write_through_an_agent(tmp_path: Path) -> N
         def run(*arguments: str) -> Any:
             return json.loads(run_coordctl(cluster, *arguments, "--output", "json", agent=agent))
 
+        def members_with_one_leader() -> list[Any]:
+            """Return the group's rows, or none during an election."""
+            rows = [row for row in run("members") if row["group"] == "metrics"]
+            return rows if [row["role"] for row in rows].count("leader") == 1 else []
+
         with agent:
             agent.start()
             with Client(agent=f"ipc://{agent.socket}", timeout=TIMEOUT_S) as client:
@@ -35,9 +40,8 @@ def test_group_add_and_merge_lose_no_write_through_an_agent(tmp_path: Path) -> N
                 (group,) = run("group", "list")
                 assert group["prefixes"] == [{"prefix": "metrics/", "stage": "here"}]
                 assert group["preferred_leader"] == ""
-                rows = run("members")
-                assert sorted(row["name"] for row in rows if row["group"] == "metrics") == ["s1", "s2", "s3"]
-                assert [row["role"] for row in rows if row["group"] == "metrics"].count("leader") == 1
+                rows = wait_for(members_with_one_leader, "one leader of the group")
+                assert sorted(row["name"] for row in rows) == ["s1", "s2", "s3"]
                 counts = [written(writer) for writer in chains]
                 wait_for(
                     lambda: all(written(writer) > count + 20 for writer, count in zip(chains, counts, strict=True)),

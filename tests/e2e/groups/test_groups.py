@@ -12,13 +12,13 @@ import pytest
 from coordd.backups.recovery import force_new_cluster, inspect_server
 from coordd.client import Client, request_types
 from coordd.errors import DeniedError, OutcomeUnknownError
-from coordd.messages.client import Error, Read, Servers, ServersRequest
+from coordd.messages.client import Error, Read, ReplyBody, Servers, ServersRequest
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, Mirrors
 from coordd.messages.query import KvGet
-from tests.e2e.cluster import request_once
+from tests.e2e.cluster import TRANSIENT_ERRORS, request_once
 from tests.e2e.datacenters.support import child_pids
 from tests.e2e.groups.cluster import ChainWriter, GroupCluster, try_remove_group
 from tests.support.processes import has_ended
@@ -40,6 +40,12 @@ def has_finished_move(client: Client) -> bool:
     assert isinstance(groups, Groups)
     assert isinstance(mirrors, Mirrors)
     return METRICS in [shard.prefix for shard in groups.homes] and not mirrors.copies
+
+
+def read_at_leader(cluster: GroupCluster, key: str) -> ReplyBody | None:
+    """Return the reply of the root cluster's leader, or None during an election."""
+    reply = request_once(cluster.leader(), Read(KvGet(key)), "", TIMEOUT_S)
+    return None if isinstance(reply, Error) and reply.code in {error.code for error in TRANSIENT_ERRORS} else reply
 
 
 def move(source: Client, target: Client, names: tuple[str, str], meanwhile: Callable[[], None] = lambda: None) -> None:
@@ -64,7 +70,7 @@ def test_prefix_moves_to_a_group_and_back_under_load(tmp_path: Path) -> None:
             wait_for(lambda: len(writer.acknowledged) == 20, "some keys")
             move(main, group, ("test", "metrics"))
             wait_for(lambda: owner(main) == ("metrics", 2), "the move to the group")
-            refused = request_once(cluster.leader(), Read(KvGet("metrics/1")), "", TIMEOUT_S)
+            refused = wait_for(lambda: read_at_leader(cluster, "metrics/1"), "a reply of the leader")
             assert isinstance(refused, Error)
             assert refused.code == "moved"
             move(group, main, ("metrics", "test"))

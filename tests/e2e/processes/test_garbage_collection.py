@@ -13,13 +13,13 @@ class Cycle:
     def __init__(self):
         self.itself = self
 
-def create_cycles(Cycle=Cycle, pathlib=pathlib, time=time, weakref=weakref):
+def create_cycles(Cycle=Cycle, pathlib=pathlib, threading=threading, time=time, weakref=weakref):
     while not pathlib.Path({begin!r}).exists():
         time.sleep(0.02)
     for _ in range(4):
-        cycle = weakref.ref(Cycle())
-        while cycle() is not None:
-            time.sleep(0.02)
+        is_freed = threading.Event()
+        cycle = weakref.ref(Cycle(), lambda _: is_freed.set())
+        is_freed.wait()  # calling `cycle` during a collection would move the object to an old generation
     pathlib.Path({freed!r}).touch()
 
 threading.Thread(target=create_cycles, daemon=True).start()

@@ -1,6 +1,7 @@
 """A cold agent answers every query of a burst of distinct names."""
 
 import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import dns.message
@@ -12,11 +13,12 @@ from tests.e2e.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 NAMES, CHUNK = 1_500, 150
-"""More names than the agent's cache holds. A chunk fits into the kernel's default receive buffer."""
+"""More names than the agent's cache holds. A chunk fits into the kernel's default receive buffer, so each
+has its own socket: no reply is lost, even if this process is slow to read."""
 
 
 def test_burst_of_uncached_names_loses_no_query(tmp_path: Path) -> None:
-    with ServerCluster(tmp_path / "cluster", 1) as cluster, socket.socket(type=socket.SOCK_DGRAM) as udp:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster, ExitStack() as stack:
         cluster.bootstrap()
         with cluster.client() as client:
             for first in range(0, NAMES, CHUNK):
@@ -26,17 +28,19 @@ def test_burst_of_uncached_names_loses_no_query(tmp_path: Path) -> None:
         agent.configure(f'[dns]\naddress = "127.0.0.1:{agent.dns_port}"\nmax_wait_ms = 30000')
         with agent:
             agent.start()
-            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
-            udp.settimeout(TIMEOUT_S)
-            udp.connect(("127.0.0.1", agent.dns_port))
+            queries = [dns.message.make_query(f"s{n}.service.coord", "A", id=n).to_wire() for n in range(NAMES)]
+            sockets = [stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(NAMES // CHUNK)]
             cluster.servers[0].pause()  # so that all queries wait at the same time
-            for first in range(0, NAMES, CHUNK):
-                for number in range(first, first + CHUNK):
-                    udp.send(dns.message.make_query(f"s{number}.service.coord", "A", id=number).to_wire())
+            for first, udp in zip(range(0, NAMES, CHUNK), sockets, strict=True):
+                udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+                udp.settimeout(TIMEOUT_S)
+                udp.connect(("127.0.0.1", agent.dns_port))
+                for query in queries[first : first + CHUNK]:
+                    udp.send(query)
                 udp.send(dns.message.make_query("example.org", "A", id=NAMES).to_wire())
                 assert dns.message.from_wire(udp.recv(4096)).id == NAMES  # the agent has read the chunk
             assert wait_for(agent.metrics, "the metrics")["dns_dropped"] == 0
             cluster.servers[0].resume()
-            replies = [dns.message.from_wire(udp.recv(4096)) for _ in range(NAMES)]
+            replies = [dns.message.from_wire(udp.recv(4096)) for udp in sockets for _ in range(CHUNK)]
     assert {reply.id for reply in replies} == set(range(NAMES))
     assert {(reply.rcode(), len(reply.answer)) for reply in replies} == {(dns.rcode.NOERROR, 1)}

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, KvGet, KvPairs, connect, connect_async, request_types
+from coordd.client.http_base import ANSWER_S
 from coordd.client.http_client import HttpClient
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (
@@ -178,9 +179,16 @@ async def test_async_http_connections_are_bounded_except_for_blocking_reads() ->
 
 
 @pytest.mark.parametrize("response", [None, b"", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut"])
-async def test_async_http_write_without_a_response_has_an_unknown_outcome(response: bytes | None) -> None:
-    async with fake_agent(response) as (address, requests), AsyncHttpClient(address, timeout=1) as client:
-        errors = await asyncio.gather(client.kv_put("a", "1"), client.kv_get("a"), return_exceptions=True)
+async def test_async_http_write_without_a_response_has_an_unknown_outcome(
+    response: bytes | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    async with fake_agent(response) as (address, requests), AsyncHttpClient(address, timeout=3600) as client:
+        calls = asyncio.gather(client.kv_put("a", "1"), client.kv_get("a"), return_exceptions=True)
+        await eventually(lambda: len(requests) >= 2)
+        if response is None:  # skip to the deadline, which must not pass before the requests are sent
+            monkeypatch.setattr(loop, "time", lambda clock=loop.time: clock() + 3600 + ANSWER_S)
+        errors = await asyncio.wait_for(calls, TIMEOUT_S)
         assert [type(error) for error in errors] == [OutcomeUnknownError, NoLeaderError]
         assert len(requests) == 2
 

@@ -18,7 +18,7 @@ from coordd.transport.join import JoinSocket
 from coordd.transport.peers import PeerSockets
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Socket, open_socket, wire_size, writable
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.transport.support import collect, zmq_context
 
 PAIR = generate()
@@ -58,6 +58,7 @@ class GuardedServer:
         """Return a socket that is not connected yet, and that connects only once."""
         dealer = self.own(open_socket(self.outside, zmq.DEALER, queue=100))
         dealer.reconnect_ivl = -1
+        dealer.handshake_ivl = dealer.connect_timeout = int(TIMEOUT_S * 1000)
         secure_client(dealer, PAIR.public, PAIR)
         return dealer
 
@@ -271,6 +272,7 @@ def test_total_limit_on_replies_disconnects_clients_that_do_not_read(size: int) 
         for connection in stalled:
             for _ in range(14 * MIB // size):
                 server.clients.send(connection, bytes(size))
+        wait_for(lambda: server.reports)  # replies count only once the I/O thread has begun to send them
         server.await_scan()
         assert server.reports == [("client", "127.0.0.1", "replies")]
         assert 2 <= len(server.listener.connections) < 5
