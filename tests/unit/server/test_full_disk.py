@@ -12,6 +12,7 @@ from coordd.messages import command as c
 from coordd.messages.client import Error, Written
 from coordd.messages.command import KvPut
 from coordd.raft.output import Accepted
+from coordd.server.consensus import disk_space
 from coordd.storage.reserve import Reserve
 from tests.support.small_disk import small_disk
 from tests.unit.server.builders import expect, put, write
@@ -126,3 +127,17 @@ def test_writes_are_refused_while_a_checkpoint_still_fits(on_small_disk: Compact
     on_small_disk.delete_all()
     run_maintenance(on_small_disk, 12)
     assert (node.machine.row_counts["kv"], node.disk_full) == (0, False)
+
+
+def test_long_backlog_is_estimated_from_its_newest_entries(
+    harness: NodeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.become_leader()
+    harness.node.holding = True
+    for number in range(8):
+        harness.commit(put(f"k{number}", bytes(10_000)))
+    replica, machine = harness.node.raft.replica, harness.node.machine
+    exact = disk_space.pending_bytes(replica, machine)
+    monkeypatch.setattr(disk_space, "_MAX_SAMPLED_ENTRIES", 2)
+    assert exact > 160_000
+    assert disk_space.pending_bytes(replica, machine) == pytest.approx(exact, rel=0.2)

@@ -41,6 +41,10 @@ def successor(replica: Replica, now: float) -> ServerId | None:
     return replica.best_successor([p for p in replica.healthy_voters(leading, now) if p.boot and not p.full])
 
 
+_MAX_SAMPLED_ENTRIES = 10_000
+"""The size of a longer backlog is extrapolated from this many of its newest entries."""
+
+
 def pending_bytes(replica: Replica, machine: Machine) -> int:
     """Estimate the disk space that the state needs until the whole log is checkpointed.
 
@@ -49,7 +53,10 @@ def pending_bytes(replica: Replica, machine: Machine) -> int:
     """
     log = replica.log
     first = max(log.first, machine.applied - len(machine.held) + 1)
-    return pending_growth(machine) + 2 * log.size_between(first, log.last)
+    count = max(0, log.last - first + 1)
+    sampled = min(count, _MAX_SAMPLED_ENTRIES)
+    size = log.size_between(log.last - sampled + 1, log.last) * count // max(1, sampled)
+    return pending_growth(machine) + 2 * size
 
 
 _RETRY_S = 0.2
