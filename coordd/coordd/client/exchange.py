@@ -176,6 +176,7 @@ class Exchange:
     def lost(self, server: str, now: float) -> None:
         """Close all attempts on a disconnected server, and retry their calls on other servers."""
         self.reads_batches.pop(server, None)
+        self._forget_leader(server)
         if not self._servers.up:
             self._last_refusal = None
         for request, call in [
@@ -388,6 +389,11 @@ class Exchange:
                 call.avoid = ""
                 self.dispatch(call, now)
 
+    def _forget_leader(self, server: str) -> None:
+        """Let a server count as a new leader if it is elected again."""
+        if self._last_leader == server:
+            self._last_leader = ""
+
     def _refused(self, call: Call, error: RequestError, server: str, now: float) -> None:
         code = error.code
         if code == "unknown-client" and call.policy is Policy.NUMBER:
@@ -443,8 +449,7 @@ class Exchange:
         since two servers may redirect to each other."""
         if self._servers.leader == server:
             self._servers.leader = ""
-        if self._last_leader == server:  # if it is elected again, requests must return to it
-            self._last_leader = ""
+        self._forget_leader(server)
         call.avoid = server
         if hint and hint != server:
             self._servers.named = hint

@@ -171,6 +171,7 @@ class Prober:
     def _on_legacy_not_found(self, server: str, now: float) -> None:
         """Subscribe again if the server has dropped them. Otherwise try it in place of a stale server."""
         if dropped := self._subscriptions.at(server):
+            self._reports.pop(server, None)  # too old to date the next first view
             for subscription in dropped:
                 if subscription.has_view:
                     self._placement.place_at(server, subscription, now)

@@ -182,7 +182,10 @@ def test_first_view_has_the_age_of_its_server_at_once(cluster_id: str) -> None:
 
 def test_first_view_from_an_older_server_is_confirmed_without_delay() -> None:
     """An older server refuses a probe that arrives before the subscription."""
-    harness = CoreHarness("a")
+    harness = Subscriber("a")
+    harness.reply(*harness.probes.pop(), Ok())
+    harness.core.unsubscribe(harness.subscription, harness.now)
+    harness.advance(600)
     server, request = subscribe(harness)
     harness.reply(*harness.probes.pop(), Error("not-found", "no subscriptions"))
     harness.reply(server, request, view(request, 100, 0))

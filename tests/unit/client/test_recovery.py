@@ -156,14 +156,21 @@ def test_agent_heartbeats_replace_probes(interval: int) -> None:
     assert harness.probes == before
 
 
-def test_blocking_read_returns_to_a_leader_that_was_elected_again() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_blocking_read_returns_to_a_leader_that_was_elected_again(restarts: bool) -> None:
     harness = CoreHarness("a", "b")
     harness.submit(READ)
     leader, request = harness.fetch_one()
     harness.reply(leader, request, EMPTY_RESULT)
     harness.submit(BLOCKING_READ, timeout=70, patience=31)
-    harness.reply(*harness.fetch_one(), NOT_LEADER)
+    _, request = harness.fetch_one()
+    if restarts:
+        harness.core.lost(leader, harness.now)
+    else:
+        harness.reply(leader, request, NOT_LEADER)
     harness.advance(0.5)
+    if restarts:
+        harness.core.connected(leader, harness.now)
     assert harness.sent[-1][0] != leader, "the other server has the read now, and never answers"
     harness.core.servers.leader = leader
     harness.submit(READ)
