@@ -26,11 +26,6 @@ class Freshness:
         if current_at >= self.current_at or not self.is_confirmed:
             self.current_at, self.grace_s, self.is_confirmed = current_at, grace_s, True
 
-    def backdate(self, current_at: float) -> None:
-        """Record that a view which was never confirmed may be as old as that."""
-        if not self.is_confirmed and current_at > -math.inf:
-            self.current_at = min(self.current_at, current_at)
-
     def lapse(self) -> None:
         """Let the view age at once, because no confirmation will come."""
         self.grace_s = -math.inf

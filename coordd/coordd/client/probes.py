@@ -110,7 +110,7 @@ class Prober:
         self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
         server = subscription.server
         if not self._servers.agent and (report := self._foreign_reports.get(server)) is not None:
-            subscription.freshness.backdate(report.current_at)
+            subscription.backdate(report.current_at)
         elif not self._servers.agent and (report := self._reports.get(server)) is not None:
             subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
         else:  # ask for its age: an agent may have had it for long, and a legacy server reports only to subscribers

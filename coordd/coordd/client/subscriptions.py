@@ -95,6 +95,11 @@ class Subscription:
         if current_at > -math.inf:
             self.freshness.confirm(current_at, grace_s)
 
+    def backdate(self, current_at: float) -> None:
+        """Record that a view which was never confirmed may be as old as that."""
+        if not self.freshness.is_confirmed and current_at > -math.inf:
+            self.freshness.current_at = min(self.freshness.current_at, current_at)
+
     def subscribe(self) -> Subscribe:
         """Return the request that starts the subscription at a server."""
         credit = CREDIT - self.unread  # may be 0: reading the views that are there returns credit
