@@ -149,7 +149,10 @@ class Handshake:
             self._client.close()  # the client speaks no TLS, lacks a valid certificate, or has disconnected
 
     def expire(self) -> None:
-        self.abort()
+        if self.crowded is None:
+            self.abort()
+        else:
+            self.refuse(self.crowded)
 
     def refuse(self, reply: Reply) -> None:
         """Close the connection. With TLS, the client could not read a reply yet."""

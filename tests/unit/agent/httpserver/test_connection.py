@@ -360,6 +360,16 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch, more: in
         writer.close()
 
 
+def test_surplus_connection_that_expires_before_its_protocol_starts_gets_429() -> None:
+    client, accepted = socket.socketpair()
+    with client, accepted:
+        accepted.setblocking(False)
+        handshake = server_module.Handshake(accepted, "127.0.0.1", None)
+        handshake.crowded = plain(429, "too many")
+        handshake.expire()
+        assert client.recv(100).startswith(b"HTTP/1.1 429 ")
+
+
 async def test_head_gets_no_body_and_http_1_0_no_chunks(server: HttpServer, echo: Echo) -> None:
     received = await talk(server, request("/a", "HEAD"))
     assert b"Content-Length: 3" in received
