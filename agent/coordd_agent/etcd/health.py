@@ -30,7 +30,7 @@ class Health:
 
     @property
     def is_leader_confirmed(self) -> bool:
-        """Whether a probe has reached the leader within `CACHE_TTL_S`, so that no new one is needed."""
+        """Return whether the last check, at most `CACHE_TTL_S` ago, found a leader."""
         return self._had_leader and time.monotonic() - self._probed_at <= CACHE_TTL_S
 
     async def has_leader(self) -> bool:

@@ -213,11 +213,11 @@ class ServerList:
         """Prefer another connected server, if there is one."""
         self._sticky = self._pick(now, self._sticky) or ""
 
-    def _pick(self, now: float, avoid: str, last: Collection[str] = ()) -> str | None:
+    def _pick(self, now: float, avoid: str, silent: Collection[str] = ()) -> str | None:
         usable = sorted(self.up & self.targets.keys())
         trusted = [address for address in usable if address != avoid and self._suspect.get(address, 0.0) <= now]
         others = [address for address in usable if address != avoid]
-        candidates = [address for address in trusted if address not in last] or trusted or others or usable
+        candidates = [address for address in trusted if address not in silent] or trusted or others or usable
         return self._rng.choice(candidates) if candidates else None
 
     def _forget(self, address: str) -> None:

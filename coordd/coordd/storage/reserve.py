@@ -66,6 +66,7 @@ class Reserve:
         self._maximum = maximum
         self._not_before = 0.0
         self._pending = 0
+        """Bytes that accepted writes still needed at the last `renew`."""
         self._until_check = 0
         """Bytes of new writes after which `renew` is due."""
         self.whole = maximum == 0
@@ -81,7 +82,7 @@ class Reserve:
 
     def give_up(self) -> bool:
         """Delete the reserve because the disk is full. Returns False if there was none."""
-        self.whole = self._maximum == 0
+        self.whole = not self.is_enabled
         try:
             self._path.unlink()
         except OSError:
@@ -91,9 +92,9 @@ class Reserve:
     def renew(self, now: float, pending: int = 0) -> None:
         """Update `whole`, and try to allocate a missing reserve about once a second. `pending` is
         the number of bytes that accepted writes will still need."""
-        size = self.size if self._maximum else 0
+        size = self.size if self.is_enabled else 0
         self._pending, self._until_check = pending, size // _CHECKS
-        if self.whole and self._maximum:
+        if self.whole and self.is_enabled:
             self.whole = self.has_free(size // 2 + pending)
         if self.whole or now < self._not_before:
             return
