@@ -1,7 +1,7 @@
 """Watches and agents that come and go, for `endurance.py`.
 
 Names are never reused, so whatever a process keeps for a departed client shows as growth. Keys and nodes are deleted
-again, so the replicated state stays the same size.
+again, so only the state's bounded history of them grows.
 """
 
 import contextlib

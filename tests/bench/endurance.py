@@ -6,6 +6,9 @@ small writes in each cluster: alone, and for `--minutes` while `--clients` write
 
 Meanwhile watches and agents come and go (`churn.py`). The output shows the median memory of the servers and of one
 agent for each sixth of that time, and whether it levels off. With `--keys 0` only this part runs.
+
+Beforehand, many nodes join and leave. That fills the servers' bounded records of them: row caches, the timeline and
+the changelog. Real agents would need hours for that, during which it would look like a leak.
 """
 
 import argparse
@@ -21,10 +24,12 @@ import time
 from pathlib import Path
 
 from coordd.client.aio import AsyncClient
-from coordd.messages.command import KvPut, Step, Transaction
+from coordd.messages.command import Deregister, KvPut, Step, Transaction
+from coordd.state.stream.changelog import MAX_ENTRIES, MAX_FLOORS
 from tests.bench import memory
 from tests.bench.churn import Churn
 from tests.bench.load import VALUE_BYTES, Load, key_name
+from tests.bench.scale.hosts import name_of, registration
 from tests.bench.shared import in_parallel
 from tests.bench.writes import tokens
 from tests.e2e.cluster import ServerCluster, ServerProcess
@@ -34,6 +39,8 @@ FEW_KEYS = 1_000
 KEYS_AT_ONCE = 60
 PAUSE = 0.02
 """The seconds between two writes of the client that measures latency."""
+DEPARTED_NODES = MAX_ENTRIES + MAX_FLOORS
+"""Enough to fill the changelog, which is the largest record of departed nodes."""
 
 
 def main() -> None:
@@ -139,6 +146,7 @@ async def _fill(cluster: ServerCluster, token: str, keys: int) -> None:
 
 
 def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, management: str, token: str) -> None:
+    asyncio.run(_join_and_leave(cluster, management))
     leader = cluster.leader(management)
     term = cluster.metrics(leader, management)["term"]
     _report(f"{keys:,} keys, one client alone", outcome(start(leader, token, 1, keys, 20.0)))
@@ -157,6 +165,16 @@ def _full_load(options: argparse.Namespace, keys: int, cluster: ServerCluster, m
         print(f"memory of {name}: {memory.describe(mebibytes)}")
     elections = cluster.metrics(leader, management)["term"] - term
     print(f"elections in {options.minutes:g} minutes: {elections}", flush=True)
+
+
+async def _join_and_leave(cluster: ServerCluster, token: str) -> None:
+    async with AsyncClient(cluster.seeds, timeout=60.0, token=token) as client:
+
+        async def visit(host: int) -> None:
+            await client.write(registration(host, [f"departed-{host}"]))
+            await client.write(Deregister(name_of(host)))
+
+        await in_parallel(DEPARTED_NODES, visit)
 
 
 def _report(label: str, result: dict[str, float]) -> None:
