@@ -278,5 +278,5 @@ class ClusterSwitch:
         self._reported = True
         return (
             f"only servers of another cluster respond ({', '.join(sorted(self._lists))}): "
-            "start this cluster's servers, or restart this program to switch clusters"
+            "start this cluster's servers, or configure only the other cluster's servers and restart this program"
         )

@@ -6,12 +6,17 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from coordd.client import Client
 from coordd.errors import ConflictError
 from coordd.messages.client import AddServerRequest
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put
+from tests.e2e.agents import AgentProcess
+from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, wait_for_log
 from tests.support import fork_server
 from tests.support.waiting import TIMEOUT_S, wait_for
+
+SWITCHED = "the cluster was bootstrapped again: switching"
 
 
 def recover(server: ServerProcess, *arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
@@ -82,6 +87,33 @@ def test_cluster_is_recovered_from_one_of_three_disks(cluster: ServerCluster, tm
     with cluster.client() as client:
         put(client, "by the others", b"3")
         assert {pair.key for pair in client.kv_list()} == {"before", "after", "by the others"}
+
+
+@pytest.mark.parametrize("remedy", ["a server returns", "only the survivor is configured"])
+def test_agent_switches_to_the_recovered_cluster(cluster: ServerCluster, remedy: str) -> None:
+    left, lost, _ = cluster.servers
+    with AgentProcess(cluster, "h1") as agent:
+        agent.start()
+        wait_for_log(agent, "catalog up to date")
+        agent.stop()  # it saves the cluster id
+        for server in cluster.servers:
+            server.kill()
+        assert recover(left, survivor(left), "--write", typed="test\n").returncode == 0
+        left.start()
+        agent.start()
+        wait_for_log(agent, "configure only the other cluster's servers and restart")
+        assert SWITCHED not in agent.log
+
+        if remedy == "a server returns":
+            shutil.rmtree(lost.data)
+            lost.start()
+            cluster.operate(lost.add_request())
+        else:
+            cluster.servers[:] = [left]
+            agent.stop()
+            agent.configure()
+            agent.start()
+        wait_for_log(agent, SWITCHED)
 
 
 def parse_add_peer(line: str) -> AddServerRequest:

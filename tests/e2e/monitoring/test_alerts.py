@@ -21,7 +21,7 @@ from dnslib import DNSRecord
 from coordd.errors import CoorddError
 from coordd.testing.links import Links
 from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.e2e.datacenters.support import datacenter
 from tests.e2e.launchers import shift_clock
 from tests.e2e.monitoring.prometheus import JOBS, Prometheus
@@ -189,9 +189,12 @@ def test_quorum_is_lost_and_recovered_from_one_disk(site: Site) -> None:
     done = fork_server.run("coordctl", [*recover, last_entry, "--write"], stdin=b"test\n", timeout=TIMEOUT_S)
     assert done.returncode == 0, done
     survivor.start()
+    site.cluster.servers[:] = [survivor]
     for agent in site.agents:
         agent.stop()
+        agent.configure()
         agent.start()
+        wait_for_log(agent, "the cluster was bootstrapped again")
     site.assert_resolved(resolve)
 
 
