@@ -31,6 +31,7 @@ from coordd.errors import (
     TimedOutError,
 )
 from coordd.messages import levels
+from coordd.messages.autopilot import Autopilot
 from coordd.messages.client import (
     PROTOCOL_VERSION,
     AddServerRequest,
@@ -57,6 +58,8 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 T = TypeVar("T")
 
+TOLERANT = Autopilot(last_contact_ms=10_000, max_trailing_logs=10_000)
+"""On a busy machine a healthy server may be silent or lag for several seconds."""
 TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
 """The errors that an election causes. On a busy machine there may be one at any time."""
 

@@ -4,10 +4,12 @@ import contextlib
 from pathlib import Path
 
 from coordd.errors import CoorddError
+from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest, ServersRequest
 from coordd.messages.client import Servers as ServerList
 from coordd.types import server_name
 from tests.e2e.agents import coordctl, run_coordctl
+from tests.e2e.cluster import TOLERANT
 from tests.e2e.groups.cluster import GroupCluster
 from tests.support.waiting import wait_for
 
@@ -124,6 +126,8 @@ def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
 def test_group_follows_a_standby_swap_and_the_return_of_a_removed_server(tmp_path: Path) -> None:
     with GroupCluster(tmp_path) as cluster:
         start_with_group(cluster)
+        with cluster.client() as client:
+            client.write(SetAutopilot(TOLERANT))
         add(cluster, "s4", standby=True)
         s3 = cluster.named("s3")
         kill(cluster, "s3")

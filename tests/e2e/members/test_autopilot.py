@@ -6,13 +6,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordd.messages.autopilot import Autopilot, SetAutopilot
-from tests.e2e.cluster import ServerCluster
+from coordd.messages.autopilot import SetAutopilot
+from tests.e2e.cluster import TOLERANT, ServerCluster
 from tests.e2e.writers import Writers, violations
 from tests.support.waiting import TIMEOUT_S, wait_for
-
-TOLERANT = Autopilot(last_contact_ms=10_000, max_trailing_logs=10_000)
-"""On a busy machine a healthy server may be silent or lag for several seconds."""
 
 
 def voters(cluster: ServerCluster) -> set[str]:

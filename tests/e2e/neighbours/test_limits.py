@@ -2,7 +2,9 @@
 
 import hashlib
 import json
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +16,16 @@ from tests.e2e.neighbours import noise, quiet
 from tests.support.etcd_client import DEADLINE_S, EtcdClient
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.xdist_group("neighbours")  # each case takes two cores, and several would starve the renewals
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
+    """Yield a cluster whose leader stays, although on a busy machine it seems to be far from the others."""
+    with ServerCluster(tmp_path, extra='[raft]\nleader_placement = "off"') as servers:
+        servers.bootstrap()
+        yield servers
 
 
 def enable_access_control(cluster: ServerCluster) -> None:
