@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 _SWITCH_S = 0.0005
 """How long a helper thread may hold the GIL while the event loop waits for it."""
 _GC_STEP_S = 0.25
+_BLOCKS_PER_TASK = 80
+"""The memory blocks of an etcd watch. A full collection of 100,000 would outlast the heartbeat timeout."""
 _EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = ((ConfigError, 2), (StorageError, 3), (InUseError, 4))
 
 
@@ -128,6 +130,7 @@ async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> 
         loop.add_signal_handler(number, shut_down)
     loop.add_signal_handler(signal.SIGHUP, agent.reload)
     collector = GarbageCollector()
+    collector.estimate_live_blocks = lambda: _BLOCKS_PER_TASK * len(asyncio.all_tasks())
     collector.start(loop.time())
     collecting = loop.create_task(_collect_garbage(collector))
     feeding = loop.create_task(_feed_watchdog(manager))

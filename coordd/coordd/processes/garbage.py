@@ -5,7 +5,7 @@ their entries, that difference stays low, and the young generation grows without
 the next pause. So the daemon also collects young objects on a timer.
 
 A cycle that outlives a step is freed only by a full collection, whose pause grows with the heap and
-can't be divided: about 0.2 s for a million memory blocks. One runs every minute while the heap is
+can't be divided: 0.2 to 0.5 s for a million memory blocks. One runs every minute while the heap is
 small. A large heap must have doubled, and stay so for five minutes, because a burst of work frees its
 objects without help. The collection is urgent, and does not wait, if the last one found mostly garbage
 or the heap has far more than doubled. Long-lived objects should break their cycles when they are closed.
@@ -17,6 +17,7 @@ import sys
 import sysconfig
 import threading
 import time
+from collections.abc import Callable
 
 _YOUNG_OBJECTS = 10_000
 """Net allocations that start a collection between two steps."""
@@ -60,11 +61,13 @@ class GarbageCollector:
     """Schedules the collections of the whole process. Call `start` once, and then `step` periodically."""
 
     def __init__(self) -> None:
+        self.estimate_live_blocks: Callable[[], int] = lambda: 0
+        """Returns how much of the heap is known to be in use. Such growth causes no full collection."""
         self._young_generation: int | None = None
         """The oldest generation that a step collects."""
         self._frozen_blocks = 0
         self._live_blocks = 0
-        """The smallest size of the heap since the last full collection."""
+        """The smallest size of the heap since the last full collection, or a higher estimate of its live part."""
         self._measure_at = self._collected_at = self._doubled_at = math.inf
         self._has_found_garbage = False
         """Whether most of the growth before the last full collection was garbage."""
@@ -90,14 +93,18 @@ class GarbageCollector:
             return
         self._measure_at = now + _MEASURE_INTERVAL_S
         blocks = self._blocks()
+        if self._has_doubled(blocks):  # the estimate takes time
+            self._live_blocks = max(self._live_blocks, self.estimate_live_blocks())
         self._live_blocks = min(self._live_blocks, blocks)
-        has_doubled = blocks >= max(SMALL_HEAP_BLOCKS, 2 * self._live_blocks)
-        self._doubled_at = min(self._doubled_at, now) if has_doubled else math.inf
+        self._doubled_at = min(self._doubled_at, now) if self._has_doubled(blocks) else math.inf
         if self._is_full_collection_due(blocks, now, avoid_pauses):
             gc.collect()
             growth, self._live_blocks = blocks - self._live_blocks, self._blocks()
             self._has_found_garbage = 2 * (blocks - self._live_blocks) > max(growth, SMALL_HEAP_BLOCKS)
             self._collected_at, self._doubled_at = now, math.inf
+
+    def _has_doubled(self, blocks: int) -> bool:
+        return blocks >= max(SMALL_HEAP_BLOCKS, 2 * self._live_blocks)
 
     def _is_full_collection_due(self, blocks: int, now: float, avoid_pauses: bool) -> bool:
         if blocks < SMALL_HEAP_BLOCKS:

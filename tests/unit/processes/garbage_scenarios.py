@@ -127,6 +127,19 @@ def bursts_of_live_objects_are_not_collected(collector: GarbageCollector) -> Non
     assert not full
 
 
+def growth_that_is_known_to_be_live_is_not_collected(collector: GarbageCollector) -> None:
+    garbage.MAX_BURST_BLOCKS = SMALL_HEAP_BLOCKS
+    full, live = _count_full_collections(), list[list[int]]()
+    collector.estimate_live_blocks = lambda: len(live)
+    for interval in range(4):
+        live += _live_objects(SMALL_HEAP_BLOCKS * 3 // 2)
+        collector.step(interval * BURST_S)
+    assert not full
+    _leave_old_cycles(collector, 2 * len(live), 4 * BURST_S)
+    collector.step(5 * BURST_S)
+    assert len(full) == 1
+
+
 def limit_follows_a_shrinking_heap(collector: GarbageCollector) -> None:
     live = _live_objects(4 * SMALL_HEAP_BLOCKS)
     collector.step(0)
@@ -174,6 +187,7 @@ SCENARIOS: dict[str, Callable[[GarbageCollector], None]] = {
         large_heap_is_collected_only_when_it_has_doubled,
         leader_postpones_only_long_collections_that_are_not_urgent,
         bursts_of_live_objects_are_not_collected,
+        growth_that_is_known_to_be_live_is_not_collected,
         limit_follows_a_shrinking_heap,
         collection_is_not_charged_to_any_thread,
     )
