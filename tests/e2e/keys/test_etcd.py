@@ -65,8 +65,9 @@ def test_watch_sends_every_change_once_under_faults() -> None:
     watch."""
     seen, breaks = list[tuple[int, str]](), set[int]()
     faults = itertools.cycle(["kill", "cut", "cut from agents"])
-    with Cluster(3) as cluster, cluster.client(timeout=60) as client:
-        api = EtcdAgent(cluster)
+    with Cluster(3) as cluster, cluster.client(timeout=60) as client, contextlib.ExitStack() as stack:
+        stack.callback(lambda: print(*(server.log for server in cluster.servers)))  # the cluster deletes its logs
+        api = stack.enter_context(contextlib.closing(EtcdAgent(cluster)))
         api.wait_until_serving()
         start = client.kv_put("w/begin", b"").index + 1
         follower = threading.Thread(target=_follow, args=(api, start, seen, breaks), daemon=True)
@@ -86,7 +87,6 @@ def test_watch_sends_every_change_once_under_faults() -> None:
             client.kv_put("w/number", str(number).encode())
         client.kv_put("w/number", b"last")
         follower.join(TIMEOUT_S)
-        api.close()
         assert not follower.is_alive()
     assert [value for _, value in seen if value != "past"] == [*map(str, range(CHANGES)), "last"]
     assert [revision for revision, _ in seen] == sorted({revision for revision, _ in seen})
