@@ -101,7 +101,8 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
             app(start + "; for pid in ${started[@]}; do wait $pid || exit; done")
         elif "changes(" in program or "SIGTERM" in program:  # it runs until it is stopped
             app(f": > output; PYTHONUNBUFFERED=1 {run} > output 2>&1 < /dev/null & echo $! > pid")
-            write = "COORD_TOKEN_FILE=~/app.token coordctl kv put orders/1 new > /dev/null"
+            # The program may start watching after the first write, and to write the same value again is no change.
+            write = "COORD_TOKEN_FILE=~/app.token coordctl kv put orders/1 $RANDOM > /dev/null"
             output = wait_for(lambda: app(f"{write}; cat output").strip(), "the program's output")  # noqa: B023
             app("kill $(cat pid)")
             assert re.match(r"leading \d|begin \d|\d+ .*orders/1", output), output
