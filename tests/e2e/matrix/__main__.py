@@ -94,9 +94,11 @@ def run(name: str, event_name: str, old: str, initial_state: InitialState | None
         refused = ""
         try:
             steps.run(event.lines)
-        except (RefusedError, AssertionError) as error:
+        except RefusedError as error:
             refused = str(error)
             steps.run("\n".join(due))
+        except AssertionError as error:  # a wait has timed out, which is not a refusal with a reason
+            return "FAULT", f"the event did not finish: {error}"
         seen = final_difference(lambda: steps.where.observe(feature.observe), want, STEADY_S.get(feature.kind, 1))
         if initial_state and (
             failure := drill_failure(

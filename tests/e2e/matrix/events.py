@@ -40,7 +40,6 @@ APP, NARROW = (
     for denied in ((), ("key", "node", "service"))
 )
 WIDE = """'{"node_prefix": {"": "write"}, "service_prefix": {"": "write"}, "key_prefix": {"": "write"}}'"""
-LEAD = "until leads coordctl operator raft transfer-leader {} \n"
 WRITES = "servers: coordctl kv put b 1 \n" * 15
 KEY_KINDS = "keys held freed watched"
 
@@ -49,8 +48,8 @@ EVENTS = {
     "servers-killed": Event(
         "meanwhile \n kill s1 \n kill s2 \n kill s3 \n start s1 \n start s2 \n start s3", servers=3
     ),
-    "leader-killed": Event(f"{LEAD.format('s2')} meanwhile \n kill s2", servers=3),
-    "snapshot-sent": Event(f"stop s3 \n meanwhile \n {WRITES} start s3 \n {LEAD.format('s3')}", servers=3),
+    "leader-killed": Event("lead s2 \n meanwhile \n kill s2", servers=3),
+    "snapshot-sent": Event(f"stop s3 \n meanwhile \n {WRITES} start s3 \n lead s3", servers=3),
     "keys-rotated": Event("rotate s1 \n rotate s2 \n rotate s3 \n meanwhile", servers=3),
     "upgraded": Event("meanwhile \n upgrade s1 \n upgrade agent", old=True),
     "agent-restarted": Event("meanwhile \n stop agent \n start agent"),
@@ -60,8 +59,8 @@ EVENTS = {
         f"meanwhile \n {ACL.format('allow')} coordctl acl default deny", "keys held freed host watched"
     ),
     "restored": Event(f"{SAVE} meanwhile \n mistake \n {RESTORE}"),
-    "port-changed": Event(f"meanwhile \n stop s2 \n move s2 \n start s2 \n {LEAD.format('s2')}", servers=3),
-    "address-changed": Event(f"meanwhile \n stop s2 \n readdress s2 \n start s2 \n {LEAD.format('s2')}", servers=3),
+    "port-changed": Event("meanwhile \n stop s2 \n move s2 \n start s2 \n lead s2", servers=3),
+    "address-changed": Event("meanwhile \n stop s2 \n readdress s2 \n start s2 \n lead s2", servers=3),
     "clock-was-wrong": Event(
         f"{SAVE} meanwhile \n stop agent \n bootstrap-with-clock -3500000 \n servers: {RESTORE} \n start agent"
     ),
@@ -126,8 +125,8 @@ _PROCEDURES = {
     "server-added-again": "remove s1 \n meanwhile \n start s1 \n add s1",
     "quorum-recovered": """meanwhile \n wait 1 \n stop agent \n kill s2 \n kill s3 \n stop s1 \n lose s2 \n lose s3
         recover s1 \n start s1 \n start agent \n grow""",
-    "log-resynced": f"stop s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n {LEAD.format('s1')}",
-    "state-damaged": f"stop s1 \n meanwhile \n damage s1 state-*.db \n start s1 \n {LEAD.format('s1')}",
+    "log-resynced": "stop s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n lead s1",
+    "state-damaged": "stop s1 \n meanwhile \n damage s1 state-*.db \n start s1 \n lead s1",
     "upgrade-rolled-back": "meanwhile \n roll-back",
     "upgrade-finalized": "meanwhile \n coordctl operator upgrade finalize",
 }

@@ -90,6 +90,7 @@ class Steps:
             ),
             "as": lambda token: setattr(datacenter, "token", variables[token]),
             "dc2": self._join,
+            "lead": self._lead,
             "change": self._change_and_wait,
             "follow": self._follow,
             "followed": self._followed,
@@ -189,6 +190,19 @@ class Steps:
 
     def _process(self, name: str) -> Process:
         return self.datacenter.agent if name == "agent" else self.datacenter.servers[name]
+
+    def _lead(self, name: str) -> None:
+        """Make the server the leader, unless it is already."""
+
+        def leads() -> bool:
+            with contextlib.suppress(RefusedError):
+                self.run(f"coordctl operator raft transfer-leader {name}")
+            with contextlib.suppress(RefusedError):
+                peers = json.loads(self.run("coordctl -o json operator raft list-peers"))
+                return any(peer["name"] == name and peer["role"] == "leader" for peer in peers)
+            return False
+
+        wait_for(leads, f"{name} to be the leader")
 
     def _rotate(self, name: str) -> None:
         """docs/cluster.md, "Change a server's key pair"."""
