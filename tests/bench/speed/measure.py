@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 WARM_UP_S, IDLE_S = 0.5, 1.0
+_MAX_EXTENDED_ROUND_S = 10.0
 _GENERATOR = "generator"
 
 Roles = Mapping[str, Sequence[int]]
@@ -74,6 +75,10 @@ def _usage(roles: Roles, action: Callable[[], float | None]) -> tuple[float, dic
 
 def _sample(target: Target, idle: Mapping[str, float], seconds: float) -> Sample:
     rate, usage = _usage(target.roles(), lambda: target.run(seconds))
+    if not rate:  # no request has finished, as happens in short rounds on a busy machine
+        if seconds >= _MAX_EXTENDED_ROUND_S:
+            raise RuntimeError(f"no request finished in {seconds} s")
+        return _sample(target, idle, 2 * seconds)
     cpu_us = {role: max(0.0, share - idle[role]) / rate * 1e6 for role, share in usage.items() if role != _GENERATOR}
     return Sample(rate, cpu_us, usage[_GENERATOR] / rate * 1e6)
 
