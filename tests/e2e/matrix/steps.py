@@ -58,7 +58,7 @@ class Steps:
         self.source = source
         """The PYTHONPATH of the version of `coordctl` to run, or "" for this one."""
         self.datacenter, self.stack, self.variables = datacenter, stack, variables
-        self.number, self.first, self.watcher_output = 0, 0, datacenter.directory / "output"
+        self.number, self.first, self.watcher_output = 0, 0, datacenter.directory / "watch.out"
         self.other, self.where = self, self
         """The other datacenter, once there is one, and the datacenter in which the user observes after the event."""
         self.entry_point = datacenter
@@ -168,7 +168,7 @@ class Steps:
         return text
 
     def _start_background(self, name: str, line: str) -> str:
-        output = self.datacenter.directory / (name or "output")
+        output = self.datacenter.directory / (name or f"{line.split()[1]}.out")
         with output.open("ab") as file:
             words, environment = shlex.split(line)[1:], self.datacenter.environment(self.datacenter.token)
             program = fork_server.start("coordctl", words, environment, stdout=file.fileno(), stderr=file.fileno())
