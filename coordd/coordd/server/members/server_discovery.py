@@ -65,8 +65,8 @@ def _members_in(reply: Servers) -> list[Member]:
 
 def _is_leader(key: str, reply: Servers) -> bool:
     """Return whether the sender of this reply, identified by `key`, is the leader. Other servers
-    may not know the newest keys yet."""
-    return any(server.leader and key in (server.public_key, server.next_key) for server in reply.servers)
+    may not know the newest keys yet. `key` is "" if the sender is unknown."""
+    return bool(key) and any(server.leader and key in (server.public_key, server.next_key) for server in reply.servers)
 
 
 @dataclass(slots=True)
@@ -178,9 +178,11 @@ class ServerDiscovery:
                 )
             return
         replica = self._node.raft.replica
-        if reply.cluster_id == self._links.cluster_id and _is_leader(key, reply):
+        committed = replica.configuration_at(replica.log.commit)[0]
+        # A list that is older than the committed configuration comes from a deposed leader.
+        if reply.cluster_id == self._links.cluster_id and reply.index >= committed and _is_leader(key, reply):
             require_key(self._settings, replica.me, self._roster.key_in_use(), _members_in(reply))
-        members = newer_members(reply, self._links.cluster_id, replica.configuration_at(replica.log.commit)[0])
+        members = newer_members(reply, self._links.cluster_id, committed)
         if not members:
             return
         before = self._roster.contacts()

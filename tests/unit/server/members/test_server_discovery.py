@@ -214,6 +214,29 @@ def test_only_the_leader_can_reject_this_servers_key(fixture: DiscoveryFixture, 
         fixture.respond(listing)
 
 
+def without_this_servers_key(fixture: DiscoveryFixture, index: int) -> Servers:
+    """Return a list in which s2 leads, and this server has another key."""
+    me = structs.replace(server(1), id=fixture.harness.me, public_key=key("s7"))
+    return Servers("c1", "test", (me, structs.replace(server(2), leader=True)), index)
+
+
+@pytest.mark.parametrize("sender", ["", key("s3")], ids=["from the join port", "from a follower"])
+def test_list_that_only_names_the_leader_cannot_reject_this_servers_key(fixture: DiscoveryFixture, sender: str) -> None:
+    """A follower knows the leader before it has the entry with the new key."""
+    listing = without_this_servers_key(fixture, 9)
+    fixture.discovery.handle_servers(listing, fixture.harness.now, sender)
+    assert fixture.roster.vouched
+    with pytest.raises(ConfigError, match="the cluster knows s1 by"):
+        fixture.discovery.handle_servers(listing, fixture.harness.now, key("s2"))
+
+
+def test_deposed_leader_cannot_reject_a_key_that_was_committed_later(fixture: DiscoveryFixture) -> None:
+    fixture.receive_heartbeats(leader_commit=1, commit=1)
+    fixture.discovery.handle_servers(without_this_servers_key(fixture, 0), fixture.harness.now, key("s2"))
+    with pytest.raises(ConfigError, match="the cluster knows s1 by"):
+        fixture.discovery.handle_servers(without_this_servers_key(fixture, 1), fixture.harness.now, key("s2"))
+
+
 def test_removed_server_cannot_vouch_for_itself_while_there_is_a_leader(fixture: DiscoveryFixture) -> None:
     fixture.round()
     fixture.respond(servers(2, 9, index=10**12))
