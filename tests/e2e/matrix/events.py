@@ -50,7 +50,9 @@ EVENTS = {
     ),
     "leader-killed": Event("lead s2 \n meanwhile \n kill s2", servers=3),
     "snapshot-sent": Event(f"stop s3 \n meanwhile \n {WRITES} start s3 \n lead s3", servers=3),
-    "keys-rotated": Event("rotate s1 \n rotate s2 \n rotate s3 \n meanwhile", servers=3),
+    "keys-rotated": Event(  # the cluster would survive a server that exits, so each must be able to lead afterwards
+        "rotate s1 \n rotate s2 \n rotate s3 \n lead s1 \n lead s2 \n lead s3 \n meanwhile", servers=3
+    ),
     "upgraded": Event("meanwhile \n upgrade s1 \n upgrade agent", old=True),
     "agent-restarted": Event("meanwhile \n stop agent \n start agent"),
     "agent-killed": Event("kill agent \n wait 7 \n start agent \n meanwhile"),
