@@ -179,7 +179,7 @@ class ServerDiscovery:
             return
         replica = self._node.raft.replica
         committed = replica.configuration_at(replica.log.commit)[0]
-        # A list that is older than the committed configuration comes from a deposed leader.
+        # A leader whose list is older than the committed configuration has been deposed.
         if reply.cluster_id == self._links.cluster_id and reply.index >= committed and _is_leader(key, reply):
             require_key(self._settings, replica.me, self._roster.key_in_use(), _members_in(reply))
         members = newer_members(reply, self._links.cluster_id, committed)
