@@ -29,6 +29,7 @@ from coordd.settings.config import split_address
 from coordd_agent.httpserver.protocol import MAX_HEAD_BYTES, BodyMemory, Connection, Handler
 from coordd_agent.httpserver.rate_limit import other_host
 from coordd_agent.httpserver.reply import Reply, plain
+from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 from coordd_agent.settings import HttpSettings
 
@@ -149,6 +150,10 @@ class Handshake:
             self._client.close()  # the client speaks no TLS, lacks a valid certificate, or has disconnected
 
     def expire(self) -> None:
+        if self._has_transport and self._tls is None:
+            # The protocol is about to take over, with its own deadline. After a cancellation, uvloop
+            # would still call its `connection_made`, but never `connection_lost`.
+            return
         if self.crowded is None:
             self.abort()
         else:
@@ -298,8 +303,13 @@ class HttpServer:
             del self._by_address[connection.address]
 
     def _check_deadlines(self) -> None:
+        self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)
         self._descriptors = descriptors_for_connections()  # `prlimit` can change it at any time
         now = time.monotonic()
         for connection in [candidate for candidate in self._connections if candidate.deadline < now]:
-            connection.expire()
-        self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)
+            try:
+                connection.expire()
+            except Exception as error:
+                to_client_error(error)  # logs it
+                self._unregister(connection)
+                connection.abort()
