@@ -40,6 +40,7 @@ from coordd.messages.client import (
     Info,
     InfoRequest,
     Ok,
+    Reply,
     ReplyBody,
     Request,
     ServerInfo,
@@ -351,6 +352,15 @@ def open_dealer(context: Context, server: LocalServer, queue: int, address: str 
     return dealer
 
 
+def receive_reply(dealer: Socket, milliseconds: int) -> Reply | None:
+    """Return the next reply, or None on a timeout. Skip multipart messages, with which a server probes connections."""
+    while dealer.poll(milliseconds):
+        frame, *more = dealer.recv_multipart()
+        if not more:
+            return decode_reply(frame)
+    return None
+
+
 def request_once(server: LocalServer, body: Body, token: str, timeout: float) -> ReplyBody | None:
     """Send one request, and return the reply, or None on a timeout. This takes half the CPU time of a new `Client`."""
     context = open_context()
@@ -360,7 +370,8 @@ def request_once(server: LocalServer, body: Body, token: str, timeout: float) ->
         if not dealer.poll(milliseconds, zmq.POLLOUT):
             return None
         dealer.send(encode_request(Request(PROTOCOL_VERSION, 1, token, milliseconds, body)), zmq.NOBLOCK)
-        return decode_reply(dealer.recv()).body if dealer.poll(milliseconds) else None
+        reply = receive_reply(dealer, milliseconds)
+        return reply.body if reply else None
     except zmq.Again:  # the connection was lost after the poll
         return None
     finally:
@@ -397,8 +408,7 @@ class DirectConnection:
         replies: dict[int, ReplyBody] = {}
 
         def complete() -> bool:
-            while self._dealer.poll(0):
-                reply = decode_reply(self._dealer.recv())
+            while reply := receive_reply(self._dealer, 0):
                 replies[reply.id] = reply.body
             return len(replies) >= count or given_up()
 
