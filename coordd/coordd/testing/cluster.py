@@ -168,13 +168,15 @@ class Cluster:
         return None
 
     def _configure(self, server: Server, settings: Mapping[str, Any]) -> None:
+        moved = {other.name: self._link_between(server, other) for other in self.servers if other is not server}
         own = {
             "client_address": f"127.0.0.1:{server.ports[1]}",
             "client_advertise": server.client_address,
             "bootstrap": server is self.servers[0],
             "raft": SINGLE_SERVER_RAFT if len(self.servers) == 1 else _MULTI_SERVER_RAFT,
-            "servers": [each.entry for each in self.servers],
-            "moved": [self._link_between(server, other) for other in self.servers if other is not server],
+            # A server falls back to the listed address of an unreachable peer, so that must be the relay too.
+            "servers": [each.entry | moved.get(each.name, {}) for each in self.servers],
+            "moved": list(moved.values()),
         }
         server.configure("test", own | dict(settings))
 

@@ -131,6 +131,17 @@ def test_partitioned_server_is_reachable_after_healing() -> None:
         assert client.kv_get("a")
 
 
+def test_partition_holds_while_servers_try_other_addresses() -> None:
+    with Cluster(servers=3) as cluster:
+        isolated = cluster.leader()
+        isolated.kill()
+        isolated.partition()
+        isolated.start()
+        wait_for(lambda: isolated.log.count('"peer unreachable"') >= 2, "failed connections to both peers")
+        wait_for(lambda: all('"peer unreachable"' in server.log for server in cluster.servers), "those of the peers")
+        cluster.heal()
+
+
 def test_start_failure_includes_the_servers_error() -> None:
     with pytest.raises(ProcessError, match="nonsense"), Cluster(settings={"nonsense": 1}):
         pass
