@@ -81,7 +81,8 @@ def test_groups_can_be_added() -> None:
 
 
 def test_small_range_of_ports_is_enough() -> None:
-    with Cluster(ports=range(TEST_PORTS[-20], TEST_PORTS[-1])) as cluster, cluster.client(timeout=60) as client:
+    """The ports are far apart, so that another test's block of ports can't take them all."""
+    with Cluster(ports=TEST_PORTS[::251]) as cluster, cluster.client(timeout=60) as client:
         client.kv_put("a", "1")
 
 
