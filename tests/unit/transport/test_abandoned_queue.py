@@ -31,7 +31,8 @@ with gated_context() as (inside, gate), zmq_context() as outside:
     connection.close()
     # Wait for longer than any heartbeat interval. There is no event to wait for.
     time.sleep(2.5)
-    got = collect(lambda: clients.receive(100, 10_000_000), 500)
+    # Only what has reached the server survives: the kernel drops unsent data after 3 s.
+    collect(lambda: clients.receive(100, 10_000_000))
     other = Connection.to_server(outside, clients.address, pair.public, generate())
     wait_for(lambda: other.up)
     assert other.send(b"after")
