@@ -199,7 +199,11 @@ class Bank:
         command = [sys.executable, "-m", "coordd_cli.main", "backup", "follow", str(directory)]
         with subprocess.Popen(command, env=environment) as follower:
             try:
-                wait_for(lambda: all(any(directory.glob(f"*@{group}.complete")) for group in GROUPS), "the logs")
+                wait_for(
+                    lambda: all(any(directory.glob(f"*@{group}.complete")) for group in GROUPS),
+                    "the logs",
+                    timeout_s=TIMEOUT_S * (1 + len(GROUPS)),  # each log begins with its own backup
+                )
                 yield
             finally:
                 follower.kill()
