@@ -25,6 +25,7 @@ SETUP_ITERATIONS = 10
 async def expire_during_setup(iterations: int, certificate: Path | None, is_surplus: bool) -> None:
     """Let a connection's deadline pass this many loop iterations after `accept`."""
     errors: list[object] = []
+    logged = INTERNAL_ERRORS.count
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     tls = None
     if certificate:
@@ -53,6 +54,7 @@ async def expire_during_setup(iterations: int, certificate: Path | None, is_surp
                     assert (await asyncio.get_running_loop().sock_recv(client, 1000)).startswith(b"HTTP/1.1 429 ")
         await eventually(lambda: not len(server), f"a free slot, with an expiry after {iterations} iterations")
     assert not errors
+    assert INTERNAL_ERRORS.count == logged
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
