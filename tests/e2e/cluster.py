@@ -198,13 +198,23 @@ class ServerCluster:
         for server in self.servers:
             server.start(**options)
 
-    def bootstrap(self, **options: Any) -> None:
-        """Start all servers, bootstrap at the first, and wait until all know the cluster id."""
+    def bootstrap(self, *, wait_for_level: bool = True, **options: Any) -> None:
+        """Start all servers, bootstrap at the first, and wait until all know the cluster id and the feature level."""
         self.start(**options)
         with self.client(only=self.servers[0]) as client:
             client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         self.leader()
         wait_for(lambda: all((self.info(each) or {}).get("cluster_id") for each in self.servers), "the cluster id")
+        if wait_for_level:
+            wait_for(self._has_final_level, "the feature level to rise")
+
+    def _has_final_level(self) -> bool:
+        """A new cluster is at level 1 for a moment, and applies that level's rules and limits."""
+        metrics = [self.metrics(server) for server in self.servers]
+        if any(each.get("upgrade_held") for each in metrics):
+            return True
+        supported = min(each.get("feature_level_supported", levels.FIRST) for each in metrics)
+        return all(each.get("feature_level", levels.FIRST) >= supported for each in metrics)
 
     def join(self, name: str) -> ServerProcess:
         """Start a new server that is configured to join. The caller must still add it as a peer."""
@@ -304,9 +314,6 @@ class ServerCluster:
             return self.leader() is server
 
         wait_for(has_taken_over, f"{server.name} to lead")
-
-    def wait_for_feature_level(self, level: int = levels.SUPPORTED) -> None:
-        wait_for(lambda: (self.info(self.leader()) or {}).get("feature_level", 0) >= level, f"feature level {level}")
 
     def read_all(self, prefix: str = "") -> tuple[KvPair, ...]:
         with self.client() as client:

@@ -122,7 +122,6 @@ def test_all_disks_full_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
 def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> None:
     """Each list flushes the last write, which is acknowledged but not committed in the state file."""
     with small_disks(tmp_path, 1) as cluster, cluster.client(timeout=2.0) as client:
-        cluster.wait_for_feature_level()
         retry(lambda: client.write(SetHistory()))
         ballast, written = fill(cluster.servers[0].data), list[str]()
         keys = (f"{number:05}/" for number in range(10_000))

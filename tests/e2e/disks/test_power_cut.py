@@ -33,7 +33,6 @@ pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 def test_power_failure_loses_no_acknowledged_write(tmp_path: Path) -> None:
     rng = seeded_rng()
     with LoopDisk(tmp_path) as disk, cluster_on(disk, tmp_path) as cluster:
-        cluster.wait_for_feature_level()
         with cluster.client() as client:
             retry(lambda: client.write(SetHistory()))  # so that events are buffered too
         workload = KillWorkload(cluster, rng)

@@ -37,7 +37,8 @@ def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> Non
     """A new cluster begins at a feature level without the key history. Here it stays there until the restart."""
     with ServerCluster(tmp_path, 1) as cluster, ExitStack() as stack:
         cluster.bootstrap(
-            preload=["from coordd.server.members.feature_levels import Levels", "Levels.due = lambda _: None"]
+            preload=["from coordd.server.members.feature_levels import Levels", "Levels.due = lambda _: None"],
+            wait_for_level=False,
         )
         api = start_api(stack, cluster)
         probes = [f"http://{api.address}/health", f"http://{api.address}/readyz", f"{api.agent.http}/v1/coordd/ready"]

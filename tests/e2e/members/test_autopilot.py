@@ -18,7 +18,6 @@ def voters(cluster: ServerCluster) -> set[str]:
 
 def set_up(cluster: ServerCluster) -> None:
     cluster.bootstrap()
-    cluster.wait_for_feature_level(2)
     with cluster.client() as client:
         client.write(SetAutopilot(TOLERANT))
     for name in ("s6", "s7"):

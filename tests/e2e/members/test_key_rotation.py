@@ -83,7 +83,6 @@ def accepts_peer(server: ServerProcess, pair: KeyPair) -> bool:
 
 
 def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> None:
-    cluster.wait_for_feature_level(2)
     agent = AgentProcess(cluster, "web1")
     errors: list[CoorddError] = []
     with agent:
@@ -119,13 +118,11 @@ def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> N
 def test_key_rotation_of_a_sole_server(tmp_path: Path) -> None:
     with ServerCluster(tmp_path / "one", count=1) as cluster:
         cluster.bootstrap()
-        cluster.wait_for_feature_level(2)
         (server,) = cluster.servers
         change_key(cluster, server)
 
 
 def test_server_absent_during_key_rotation_finds_the_others_by_its_file(cluster: ServerCluster) -> None:
-    cluster.wait_for_feature_level(2)
     away, *others = cluster.servers
     assert away.stop() == 0
     for server in others:
@@ -143,7 +140,6 @@ def lose_pair(server: ServerProcess) -> None:
 
 
 def test_server_with_a_lost_key_pair_rejoins_with_its_data(cluster: ServerCluster) -> None:
-    cluster.wait_for_feature_level(2)
     lost = cluster.followers()[0]
     identity = cluster.members()[lost.name].id
     lose_pair(lost)
@@ -164,7 +160,6 @@ def test_server_with_a_lost_key_pair_rejoins_with_its_data(cluster: ServerCluste
 def test_servers_that_all_lost_their_key_pairs_reconnect_by_their_files(tmp_path: Path, count: int) -> None:
     with ServerCluster(tmp_path / "lost", count=count) as cluster:
         cluster.bootstrap()
-        cluster.wait_for_feature_level(2)
         with cluster.client() as client:
             client.kv_put("before", b"x")
         for server in cluster.servers:
