@@ -17,8 +17,6 @@ from coordd.messages.keyspace import prefix_end
 
 BYTES = 0x10FE00
 _NUL = chr(BYTES)
-_OTHER = re.compile("[\0\udc80-\udcff\U0010fe00-\U0010feff]")
-"""NUL, characters that stand for bytes, and surrogates, which Python uses for other bytes."""
 _AS_READ = {BYTES + byte: chr(byte if byte < 0x80 else 0xDC00 + byte) for byte in range(256)}
 _NOT_IN_ORDER = re.compile("[\0\U0010fe00-\U0010ffff]")
 _LAST, _SURROGATES = 0x10FFFF, range(0xD800, 0xE000)
@@ -56,17 +54,21 @@ class ByteRange(NamedTuple):
         return (not other.end or self.first < other.end) and (not self.end or other.first < self.end)
 
 
-def text_of(key: bytes) -> str:
-    return _OTHER.sub(_kept, key.decode(errors="surrogateescape"))
-
-
-def _kept(match: re.Match[str]) -> str:
-    return spelled(match[0].encode(errors="surrogateescape"))
-
-
 def spelled(key: bytes) -> str:
     """Escape every byte. This gives an alternative string for the same bytes, for use in bounds."""
     return "".join([chr(BYTES + byte) for byte in key])
+
+
+_ESCAPES = {
+    code: spelled(chr(code).encode(errors="surrogateescape"))
+    for code in (0, *range(BYTES, BYTES + 256), *range(0xDC80, 0xDD00))
+}
+"""For NUL, the escape characters themselves, and the surrogates to which Python decodes invalid bytes."""
+
+
+def text_of(key: bytes) -> str:
+    text = key.decode(errors="surrogateescape")
+    return text if text.isprintable() else text.translate(_ESCAPES)  # nothing printable is escaped
 
 
 def bound_of(key: bytes) -> str:
