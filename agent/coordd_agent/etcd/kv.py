@@ -259,6 +259,7 @@ async def _complete_results(caller: Caller, request: Message, choice: Choice, ou
     chosen = expect(outcome.result, TxnResult)
     steps = list(_executed_operations(request, choice, chosen))
     results = [result for _, _, result in steps]
+    consistency = _consistency(request)
     for position, (op_request, operation, result) in enumerate(steps):
         if not isinstance(operation, ReadRange) or not isinstance(result, Range):
             continue
@@ -269,7 +270,7 @@ async def _complete_results(caller: Caller, request: Message, choice: Choice, ou
                 if _may_modify(before, operation):
                     raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
                 revision = min(outcome.revision, outcome.index - 1)
-        cursor = Cursor(caller, replace(operation, revision=operation.revision or revision), _consistency(request))
+        cursor = Cursor(caller, replace(operation, revision=operation.revision or revision), consistency)
         results[position] = await collect(cursor, result, _order(op_request.request_range))
     return _with_results(chosen, iter(results))
 
