@@ -61,6 +61,7 @@ from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
 from coordd_agent.cluster_client import send_with_downgrade, suppress_transient, unwrap
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
+from coordd_agent.etcd.connection.decode_budget import DecodeBudget
 from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
 from coordd_agent.etcd.event_buffers import EventBuffers
@@ -140,6 +141,7 @@ class Backend:
         self.keepalive_memory: Quota = LoggedQuota(
             "etcd_keepalive_memory", MAX_HELD_BYTES, "bytes of keepalives", authorizers.is_management
         )
+        self.decode_budget = DecodeBudget()
         self.prepared = asyncio.Event()
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()

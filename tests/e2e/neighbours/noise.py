@@ -82,6 +82,12 @@ def put_longest_keys(neighbour: Neighbour) -> None:
     _delete_all(neighbour.etcd)
 
 
+def read_longest_binary_keys(neighbour: Neighbour) -> None:
+    """The agent escapes each of their bytes."""
+    request = {"success": [{"request_range": {"key": KEYS + b"\xff" * 510}}] * 128}
+    assert _run(neighbour.etcd.call_each("Txn", [request] * 256)) == 256
+
+
 def delete_max_keys(neighbour: Neighbour) -> None:
     neighbour.etcd.fill(KEYS, 100_000, 800)
     _delete_all(neighbour.etcd)
@@ -329,7 +335,7 @@ def _limit(numbers: tuple[int, ...], *operations: Operation) -> Limit:
 
 LIMITS = {
     "from-etcd.md": {
-        "Key": _limit((2048, 4), put_longest_keys),
+        "Key": _limit((2048, 4), put_longest_keys, read_longest_binary_keys),
         "Keys in one deletion, and on one lease": _limit((100_000,), delete_max_keys, revoke_largest_lease),
         "Values that one request deletes or replaces": _limit((256,), delete_max_bytes),
         "`prev_kv` of a deletion": _limit((32,), delete_with_previous_values),

@@ -83,6 +83,7 @@ class JsonGateway:
         responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body), method.burst))
         try:
             await caller.require_admission()
+            await self._cluster.decode_budget.acquire(len(incoming.body))
             first = await anext(responses, None)
         except Exception as error:
             return _error_reply(await method.failure(caller, error))

@@ -169,6 +169,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             and self._messages
             and cluster.is_fresh
             and (stream.headers.get("hasleader") != "true" or cluster.health.is_leader_confirmed)
+            and cluster.decode_budget.try_acquire(len(self._messages[0]))
             and (method.request != "RangeRequest" or stream.connection.try_acquire_range_slot(stream))
         ):
             self._start_fast(method.start)
@@ -200,6 +201,9 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         count = 0
         while True:
             while self._messages:
+                await self._cluster.decode_budget.acquire(len(self._messages[0]))
+                if not self._messages:  # the call has ended meanwhile
+                    return
                 data = self._messages.popleft()
                 self._held.release(5 + len(data))
                 message = _decoded(method.request, data)
