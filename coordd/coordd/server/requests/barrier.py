@@ -11,6 +11,7 @@ Requests that can proceed are served fairly by token and connection.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from coordd.errors import BusyError, NoLeaderError, RequestError, TimedOutError
 from coordd.messages.client import ReplyBody
@@ -67,6 +68,8 @@ class ReadBarrier:
         """Requests that wait for the end of an election, each with the time at which it is refused."""
         self._runnable: FairQueue[HeldRequest] = FairQueue()
         """Requests that wait only to be served."""
+        self._is_acl_synced = False
+        """Whether the request that is being handled has passed the read index of `after_acl_sync`."""
 
     def confirm(self, waiter: Waiter, then: Callable[[float], ReplyBody], now: float) -> ReplyBody | None:
         """Return the result of `then(now)` after confirming that this server leads. Without a valid
@@ -85,18 +88,25 @@ class ReadBarrier:
     def after_acl_sync(self, waiter: Waiter, token: str, then: Callable[[float], ReplyBody | None]) -> None:
         """Reply with `then(now)` once the token's permissions are known from a state that has all
         writes acknowledged before this call. Raises: BusyError."""
-        delegated, waiting = self.authority.delegated_acl, HeldRequest(waiter, then)
+        delegated = self.authority.delegated_acl
         if delegated is None:
-            self.await_read_index(waiting)
+            self.after_read_index(waiter, partial(self._run_synced, then))
             return
 
         def known() -> None:
             if delegated.is_denial_final:
-                self.resume(waiting, delegated.clock())
+                self.resume(HeldRequest(waiter, then), delegated.clock())
             else:
                 self._replies.send_to(waiter, error_body(unresolved_token_error()))
 
         delegated.ask(token, waiter.connection, known, waiter.size)
+
+    def _run_synced(self, then: Callable[[float], ReplyBody | None], now: float) -> ReplyBody | None:
+        self._is_acl_synced = True
+        try:
+            return then(now)
+        finally:
+            self._is_acl_synced = False
 
     def await_leader(self, waiter: Waiter, then: Callable[[float], ReplyBody | None], now: float) -> bool:
         """Answer with the result of `then(now)` once there is a leader, or after
@@ -127,7 +137,7 @@ class ReadBarrier:
         """Return whether a denial is final, because the permissions reflect all acknowledged
         writes."""
         delegated = self.authority.delegated_acl
-        return self.is_current() if delegated is None else delegated.is_denial_final
+        return (self._is_acl_synced or self.is_current()) if delegated is None else delegated.is_denial_final
 
     def admit(self, waiting: HeldRequest) -> HeldRequest:
         """Acquire a quota slot for the request, and return the request. Raises: BusyError."""

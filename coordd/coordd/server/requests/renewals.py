@@ -59,7 +59,7 @@ class Renewals:
         self._node = node
         self._replies = deps.replies
         self._authority = barrier.authority
-        self._is_current = barrier.is_current
+        self._is_denial_final = barrier.is_denial_final
         self._duties = duties
         self._require_leader = require_leader
         self._quota = RequestQuota(_MAX_WAITING, "waiting renewals")
@@ -82,7 +82,7 @@ class Renewals:
             return self._confirm(waiter, partial(self._time_left, body.session), now)
         sessions = body.session, *body.others
         denials = self._denials(token, sessions)
-        if denials and (denials.keys() >= set(sessions) or not self._is_current()):
+        if denials and (denials.keys() >= set(sessions) or not self._is_denial_final()):
             raise next(iter(denials.values()))
         return self._confirm(waiter, partial(self._renew_sessions, Renewal(token, sessions), denials), now)
 

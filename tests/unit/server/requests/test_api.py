@@ -219,7 +219,11 @@ def test_server_status_for_etcd_needs_no_permission(guarded: RequestHarness) -> 
     assert (servers.state.applied, servers.state.disk_full) == (guarded.node.machine.applied, False)
 
 
-def test_transaction_names_its_denied_steps(guarded: RequestHarness) -> None:
+@pytest.mark.parametrize("has_lease", [True, False])
+def test_transaction_names_its_denied_steps(
+    guarded: RequestHarness, has_lease: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(guarded.node, "lease_still_valid", lambda: has_lease)
     steps = (c.Step(change=c.KvPut("mine/a", b"2")), c.Step(change=c.KvPut("other/a", b"2")))
     body = expect(Written, guarded.request(write(c.Transaction(steps)), token=USER))
     assert isinstance(body.result, q.Transacted)
@@ -307,6 +311,15 @@ def test_invalid_token_is_denied_once_that_is_certain(lagging: RequestHarness, k
     catch_up(lagging, put("mine/a"))
     assert lagging.codes(number) == ["denied"]
     assert (len(lagging.clients.watches), len(lagging.clients.reads.quota)) == (0, 0)
+
+
+def test_confirmed_denial_does_not_make_the_next_one_final(lagging: RequestHarness) -> None:
+    read = Read(q.KvGet("mine/a"), "stale")
+    first = lagging.enqueue(read, token=NEW)
+    catch_up(lagging, put("mine/a"))
+    second = lagging.enqueue(read, token=NEW)
+    catch_up(lagging, new_token())
+    assert (lagging.codes(first), lagging.codes(second)) == (["denied"], ["ReadResult"])
 
 
 def test_default_read_with_a_new_token_is_redirected_to_the_leader(lagging: RequestHarness) -> None:

@@ -67,6 +67,15 @@ def test_batch_authorizes_each_part_with_its_own_token(guarded: RequestHarness) 
     )
 
 
+def test_denial_spares_the_other_sessions_if_the_leader_has_no_lease(
+    guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request = RenewSession("one", others=("two",))
+    with_lease = expect(Renewed, guarded.request(request, token="one"))
+    monkeypatch.setattr(guarded.node, "lease_still_valid", lambda: False)
+    assert guarded.request(request, token="one") == with_lease
+
+
 def test_denied_renewal_does_not_extend_the_session(guarded: RequestHarness) -> None:
     guarded.advance(8.0)
     guarded.request(batch(Renewal("two", ("one",))), token="root")
