@@ -242,10 +242,21 @@ def _watch(neighbour: Neighbour, ranges: list[Fields]) -> Any:
     return stream
 
 
+def _receive_events(stream: Any, watches: int) -> None:
+    """Wait until this many watches have an event. A write that was retried after a timeout may cause two."""
+    revisions: dict[int, int] = {}
+    while len(revisions) < watches:
+        response = stream.receive()
+        assert not response.canceled, response
+        for event in response.events:
+            assert event.kv.mod_revision > revisions.get(response.watch_id, 0), f"a repeated event: {response}"
+            revisions[response.watch_id] = event.kv.mod_revision
+
+
 def watch_max_keys(neighbour: Neighbour) -> None:
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number} for number in range(100_000)])
     neighbour.etcd.fill(KEYS, 1000, 10)
-    assert len({stream.receive().watch_id for _ in range(1000)}) == 1000
+    _receive_events(stream, watches=1000)
 
 
 def watch_max_ranges(neighbour: Neighbour) -> None:
@@ -253,7 +264,7 @@ def watch_max_ranges(neighbour: Neighbour) -> None:
     count = 1024 + 12_288 + 500
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number, "range_end": b"noisy0z"} for number in range(count)])
     neighbour.etcd.call("Put", key=b"noisy0")
-    assert len({stream.receive().watch_id for _ in range(count)}) == count
+    _receive_events(stream, watches=count)
 
 
 def write_between_watches(neighbour: Neighbour) -> None:
@@ -261,7 +272,7 @@ def write_between_watches(neighbour: Neighbour) -> None:
     stream = _watch(neighbour, [{"key": KEYS + b"%06d" % number} for number in range(2048)])
     neighbour.etcd.fill(KEYS + b"unwatched/", 64, _LARGE)
     neighbour.etcd.fill(KEYS, 2048, 10)
-    assert len({stream.receive().watch_id for _ in range(2048)}) == 2048
+    _receive_events(stream, watches=2048)
 
 
 def open_all_connections(neighbour: Neighbour) -> None:
