@@ -57,6 +57,12 @@ class Joined(Side):
     def own_node_changed(self) -> bool:
         return super().own_node_changed() or self._there.own_node_changed()
 
+    def first_compared_index(self, step: Step) -> int:
+        """Each datacenter has its own sequence of indexes."""
+        if "dc=dc2" in step.path.lower():
+            return self._there.first_compared_index(step)
+        return super().first_compared_index(step)
+
 
 def steps(rng: random.Random, count: int) -> list[Step]:
     made = rng.choice(AREAS).steps(rng, count)

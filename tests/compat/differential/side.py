@@ -69,7 +69,6 @@ class Side:
         config = self._managed("GET", "agent/self")["Config"]
         self._own = {config["NodeName"]: "<node>", config["NodeID"]: "<node id>"}
         self._first_index = self._own_index() + 1
-        """Lower indexes are not compared: they only show how the server's own node was registered."""
         self._with_acl = self._send(Step("GET", "acl/token/self", headers=_ALL_PERMISSIONS))[0] == _OK
         if self._with_acl:
             self._own[self._managed("GET", "acl/token/self")["AccessorID"]] = "<management>"
@@ -77,7 +76,7 @@ class Side:
     def ask(self, step: Step) -> Answer:
         if step.method == "DNS":
             compared = ask(self._dns_port, self._filled(step.path), step.body, self._filled("{node}"))
-            return Answer(0, {}, "", self._masked(compared))
+            return Answer(0, {}, "", self._masked(step, compared))
         self._given.update(_ID.findall(str(step)))
         status, headers, raw = self._send(step)
         text = raw.decode(errors="backslashreplace")
@@ -89,10 +88,10 @@ class Side:
             self._kept[step.keep] = str(body.get("ID") or body.get("AccessorID", ""))
         self._index = max(_indexes_in(body), default=0) or self._index
         if step.only_names:
-            shown = in_any_order(self._masked(named(body))) if status in (_OK, _CONFLICT) else ""
+            shown = in_any_order(self._masked(step, named(body))) if status in (_OK, _CONFLICT) else ""
             return Answer(status, {}, "", shown)
         compared = {name: _ID.sub(self._name_of, headers[name]) for name in _HEADERS if name in headers}
-        shown = self._masked(body, step.settles)
+        shown = self._masked(step, body)
         return Answer(
             status,
             compared,
@@ -112,6 +111,10 @@ class Side:
     def own_node_changed(self) -> bool:
         """Return whether the server's own node has changed since `empty`."""
         return self._own_index() >= self._first_index
+
+    def first_compared_index(self, step: Step) -> int:
+        """Lower indexes in the step's response only show how the server's own node was registered."""
+        return self._first_index
 
     def _own_index(self) -> int:
         node = self._managed("GET", "catalog/node/{node}")["Node"]
@@ -170,10 +173,11 @@ class Side:
             return "as before" if raw == answer else "as before, with another answer"
         return "higher" if now > before else "lower"
 
-    def _masked(self, body: Any, settles: bool = False) -> Any:
+    def _masked(self, step: Step, body: Any) -> Any:
         """Replace ids by their order of appearance, and indexes by their rank in the response, unless it `settles`."""
         indexes = sorted(set(_indexes_in(body)) - {0})
-        later = [] if settles else [index for index in indexes if index >= self._first_index]
+        first = self.first_compared_index(step)
+        later = [] if step.settles else [index for index in indexes if index >= first]
         names = dict.fromkeys(indexes, "<index>") | {index: f"<index {at}>" for at, index in enumerate(later)}
         return self._mask(body, names)
 
