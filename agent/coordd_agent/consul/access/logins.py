@@ -7,6 +7,7 @@ granted.
 import json
 import re
 import uuid
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -14,7 +15,7 @@ import msgspec
 from coordd.access.builtin import AGENT
 from coordd.access.logins import KIND, SELECTOR_SHAPE, check_config, is_satisfiable, public_key
 from coordd.access.sealing import hash_of
-from coordd.errors import ConflictError, InvalidError
+from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.expressions.filters import compile_expression, load_parser
 from coordd.messages.acl import AclRemoveBindingRule, AclRemoveMethod, AclSetBindingRule, AclSetMethod
 from coordd.messages.acl_query import (
@@ -270,16 +271,19 @@ async def _log_in(request: Request) -> Answer:
         f"token created via login{meta}"[:256],
         request.agent.datacenter,
     )
+    error = HttpError(403, NOT_FOUND)
     try:
         reply = await request.cluster.request(login)
-    except ConflictError as error:
-        raise HttpError(401, "ACL support disabled") from error
-    if isinstance(reply, Written) and isinstance(reply.result, Failure):
-        raise HttpError(500, reply.result.text)
-    result = (await request.cluster.read_as(secret, OwnToken())).value
-    if not isinstance(result, Tokens) or not result.tokens:
-        raise HttpError(403, NOT_FOUND)
-    return Answer(token_document(result.tokens[0], secret))
+        if isinstance(reply, Written) and isinstance(reply.result, Failure):
+            error = HttpError(500, reply.result.text)
+    except ConflictError:
+        error = HttpError(401, "ACL support disabled")
+    # A retry conflicts with the token of its own first attempt, so only the token shows the outcome.
+    with suppress(DeniedError):
+        result = (await request.cluster.read_as(secret, OwnToken())).value
+        if isinstance(result, Tokens) and result.tokens and result.tokens[0].accessor == accessor:
+            return Answer(token_document(result.tokens[0], secret))
+    raise error
 
 
 async def _log_out(request: Request) -> Answer:

@@ -1,5 +1,6 @@
 """Logging in with a JSON Web Token."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -13,6 +14,7 @@ from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.acl_query import Login
 from coordd.messages.command import CreateSession, KvPut
+from coordd_agent.consul.caller import Caller
 from tests.unit.agent.consul.served import AclApi, Response
 from tests.unit.agent.support.cases import for_each
 
@@ -110,6 +112,37 @@ async def test_jwt_audience_requires_bound_audiences(sso: AclApi, bound: dict[st
     assert response.status == 403
     assert "BoundAudiences" in response.text
     assert (await login(sso, bearer(aud=None), "open")).status == 200
+
+
+@pytest.mark.parametrize("is_first_applied", [True, False])
+async def test_retried_login_returns_the_token_of_its_first_attempt(
+    sso: AclApi, monkeypatch: pytest.MonkeyPatch, is_first_applied: bool
+) -> None:
+    """The agent sends a login again if its connection or the leader fails before the reply."""
+    send = Caller.request
+
+    async def send_twice(caller: Caller, body: Login) -> object:
+        first = asyncio.create_task(send(caller, body))
+        if is_first_applied:
+            await first
+        return (await asyncio.gather(first, send(caller, body)))[1]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Caller, "request", send_twice)
+        response = await login(sso, bearer())
+    assert response.status == 200, response
+    assert (await sso.get("/v1/kv/app/a", **{"X-Consul-Token": response.json["SecretID"]})).status == 200
+    tokens = (await sso.as_root("GET", "/v1/acl/tokens")).json
+    assert [token["AccessorID"] for token in tokens if token.get("AuthMethod")] == [response.json["AccessorID"]]
+
+
+async def test_conflict_without_a_token_fails_the_login(sso: AclApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(caller: Caller, body: Login) -> None:
+        raise ConflictError("access control is off: no login is needed")
+
+    monkeypatch.setattr(Caller, "request", refuse)
+    response = await login(sso, bearer())
+    assert (response.status, response.text) == (401, "ACL support disabled")
 
 
 async def native(consul: AclApi, accessor: str, secret_hash: bytes) -> None:
