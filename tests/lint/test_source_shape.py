@@ -138,8 +138,8 @@ def loaded_by(module: str) -> set[str]:
 
 
 @pytest.mark.parametrize("module", ["coordd.server.daemon", "coordd_agent.agent"])
-def test_daemon_startup_imports_no_optional_library(module: str) -> None:
-    """Each of these libraries would add at least 100 ms to startup."""
+def test_daemon_module_imports_no_optional_library(module: str) -> None:
+    """Each of these libraries would add at least 100 ms to the startup of agents and Raft groups."""
     assert not loaded_by(module) & {"jwt", "lark", "rich", "sqlite_utils", "twisted"}
 
 

@@ -21,6 +21,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from tempfile import TemporaryFile
 
+from coordd.access.logins import preload_libraries
 from coordd.processes.children import MODULES
 from coordd.processes.guarded import on_death_of
 
@@ -132,6 +133,7 @@ def _serve(listener: socket.socket) -> None:
     """Serve requests forever. This function returns only in a forked process, which then runs the program."""
     for module in (*MODULES.values(), *PRELOADED):
         importlib.import_module(module)
+    preload_libraries()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     server = os.getpid()

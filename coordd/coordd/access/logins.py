@@ -19,6 +19,8 @@ This needs PyJWT, which is not installed with coordd: `pip install 'coordd[jwt]'
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
 from math import isfinite
 from typing import Any, NamedTuple
 
@@ -86,6 +88,14 @@ class UnknownKeyError(DeniedError):
 class Bound(NamedTuple):
     grants: Grants
     roles: tuple[str, ...]
+
+
+def preload_libraries() -> None:
+    """Import what logins need, if PyJWT is installed. On a leader's loop, the imports could outlast
+    an election timeout, and the retried login would then stall the next leader too."""
+    with suppress(Exception):  # a missing or broken library must fail only logins
+        import_module("jwt")
+        import_module("coordd.expressions.parser")
 
 
 def check_config(text: str) -> dict[str, Any]:

@@ -90,6 +90,7 @@ def run(
         return _check(settings, warnings, with_files=not options.no_files)
     if options.resync:
         return _prepare_resync(settings)
+    from coordd.access.logins import preload_libraries
     from coordd.server.daemon import Daemon
     from coordd.server.members.identity_check import require_own_name
     from coordd.server.runtime.autosize import fitted_to_disk, fitted_to_memory
@@ -102,6 +103,8 @@ def run(
     log = open_log(options.log_format or settings.log_format, settings.log_level, **settings.log_names)
     for warning in warnings:
         log.warning(warning)
+    if parent is None:  # only the root cluster handles logins
+        preload_libraries()
     try:
         read_again = lambda: fit(load_settings(kind, options.config, SERVER))  # noqa: E731
         require_own_name(settings)
