@@ -91,8 +91,8 @@ class Bound(NamedTuple):
 
 
 def preload_libraries() -> None:
-    """Import what logins need, if PyJWT is installed. On a leader's loop, the imports could outlast
-    an election timeout, and the retried login would then stall the next leader too."""
+    """Import PyJWT and the selector parser, if PyJWT is installed. On a leader's loop, the imports
+    could outlast an election timeout, and the retried login would then stall the next leader too."""
     with suppress(Exception):  # a missing or broken library must fail only logins
         import_module("jwt")
         import_module("coordd.expressions.parser")

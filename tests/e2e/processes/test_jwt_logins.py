@@ -111,3 +111,10 @@ def test_first_login_imports_no_library_on_the_loop(tmp_path: Path, monkeypatch:
             assert call("POST", f"{acl}/login", {"AuthMethod": "ci", "BearerToken": OLD.token(a="b")})[0] == 200
             assert set(imports.read_text().split()) - at_startup <= sys.stdlib_module_names
             assert "jwt" in at_startup  # a new leader needs it before its first fetch
+
+
+def test_server_starts_without_pyjwt(tmp_path: Path) -> None:
+    with ServerCluster(tmp_path, count=1) as cluster:
+        cluster.bootstrap(preload=["import sys", "sys.modules['jwt'] = None"])
+        run_coordctl(cluster, "kv", "put", "a", "1")
+        assert run_coordctl(cluster, "kv", "get", "a").strip() == "1"
