@@ -1,8 +1,9 @@
 """Starts coordd's programs by forking a process that has already imported their modules, which saves 80 % of a
 start.
 
-Don't use it in tests of startup. A forked program has another parent and another command line in `ps`, and ignores
-environment variables that take effect before Python runs, except LD_PRELOAD.
+Don't use it in tests of startup or of total memory. A forked program holds the modules of all programs, has another
+parent and another command line in `ps`, and ignores environment variables that take effect before Python runs, except
+LD_PRELOAD.
 """
 
 import atexit

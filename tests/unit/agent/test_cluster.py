@@ -66,6 +66,7 @@ def test_discovery_survives_a_server_crash_and_drops_a_dead_agent(tmp_path: Path
 
 def test_failing_http_check_removes_its_service_from_dns(tmp_path: Path, server: ServerProcess) -> None:
     h1 = new_agent(tmp_path, "h1", server)
+    h1.fork = False  # its memory is measured
     http = subprocess.Popen(
         [sys.executable, "-m", "http.server", "--bind", HOST, str(port := own_ports(1)[0])],
         cwd=tmp_path / "h1" / "services.d",

@@ -55,6 +55,7 @@ def test_dns_and_http_listen_on_all_configured_addresses(agent: AgentProcess) ->
 
 
 def test_agent_runs_without_servers(agent: AgentProcess) -> None:
+    agent.fork = False  # its memory is measured
     with agent.running() as process:
         query = dns.message.make_query("web.service.coord", "A")
         assert dns.query.udp(query, HOST, port=agent.port, timeout=60).rcode() == dns.rcode.SERVFAIL

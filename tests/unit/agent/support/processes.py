@@ -26,7 +26,9 @@ class AgentProcess:
     """An agent's configuration file, and the process that runs with it."""
 
     first = ""
-    """Python code that runs before the program."""
+    """Python code that runs before a forked program."""
+    fork = True
+    """Whether the fork server starts the agent. A forked agent's memory includes the server's and the CLI's modules."""
 
     def __init__(self, directory: Path, port: int, servers_port: int, extra: str = "") -> None:
         self.directory, self.port = directory, port
@@ -49,6 +51,8 @@ class AgentProcess:
         return [sys.executable, "-m", "coordd_agent.main", *self.options]
 
     def start(self, log: int) -> "subprocess.Popen[bytes] | fork_server.Program":
+        if not self.fork:
+            return subprocess.Popen(self.command(), stderr=log)
         return fork_server.start("coordd-agent", self.options, stderr=log, first=self.first)
 
     def fail(self) -> tuple[int, str]:
