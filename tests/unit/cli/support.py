@@ -7,19 +7,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 from coordd.messages import query as q
 from coordd.messages.command import CheckDefinition, ServiceDefinition
 from tests.unit.cli.small_cluster import coordctl
 
 COORDCTL = (sys.executable, "-m", "coordd_cli.main")
 """Starts coordctl without the fork server, for tests that need a `Popen` or a terminal."""
-
-ignore_click_warnings = pytest.mark.filterwarnings(
-    "ignore::DeprecationWarning:click", "ignore:'click:DeprecationWarning"
-)
-"""typer uses deprecated parts of click. Tests with this marker import typer inside their functions."""
 
 
 @dataclass(frozen=True)

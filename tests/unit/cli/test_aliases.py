@@ -2,19 +2,14 @@
 
 import click
 import pytest
+import typer
 
 from coordd_cli import aliases
-from tests.unit.cli.support import ignore_click_warnings
-
-pytestmark = ignore_click_warnings
+from coordd_cli.main import app
 
 
 def parse(line: str) -> click.Context:
     """Parse a command line without running it, and return the context of its last command."""
-    import typer  # here, where its deprecation warnings are filtered
-
-    from coordd_cli.main import app
-
     root = typer.main.get_command(app)
     context, args = click.Context(root, info_name="coordctl"), line.split()
     while args and isinstance(context.command, click.Group):

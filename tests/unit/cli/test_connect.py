@@ -7,7 +7,7 @@ from contextlib import closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import pytest
 
@@ -15,15 +15,11 @@ from coordd.errors import ConfigError, TransportError
 from coordd.messages.client import Error, InfoRequest, ReadResult, Reply
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.query import ListNodes, Nodes
+from coordd_cli import connect
+from coordd_cli.connect import Link
 from coordd_cli.settings import resolve
-from tests.unit.cli.support import ignore_click_warnings
-
-if TYPE_CHECKING:
-    from coordd_cli.connect import Link
 
 NOWHERE = Path("/nonexistent/coordctl.toml")
-
-pytestmark = ignore_click_warnings
 
 
 class FakeAgentHandler(BaseHTTPRequestHandler):
@@ -49,10 +45,8 @@ class OtherServiceHandler(BaseHTTPRequestHandler):
     def log_message(self, *_: object) -> None: ...
 
 
-def link(monkeypatch: pytest.MonkeyPatch, address: str, environ: dict[str, str], *, lasting: bool = False) -> "Link":
+def link(monkeypatch: pytest.MonkeyPatch, address: str, environ: dict[str, str], *, lasting: bool = False) -> Link:
     """Connect while the default socket is inaccessible, with `address` as the default HTTP address."""
-    from coordd_cli import connect
-
     monkeypatch.setattr(connect, "default_agent_socket", lambda environ: Path("/default.sock"))
     monkeypatch.setattr(connect, "_socket_fault", lambda path: PermissionError(13, os.strerror(13)))
     monkeypatch.setattr(connect, "DEFAULT_HTTP", f"http://{address}")
@@ -96,8 +90,6 @@ def test_explicit_agent_has_no_fallback(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_unresolvable_server_names_fail_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    from coordd_cli import connect
-
     def look_up(address: str) -> tuple[str, ...]:
         if address != "10.0.0.1:1":
             raise ConfigError(f"the name in {address} can't be resolved")

@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+import typer
 
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
+from coordd_cli.main import app
 from coordd_cli.parsing import suggestions
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
-from tests.unit.cli.support import COORDCTL, ignore_click_warnings
+from tests.unit.cli.support import COORDCTL
 
 if TYPE_CHECKING:
     import click
@@ -63,9 +65,6 @@ template -template a:b: template --consul | members -segment=x: no segments | ac
 """
 
 
-pytestmark = ignore_click_warnings
-
-
 def lines(text: str) -> list[str]:
     return [line.strip() for line in re.split(r"\||\n", text) if line.strip()]
 
@@ -101,8 +100,6 @@ def test_file_name_is_not_taken_for_a_service_name(environment: dict[str, str], 
 
 @pytest.mark.timeout(600)
 def test_foreign_commands_suggest_the_equivalent(capsys: pytest.CaptureFixture[str]) -> None:
-    from coordd_cli.main import app
-
     for line in lines(NAMED):
         typed, _, name = line.partition(": ")
         with pytest.raises(SystemExit) as ended:
@@ -128,8 +125,6 @@ def test_usage_error_is_json_if_json_was_requested(typed: str, environment: dict
 
 
 def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[str]) -> None:
-    from coordd_cli.main import app
-
     for typed, is_value in (("lock -bogus a", False), ("kv put a -bogus", True), ("lock -5", True)):
         with pytest.raises(SystemExit):
             app(typed.split(), prog_name="coordctl")
@@ -138,9 +133,6 @@ def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[s
 
 def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     import click
-    import typer
-
-    from coordd_cli.main import app
 
     root = typer.main.get_command(app)
     tried = 0
@@ -173,9 +165,6 @@ def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click
 
 def test_suggested_commands_exist() -> None:
     import click
-    import typer
-
-    from coordd_cli.main import app
 
     root = typer.main.get_command(app)
     for typed in (*suggestions.CONSUL.values(), *suggestions.OTHERS.values()):

@@ -10,13 +10,11 @@ from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
 from coordd.types import ServerId
+from coordd_cli.commands.members.cluster import _agents, _cut_off, _same_addresses
 from tests.unit.state.harness import StateHarness
 
 
-@pytest.mark.filterwarnings("ignore:.*is deprecated and will be removed in Click 9:DeprecationWarning")  # typer uses it
 def test_only_agent_checks_are_read() -> None:
-    from coordd_cli.commands.members.cluster import _agents
-
     state = StateHarness()
     outputs = {NODE_CHECK: "alive", CONFLICT_CHECK: "two agents", "script": SCRIPTS_OFF}
     own = tuple(CheckDefinition(id, "", "passing", output=output) for id, output in outputs.items())
@@ -40,8 +38,6 @@ def test_only_agent_checks_are_read() -> None:
 
 
 def test_hosts_with_the_same_address_are_named() -> None:
-    from coordd_cli.commands.members.cluster import _same_addresses
-
     def node(name: str, address: str) -> NodeInfo:
         return NodeInfo(name, address, "", {}, {}, 1, 1)
 
@@ -64,8 +60,6 @@ def test_hosts_with_the_same_address_are_named() -> None:
 def test_server_without_a_leader_is_noted_if_another_leads(
     role_of_a: str, metrics_of_b: dict[str, Any], is_noted: bool
 ) -> None:
-    from coordd_cli.commands.members.cluster import _cut_off
-
     servers = [ServerInfo(ServerId(f"{name}#1"), "", "", name, voter=True, leader=False) for name in "abc"]
     notes = _cut_off(servers, {"a": Info({"role": role_of_a}), "b": Info(metrics_of_b)})
     assert [note.partition(": check")[0] for note in notes] == ["b: cut off from the leader a"] * is_noted

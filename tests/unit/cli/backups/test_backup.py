@@ -21,11 +21,12 @@ from coordd.messages.client import Error
 from coordd.messages.command import BringPast, CreateSession, DestroySession, KvDelete, KvPut, RaiseFeatureLevel
 from coordd.messages.keyspace import KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
+from coordd_cli.backups.prefix import compare, put_back
+from coordd_cli.commands import backups
+from coordd_cli.connect import Link
 from coordd_cli.settings import resolve
 from tests.unit.cli.small_cluster import TERM, SmallCluster
-from tests.unit.cli.support import COORDCTL, Cli, ignore_click_warnings
-
-pytestmark = ignore_click_warnings
+from tests.unit.cli.support import COORDCTL, Cli
 
 Environment = dict[str, str]
 
@@ -85,9 +86,6 @@ def test_prefix_restore_leaves_other_keys_unchanged(cli: Cli, server: SmallClust
 
 
 def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment: Environment) -> None:
-    from coordd_cli.backups.prefix import compare, put_back
-    from coordd_cli.connect import Link
-
     settings = {"COORD_SERVERS": server.option[1], "COORD_TIMEOUT_S": "60"}
     link = Link(resolve({}, settings, Path("/none"), Path("/none")))
     try:
@@ -109,8 +107,6 @@ def test_concurrent_change_is_not_overwritten(server: SmallCluster, environment:
 
 @pytest.mark.parametrize(("now", "meant"), [("14:06", "2026-03-02T14:05"), ("14:04", "2026-03-01T14:05")])
 def test_time_of_day_means_its_latest_occurrence(now: str, meant: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from coordd_cli.commands import backups
-
     class Clock(datetime):
         @classmethod
         def now(cls, tz: tzinfo | None = None) -> "Clock":

@@ -2,13 +2,10 @@
 
 from pathlib import Path
 
-import pytest
+from coordd_cli.backups.files import kept_in
 
 
-@pytest.mark.filterwarnings("ignore:'click:DeprecationWarning")
 def test_backups_of_one_second_are_ordered_by_index(tmp_path: Path) -> None:
-    from coordd_cli.backups.files import kept_in  # here, where typer's deprecation warnings are filtered
-
     names = ["140500Z.snap", "140500Z-998.snap", "140500Z-1003.snap", "140501Z-7.partial"]
     files = [tmp_path / f"state-20260301T{name}" for name in names]
     for file in files:

@@ -2,16 +2,12 @@
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coordd.messages.client import View
 from coordd.messages.query import Health, ServiceHealth
-from tests.unit.cli.support import ignore_click_warnings, instance
-
-if TYPE_CHECKING:
-    from coordd_cli.watching.latest import Latest
-
-pytestmark = ignore_click_warnings
+from coordd_cli.watching.latest import Latest
+from tests.unit.cli.support import instance
 
 WEB = ServiceHealth("web")
 BOTH = Health((instance("web", "a"), instance("web", "b")))
@@ -29,9 +25,7 @@ class FakeClient:
         self.on_view = callback
 
 
-def following() -> "tuple[Latest, FakeClient, list[str]]":
-    from coordd_cli.watching.latest import Latest
-
+def following() -> tuple[Latest, FakeClient, list[str]]:
     client, notes = FakeClient(), []  # type: ignore[var-annotated]
     call: Any = SimpleNamespace(
         lasting_link=SimpleNamespace(client=client, filtered=False),
