@@ -14,7 +14,7 @@ from typing import Literal, TypeAlias
 from msgspec.structs import replace
 
 from coordd.client.request_types import expect
-from coordd.errors import CoorddError, InvalidError
+from coordd.errors import CompactedError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, ReplyBody, Written
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
@@ -26,6 +26,8 @@ from coordd.messages.keyspace import (
     Compare,
     Deleted,
     DeleteRange,
+    GetHistory,
+    HistoryInfo,
     KvOutcome,
     Operation,
     OperationResult,
@@ -182,8 +184,18 @@ async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult)
 
 
 async def _compact(caller: Caller, request: Message) -> Message:
-    await caller.write(CompactHistory(max(0, request.revision)))
+    try:
+        await caller.write(CompactHistory(max(0, request.revision)))
+    except CompactedError:
+        # By default etcd has no retention, so clients expect this error only after a client's compaction.
+        if request.revision <= 0 or _is_compacted_by_client(await caller.read(GetHistory(), HistoryInfo)):
+            raise
     return wire.CompactionResponse(header=await caller.header())
+
+
+def _is_compacted_by_client(history: HistoryInfo) -> bool:
+    """A client's compaction keeps the events of its revision, whereas retention drops them."""
+    return history.compacted >= history.begins
 
 
 # --- the fast path -----------------------------------------------------------------------------------------------------

@@ -1,0 +1,66 @@
+"""A client's compaction, together with the history's own retention."""
+
+import pytest
+
+from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, KvChange, Put, SetHistory
+from coordd_agent.etcd.errors import EtcdError
+from coordd_agent.etcd.kv import _is_compacted_by_client
+from tests.unit.agent.etcd.served import EtcdApi
+from tests.unit.state.harness import StateHarness
+
+WRITES = 300
+"""Enough to trigger retention, which runs every 256 events."""
+
+
+async def put_many(etcd: EtcdApi, size: int = 1) -> list[int]:
+    return [(await etcd.call("Put", key=b"a", value=bytes(size))).header.revision for _ in range(WRITES)]
+
+
+@pytest.mark.parametrize(("keep_ms", "size"), [(0, 1), (300_000, 20_000)], ids=["age", "size"])
+async def test_compaction_succeeds_after_retention_dropped_the_revision(etcd: EtcdApi, keep_ms: int, size: int) -> None:
+    """Every five minutes, Kubernetes compacts to the revision of its previous round."""
+    etcd.state.done(SetHistory(keep_ms=keep_ms, keep_bytes=1 << 20))
+    revisions = await put_many(etcd, size)
+    for _ in range(2):
+        old = revisions[0]
+        revisions = await put_many(etcd, size)
+        with pytest.raises(EtcdError, match="has been compacted"):
+            await etcd.call("Range", key=b"a", revision=old)
+        assert (await etcd.call("Compact", revision=old)).header.revision == revisions[-1]
+        assert (await etcd.call("Range", key=b"a", revision=revisions[-2])).count == 1
+
+
+async def test_repeated_compaction_is_refused(etcd: EtcdApi) -> None:
+    revisions = await put_many(etcd)
+    await etcd.call("Compact", revision=revisions[-1])
+    await put_many(etcd)
+    for revision in (revisions[0], revisions[-1]):
+        with pytest.raises(EtcdError, match="has been compacted"):
+            await etcd.call("Compact", revision=revision)
+
+
+@pytest.mark.parametrize(("revision", "error"), [(-1, "has been compacted"), (10**9, "future revision")])
+async def test_revision_that_never_existed_is_refused(etcd: EtcdApi, revision: int, error: str) -> None:
+    await etcd.call("Put", key=b"a")
+    with pytest.raises(EtcdError, match=error):
+        await etcd.call("Compact", revision=revision)
+
+
+def test_client_compaction_is_recognized_until_retention_passes_it() -> None:
+    state = StateHarness()
+    state.raise_level()
+    state.done(SetHistory())
+
+    def write_after(seconds: int) -> HistoryInfo:
+        state.tick(seconds)
+        for _ in range(WRITES):
+            state.run(KvChange(Put("a", b"")))
+        return state.get(HistoryInfo, GetHistory())
+
+    revision = write_after(0).revision
+    state.done(CompactHistory(revision))
+    history = write_after(120)
+    assert history.begins == revision
+    assert _is_compacted_by_client(history)
+    assert not _is_compacted_by_client(write_after(200))
+    state.close()
