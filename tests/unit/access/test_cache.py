@@ -1,6 +1,8 @@
 """The cache of authorizers is bounded in bytes, and shares rules between tokens."""
 
+import gc
 import json
+import sys
 import tracemalloc
 
 import msgspec
@@ -43,16 +45,27 @@ def test_tokens_with_the_same_rules_keep_their_own_accessor() -> None:
     assert not second.allows("token", "a", "write")
 
 
+def clear_interpreter_caches() -> None:
+    """Empty Python's free lists and attribute cache, whose sizes vary from run to run."""
+    gc.collect()
+    if sys.version_info >= (3, 13):
+        sys._clear_internal_caches()
+    else:
+        sys._clear_type_cache()
+
+
 @pytest.mark.parametrize("rule_count", [0, 1, 200])
 def test_memory_stays_within_the_limit(rule_count: int) -> None:
     limit, count = 256 << 10, 20 if rule_count > 1 else 600
     cache = AuthorizerCache(limit)
+    clear_interpreter_caches()
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
         for number in range(count):
             rules = json.dumps({"key": {f"{number}/{rule}": "read" for rule in range(rule_count)}})
             cache.put(f"{number:064}", token(f"{number:036}", rules))
+        clear_interpreter_caches()
         used = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
