@@ -194,7 +194,10 @@ async def _compact(caller: Caller, request: Message) -> Message:
 
 
 def _is_compacted_by_client(history: HistoryInfo) -> bool:
-    """A client's compaction keeps the events of its revision, whereas retention drops them."""
+    """Return whether a client, not the age or size limit, set the oldest readable revision.
+
+    A client's compaction keeps the events of that revision, whereas the limits drop them.
+    """
     return history.compacted >= history.begins
 
 

@@ -8,8 +8,8 @@ import select
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+import click
 import pytest
 import typer
 
@@ -18,9 +18,6 @@ from coordd_cli.main import app
 from coordd_cli.parsing import suggestions
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 from tests.unit.cli.support import COORDCTL
-
-if TYPE_CHECKING:
-    import click
 
 WORKS = """
 -h | help kv put | kv help put | kv put -h | version -o json | kv version | -v | members | nodes | services -o=json | checks
@@ -132,8 +129,6 @@ def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[s
 
 
 def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    import click
-
     root = typer.main.get_command(app)
     tried = 0
     for words, command in commands_below(click.Context(root, info_name="coordctl")):
@@ -148,10 +143,8 @@ def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert tried > 40
 
 
-def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click.Command]]":
+def commands_below(context: click.Context) -> Iterator[tuple[list[str], click.Command]]:
     """Yield every leaf command, with the words that lead to it."""
-    import click
-
     assert isinstance(context.command, click.Group)
     for name in context.command.list_commands(context):
         command = context.command.get_command(context, name)
@@ -164,8 +157,6 @@ def commands_below(context: "click.Context") -> "Iterator[tuple[list[str], click
 
 
 def test_suggested_commands_exist() -> None:
-    import click
-
     root = typer.main.get_command(app)
     for typed in (*suggestions.CONSUL.values(), *suggestions.OTHERS.values()):
         context, command = click.Context(root, info_name="coordctl"), root
