@@ -5,6 +5,7 @@ if that file is out of date. "some" means that the response omits rows that the 
 """
 
 import asyncio
+import io
 import json
 import logging
 import re
@@ -20,6 +21,7 @@ import dns.message
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import AGENT, JOIN
+from coordd.backups import archive_file
 from coordd.messages import acl, levels
 from coordd.messages import command as c
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity
@@ -160,7 +162,9 @@ PARAMETERS = {
     ("DELETE", "/v1/operator/raft/peer"): "?id=gone",
     ("GET", "/v1/coordd/why"): "?accessor=anonymous&resource=operator&access=read",
 }
-_WALL_CLOCK = ("CollectionTime", "StableSince", "Timestamp")
+_SESSION_TTL_MS = 3_600_000
+"""Long enough that no session expires between two requests."""
+_WALL_CLOCK = ("CollectionTime", "StableSince", "Timestamp", "bootTime")
 _NOT_COMPARED = ("SecretID", "Token", "Hash", "Memory", "Disk", "procs", "uptime", *_WALL_CLOCK)
 NOT_TRIED = {
     ("GET", "/v1/agent/metrics/stream"): "an endless stream",
@@ -231,8 +235,8 @@ def _content() -> Iterator[c.Command]:
     )
     yield c.UpdateCoordinates((("n1", Coordinate()),))
     yield c.KvPut("other/a", b"1")
-    yield c.CreateSession(SESSION, "n1", ttl_ms=10_000, node_checks=())
-    yield c.CreateSession("session1", "n1", ttl_ms=10_000, node_checks=())
+    yield c.CreateSession(SESSION, "n1", ttl_ms=_SESSION_TTL_MS, node_checks=())
+    yield c.CreateSession("session1", "n1", ttl_ms=_SESSION_TTL_MS, node_checks=())
     yield PutPreparedQuery(QUERY, PreparedQuery("web", "lookup"))
     yield PutPreparedQuery("query1", PreparedQuery("web", "some"))
     yield FireEvent("event1", "deploy")
@@ -324,11 +328,17 @@ def verdict(endpoint: Endpoint, answer: Response, full: Response) -> str:
 
 
 def _same(first: Response, second: Response) -> bool:
-    """Compare two responses, except for secrets and volatile metrics."""
+    """Compare two responses, except for secrets, timestamps and volatile metrics."""
+    if all(response.headers.get("content-type") == "application/x-gzip" for response in (first, second)):
+        return _snapshot_chunks(first) == _snapshot_chunks(second)
     try:
         return bool(_without_volatile_fields(first.json) == _without_volatile_fields(second.json))
     except ValueError:
         return first.body == second.body
+
+
+def _snapshot_chunks(response: Response) -> list[bytes]:
+    return list(archive_file.read(io.BytesIO(response.body), io.BytesIO()).chunks())
 
 
 def _without_volatile_fields(value: Any) -> Any:

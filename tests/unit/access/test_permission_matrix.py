@@ -1,5 +1,6 @@
 """The permission matrix is up to date, and denied requests neither change nor reveal anything."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import datetime, tzinfo
@@ -9,6 +10,7 @@ from typing import Self, get_args
 import pytest
 
 from coordd.messages.client import InfoRequest
+from coordd.messages.command import KvDelete
 from coordd.messages.local import LocalBody
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.etcd.audit import READ_ONLY_METHODS
@@ -50,6 +52,28 @@ async def test_verdict_ignores_wall_clock(api: ConsulApi, monkeypatch: pytest.Mo
     first, second = [await permission_matrix.request(api, endpoint, "", "root") for _ in range(2)]
     assert first.body != second.body
     assert permission_matrix.verdict(endpoint, first, second) == "yes"
+
+
+async def test_verdict_ignores_time_between_requests(api: ConsulApi) -> None:
+    reads = [one for one in ENDPOINTS if one.method == "GET" and ("GET", one.path) not in permission_matrix.NOT_TRIED]
+    before = [await permission_matrix.request(api, endpoint, "", "root") for endpoint in reads]
+    await asyncio.sleep(60)
+    changed = []
+    for endpoint, first in zip(reads, before, strict=True):
+        second = await permission_matrix.request(api, endpoint, "", "root")
+        if permission_matrix.verdict(endpoint, second, first) != "yes":
+            changed.append(endpoint.path)
+    assert changed == []
+
+
+async def test_verdict_compares_snapshots_by_content(api: ConsulApi) -> None:
+    endpoint = next(one for one in ENDPOINTS if (one.method, one.path) == ("GET", "/v1/snapshot"))
+    first = await permission_matrix.request(api, endpoint, "", "root")
+    for command, expected in ((KvDelete("missing"), "yes"), (KvDelete("other/a"), "some")):
+        await api.cluster.apply(command)
+        later = await permission_matrix.request(api, endpoint, "", "root")
+        assert later.body != first.body
+        assert permission_matrix.verdict(endpoint, later, first) == expected
 
 
 def test_matrix_covers_every_agent_request() -> None:
