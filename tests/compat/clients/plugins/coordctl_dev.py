@@ -50,8 +50,9 @@ class Dev:
         self.reach = ["--agent", addresses["agent"]]
         """Options for coordctl."""
         until = time.monotonic() + TIMEOUT_S
-        while not self.ask("GET", "catalog/nodes"):
-            assert time.monotonic() < until, "the agent's node does not come into the catalog"
+        # A node that is registered right after the bootstrap gets its agent's version in a later write.
+        while not self.ask("GET", "coordd/agents"):
+            assert time.monotonic() < until, "the agent's node is not fully registered"
             time.sleep(0.05)
 
     def __enter__(self) -> "Dev":
