@@ -188,8 +188,11 @@ async def _compact(caller: Caller, request: Message) -> Message:
         await caller.write(CompactHistory(max(0, request.revision)))
     except CompactedError:
         # By default etcd has no retention, so clients expect this error only after a client's compaction.
-        if request.revision <= 0 or _is_compacted_by_client(await caller.read(GetHistory(), HistoryInfo)):
+        if request.revision <= 0 or _is_compacted_by_client(history := await caller.read(GetHistory(), HistoryInfo)):
             raise
+        caller.cluster.observe_revision(history.revision)
+    else:
+        caller.cluster.observe_revision(request.revision)
     return wire.CompactionResponse(header=await caller.header())
 
 

@@ -30,6 +30,16 @@ async def test_compaction_succeeds_after_retention_dropped_the_revision(etcd: Et
         assert (await etcd.call("Range", key=b"a", revision=revisions[-2])).count == 1
 
 
+@pytest.mark.parametrize("keep_ms", [0, 300_000], ids=["dropped", "retained"])
+async def test_header_has_a_readable_revision_after_writes_of_other_agents(etcd: EtcdApi, keep_ms: int) -> None:
+    etcd.state.done(SetHistory(keep_ms=keep_ms))
+    last_seen = (await etcd.call("Put", key=b"a")).header.revision
+    for _ in range(2 * WRITES):
+        etcd.state.run(KvChange(Put("a", b"")))
+    header = (await etcd.call("Compact", revision=last_seen + 1)).header
+    assert (await etcd.call("Range", key=b"a", revision=header.revision)).count == 1
+
+
 async def test_repeated_compaction_is_refused(etcd: EtcdApi) -> None:
     revisions = await put_many(etcd)
     await etcd.call("Compact", revision=revisions[-1])
