@@ -52,8 +52,7 @@ class LeaseWorkload:
                 for lister in listers:
                     lister.cancel()
                 await self._wait_for_activity()
-                kinds = ["restart_endpoint", "pause_leader", "pause_endpoint"]
-                kinds += ["isolate_leader"] * isinstance(self._target, Coordd)
+                kinds = self._target.lease_faults
                 for kind in self._random.sample(kinds, len(kinds)):
                     await self._inject(kind)
                     await asyncio.sleep(1)

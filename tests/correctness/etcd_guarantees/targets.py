@@ -69,6 +69,8 @@ class Target(ABC):
     """Whether a watch may be created while a progress request of its stream is unanswered."""
     minimum: Mapping[str, int] = MINIMUM
     """The activity that a run must reach."""
+    lease_faults: tuple[str, ...]
+    """The faults that renewed leases must survive."""
 
     @property
     def processes(self) -> list[Process]:
@@ -83,6 +85,8 @@ class Target(ABC):
 
 class Coordd(Target):
     """Three servers, which all others reach through `network`, and two agents."""
+
+    lease_faults = ("restart_endpoint", "pause_leader", "pause_endpoint", "isolate_leader")
 
     def __init__(self, directory: Path, programs: Path | None, *, skip_read_index: bool = False) -> None:
         """`programs` is a directory with `coordd` and `coordd-agent`, which need not have replicas,
@@ -128,6 +132,8 @@ class Etcd(Target):
 
     # etcd queues the two responses separately, so earlier progress may follow the creation.
     orders_creation_and_progress = False
+    # No pauses: in etcd 3.5.16, a leader that resumes may revoke leases that its successor has renewed.
+    lease_faults = ("restart_endpoint",)
 
     def __init__(self, directory: Path, programs: Path | None) -> None:
         """`programs` is a directory with `etcd`, or None for Debian's. Raises: LeftOutError."""
