@@ -23,7 +23,7 @@ from pathlib import Path
 
 from tests.e2e.matrix.accepted import page
 from tests.e2e.matrix.datacenter import Datacenter
-from tests.e2e.matrix.events import ACL, EVENTS
+from tests.e2e.matrix.events import DENY, EVENTS
 from tests.e2e.matrix.features import FEATURES
 from tests.e2e.matrix.initial_states import DRILLS, INITIAL_STATES, InitialState
 from tests.e2e.matrix.procedures import Procedures
@@ -80,7 +80,7 @@ def run(name: str, event_name: str, old: str, initial_state: InitialState | None
         steps.commands |= procedures.commands
         steps.run('until serfHealth GET /v1/health/node/h1 \n until {} POST /v3/kv/range {"key": "b64:none"}')
         if initial_state or feature.acl or feature.kind == "acl":
-            steps.run(ACL.format("deny"))
+            steps.run(DENY)
         steps.run(start.lines)
         steps.run(event.first)
         want = steps.observe(feature.observe) if feature.kind == "freed" else ""

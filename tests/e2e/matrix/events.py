@@ -29,9 +29,10 @@ class Event:
 GROUP = "coordctl group add busy --prefix test/ \n"
 SAVE = "coordctl backup save DIRECTORY/all.snap \n"
 RESTORE = "coordctl backup restore DIRECTORY/all.snap"
-ACL = """coordctl acl default {} \n root = coordctl acl bootstrap \n as root
+ALLOW = """coordctl acl default allow \n root = coordctl acl bootstrap \n as root
     agent = coordctl acl token create --management \n write token $agent \n coordctl reload \n"""
-DENY = ACL.format("deny")
+DENY = f"{ALLOW} coordctl acl default deny \n"
+"""The agent gets its token first, as in docs/access.md. Otherwise its node would fail if these steps are slow."""
 PERMISSIONS = {
     f"{resource}_prefix": {"": "write"} for resource in ("key", "lock", "session", "node", "service", "agent")
 }
@@ -56,10 +57,8 @@ EVENTS = {
     "upgraded": Event("meanwhile \n upgrade s1 \n upgrade agent", old=True),
     "agent-restarted": Event("meanwhile \n stop agent \n start agent"),
     "agent-killed": Event("kill agent \n wait 7 \n start agent \n meanwhile"),
-    "acl-allows": Event(ACL.format("allow") + "meanwhile", "keys held freed host watched"),
-    "acl-denies": Event(
-        f"meanwhile \n {ACL.format('allow')} coordctl acl default deny", "keys held freed host watched"
-    ),
+    "acl-allows": Event(ALLOW + "meanwhile", "keys held freed host watched"),
+    "acl-denies": Event(f"meanwhile \n {DENY}", "keys held freed host watched"),
     "restored": Event(f"{SAVE} meanwhile \n mistake \n {RESTORE}"),
     "port-changed": Event("meanwhile \n stop s2 \n move s2 \n start s2 \n lead s2", servers=3),
     "address-changed": Event("meanwhile \n stop s2 \n readdress s2 \n start s2 \n lead s2", servers=3),
@@ -68,7 +67,7 @@ EVENTS = {
     ),
     "disk-full": Event("fill s1 \n wait 3 \n free s1 \n meanwhile", disk_mib=64),
     "policy-narrowed": Event(
-        f"""{ACL.format("allow")} coordctl acl policy put host {WIDE}
+        f"""{ALLOW} coordctl acl policy put host {WIDE}
         agent = coordctl acl token create --policy host \n write token $agent \n coordctl reload \n wait 2
         coordctl acl policy put host '{{"node_prefix": {{"": "deny"}}, "service_prefix": {{"": "deny"}}}}' \n wait 4
         coordctl acl policy put host {WIDE} \n meanwhile""",
@@ -77,7 +76,7 @@ EVENTS = {
     "program-narrowed": Event(  # the program's token, not the agent's
         f"$root: {NARROW} wait 4 \n $root: {APP} meanwhile",
         "keys held host",
-        first=f"{ACL.format('deny')} {APP} app = coordctl acl token create --policy app \n as app",
+        first=f"{DENY} {APP} app = coordctl acl token create --policy app \n as app",
     ),
     "agent-lost": Event('kill agent \n lose agent \n start agent \n until "ready" GET /v1/coordd/ready \n meanwhile'),
     "restored-to-moment": Event(
