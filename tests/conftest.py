@@ -2,18 +2,20 @@
 
 import gc
 import logging
+import random
 import signal
 from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.correctness.sim.part import parse_part
+from tests.support.part import parse_part
 from tests.support.runner import allowed_skips
 from tests.support.runner.examples import take_examples
 from tests.support.runner.installed_copy import find_difference
 from tests.support.runner.leaks import LeakDetector
 from tests.support.runner.needs import skip_without
 from tests.support.runner.selection import leave_out
+from tests.support.seeds import SEED
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -27,6 +29,10 @@ def pytest_configure(config: pytest.Config) -> None:
     allowed_skips.pytest_configure(config)
     config.pluginmanager.register(LeakDetector(), "left-behind")
     take_examples()
+
+
+def pytest_report_header() -> str:
+    return f"COORDD_SEED={SEED}"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -44,6 +50,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     leave_out(config, items)
     for item in items:
         skip_without(item)
+
+
+@pytest.fixture(autouse=True)
+def _seed_random(request: pytest.FixtureRequest) -> None:
+    """Give each test its own sequence from the module `random`, whichever tests ran before."""
+    random.seed(f"{SEED} {request.node.name}")
 
 
 @pytest.fixture(autouse=True)

@@ -44,7 +44,7 @@ from coordd.transport.security import generate
 from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
 from tests.correctness.sim.simulation import memory_directory
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 
 OURS = str(Path(daemons.__file__).parents[1]) + "/"

@@ -19,8 +19,8 @@ from typing import Any
 
 import psutil
 
+from tests.support.check_targets import answering
 from tests.support.ports import own_ports
-from tests.unit.agent.support.listening import answering
 
 START_S = 30
 

@@ -34,8 +34,8 @@ from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.main import loop_factory
 from coordd_agent.settings import DnsSettings
+from tests.support.dns_catalog import HandmadeCatalog, node
 from tests.support.ports import own_ports
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 
 SERVERS = ("coordd-agent", "unbound")
 INSTANCES = 3

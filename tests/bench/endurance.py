@@ -32,7 +32,7 @@ from tests.bench.load import VALUE_BYTES, Load, key_name
 from tests.bench.scale.hosts import name_of, registration
 from tests.bench.shared import in_parallel
 from tests.bench.writes import tokens
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import wait_for
 
 FEW_KEYS = 1_000

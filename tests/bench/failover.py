@@ -24,9 +24,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.e2e.writers import Writers, violations
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.writers import Writers, violations
 
 _DEFAULT = "[storage]\nreserve_mib = 64"
 """The default reserve, which test clusters otherwise reduce."""

@@ -20,8 +20,8 @@ from coordd.client import Client
 from coordd.client.aio import AsyncClient
 from tests.bench.endurance import FEW_KEYS, PAUSE
 from tests.bench.load import VALUE_BYTES
-from tests.e2e.agents import coordctl
-from tests.e2e.groups.cluster import GroupCluster
+from tests.support.agents import coordctl
+from tests.support.group_cluster import GroupCluster
 
 PREFIX = "flood/"
 _MARGIN_S = 2.0

@@ -20,8 +20,8 @@ from tests.bench.shared import cpu_seconds
 from tests.bench.speed import deployments
 from tests.bench.speed.deployments import Deployment
 from tests.bench.speed.loads import etcd_puts
-from tests.compat.clients.packages import LeftOutError
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, LeaseKeeper, prefix
+from tests.support.packages import LeftOutError
 from tests.support.waiting import wait_for
 
 TTL_S = 10

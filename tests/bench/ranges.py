@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from coordd.messages.keyspace import ReadRange
 from coordd_agent.etcd.keys import range_of
-from tests.unit.state.keys.ranges import LAYOUTS, put_all, read, with_history
+from tests.support.state.ranges import LAYOUTS, put_all, read, with_history
 
 MAX_RATIO = 2.0
 READS = 2_000

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 
 
 def main() -> None:

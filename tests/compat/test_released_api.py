@@ -17,9 +17,8 @@ from typing import Any
 
 import pytest
 
-from tests.reference.pages import DIRECTORY
-
 RELEASED = Path(__file__).with_name("released_api.txt")
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
 
 
 def defined_in(node: ast.Module | ast.ClassDef) -> set[str]:
@@ -43,7 +42,7 @@ def defined_in(node: ast.Module | ast.ClassDef) -> set[str]:
 def reference_names() -> Iterator[tuple[str, list[str]]]:
     """Yield the locations and names of docs/reference/python.md, as `released_api.txt` writes them."""
     module = owner = ""
-    for line in (DIRECTORY / "python.md").read_text(encoding="utf-8").splitlines():
+    for line in REFERENCE.read_text(encoding="utf-8").splitlines():
         if line.startswith("## "):
             module = line[3:]
         elif line.startswith("### "):

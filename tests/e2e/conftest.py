@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.systemd import installed
+from tests.support.cluster import ServerCluster
 
 
 @pytest.fixture(scope="session")

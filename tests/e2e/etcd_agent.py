@@ -11,8 +11,8 @@ import grpc
 
 from coordd.testing import Cluster
 from coordd_agent.etcd.connection import wire
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

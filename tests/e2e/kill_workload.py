@@ -3,8 +3,8 @@
 import random
 import time
 
-from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.e2e.writers import Writers
+from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.writers import Writers
 
 
 class KillWorkload:

@@ -14,8 +14,8 @@ from pathlib import Path
 from coordd.client import Client
 from coordd.messages import command as c
 from coordd.transport.security import load_key_file
-from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster, wait_for
+from tests.support.agents import AgentProcess, coordctl
+from tests.support.cluster import ServerCluster, wait_for
 
 DIRECTORY = Path(__file__).with_name("saved")
 

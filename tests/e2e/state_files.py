@@ -4,7 +4,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from tests.e2e.cluster import ServerCluster, ServerProcess, put
+from tests.support.cluster import ServerCluster, ServerProcess, put
 from tests.support.waiting import wait_for
 
 FAULTY_MEMORY = (

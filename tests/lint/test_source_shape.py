@@ -25,6 +25,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = {"coordd": ROOT / "coordd", "coordd_agent": ROOT / "agent", "coordd_cli": ROOT / "cli"}
+LAYERED = PACKAGES | {"tests": ROOT}
+"""The packages that have import contracts, and the directories that contain them."""
 MAX_FUNCTION_LINES = 60
 
 # "path::Class.function" that may be longer, with the reason. A line that is no longer needed fails test_functions_stay_short.
@@ -264,6 +266,10 @@ FORBIDDEN: dict[str, list[Import]] = {
         Import(anywhere, "dnslib")
         for anywhere in (planted("server"), AGENT, "coordd_agent.checks.planted", "coordd_cli.planted")
     ],
+    "test-layers": [
+        Import(f"tests.{importer}.planted", f"tests.{imported}.planted")
+        for importer, imported in itertools.pairwise(["support", "correctness", "compat", "bench", "unit", "e2e"])
+    ],
 }
 
 # Imports that every contract must allow.
@@ -321,19 +327,19 @@ def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
 def module_file(tree: Path, module: str) -> Path:
     """Return the module's file below `tree`, or the __init__.py if it is an existing package."""
     package, *rest = module.split(".")
-    directory = (tree / PACKAGES[package].name).joinpath(package, *rest)
+    directory = (tree / LAYERED[package].relative_to(ROOT)).joinpath(package, *rest)
     return directory / "__init__.py" if directory.is_dir() else directory.with_suffix(".py")
 
 
 def plant(tree: Path, imports: list[Import]) -> None:
     """Create an empty copy of each module below `tree`, and add the imports."""
     shutil.copy(ROOT / "pyproject.toml", tree)
-    for name, directory in PACKAGES.items():
+    for name, directory in LAYERED.items():
         for source in (directory / name).rglob("*.py"):
             copy = tree / source.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.touch()
-    ours = [module for edge in imports for module in edge if module.split(".")[0] in PACKAGES]
+    ours = [module for edge in imports for module in edge if module.split(".")[0] in LAYERED]
     for module in ours:
         module_file(tree, module).touch()
     for importer, imported in imports:
@@ -341,9 +347,10 @@ def plant(tree: Path, imports: list[Import]) -> None:
             file.write(f"import {imported}\n")
 
 
-def test_no_import_cycles() -> None:
-    """Imports inside functions and under TYPE_CHECKING count too."""
-    graph = grimp.build_graph(*PACKAGES, cache_dir=None)
+@pytest.mark.parametrize("packages", [list(PACKAGES), ["tests"]], ids=["source", "tests"])
+def test_no_import_cycles(packages: list[str]) -> None:
+    """Imports inside functions count too, and in the source also those under TYPE_CHECKING."""
+    graph = grimp.build_graph(*packages, exclude_type_checking_imports="tests" in packages, cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 

@@ -4,10 +4,12 @@ import asyncio
 import inspect
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-__all__ = ["TIMEOUT_S", "eventually", "wait_for"]
+from coordd.testing.readiness import Metrics, find_pending
+
+__all__ = ["TIMEOUT_S", "eventually", "wait_for", "wait_until_ready"]
 
 T = TypeVar("T")
 
@@ -29,6 +31,17 @@ def wait_for(condition: Callable[[], T | None], what: str = "", *, timeout_s: fl
         assert waited_s < timeout_s, f"timed out after {timeout_s} s: {what or condition}"
         time.sleep(min(0.005 + waited_s / 5, 0.2))
     return value
+
+
+def wait_until_ready(
+    servers: Callable[[], Sequence[Metrics]] = list, agents: Callable[[], Sequence[Metrics]] = list
+) -> None:
+    """Wait until these metrics show a leader, the final feature level and registered nodes."""
+    try:
+        wait_for(lambda: not find_pending(servers(), agents()), "the start")
+    except AssertionError as error:
+        error.add_note(find_pending(servers(), agents()))
+        raise
 
 
 async def eventually(

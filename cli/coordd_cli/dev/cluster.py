@@ -254,8 +254,8 @@ def _wait_for_node(place: _DevCluster, running: list[LocalProgram]) -> None:
                 return False
             if answer.filtered and not token:
                 raise dev_acl.locked_out(place.folder)
-            # The claim creates the node with its check. The tagged addresses follow in a second write.
-            complete = (entry for entry in catalog.entries if entry.node.tagged_addresses)
+            # The claim creates the node with its check. The agent's version follows in a later write.
+            complete = (entry for entry in catalog.entries if entry.node.later.get("agent_version"))
             return any(info.check.status == "passing" for entry in complete for info in entry.checks)
 
         wait_for("registering the node", look, READY_S)

@@ -25,6 +25,7 @@ from coordd.processes.children import (
 )
 from coordd.testing.links import Link, Links
 from coordd.testing.programs import LocalAgent, LocalServer
+from coordd.testing.readiness import Metrics, find_pending
 
 _MULTI_SERVER_RAFT = {"heartbeat_ms": 50, "election_ms": 500}
 _ANSWER_S = 1.0
@@ -57,6 +58,13 @@ class Server(LocalServer):
         self.reconnect()
 
 
+def _metrics(client: Client, server: Server) -> Metrics:
+    try:
+        return client.info(server.client_address).figures
+    except CoorddError:
+        return {}
+
+
 class Cluster:
     """A cluster of new servers, which runs during a `with` block.
 
@@ -87,10 +95,13 @@ class Cluster:
         self.close()
 
     def start(self) -> None:
-        """Start all servers, and wait until the cluster accepts writes. Raises: ProcessError."""
+        """Start all servers, and wait until the cluster accepts all writes. Raises: ProcessError."""
+        is_new = not any(server.started for server in self.servers)
         for server in self.servers:
             server.start()
         self.leader()
+        if is_new:  # later, a test may have paused or partitioned a server
+            self._wait_until_ready()
 
     def close(self) -> None:
         """Kill all servers and remove their directory."""
@@ -154,15 +165,18 @@ class Cluster:
             for node in nodes.nodes if isinstance(nodes, Nodes) else ():
                 client.write(Deregister(node.node))
 
+    def _wait_until_ready(self) -> None:
+        with Client(self.addresses, timeout=_ANSWER_S) as client:
+
+            def is_ready() -> bool:
+                return not find_pending([_metrics(client, server) for server in self.servers])
+
+            wait_for("the start of the cluster", is_ready, READY_S)
+
     def _find_leader(self, client: Client) -> Server | None:
         for server in self.servers:
-            if not server.running:
-                continue
-            try:
-                if client.info(server.client_address).figures.get("role") == "leader":
-                    return server
-            except CoorddError:
-                continue
+            if server.running and _metrics(client, server).get("role") == "leader":
+                return server
         if not any(server.running for server in self.servers):
             self.servers[0].check_alive()
         return None

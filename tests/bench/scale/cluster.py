@@ -25,7 +25,7 @@ from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from tests.bench.scale.clock import SharedClock
 from tests.bench.scale.server import Counter, open_counters
 from tests.bench.shared import cpu_seconds
-from tests.e2e.launchers import command_launcher
+from tests.support.launchers import command_launcher
 from tests.support.ports import own_ports
 
 TIMEOUT = 120.0

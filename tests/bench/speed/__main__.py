@@ -12,7 +12,7 @@ import statistics
 
 from tests.bench.speed.measure import Result, Sample, compare, idle_usage
 from tests.bench.speed.suites import SUITES
-from tests.compat.clients.packages import LeftOutError
+from tests.support.packages import LeftOutError
 
 _HEADER = """\
 | Load | coordd, per second | Peer | Ratio | CPU, µs: agent, leader, follower | Peer: the same | Generator, cores |

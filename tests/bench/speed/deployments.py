@@ -14,10 +14,10 @@ import psutil
 
 from tests.bench.etcd import etcd_servers, leader_first
 from tests.bench.speed.measure import Roles
-from tests.compat.clients.packages import debian_program
 from tests.compat.differential.programs import RELEASE, consul
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
+from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

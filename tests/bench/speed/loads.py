@@ -17,7 +17,7 @@ from coordd_agent.etcd.connection import wire
 from tests.bench.etcd import PUT, RANGE
 from tests.bench.grpc_calls import call, call_in_turns, follow
 from tests.bench.load import KEYS, VALUE_BYTES, key_name
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 
 _TXN, _WATCH = "/etcdserverpb.KV/Txn", "/etcdserverpb.Watch/Watch"
 _KEYS_PER_TXN = 50

@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 
 from coordd.messages.client import Consistency
-from tests.bench import api_server
 from tests.bench.load import Load
 from tests.bench.speed import consul_loads, deployments, loads
 from tests.bench.speed.deployments import Deployment
 from tests.bench.speed.measure import Case, Target
 from tests.bench.writes import tokens
-from tests.compat.clients.packages import LeftOutError
+from tests.compat.clients import api_server
+from tests.support.packages import LeftOutError
 
 CONSUL_PORT = 20100
 """The first of the five ports that Consul takes."""

@@ -35,7 +35,7 @@ from tests.compat.clients import (
     tooz,
     vault,
 )
-from tests.compat.clients.packages import LEFT_OUT, LeftOutError
+from tests.support.packages import LEFT_OUT, LeftOutError
 
 CLIENTS: dict[str, Callable[[], bool]] = {
     "py-consul": py_consul.run,

@@ -6,9 +6,9 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.packages import debian_program
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 __all__ = ["run"]

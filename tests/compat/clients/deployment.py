@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 import psutil
 
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

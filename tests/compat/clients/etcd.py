@@ -5,9 +5,9 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.compat.clients.packages import debian_program, environment, source
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import run_pytest, suite_environment
+from tests.support.packages import debian_program, environment, source
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 

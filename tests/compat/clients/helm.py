@@ -25,7 +25,7 @@ from tests.compat.clients.kubernetes_cluster import (
     require_needs,
     run_in_cluster,
 )
-from tests.compat.clients.packages import LeftOutError, conda_programs
+from tests.support.packages import LeftOutError, conda_programs
 from tests.support.released import LAST_RELEASE, is_in_history, unpack
 from tests.support.waiting import wait_for
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from coordd.testing import Cluster
 from tests.compat.clients.containers import ROOT, built_image, podman
 from tests.compat.clients.deployment import START_TIMEOUT_S
-from tests.compat.clients.packages import DIRECTORY, LeftOutError
-from tests.e2e.agents import AgentProcess, coordctl
+from tests.support.agents import AgentProcess, coordctl
+from tests.support.packages import DIRECTORY, LeftOutError
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, is_in_history
 from tests.support.runner.needs import is_there

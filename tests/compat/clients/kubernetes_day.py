@@ -21,10 +21,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tests.bench.api_server import MAPS, TOKEN, Client, api_server
+from tests.compat.clients.api_server import MAPS, TOKEN, Client, api_server
 from tests.compat.clients.kubernetes_cluster import STORAGE_ERRORS, installed, run_isolated
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tests.bench.api_server import Client, api_server
+from tests.compat.clients.api_server import Client, api_server
 from tests.compat.clients.deployment import START_TIMEOUT_S, retry_until
 from tests.compat.clients.kubernetes_cluster import ISOLATED_ADDRESS, run_isolated, storage
 

@@ -4,8 +4,8 @@ import re
 import tomllib
 from pathlib import Path
 
-from tests.compat.clients.packages import environment
 from tests.compat.clients.suites import run_pytest
+from tests.support.packages import environment
 
 __all__ = ["run"]
 

@@ -22,7 +22,7 @@ from tests.compat.clients.example_site import (
     ask_before,
     copy_for_consul,
 )
-from tests.compat.clients.packages import debian_program
+from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 

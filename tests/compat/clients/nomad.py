@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment, request, request_json, retry_until
-from tests.compat.clients.packages import conda_programs
+from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
 
 __all__ = ["run"]

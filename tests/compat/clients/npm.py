@@ -3,9 +3,9 @@
 import subprocess
 from pathlib import Path
 
-from tests.compat.clients.packages import npm_packages
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.packages import npm_packages
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 

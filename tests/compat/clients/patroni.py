@@ -24,10 +24,10 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from tests.compat.clients.packages import DEBIAN_PYTHON, libraries
 from tests.compat.clients.tcp_proxy import Link
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
+from tests.support.packages import DEBIAN_PYTHON, libraries
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 

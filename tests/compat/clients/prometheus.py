@@ -17,10 +17,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.support.mounts import with_name_server
+from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.compat.clients.packages import environment
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.packages import environment
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 

@@ -2,8 +2,8 @@
 
 import re
 
-from tests.compat.clients.packages import environment, source
 from tests.compat.clients.suites import run_pytest
+from tests.support.packages import environment, source
 
 __all__ = ["run"]
 

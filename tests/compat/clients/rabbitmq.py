@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 from tests.compat.clients.deployment import START_TIMEOUT_S, Deployment, deployment, retry_until
-from tests.compat.clients.packages import conda_programs
+from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
 
 __all__ = ["run"]

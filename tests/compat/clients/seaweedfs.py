@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.compat.clients.deployment import Deployment, deployment, request, request_json, retry_until
-from tests.compat.clients.packages import conda_programs
+from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
 
 __all__ = ["run"]

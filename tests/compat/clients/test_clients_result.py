@@ -1,7 +1,7 @@
 """The overall exit code of a run of third-party clients."""
 
 from tests.compat.clients.__main__ import FAILED, WORKS, overall
-from tests.compat.clients.packages import LEFT_OUT
+from tests.support.packages import LEFT_OUT
 
 
 def test_skipped_client_is_reported_and_a_failed_one_fails_the_run() -> None:

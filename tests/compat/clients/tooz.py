@@ -1,8 +1,8 @@
 """OpenStack's tooz (`consul://` and `etcd3+http://`) with the coordination suite of its source distribution."""
 
-from tests.compat.clients.packages import environment, source
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import run_pytest, suite_environment
+from tests.support.packages import environment, source
 from tests.support.ports import own_ports
 
 __all__ = ["run"]

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from tests.compat.clients.deployment import Deployment, deployment, request_json, retry_until
-from tests.compat.clients.packages import conda_programs
+from tests.support.packages import conda_programs
 from tests.support.ports import own_ports
 
 __all__ = ["run"]

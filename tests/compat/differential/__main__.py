@@ -11,7 +11,6 @@ import sys
 import time
 from functools import partial
 
-from tests.compat.clients.packages import LEFT_OUT, LeftOutError
 from tests.compat.differential.accepted import is_accepted
 from tests.compat.differential.areas import AREAS, WITH_ACCESS_CONTROL
 from tests.compat.differential.differences import Difference, differences
@@ -19,6 +18,7 @@ from tests.compat.differential.programs import consul, coordd
 from tests.compat.differential.shrinking import shorten, simplify
 from tests.compat.differential.side import Side
 from tests.compat.differential.steps import Step
+from tests.support.packages import LEFT_OUT, LeftOutError
 
 SETTLED_S = 5.0
 """How long a request is repeated if its response is eventually consistent or randomized."""

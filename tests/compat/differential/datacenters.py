@@ -9,12 +9,12 @@ import argparse
 import random
 import sys
 
-from tests.compat.clients.packages import LEFT_OUT, LeftOutError
 from tests.compat.differential.__main__ import Pair, show_all
 from tests.compat.differential.areas import catalog, kv, query, session
 from tests.compat.differential.programs import Ports, two_consuls, two_coordds
 from tests.compat.differential.side import Answer, Side
 from tests.compat.differential.steps import Step
+from tests.support.packages import LEFT_OUT, LeftOutError
 
 AREAS = (catalog, kv, query, session)
 DATACENTERS = ("dc2", "dc2", "dc2", "DC2", "dc1", "none", "")

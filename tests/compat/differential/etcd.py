@@ -18,10 +18,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
-from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
 from tests.compat.differential.shrinking import shorten
+from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

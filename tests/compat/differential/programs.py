@@ -10,9 +10,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.compat.clients.packages import debian_program
 from tests.compat.clients.plugins.coordctl_dev import Dev
 from tests.compat.clients.suites import suite_environment
+from tests.support.packages import debian_program
 from tests.support.waiting import wait_for
 
 __all__ = ["MANAGEMENT", "Ports", "consul", "coordd", "two_consuls", "two_coordds"]

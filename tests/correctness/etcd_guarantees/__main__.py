@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 
 from coordd.processes.children import ProcessError
-from tests.compat.clients.packages import LEFT_OUT, LeftOutError
 from tests.correctness import etcd_guarantees
 from tests.correctness.etcd_guarantees.activity import LEASE_MINIMUM, activity, lease_activity, shortfalls
 from tests.correctness.etcd_guarantees.checks import violations
@@ -19,6 +18,7 @@ from tests.correctness.etcd_guarantees.history import History
 from tests.correctness.etcd_guarantees.lease_workload import LeaseWorkload
 from tests.correctness.etcd_guarantees.targets import Coordd, Etcd, Target
 from tests.correctness.etcd_guarantees.workload import Workload
+from tests.support.packages import LEFT_OUT, LeftOutError
 
 _EXAMPLES = 3
 _WORKLOADS = ("keys", "leases")

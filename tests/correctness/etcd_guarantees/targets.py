@@ -13,12 +13,12 @@ from coordd.messages.client import Info, InfoRequest
 from coordd.processes.children import Daemon
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_agent.etcd.connection import wire
-from tests.compat.clients.packages import debian_program
 from tests.correctness.etcd_guarantees.activity import COORDD_MINIMUM, MINIMUM, REPLICA_MINIMUM
 from tests.correctness.etcd_guarantees.admin import ADMIN_TOKEN, Admin
 from tests.correctness.etcd_guarantees.network import Network
-from tests.e2e.cluster import request_once
-from tests.e2e.launchers import command_launcher
+from tests.support.cluster import request_once
+from tests.support.launchers import command_launcher
+from tests.support.packages import debian_program
 from tests.support.ports import own_ports
 
 ETCD_RELEASE = "trixie"

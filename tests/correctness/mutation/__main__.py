@@ -8,7 +8,7 @@ from tests.correctness.mutation import MUTATIONS, Mutation
 from tests.correctness.mutation.trial import is_detected_by, preload
 from tests.correctness.sim.bugs import BUGS
 from tests.correctness.sim.parallel import map_forked
-from tests.correctness.sim.part import add_option, part_of
+from tests.support.part import add_option, part_of
 
 
 def run_case(case: tuple[Mutation, str]) -> tuple[bool, float]:

@@ -15,7 +15,7 @@ from coordd.messages.peer import (
 )
 from coordd.raft.progress import Progress
 from coordd.types import Configuration, LogSlice, LogWrite, SnapshotMeta
-from tests.unit.raft.cluster import RaftServer
+from tests.support.raft.cluster import RaftServer
 
 KINDS: dict[str, type] = {
     "vote": RequestVote,

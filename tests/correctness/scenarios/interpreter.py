@@ -18,8 +18,8 @@ from tests.correctness.scenarios.formatting import (
     describe_write,
     status,
 )
-from tests.unit.raft.builders import append, vote_request
-from tests.unit.raft.cluster import RaftCluster, RaftServer, command, configuration, make_slice, member, sid
+from tests.support.raft.builders import append, vote_request
+from tests.support.raft.cluster import RaftCluster, RaftServer, command, configuration, make_slice, member, sid
 
 
 class TracingCluster(RaftCluster):

@@ -18,9 +18,9 @@ from tests.correctness.sim.agents.system import fix_hash_seed
 from tests.correctness.sim.bugs import BUGS, PROGRESS
 from tests.correctness.sim.mutation import planted
 from tests.correctness.sim.parallel import map_forked
-from tests.correctness.sim.part import add_option, part_of
 from tests.correctness.sim.run import run
 from tests.correctness.sim.virtual.environment import Options
+from tests.support.part import add_option, part_of
 
 FILE = Path(__file__).with_name("planted.tsv")
 SIMULATED_S = 20.0

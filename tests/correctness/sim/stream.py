@@ -44,9 +44,9 @@ from tests.correctness.sim.run import Outcome, run
 from tests.correctness.sim.simulation import Simulation
 from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest
-from tests.unit.server.builders import write
-from tests.unit.state.backups.exported import export_of
-from tests.unit.state.harness import StateHarness as State
+from tests.support.server.builders import write
+from tests.support.state.exported import export_of
+from tests.support.state.harness import StateHarness as State
 
 ROOT = "root"
 TOKENS = (ROOT, "first", "second")

@@ -8,7 +8,7 @@ from coordd.client import Client
 from coordd.client.archives import restore, save
 from coordd.errors import NotFoundError
 from coordd.messages.archive import ArchiveInfo
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, get_value
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, get_value
 from tests.support.waiting import wait_for
 
 

@@ -23,8 +23,8 @@ from coordd.errors import CoorddError
 from coordd.processes.children import program
 from coordd.state.backups.loading import load
 from coordd.state.machine import Machine
-from tests.e2e.agents import run_coordctl
-from tests.e2e.cluster import ServerCluster, get_value, put
+from tests.support.agents import run_coordctl
+from tests.support.cluster import ServerCluster, get_value, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECONDS = float(os.environ.get("COORDD_BACKUP_SECONDS", "3"))

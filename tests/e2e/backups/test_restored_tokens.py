@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 

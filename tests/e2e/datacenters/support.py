@@ -9,8 +9,8 @@ import psutil
 from coordd.client import Client, request_types
 from coordd.errors import NoPathError, OutcomeUnknownError
 from coordd.testing import Cluster
-from tests.e2e.agents import run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 

@@ -20,9 +20,9 @@ from coordd.messages.datacenter import Datacenters, DatacentersRequest
 from coordd.messages.query import Health, KvGet, KvPairs, ListTokens, ServiceHealth
 from coordd.processes.children import program
 from coordd.testing import Cluster
-from tests.e2e.agents import coordctl_output, run_coordctl
-from tests.e2e.cluster import ServerCluster, get_value
 from tests.e2e.datacenters.support import child_pids, datacenter, get_remote, join, wait_for_remote
+from tests.support.agents import coordctl_output, run_coordctl
+from tests.support.cluster import ServerCluster, get_value
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

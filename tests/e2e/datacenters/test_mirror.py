@@ -12,8 +12,8 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConflictError, CoorddError
 from coordd.testing import Cluster
-from tests.e2e.agents import coordctl_output
 from tests.e2e.datacenters.support import datacenter, join
+from tests.support.agents import coordctl_output
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

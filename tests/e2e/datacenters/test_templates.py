@@ -4,8 +4,8 @@ from pathlib import Path
 
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
-from tests.e2e.agents import coordctl_output
 from tests.e2e.datacenters.support import datacenter, get_remote, join, wait_for_remote
+from tests.support.agents import coordctl_output
 from tests.support.waiting import TIMEOUT_S
 
 

@@ -39,9 +39,9 @@ from coordd.messages.client import (
     TransferRequest,
 )
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, Query
-from tests.e2e.cluster import DirectConnection, ServerCluster, ServerProcess, put
+from tests.support.cluster import DirectConnection, ServerCluster, ServerProcess, put
+from tests.support.storage.wal import read_frames
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.storage.wal import read_frames
 
 OUTCOMES = ("refused", "resynced", "harmless", "wrong", "crashed")
 KNOWN = "known/"

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from coordd.storage.high_water import read_mark
 from coordd.storage.journal import JOURNAL
-from tests.unit.storage.wal import read_frames
+from tests.support.storage.wal import read_frames
 
 Ranges = list[tuple[int, int]]
 """Sorted half-open byte ranges."""

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from coordd.storage.log_store import LogStore
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.disks.disk import LoopDisk
+from tests.support.cluster import ServerCluster
 
 SMALL_JOURNAL = "import coordd.storage.journaled_log as log; log.JournaledLog.__init__.__defaults__ = (1,)"
 """Moves each group commit from the journal into raft.db immediately."""

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.query import KvPair, KvPairs
-from tests.e2e.cluster import seeded_rng
 from tests.e2e.disks import corruption
 from tests.e2e.disks.bitflips import KINDS, SETTINGS, UNCHECKED, Campaign, NoBytesInUseError, snapshot_harness
 from tests.e2e.disks.corruption import KNOWN, Corruption, CorruptionHarness, Verdict, are_older, value_of
 from tests.e2e.disks.flips import allocated, choose, flip
 from tests.e2e.state_files import checkpoint, corrupt
-from tests.unit.storage.support import copy_of, filled
+from tests.support.seeds import seeded_rng
+from tests.support.storage.raft_log import copy_of, filled
 
 CUTOFFS = int(os.environ.get("COORDD_CUTOFFS", "1"))
 """The number of random lengths, in addition to zero and all but one byte."""

@@ -10,8 +10,8 @@ import pytest
 
 from coordd.storage.resync import KEPT
 from coordd.storage.snapshot_store import EVIDENCE
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
 from tests.e2e.state_files import FAULTY_MEMORY, checkpoint, compact_past, corrupt, fill, state_file
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, wait_for_log
 from tests.support.waiting import wait_for
 
 SMALL = """

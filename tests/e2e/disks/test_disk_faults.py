@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster, ServerProcess, seeded_rng
 from tests.e2e.disks import shim
 from tests.e2e.disks.shim import Shim
-from tests.e2e.writers import Writers, violations
+from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.seeds import seeded_rng
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.writers import Writers, violations
 
 SETTINGS = """
 [storage]

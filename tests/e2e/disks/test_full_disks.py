@@ -19,10 +19,10 @@ from coordd.messages.client import Consistency
 from coordd.messages.command import Deregister, KvDeleteTree, Register, ServiceDefinition
 from coordd.messages.keyspace import SetHistory
 from coordd.storage.snapshot_store import EVIDENCE
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
-from tests.e2e.writers import Writers, violations
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, put, retry, wait_for_log
 from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.writers import Writers, violations
 
 pytestmark = [
     pytest.mark.needs("mounts"),

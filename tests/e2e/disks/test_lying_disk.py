@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import seeded_rng
 from tests.e2e.disks import shim
 from tests.e2e.disks.disk import LoopDisk
 from tests.e2e.disks.power_cut import SMALL_JOURNAL, cluster_on, cut_power, find_losses
 from tests.e2e.disks.shim import Shim
 from tests.e2e.kill_workload import KillWorkload
-from tests.e2e.writers import violations
+from tests.support.seeds import seeded_rng
 from tests.support.waiting import wait_for
+from tests.support.writers import violations
 
 pytestmark = [
     pytest.mark.needs("mounts", "mkfs.ext4", "gcc"),

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.keyspace import SetHistory
-from tests.e2e.cluster import retry, seeded_rng
 from tests.e2e.disks.disk import LoopDisk
 from tests.e2e.disks.power_cut import SMALL_JOURNAL, cluster_on, cut_power, find_losses
 from tests.e2e.kill_workload import KillWorkload
 from tests.e2e.logs import differences
-from tests.e2e.writers import violations
+from tests.support.cluster import retry
+from tests.support.seeds import seeded_rng
+from tests.support.writers import violations
 
 CUTS = int(os.environ.get("COORDD_CUTS", "5"))
 NOT_SYNCED = (

@@ -24,7 +24,7 @@ from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
 from coordd.storage.snapshot_store import SnapshotStore
 from tests.e2e.disks.disk import LoopDisk
-from tests.unit.storage.support import NAME, append
+from tests.support.storage.raft_log import NAME, append
 
 pytestmark = pytest.mark.needs("mounts", "mkfs.ext4")
 

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import coordctl, coordctl_output, run_coordctl
-from tests.e2e.groups.cluster import GroupCluster
+from tests.support.agents import coordctl, coordctl_output, run_coordctl
+from tests.support.group_cluster import GroupCluster
 from tests.support.waiting import wait_for
 
 COORDCTL_WITHOUT_GROUPS = """

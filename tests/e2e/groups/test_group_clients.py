@@ -17,7 +17,7 @@ from coordd.messages.groups import Groups, ListGroups, MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys
 from tests.e2e.etcd_agent import EtcdAgent
-from tests.e2e.groups.cluster import GroupCluster, try_remove_group
+from tests.support.group_cluster import GroupCluster, try_remove_group
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 MOVED = "metrics/"

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from coordd.client import Client
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.groups.cluster import ChainWriter, GroupCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.group_cluster import ChainWriter, GroupCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

@@ -4,8 +4,8 @@ import json
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import coordctl, run_coordctl
-from tests.e2e.groups.cluster import ChainWriter, GroupCluster
+from tests.support.agents import coordctl, run_coordctl
+from tests.support.group_cluster import ChainWriter, GroupCluster
 from tests.support.waiting import wait_for
 
 FAST_PLACEMENT = [

@@ -7,8 +7,8 @@ import urllib.request
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.groups.cluster import GroupCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.group_cluster import GroupCluster
 
 
 def test_consul_snapshot_saves_and_restores_the_keys_of_a_group(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest, ServersRequest
 from coordd.messages.client import Servers as ServerList
 from coordd.types import server_name
-from tests.e2e.agents import coordctl, run_coordctl
-from tests.e2e.cluster import TOLERANT
-from tests.e2e.groups.cluster import GroupCluster
+from tests.support.agents import coordctl, run_coordctl
+from tests.support.cluster import TOLERANT
+from tests.support.group_cluster import GroupCluster
 from tests.support.waiting import wait_for
 
 

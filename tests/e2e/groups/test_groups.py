@@ -18,9 +18,9 @@ from coordd.messages.groups import Groups, ListGroups, MoveKeys, RemoveGroup
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, Mirrors
 from coordd.messages.query import KvGet
-from tests.e2e.cluster import TRANSIENT_ERRORS, request_once
 from tests.e2e.datacenters.support import child_pids
-from tests.e2e.groups.cluster import ChainWriter, GroupCluster, try_remove_group
+from tests.support.cluster import TRANSIENT_ERRORS, request_once
+from tests.support.group_cluster import ChainWriter, GroupCluster, try_remove_group
 from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 

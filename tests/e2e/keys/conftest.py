@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.cluster import ServerCluster
 
 
 @pytest.fixture

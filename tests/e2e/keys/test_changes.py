@@ -14,7 +14,7 @@ from coordd.messages.command import KvDelete, KvPut, Step
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvList
 from coordd.testing.cluster import Cluster
-from tests.e2e.agents import AgentProcess
+from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))

@@ -21,9 +21,9 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import ListPolicies, ListTokens, ResolveToken
 from coordd.testing import Cluster
 from coordd_agent.etcd.connection import wire
-from tests.e2e.agents import coordctl, run_coordctl
-from tests.e2e.cluster import DirectConnection, ServerCluster
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.agents import coordctl, run_coordctl
+from tests.support.cluster import DirectConnection, ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))

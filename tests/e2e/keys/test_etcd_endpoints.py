@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from coordd.testing import Cluster
-from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

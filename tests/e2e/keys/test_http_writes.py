@@ -6,8 +6,8 @@ import urllib.request
 from contextlib import closing
 from functools import partial
 
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, retry
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, retry
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

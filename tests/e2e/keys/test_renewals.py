@@ -17,9 +17,9 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Cre
 from coordd_agent.etcd.caller import KEEP_ALIVE
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
 from tests.support import released
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

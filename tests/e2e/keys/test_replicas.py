@@ -10,8 +10,8 @@ from coordd.messages.command import KvPut
 from coordd.messages.keyspace import KeyChange
 from coordd_agent.etcd.connection import wire
 from coordd_agent.keys.feeds import Feeds, KeyRange
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

@@ -17,7 +17,7 @@ from coordd_cli.connect import Link
 from coordd_cli.settings import resolve
 from coordd_cli.sync.cluster import apply
 from coordd_cli.sync.plan import make_plan
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import Cli
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from coordd.messages.query import Checks, ListChecks
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = 500

@@ -19,8 +19,8 @@ from coordd.client.settings import clock
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ListLocks, Locks
 from coordd.testing import Cluster
-from tests.e2e.cluster import DirectConnection
 from tests.support import fork_server
+from tests.support.cluster import DirectConnection
 
 HOLDERS = int(os.environ.get("COORDD_HOLDERS", "2"))
 AT_ONCE = 8

@@ -19,7 +19,7 @@ from coordd.messages.client import Body, Error, Read, Renewed, RenewSession, Rep
 from coordd.messages.command import Command, LockAcquire, LockGrant, encode
 from coordd.messages.query import KvGet, KvPairs, ListLocks, Locks
 from coordd.testing import Cluster
-from tests.e2e.cluster import DirectConnection, ServerCluster, get_value, put
+from tests.support.cluster import DirectConnection, ServerCluster, get_value, put
 from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -22,11 +22,11 @@ from coordd.errors import CoorddError
 from coordd.messages.lock import ForceLockRelease
 from coordd.testing import Cluster
 from coordd.testing.links import Link
-from tests.e2e.agents import AgentProcess
 from tests.e2e.locks import history
 from tests.e2e.locks.contender import NAMES, TASKS, TTL
 from tests.e2e.locks.history import Claim, Write
 from tests.support import fork_server
+from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 GRANTS = int(os.environ.get("COORDD_GRANTS", "300"))
@@ -165,8 +165,7 @@ def start_contenders(cluster: Cluster, agent: AgentProcess, directory: Path) -> 
 
 @pytest.mark.timeout(300 + GRANTS)
 def test_exclusive_holders_never_overlap(tmp_path: Path, clocks: mmap.mmap) -> None:
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
+    seed = random.getrandbits(32)
     with Cluster(3) as cluster, ExitStack() as stack:
         agent = AgentProcess(cluster, "a")
         stack.callback(agent.kill)

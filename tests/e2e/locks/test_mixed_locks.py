@@ -8,8 +8,8 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.etcd_agent import EtcdAgent
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 NAME = "job"

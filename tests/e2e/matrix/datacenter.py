@@ -12,8 +12,8 @@ from coordd.client import Client
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import ClusterSecret, generate, write_key_file
-from tests.e2e.cluster import hold_port_block
-from tests.e2e.launchers import python_launcher, shift_clock
+from tests.support.cluster import hold_port_block
+from tests.support.launchers import python_launcher, shift_clock
 from tests.support.small_disk import small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -28,9 +28,9 @@ from typing import Any
 
 from coordd.client import EphemeralKey
 from coordd.errors import CoorddError
-from tests.e2e.launchers import exec_statement, python_command
 from tests.e2e.matrix.datacenter import Datacenter, Process
 from tests.support import fork_server
+from tests.support.launchers import exec_statement, python_command
 from tests.support.small_disk import BALLAST, fill
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -1,7 +1,7 @@
 """Configures servers to bootstrap from a shared secret, and reads the outcome from their logs."""
 
 from coordd.transport.security import ClusterSecret
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 
 

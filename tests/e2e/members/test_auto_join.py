@@ -11,11 +11,11 @@ from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import TransferRequest
 from coordd.transport.security import ClusterSecret
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.e2e.members.shared_secret import all_know_a_leader, share_secret
-from tests.e2e.writers import Writers, violations
+from tests.support.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.writers import Writers, violations
 
 
 def bootstrap(cluster: ServerCluster, *, admit: bool) -> None:

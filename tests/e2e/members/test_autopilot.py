@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from coordd.messages.autopilot import SetAutopilot
-from tests.e2e.cluster import TOLERANT, ServerCluster
-from tests.e2e.writers import Writers, violations
+from tests.support.cluster import TOLERANT, ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.writers import Writers, violations
 
 
 def voters(cluster: ServerCluster) -> set[str]:

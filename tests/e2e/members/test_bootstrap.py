@@ -8,9 +8,9 @@ from coordd.client import Client
 from coordd.messages.client import BootstrapRequest
 from coordd.messages.query import Health, ServiceHealth
 from coordd.transport.security import ClusterSecret
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, get_value, wait_for_log
 from tests.e2e.members.shared_secret import all_know_a_leader, bootstrapped_ids, share_secret
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, get_value, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.members.shared_secret import all_know_a_leader, bootstrapped_ids, share_secret
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 DIE_AT_WRITE = [

@@ -11,8 +11,8 @@ from coordd.client import Client
 from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import ClusterHealth, HealthRequest, RemoveServersRequest
 from coordd.transport.security import ClusterSecret
-from tests.e2e.agents import run_coordctl
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.agents import run_coordctl
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -14,8 +14,8 @@ from coordd.errors import CoorddError
 from coordd.messages.client import ChangeKeyRequest
 from coordd.transport.security import KeyPair, generate, secure_client, write_key_file
 from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, ServerProcess, get_value, wait_for_log
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, ServerProcess, get_value, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 WRITE_S = TIMEOUT_S

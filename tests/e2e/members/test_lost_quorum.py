@@ -11,9 +11,9 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConflictError
 from coordd.messages.client import AddServerRequest
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, wait_for_log
 from tests.support import fork_server
+from tests.support.agents import AgentProcess
+from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, wait_for_log
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SWITCHED = "the cluster was bootstrapped again: switching"

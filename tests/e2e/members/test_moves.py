@@ -1,7 +1,7 @@
 """Tests address changes of one server, and of all servers at once."""
 
 from coordd.messages.client import MoveServerRequest
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import wait_for
 
 

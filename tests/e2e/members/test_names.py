@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.e2e.cluster import ServerCluster, wait_for_log
 from tests.e2e.members import own_hosts
+from tests.support.cluster import ServerCluster, wait_for_log
 from tests.support.waiting import wait_for
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordd.messages.client import RemoveServersRequest
-from tests.e2e.cluster import ServerCluster, ServerProcess, put
+from tests.support.cluster import ServerCluster, ServerProcess, put
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 LONG_TIMEOUT = "import coordd.server.notices as notices; notices._ANSWER_S = 600.0"

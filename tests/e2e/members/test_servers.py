@@ -30,7 +30,15 @@ from coordd.messages.client import (
 from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs
 from coordd.transport.security import generate
-from tests.e2e.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess, get_value, put, retry
+from tests.support.cluster import (
+    TRANSIENT_ERRORS,
+    DirectConnection,
+    ServerCluster,
+    ServerProcess,
+    get_value,
+    put,
+    retry,
+)
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster, ServerProcess, get_value
 from tests.e2e.state_files import compact_past, fill, state_file
+from tests.support.cluster import ServerCluster, ServerProcess, get_value
 from tests.support.waiting import wait_for
 
 SMALL = """

@@ -12,7 +12,7 @@ from typing import Any, Self
 from urllib.parse import urlencode
 
 from coordd.processes.children import Daemon
-from tests.e2e.agents import AgentProcess
+from tests.support.agents import AgentProcess
 from tests.support.monitoring import rules
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for

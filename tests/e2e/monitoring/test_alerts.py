@@ -20,14 +20,14 @@ from dnslib import DNSRecord
 
 from coordd.errors import CoorddError
 from coordd.testing.links import Links
-from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.e2e.datacenters.support import datacenter
-from tests.e2e.launchers import shift_clock
 from tests.e2e.monitoring.prometheus import JOBS, Prometheus
 from tests.e2e.state_files import FAULTY_MEMORY, checkpoint, corrupt, fill, state_file
 from tests.support import fork_server, small_disk
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
 from tests.support.certificates import self_sign
+from tests.support.cluster import ServerCluster, ServerProcess, wait_for_log
+from tests.support.launchers import shift_clock
 from tests.support.monitoring import dashboard_queries
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for

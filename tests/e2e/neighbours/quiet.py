@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 from coordd.client import Client
-from tests.e2e.agents import AgentProcess
+from tests.support.agents import AgentProcess
 from tests.support.etcd_client import DEADLINE_S, EtcdClient, LeaseKeeper, prefix
 from tests.support.waiting import wait_for
 

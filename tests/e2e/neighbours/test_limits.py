@@ -10,9 +10,9 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.neighbours import noise, quiet
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.etcd_client import DEADLINE_S, EtcdClient
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for

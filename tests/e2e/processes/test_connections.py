@@ -12,7 +12,7 @@ import zmq
 from coordd.client import Client
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import close_context, open_context, open_socket
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S
 
 IDLE, HALF_DONE = 1_000, 500

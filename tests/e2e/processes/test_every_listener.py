@@ -25,8 +25,8 @@ from coordd.messages import client as wire
 from coordd.messages import local
 from coordd.messages.command import AclBootstrap, Command, RaiseFeatureLevel, encode
 from coordd_agent.consul.routes import ENDPOINTS
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, request_once
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, request_once
 from tests.support.edge_cases import STRINGS, of_type
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.consul.random_bodies import ENDLESS, body_for

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 _CREATE_CYCLES = """

@@ -5,7 +5,7 @@ import urllib.request
 from pathlib import Path
 
 from coordd.messages.client import BootstrapRequest
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -7,8 +7,8 @@ import pytest
 
 from coordd.errors import DeniedError
 from coordd.testing import Cluster
-from tests.e2e.agents import coordctl, run_coordctl
-from tests.reference.kubernetes_manifest import CHART
+from tests.support.agents import coordctl, run_coordctl
+from tests.support.helm import CHART
 
 
 def test_job_is_idempotent_and_needs_the_management_token() -> None:

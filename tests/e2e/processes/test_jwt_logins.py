@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.identity_provider import DISCOVERY_PATH, Signer, identity_provider, jwks, response
 from tests.support.waiting import TIMEOUT_S, wait_for
 

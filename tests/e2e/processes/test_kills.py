@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster, seeded_rng
 from tests.e2e.kill_workload import KillWorkload
 from tests.e2e.logs import differences
-from tests.e2e.writers import violations
+from tests.support.cluster import ServerCluster
+from tests.support.seeds import seeded_rng
+from tests.support.writers import violations
 
 ONE, ALL = (int(number) for number in os.environ.get("COORDD_KILLS", "6,1").split(","))
 NO_DEDUPLICATION = "from coordd.state.dedup import Clients; Clients.known_result = lambda self, header: None"

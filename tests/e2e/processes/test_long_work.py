@@ -8,9 +8,9 @@ from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import Command
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
+from tests.support.server.builders import expect
 from tests.support.waiting import wait_for
-from tests.unit.server.builders import expect
 
 KEYS = 3_000
 

@@ -10,8 +10,8 @@ import zmq
 
 from coordd.transport.clients import Connection, close_context, open_context
 from coordd.transport.security import generate
-from tests.e2e.agents import run_coordctl
-from tests.e2e.cluster import ServerCluster, wait_for_log
+from tests.support.agents import run_coordctl
+from tests.support.cluster import ServerCluster, wait_for_log
 from tests.support.waiting import wait_for
 
 MIB = 1 << 20

@@ -9,8 +9,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordd_agent.metrics.definitions import SCRAPE_ONLY, TABLES
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 from tests.unit.agent.consul.prometheus import samples as parse
 

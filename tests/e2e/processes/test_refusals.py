@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from coordd.transport.security import generate, write_key_file
-from tests.e2e.cluster import ServerCluster, ServerProcess
 from tests.e2e.state_files import checkpoint
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.waiting import wait_for
 
 CONFIG, STORAGE, IN_USE = 2, 3, 4

@@ -10,8 +10,8 @@ import pytest
 from coordd.processes.children import program
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import generate, write_key_file
-from tests.e2e.cluster import ServerCluster, ServerProcess
-from tests.e2e.launchers import command_launcher
+from tests.support.cluster import ServerCluster, ServerProcess
+from tests.support.launchers import command_launcher
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import ServerCluster
+from tests.support.cluster import ServerCluster
 from tests.support.pipes import full_pipe
 from tests.support.waiting import TIMEOUT_S
 

@@ -9,7 +9,7 @@ import dns.message
 import dns.query
 import dns.rdatatype
 
-from tests.e2e.agents import AgentProcess
+from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S
 
 

@@ -16,8 +16,8 @@ from coordd.messages.client import Ok
 from coordd.messages.command import CreateSession, ServiceDefinition
 from coordd.messages.local import CheckSpec, DeregisterService, RegisterService, UpdateTtlCheck
 from coordd.messages.query import Catalog, Checks, ListChecks, ListSessions, NodeCatalog, Sessions
-from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -12,8 +12,8 @@ import pytest
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken, Deregister
 from coordd.messages.query import Catalog, CatalogEntry, Checks, ListChecks, ListNodes, NodeCatalog, Nodes
 from coordd.transport.security import generate
-from tests.e2e.agents import AgentProcess, coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETTINGS = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"

@@ -15,8 +15,8 @@ import pytest
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.testing import Cluster
 from coordd_agent.consul.routes import ENDPOINTS, Routes
-from tests.e2e.agents import AgentProcess, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.access.permission_matrix import PUBLIC_KEY
 

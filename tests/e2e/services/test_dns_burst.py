@@ -8,8 +8,8 @@ import dns.message
 import dns.rcode
 
 from coordd.messages.command import Register, ServiceDefinition
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 NAMES, CHUNK = 1_500, 150

@@ -1,7 +1,6 @@
 """Tests that DNS stays correct through a random sequence of everyday events on a host.
 
-A healthy service is never missing, and a failed one disappears as soon as its check fails. `COORDD_DAY_SEED` repeats
-a sequence.
+A healthy service is never missing, and a failed one disappears as soon as its check fails.
 """
 
 import http.server
@@ -24,8 +23,8 @@ from coordd.errors import RequestError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, RegisterService
 from coordd_agent.services.persistence import RESULTS_FILE
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.mounts import with_name_server
 from tests.support.small_disk import BALLAST, fill, small_disk
 from tests.support.waiting import wait_for
@@ -196,8 +195,7 @@ class HostEvents:
 
 @pytest.mark.needs("mounts")
 def test_dns_stays_correct_through_everyday_host_events(tmp_path: Path) -> None:
-    seed = int(os.environ.get("COORDD_DAY_SEED", random.randrange(1 << 32)))
-    print(f"COORDD_DAY_SEED={seed}")  # shown when the test fails
+    seed = random.getrandbits(32)
     endpoints = HealthEndpoints()
     with ServerCluster(tmp_path / "cluster", 1, LONG_HEARTBEAT_TIMEOUT) as cluster:
         cluster.bootstrap()

@@ -8,9 +8,9 @@ from coordd.client import Client, Health, ServiceHealth, View
 from coordd.errors import CoorddError
 from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.command import CheckDefinition, CheckStatus, Register, ServiceDefinition
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.services.support import call, resolve
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 NODES, CHECKS, OUTPUT = 22, 100, "x" * 4_000

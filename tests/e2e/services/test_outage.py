@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from coordd.messages.command import Register, ServiceDefinition
-from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster
 from tests.e2e.services.support import call, connect, resolve
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 OWN, OTHER = "10.1.0.1", "10.2.0.2"

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import wait_for
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.compat.clients.example_site import MANAGEMENT, TEAM, copy_for_consul
-from tests.compat.clients.packages import LeftOutError, debian_program
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
+from tests.support.packages import LeftOutError, debian_program
 from tests.support.waiting import wait_for
 
 pytestmark = [

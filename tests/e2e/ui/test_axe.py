@@ -10,9 +10,9 @@ from selenium import webdriver
 from selenium.webdriver.common.by import By
 
 from coordd.client import Client
-from tests.compat.clients.packages import npm_packages
 from tests.e2e.ui.browser import Page, browser, dev, resize
 from tests.e2e.ui.screenshots import SIZES, fill
+from tests.support.packages import npm_packages
 
 PACKAGE = "axe-core@4.14.1"
 VIEWS = {

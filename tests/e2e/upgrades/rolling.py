@@ -23,8 +23,8 @@ from typing import Any
 from coordd.client import Client
 from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
-from tests.e2e.agents import AgentProcess
-from tests.e2e.cluster import ServerCluster, ServerProcess
+from tests.support.agents import AgentProcess
+from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
 from tests.support.waiting import TIMEOUT_S, wait_for

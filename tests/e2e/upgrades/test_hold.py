@@ -12,16 +12,17 @@ import pytest
 from coordd.backups.log_file import log_of
 from coordd.messages import levels
 from coordd.messages.client import InfoRequest
-from tests.e2e.agents import coordctl, run_coordctl
-from tests.e2e.cluster import ServerProcess
-from tests.e2e.groups.cluster import GroupCluster
-from tests.e2e.writers import Writers, violations
-from tests.support.released import LAST_RELEASE, is_in_history, unpack
+from package_version import HISTORY
+from tests.support.agents import coordctl, run_coordctl
+from tests.support.cluster import ServerProcess
+from tests.support.group_cluster import GroupCluster
+from tests.support.released import LAST_RELEASE_OF_A_LOWER_LEVEL, is_in_history, unpack
 from tests.support.waiting import wait_for
+from tests.support.writers import Writers, violations
 
 BEFORE_HOLDS = "d2d2f475"
 """The last release whose servers don't support `coordctl operator upgrade hold`."""
-LEVELS = {BEFORE_HOLDS: 10, "44653a7d": 12}
+LEVELS = {milestone.commit: milestone.level for milestone in HISTORY}
 
 pytestmark = pytest.mark.skipif(not is_in_history(BEFORE_HOLDS), reason="needs earlier releases in the git history")
 
@@ -120,7 +121,7 @@ def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
                 writers.stop()
 
 
-@pytest.mark.parametrize("release", [LAST_RELEASE])
+@pytest.mark.parametrize("release", [LAST_RELEASE_OF_A_LOWER_LEVEL])
 def test_upgrade_held_by_the_setting_is_rolled_back_without_loss(upgrade: Upgrade, tmp_path: Path) -> None:
     for server in upgrade.cluster.servers:
         upgrade.restart(server, old=False, COORDD_UPGRADE_HOLD="true")

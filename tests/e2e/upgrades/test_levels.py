@@ -26,7 +26,7 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.query import Catalog, NodeCatalog
-from tests.e2e.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
+from tests.support.cluster import TRANSIENT_ERRORS, DirectConnection, ServerCluster, ServerProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 OLD, NEW = features.SUPPORTED, features.SUPPORTED + 1

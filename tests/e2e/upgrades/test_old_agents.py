@@ -13,8 +13,8 @@ import pytest
 from coordd.client import Client
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConflictError
-from tests.e2e.agents import AgentProcess, coordctl, run_coordctl
-from tests.e2e.cluster import ServerCluster
+from tests.support.agents import AgentProcess, coordctl, run_coordctl
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 
 RELEASED = """

@@ -6,18 +6,17 @@ import pytest
 
 from coordd.client import Client
 from coordd.messages import query as q
-from tests.e2e.agents import coordctl
+from package_version import HISTORY
 from tests.e2e.saved_data_dirs import DIRECTORY, KEYS, LOCK, NODE, POLICY, SavedCluster
+from tests.support.agents import coordctl
 from tests.support.waiting import wait_for
 
-FILES = sorted(DIRECTORY.glob("*.tar.xz"))
 
-
-@pytest.mark.parametrize("file", FILES, ids=[file.name.partition(".")[0] for file in FILES])
+@pytest.mark.parametrize("commit", [milestone.commit for milestone in HISTORY])
 @pytest.mark.xdist_group("saved folders")  # the saved data contains fixed addresses
-def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, file: Path) -> None:
+def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, commit: str) -> None:
     with SavedCluster(tmp_path) as cluster:
-        cluster.unpack(file)
+        cluster.unpack(DIRECTORY / f"{commit}.tar.xz")
         cluster.start()
         cluster.leader()
         with cluster.client(timeout=60) as client:

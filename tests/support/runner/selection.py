@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.correctness.sim.part import part_of
+from tests.support.part import part_of
 
 __all__ = ["LIST", "find_slow", "leave_out", "name_of", "read_seconds"]
 

@@ -66,6 +66,9 @@ from coordd.state.queries import is_restricted
 from coordd_agent.consul.endpoint import Endpoint
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.dns.resolver import Resolver
+from tests.support.server.builders import write
+from tests.support.server.harness import RequestHarness, code
+from tests.support.state.harness import StateHarness, hashed
 from tests.unit.access import etcd_api, remote_api
 from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import ConsulApi, Response
@@ -74,11 +77,8 @@ from tests.unit.agent.support.gateway import Gateway
 from tests.unit.agent.support.proxy import accept_membership_changes
 from tests.unit.agent.support.socket_loop import SocketLoop
 from tests.unit.server.acl_setup import ROOT, secured
-from tests.unit.server.builders import write
 from tests.unit.server.requests import examples
-from tests.unit.server.support import RequestHarness, code
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness, hashed
 
 PAGE = Path(__file__).with_suffix(".md")
 ROLE, POLICY, TOKEN, QUERY, SESSION, RULE = (f"{n}0000000-0000-0000-0000-00000000000{n}" for n in range(1, 7))

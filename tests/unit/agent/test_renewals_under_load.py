@@ -15,12 +15,12 @@ from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.keys import session_of
 from coordd_agent.etcd.lease import METHODS
+from tests.support.server.builders import write
+from tests.support.server.harness import RequestHarness, upgrade
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import Forward
-from tests.unit.server.builders import write
-from tests.unit.server.support import RequestHarness, upgrade
 
 KEEP_ALIVE = next(method for method in METHODS if method.name.endswith("KeepAlive"))
 LEASES = range(1, 201)

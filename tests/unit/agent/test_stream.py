@@ -20,10 +20,10 @@ from coordd_agent.cluster.relay import _Relayed
 from coordd_agent.cluster.subscriptions import encoded_size, size_after
 from coordd_agent.dns.views import ConversionCache
 from coordd_agent.requests import blocking
+from tests.support.server.builders import expect
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.requests import new_requests
-from tests.unit.server.builders import expect
 
 WEB = ServiceHealth("web")
 

@@ -7,7 +7,7 @@ import msgspec
 
 from coordd.backups.archive_file import Archive, ArchiveWriter, read
 from coordd.state.machine import Machine
-from tests.unit.state.backups.exported import export_of
+from tests.support.state.exported import export_of
 
 
 def saved(machine: Machine, file: Path, *, whole: bool = True, ahead: int = 0) -> Archive:

@@ -15,8 +15,8 @@ from coordd.messages.command import DecideTransaction, PrepareTransaction
 from coordd.messages.groups import MoveKeys
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.two_phase import ForgetCommits, ResolveIntent
+from tests.support.state.harness import StateHarness
 from tests.unit.backups.support import saved
-from tests.unit.state.harness import StateHarness
 from tests.unit.state.raft_groups import clusters
 
 

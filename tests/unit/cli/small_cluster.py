@@ -21,7 +21,7 @@ from coordd.messages.codec import encode_request
 from coordd.messages.command import Command, command_decoder
 from coordd.messages.local import LocalBody, decode_local_request
 from tests.support import fork_server
-from tests.support.one_server import OneServer
+from tests.support.server.one_server import OneServer
 from tests.support.waiting import wait_for
 from tests.unit.client.fake_server import Listening
 

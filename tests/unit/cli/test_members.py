@@ -11,7 +11,7 @@ from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
 from coordd.types import ServerId
 from coordd_cli.commands.members.cluster import _agents, _cut_off, _same_addresses
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_only_agent_checks_are_read() -> None:

@@ -4,8 +4,8 @@ from coordd.client.subscriptions import CREDIT
 from coordd.messages.client import Credit, Error, Request, Subscribe, View
 from coordd.messages.query import ListNodes, NodeInfo, Nodes
 from coordd.messages.stream import Checkpoint, Delta
+from tests.support.server.builders import expect
 from tests.unit.client.core_harness import CoreHarness
-from tests.unit.server.builders import expect
 
 HISTORY = 7
 

@@ -65,9 +65,9 @@ from coordd.messages.lock import (
 )
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
+from tests.support.state.harness import StateHarness
 from tests.support.waiting import eventually, wait_for
 from tests.unit.client.fake_server import command_of, fake_server
-from tests.unit.state.harness import StateHarness
 
 TTL = 10.0
 

@@ -20,12 +20,12 @@ from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, ListChecks, Query, ServiceHealth
 from coordd.transport.pipe import Pipe
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness
+from tests.support.state.harness import StateHarness
 from tests.unit.gateway.fake_link import FakeLink, read, view
 from tests.unit.server.acl_setup import ROOT, hashed, secured
-from tests.unit.server.builders import expect, write
 from tests.unit.server.gateway_harness import GatewayFixture, gateway_fixture
-from tests.unit.server.support import RequestHarness
-from tests.unit.state.harness import StateHarness
 
 RULES = '{"service": {"db": "read", "db-proxy": "read"}, "node_prefix": {"": "read", "secret": "deny"}}'
 EVERYTHING = [("public", "db"), ("secret", "db")]

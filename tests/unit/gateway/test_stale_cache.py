@@ -14,8 +14,8 @@ from coordd.messages.client import Read, ReadResult, View
 from coordd.messages.command import Register, ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvGet, KvPairs, ServiceHealth
+from tests.support.state.harness import StateHarness
 from tests.unit.gateway.fake_link import READ, FakeLink, read, view
-from tests.unit.state.harness import StateHarness
 
 
 def value(result: ReadResult) -> bytes:

@@ -20,7 +20,7 @@ from coordd.raft.output import Accepted, Output, Role, SendSnapshot
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index, ServerId, Term
-from tests.unit.raft.cluster import RaftCluster, RaftServer, command
+from tests.support.raft.cluster import RaftCluster, RaftServer, command
 
 seeds = pytest.mark.parametrize("seed", range(int(os.environ.get("COORDD_LAB_SEEDS", "5"))))
 

@@ -12,7 +12,7 @@ from coordd.raft.membership import begin_promotion, changed, end_joint
 from coordd.raft.output import Refusal
 from coordd.raft.quorum import VoterSets, has_quorum, voter_sets_of
 from coordd.types import Configuration, ServerId
-from tests.unit.raft.cluster import configuration, member, sid
+from tests.support.raft.cluster import configuration, member, sid
 
 NAMES = "abcde"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.raft.cluster import RaftCluster
+from tests.support.raft.cluster import RaftCluster
 
 
 def test_leader_completeness() -> None:

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets, voter_sets_of
 from coordd.types import Configuration, Index
-from tests.unit.raft.builders import accepted, confirm_round, vote_granted, vote_refused
-from tests.unit.raft.cluster import RaftCluster, RaftServer, configuration, sid
+from tests.support.raft.builders import accepted, confirm_round, vote_granted, vote_refused
+from tests.support.raft.cluster import RaftCluster, RaftServer, configuration, sid
 from tests.unit.raft.quorums import decide
 
 PEERS = "bcde"

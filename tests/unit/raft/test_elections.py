@@ -9,7 +9,7 @@ from coordd.messages.peer import AppendEntries, Heartbeat, HeartbeatResponse, Ra
 from coordd.raft.events import Received, SnapshotReceived
 from coordd.raft.output import Role
 from coordd.types import HardState, Index, SnapshotMeta, Term
-from tests.unit.raft.builders import (
+from tests.support.raft.builders import (
     append,
     heartbeat,
     heartbeat_response,
@@ -19,7 +19,7 @@ from tests.unit.raft.builders import (
     vote_refused,
     vote_request,
 )
-from tests.unit.raft.cluster import RaftCluster, T, configuration, establish_leader, sid, with_leader
+from tests.support.raft.cluster import RaftCluster, T, configuration, establish_leader, sid, with_leader
 
 
 def votes(cluster: RaftCluster, sender: str | None = None) -> list[tuple[str, Term, bool, bool]]:

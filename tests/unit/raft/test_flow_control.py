@@ -4,8 +4,8 @@ from coordd.messages.peer import AppendEntries
 from coordd.raft.flow_control import Window
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import confirm_round
-from tests.unit.raft.cluster import T, with_leader
+from tests.support.raft.builders import confirm_round
+from tests.support.raft.cluster import T, with_leader
 
 RTT = 0.010
 """Seconds of a round trip without a queue."""

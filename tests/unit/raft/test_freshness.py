@@ -2,8 +2,8 @@
 
 from coordd.messages.peer import AppendEntries, Heartbeat
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import BOOT, SESSION, accepted
-from tests.unit.raft.cluster import RaftCluster, sid, with_leader
+from tests.support.raft.builders import BOOT, SESSION, accepted
+from tests.support.raft.cluster import RaftCluster, sid, with_leader
 
 LEASE = RaftSettings().lease_duration
 NEVER = float("-inf")

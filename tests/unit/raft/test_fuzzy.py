@@ -7,7 +7,7 @@ import pytest
 
 from coordd.raft import events
 from coordd.raft.output import Accepted, Role
-from tests.unit.raft.cluster import command, member, sid
+from tests.support.raft.cluster import command, member, sid
 from tests.unit.raft.lab import UNRELIABLE, LabCluster, seeds
 
 

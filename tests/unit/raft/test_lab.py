@@ -8,7 +8,7 @@ import pytest
 
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.cluster import command
+from tests.support.raft.cluster import command
 from tests.unit.raft.lab import RELIABLE, REORDERING, UNRELIABLE, LabCluster, LinkQuality, seeds
 
 

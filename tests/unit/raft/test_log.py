@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from coordd.errors import InvariantError
 from coordd.raft.log import RaftLog
 from coordd.types import Index, LogSlice, Term
-from tests.unit.raft.cluster import command, make_slice
+from tests.support.raft.cluster import command, make_slice
 
 Entry = tuple[Term, bytes]
 

@@ -10,8 +10,8 @@ from coordd.raft.output import Accepted, Output, Refusal, Role
 from coordd.raft.progress import FULL
 from coordd.raft.settings import RaftSettings
 from coordd.types import Configuration, LogSlice, Member, ServerId
-from tests.unit.raft.builders import accepted, ack, confirm_round, heartbeat_response, vote_granted
-from tests.unit.raft.cluster import (
+from tests.support.raft.builders import accepted, ack, confirm_round, heartbeat_response, vote_granted
+from tests.support.raft.cluster import (
     RaftCluster,
     RaftServer,
     T,

@@ -8,8 +8,8 @@ from coordd.messages.peer import AppendResponse, Heartbeat, HeartbeatResponse, R
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Term
-from tests.unit.raft.builders import ack, append, heartbeat, vote_granted, vote_refused, vote_request
-from tests.unit.raft.cluster import RaftCluster, sid
+from tests.support.raft.builders import ack, append, heartbeat, vote_granted, vote_refused, vote_request
+from tests.support.raft.cluster import RaftCluster, sid
 
 FIVE = ("a", "b", "c", "d", "e")
 

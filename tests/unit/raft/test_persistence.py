@@ -10,8 +10,16 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index
-from tests.unit.raft.builders import accepted, append, confirm_round, heartbeat, timeout_now, vote_granted, vote_request
-from tests.unit.raft.cluster import RaftCluster, RaftServer, T, establish_leader, sid, with_leader
+from tests.support.raft.builders import (
+    accepted,
+    append,
+    confirm_round,
+    heartbeat,
+    timeout_now,
+    vote_granted,
+    vote_request,
+)
+from tests.support.raft.cluster import RaftCluster, RaftServer, T, establish_leader, sid, with_leader
 
 # --- what waits for the disk (rules 1 - 5, 109) -----------------------------------------------------------------------
 

@@ -5,8 +5,8 @@ import pytest
 from coordd.messages.peer import Heartbeat
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.builders import SESSION, ack
-from tests.unit.raft.cluster import RaftCluster, T, sid
+from tests.support.raft.builders import SESSION, ack
+from tests.support.raft.cluster import RaftCluster, T, sid
 
 
 def led_by(name: str, priorities: dict[str, int], voters: str = "abc", learners: str = "") -> RaftCluster:

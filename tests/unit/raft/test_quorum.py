@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from coordd.raft.quorum import VoteResult, VoterSets, agreed, count_votes, has_quorum, voter_sets_of
 from coordd.types import ServerId
-from tests.unit.raft.cluster import configuration, member, sid
+from tests.support.raft.cluster import configuration, member, sid
 from tests.unit.raft.quorums import decide
 
 SERVERS = [sid(name) for name in "abcdefg"]

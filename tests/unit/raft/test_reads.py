@@ -5,8 +5,8 @@ import pytest
 from coordd.messages.peer import Heartbeat, ReadIndexRequest, ReadIndexResponse
 from coordd.raft import events
 from coordd.raft.settings import RaftSettings
-from tests.unit.raft.builders import ack, confirm_round, heartbeat_response, vote_request
-from tests.unit.raft.cluster import RaftCluster, T, establish_leader, sid, with_leader
+from tests.support.raft.builders import ack, confirm_round, heartbeat_response, vote_request
+from tests.support.raft.cluster import RaftCluster, T, establish_leader, sid, with_leader
 
 LEASE = RaftSettings().lease_duration
 

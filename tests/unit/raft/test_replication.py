@@ -16,8 +16,8 @@ from coordd.raft.output import Accepted, Refusal, Role
 from coordd.raft.progress import ProgressState
 from coordd.raft.settings import RaftSettings
 from coordd.types import Index, Term
-from tests.unit.raft.builders import accepted, ack, append, confirm_round, heartbeat, rejected
-from tests.unit.raft.cluster import RaftCluster, RaftServer, command, sid
+from tests.support.raft.builders import accepted, ack, append, confirm_round, heartbeat, rejected
+from tests.support.raft.cluster import RaftCluster, RaftServer, command, sid
 
 
 def fixed(messages: int, size: int = 1 << 24) -> RaftSettings:

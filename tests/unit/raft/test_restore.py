@@ -9,8 +9,8 @@ import pytest
 from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.types import Configuration, SnapshotMeta
-from tests.unit.raft.builders import SESSION, heartbeat, install
-from tests.unit.raft.cluster import RaftCluster, configuration, sid
+from tests.support.raft.builders import SESSION, heartbeat, install
+from tests.support.raft.cluster import RaftCluster, configuration, sid
 
 JOINT = msgspec.structs.replace(configuration("bcd", "a"), outgoing=(sid("a"), sid("b"), sid("c")), leaving=(sid("a"),))
 BEFORE = {"a voter": ("abc", ""), "a learner": ("bcd", "a")}

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from coordd.messages.peer import TimeoutNow, VoteResponse
 from coordd.raft import events
 from coordd.raft.output import Accepted, Refusal, Role
-from tests.unit.raft.builders import append, heartbeat, vote_granted, vote_refused, vote_request
-from tests.unit.raft.cluster import RaftCluster, member, sid
+from tests.support.raft.builders import append, heartbeat, vote_granted, vote_refused, vote_request
+from tests.support.raft.cluster import RaftCluster, member, sid
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 3)), max_size=12))

@@ -9,7 +9,7 @@ from coordd.raft import events
 from coordd.raft.output import Role
 from coordd.raft.progress import ProgressState
 from coordd.raft.snapshots import follower_positions
-from tests.unit.raft.builders import (
+from tests.support.raft.builders import (
     SESSION,
     ack,
     append,
@@ -22,7 +22,7 @@ from tests.unit.raft.builders import (
     timeout_now,
     vote_request,
 )
-from tests.unit.raft.cluster import RaftCluster, RaftServer, configuration, member, sid
+from tests.support.raft.cluster import RaftCluster, RaftServer, configuration, member, sid
 
 
 def lagging(cluster: RaftCluster, entries: int = 10, compact: int = 8) -> RaftServer:

@@ -6,8 +6,8 @@ from coordd.errors import InvariantError
 from coordd.messages.peer import RequestVote, TimeoutNow
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.builders import SESSION, heartbeat, snapshot, timeout_now, vote_granted
-from tests.unit.raft.cluster import RaftCluster, T, sid
+from tests.support.raft.builders import SESSION, heartbeat, snapshot, timeout_now, vote_granted
+from tests.support.raft.cluster import RaftCluster, T, sid
 
 
 def test_rule_28_server_without_a_state_does_not_campaign() -> None:

@@ -6,8 +6,8 @@ from coordd.messages.peer import Heartbeat, HeartbeatResponse, RequestVote
 from coordd.raft.output import Role
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
-from tests.unit.raft.builders import SESSION, heartbeat_response, vote_granted, vote_request
-from tests.unit.raft.cluster import RaftCluster, sid, with_leader
+from tests.support.raft.builders import SESSION, heartbeat_response, vote_granted, vote_request
+from tests.support.raft.cluster import RaftCluster, sid, with_leader
 
 FLOOR, CEILING, HEARTBEAT = 0.3, 3.0, 0.06
 LEASE = RaftSettings().lease_duration

@@ -6,8 +6,8 @@ import pytest
 from coordd.messages.peer import AppendEntries, RequestVote, TimeoutNow, VoteResponse
 from coordd.raft import events
 from coordd.raft.output import Accepted, Output, Refusal, Role
-from tests.unit.raft.builders import accepted, ack, timeout_now, vote_granted, vote_refused, vote_request
-from tests.unit.raft.cluster import RaftCluster, T, member, sid, with_leader
+from tests.support.raft.builders import accepted, ack, timeout_now, vote_granted, vote_refused, vote_request
+from tests.support.raft.cluster import RaftCluster, T, member, sid, with_leader
 
 
 def transfer(cluster: RaftCluster, target: str | None = None, leader: str = "a") -> Output:

@@ -10,8 +10,8 @@ from coordd.messages import prepared_query as p
 from coordd.messages.client import Written
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent
-from tests.unit.server.builders import expect, hello, key, write
-from tests.unit.server.support import MakeServer, RequestHarness, code, raise_level
+from tests.support.server.builders import expect, hello, key, write
+from tests.support.server.harness import MakeServer, RequestHarness, code, raise_level
 
 ROOT, NOBODY, USER = "root-secret-0001", "nobody-secret-0002", "user-secret-0003"
 SECRETS = (ROOT, NOBODY, USER)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from coordd.server.settings import LimitSettings
-from tests.unit.server.support import MakeNode, MakeServer, NodeHarness, RequestHarness, upgrade
+from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, RequestHarness, upgrade
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from coordd.state.file.position import read_position
 from coordd.state.machine import Machine
 from coordd.storage.writer import ChainFound, FindChain
 from coordd.types import Index, LogSlice, SnapshotMeta, Term
-from tests.unit.server.builders import expect, put
-from tests.unit.server.support import NodeHarness
+from tests.support.server.builders import expect, put
+from tests.support.server.harness import NodeHarness
 
 
 def value_of(machine: Machine, key: str) -> bytes | None:

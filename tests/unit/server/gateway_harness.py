@@ -7,8 +7,8 @@ from coordd.messages import gateway as g
 from coordd.messages.client import Written
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.transport.pipe import Pipe
-from tests.unit.server.builders import write
-from tests.unit.server.support import RequestHarness, raise_level
+from tests.support.server.builders import write
+from tests.support.server.harness import RequestHarness, raise_level
 
 DC2 = JoinDatacenter("dc2", "c2", (ServerElsewhere("10.2.0.1:8311", "k" * 40),), "dc1", "its token")
 

@@ -4,8 +4,8 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.state import leader_queries
+from tests.support.server.harness import RequestHarness, run_until
 from tests.unit.server.requests.subscriber import Subscriber, register, run
-from tests.unit.server.support import RequestHarness, run_until
 from tests.unit.server.work import WorkPerTurn
 
 

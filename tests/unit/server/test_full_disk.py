@@ -14,10 +14,10 @@ from coordd.messages.command import KvPut
 from coordd.raft.output import Accepted
 from coordd.server.consensus import disk_space
 from coordd.storage.reserve import Reserve
+from tests.support.server.builders import expect, put, write
+from tests.support.server.harness import MakeServer, NodeHarness, get, value
 from tests.support.small_disk import small_disk
-from tests.unit.server.builders import expect, put, write
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
-from tests.unit.server.support import MakeServer, NodeHarness, get, value
 
 MIB = 1 << 20
 

@@ -24,10 +24,10 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import KvGet, KvPairs, ListNodes, ServiceHealth
 from coordd.server import gateway
 from coordd.server.rpc.replies import Waiter
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
-from tests.unit.server.builders import expect, write
 from tests.unit.server.gateway_harness import DC2, FakeGateway, GatewayFixture, gateway_fixture, link_status
-from tests.unit.server.support import MakeServer
 
 REMOTE_READ = wrap_for_forwarding("dc2", Read(KvGet("a")))
 

@@ -13,7 +13,7 @@ from coordd.errors import InUseError
 from coordd.server.consensus.node import Node
 from coordd.server.health_port import CURRENT_S, HealthPort, find_obstacle
 from tests.support.ports import own_ports
-from tests.unit.server.support import NodeHarness
+from tests.support.server.harness import NodeHarness
 
 
 @pytest.fixture

@@ -24,9 +24,9 @@ from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put, SetHist
 from coordd.messages.peer import Heartbeat
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.machine import Machine
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, raise_level
 from tests.unit.server.acl_setup import ROOT, hashed
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, raise_level
 from tests.unit.server.work import WorkPerTurn
 
 KEYS = 500

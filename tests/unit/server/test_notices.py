@@ -8,7 +8,7 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.command import RaiseFeatureLevel
 from coordd.server.notices import Notices
 from coordd.types import ServerId
-from tests.unit.server.support import MakeNode, MakeServer, NodeHarness, partial_deps
+from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, partial_deps
 
 
 class NoticesFixture:

@@ -13,7 +13,7 @@ from coordd.server import daemon
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings, core_settings
 from coordd.settings.config import load
-from tests.unit.server.support import RequestHarness
+from tests.support.server.harness import RequestHarness
 from tests.unit.settings.examples import CONFIGS
 
 

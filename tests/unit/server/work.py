@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from coordd.state.file.meter import Meter
-from tests.unit.server.support import RequestHarness
+from tests.support.server.harness import RequestHarness
 
 
 class WorkPerTurn:

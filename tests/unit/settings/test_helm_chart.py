@@ -8,7 +8,7 @@ import pytest
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
-from tests.reference.kubernetes_manifest import MANIFEST, manifest, render
+from tests.support.helm import render
 from tests.unit.settings.examples import CONFIGS
 
 pytestmark = pytest.mark.needs("helm")
@@ -17,10 +17,6 @@ EVERYTHING = ("acl.enabled=true", "prometheus.enabled=true")
 
 def of_kind(kind: str, documents: list[str]) -> list[str]:
     return [document for document in documents if f"\nkind: {kind}\n" in document]
-
-
-def test_manifest_is_current() -> None:
-    assert MANIFEST.read_text(encoding="utf-8") == manifest(), "run `make generate`"
 
 
 def test_mounted_secrets_are_generated_outside_the_release() -> None:

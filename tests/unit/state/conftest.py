@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 @pytest.fixture(autouse=True)

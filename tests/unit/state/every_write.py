@@ -19,9 +19,9 @@ from coordd.messages.mirror import CopiedTo, ListAside, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQuery, PutPreparedQuery
 from coordd.messages.timeline import ListTimeline
 from coordd.types import Term
+from tests.support.state.harness import SECOND, entry
 from tests.unit.state import recording
 from tests.unit.state.example_queries import with_examples
-from tests.unit.state.harness import SECOND, entry
 
 Batch: TypeAlias = list[tuple[Term, bytes]]
 

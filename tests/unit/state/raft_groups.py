@@ -8,8 +8,8 @@ from coordd.messages.mirror import FollowKeys, UnfollowKeys
 from coordd.messages.query import Transacted
 from coordd.state.limits import Limits
 from coordd.types import Member, ServerId
+from tests.support.state.harness import StateHarness
 from tests.unit.state.datacenters.mirroring import info, pull
-from tests.unit.state.harness import StateHarness
 
 PREFIX, SECRET = "metrics/", "a secret of the group"
 ADD = AddGroup("metrics", "main", SECRET, "s2")

@@ -1,6 +1,5 @@
 """Hypothesis strategies and seeded generators of random commands and logs."""
 
-import os
 import random
 from collections.abc import Callable, Sequence
 
@@ -10,7 +9,7 @@ from coordd.messages import command as c
 from coordd.messages.entry import NOOP_ENTRY
 from coordd.state.limits import Limits
 from coordd.state.machine import Applied, Machine
-from tests.unit.state.harness import SECOND, entry
+from tests.support.state.harness import SECOND, entry
 
 NAMES = st.sampled_from(["a", "b", "c"])
 KEYS = st.sampled_from(["k", "k/1", "k/2", "l"])
@@ -79,13 +78,6 @@ def applied_in(log: Sequence[tuple[int, bytes]], sizes: Sequence[int]) -> tuple[
         turn += 1
         results += machine.apply(machine.applied + 1, log[machine.applied : machine.applied + size])
     return machine, results
-
-
-def seeded() -> random.Random:
-    """Return a generator with a printed random seed. In CI the seed is fixed, so that results are reproducible."""
-    seed = 1 if os.environ.get("CI") else random.SystemRandom().randrange(1 << 32)
-    print("seed", seed)
-    return random.Random(seed)
 
 
 def random_steps(

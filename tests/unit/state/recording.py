@@ -56,7 +56,7 @@ from coordd.state.commands import Result
 from coordd.state.machine import Machine
 from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
-from tests.unit.state.harness import SECOND, entry
+from tests.support.state.harness import SECOND, entry
 from tests.unit.state.random_logs import random_command, random_steps
 
 DIRECTORY = Path(__file__).with_name("recorded")

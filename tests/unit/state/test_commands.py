@@ -10,7 +10,7 @@ from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import DeletePreparedQuery
 from coordd.state.commands import frees_space
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from coordd.messages import command as c
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state import dedup
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def version(state: StateHarness) -> int:

@@ -37,8 +37,8 @@ from coordd.messages.usage import GetUsage
 from coordd.state.groups import MAX_SHARDS
 from coordd.state.limits import Limits
 from coordd.types import Member, ServerId
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.datacenters.mirroring import info, pairs, part, pull
-from tests.unit.state.harness import StateHarness, with_rules
 from tests.unit.state.raft_groups import (
     ADD,
     GROUPS_SERVER,

@@ -8,7 +8,7 @@ import msgspec
 from coordd.messages.archive import BeginRestore
 from coordd.messages.command import KvPut, RaiseFeatureLevel, command_decoder, encode
 from coordd.messages.entry import UNREADABLE
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 from tests.unit.state.recording import STORY
 
 NOT_VARIED = (RaiseFeatureLevel, BeginRestore)

@@ -5,7 +5,7 @@ from coordd.messages.keyspace import SetHistory
 from coordd.state.access.acl import keep_password_salt
 from coordd.state.file.checkpoint import log_bytes
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_sessions_owners_and_clients_are_listed(state: StateHarness) -> None:

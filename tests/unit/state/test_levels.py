@@ -9,7 +9,7 @@ from coordd.errors import UnsupportedError
 from coordd.messages import levels
 from coordd.messages.command import Command, Done, KvPut, RaiseFeatureLevel
 from coordd.state.machine import Machine, examine
-from tests.unit.state.harness import StateHarness, entry, rows
+from tests.support.state.harness import StateHarness, entry, rows
 
 NEXT = levels.SUPPORTED + 1
 

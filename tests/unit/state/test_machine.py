@@ -25,7 +25,7 @@ from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
 from coordd.state.schema import ADDED
 from coordd.types import Configuration
-from tests.unit.state.harness import (
+from tests.support.state.harness import (
     CONFIGURATION,
     SECOND,
     StateHarness,

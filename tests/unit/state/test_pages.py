@@ -16,7 +16,7 @@ from coordd.messages import query as q
 from coordd.messages.client import ReadResult
 from coordd.messages.pages import next_page
 from coordd.state import pages, topics, views
-from tests.unit.state.harness import StateHarness, with_rules
+from tests.support.state.harness import StateHarness, with_rules
 
 SOME = with_rules(
     '{"key_prefix": {"a/": "read"}, "node": {"n1": "read"}, "service_prefix": {"": "read"}, "lock": {"a1": "read"}}'

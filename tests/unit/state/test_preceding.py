@@ -3,7 +3,7 @@
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod, AclSetMethod, AclSetToken
 from coordd.messages.command import AclBootstrap, Command, KvDeleteTree, KvPut, RegisterClient
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def preceding(state: StateHarness, command: Command) -> list[Command]:

@@ -17,8 +17,9 @@ from coordd.messages import levels
 from coordd.messages.command import Command, Failure, RaiseFeatureLevel, RegisterClient
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.machine import Machine
-from tests.unit.state.harness import SECOND, entry, result_of, rows
-from tests.unit.state.model import Model, plain
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import SECOND, entry, result_of, rows
+from tests.support.state.model import Model, plain
 from tests.unit.state.random_logs import (
     HEADERS,
     MODELLED,
@@ -29,7 +30,6 @@ from tests.unit.state.random_logs import (
     random_command,
     random_modelled,
     random_steps,
-    seeded,
 )
 
 
@@ -42,7 +42,7 @@ def test_batching_of_the_log_does_not_matter(steps: list[Any], sizes: list[int])
 
 
 def test_batching_of_a_long_log_does_not_matter() -> None:
-    compare_batchings(make_log(random_steps(seeded(), 3_000, random_command)), [256, 7, 64])
+    compare_batchings(make_log(random_steps(seeded_rng(), 3_000, random_command)), [256, 7, 64])
 
 
 def compare_batchings(log: list[tuple[int, bytes]], sizes: list[int]) -> None:
@@ -64,7 +64,7 @@ def test_random_commands_match_the_model(steps: list[tuple[Command, tuple[int, i
 
 
 def test_long_random_log_matches_the_model() -> None:
-    rng = seeded()
+    rng = seeded_rng()
     compare_with_model(random_steps(rng, 2_000, random_modelled))
 
 

@@ -31,8 +31,8 @@ from coordd.messages.prepared_query import (
 from coordd.messages.usage import GetUsage
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine, QueryAnswer
-from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, covers, entry, result_of, rows, with_rules
-from tests.unit.state.random_logs import seeded
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, covers, entry, result_of, rows, with_rules
 
 SOME = with_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')
 LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
@@ -213,7 +213,7 @@ def random_log(rng: random.Random) -> list[tuple[int, bytes]]:
 
 
 def test_restarts_and_errors_leave_no_trace(tmp_path: Path) -> None:
-    rng = seeded()
+    rng = seeded_rng()
     log = random_log(rng)
     path = str(tmp_path / "state.db")
     steady, shaken = Machine.open(":memory:", limits=LIMITS), Machine.open(path, limits=LIMITS)
@@ -253,7 +253,7 @@ def holders(machine: Machine, name: str) -> set[str]:
 
 
 def test_every_change_wakes_its_watchers_and_locks_have_one_holder() -> None:
-    log = random_log(seeded())
+    log = random_log(seeded_rng())
     machine = Machine.open(":memory:", limits=LIMITS)
     before: dict[q.Query, QueryAnswer] = {}
     for index, logged in enumerate(log, 1):
@@ -305,7 +305,7 @@ def hidden(rng: random.Random) -> c.Command:
 
 def test_result_does_not_depend_on_hidden_rows() -> None:
     """The index may differ only if the result is marked as filtered."""
-    rng = seeded()
+    rng = seeded_rng()
     seen = Limits(events=1_000)
     knowing, ignorant = Machine.open(":memory:", limits=seen), Machine.open(":memory:", limits=seen)
     queries: list[q.Query] = [

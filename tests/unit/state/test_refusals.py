@@ -27,7 +27,7 @@ from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, Foll
 from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Reason, Refused
 from coordd.state import refusals
 from coordd.state.limits import MAX_FAILURE_TEXT, Limits
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 OLD, NEW = levels.REFUSAL_CODES - 1, int(levels.REFUSAL_CODES)
 REASONS = [reason for kind in Reason.__subclasses__() for reason in kind]

@@ -1,7 +1,7 @@
 """Settings of the whole cluster."""
 
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_out_of_range_autopilot_settings_fail(state: StateHarness) -> None:

@@ -8,7 +8,7 @@ import pytest
 from coordd.messages.command import KvDeleteTree, KvPut
 from coordd.state.limits import Limits
 from coordd.state.topics import prefix_range
-from tests.unit.state.harness import StateHarness, entry
+from tests.support.state.harness import StateHarness, entry
 
 
 @pytest.mark.parametrize("prefix", ["", "a", "a/", "\ud7ff", "\U0010ffff", "a\U0010ffff"], ids=ascii)

@@ -17,6 +17,7 @@ from coordd.server.requests.watches import Watches
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Machine
 from coordd.state.topics import TOKEN, token_topic
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.every_write import (
     OBJECT_ID,
     WATCHED_QUERIES,
@@ -27,7 +28,6 @@ from tests.unit.state.every_write import (
     field_changes,
 )
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness, with_rules
 
 
 def content(query: q.Query, value: object) -> object:

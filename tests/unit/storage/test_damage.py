@@ -21,8 +21,8 @@ from coordd.storage.high_water import HighWater, Mark, read_mark
 from coordd.storage.log_store import LogStore
 from coordd.storage.wal import WalHeader, read_header
 from coordd.types import Base, HardState, LogSlice, LogWrite, ServerId
-from tests.unit.state.harness import execute_sql
-from tests.unit.storage.support import (
+from tests.support.state.harness import execute_sql
+from tests.support.storage.raft_log import (
     CANDIDATE,
     NAME,
     CrashError,
@@ -37,7 +37,7 @@ from tests.unit.storage.support import (
     reopen,
     scribble,
 )
-from tests.unit.storage.wal import read_frames
+from tests.support.storage.wal import read_frames
 
 COUNT = 40
 SIZE = 3000

@@ -13,7 +13,7 @@ import pytest
 from coordd.errors import InUseError, StorageError
 from coordd.storage.identity import read_identity
 from coordd.storage.log_store import LogStore
-from tests.unit.storage.support import NAME, copy_of, filled, fingerprint, scribble
+from tests.support.storage.raft_log import NAME, copy_of, filled, fingerprint, scribble
 
 HOLD = """
 import sys

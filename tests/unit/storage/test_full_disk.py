@@ -19,7 +19,7 @@ from coordd.storage.log_store import LogStore
 from coordd.storage.reserve import Reserve
 from coordd.types import Base, HardState
 from tests.support.small_disk import fill, free, small_disk
-from tests.unit.storage.support import (
+from tests.support.storage.raft_log import (
     CANDIDATE,
     NAME,
     append,

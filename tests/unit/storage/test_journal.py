@@ -22,7 +22,7 @@ from coordd.storage.journaled_log import JournaledLog
 from coordd.storage.log_store import LogStore
 from coordd.storage.resync import discard_log
 from coordd.types import Base, HardState, LogSlice, LogWrite, ServerId
-from tests.unit.storage.support import (
+from tests.support.storage.raft_log import (
     CANDIDATE,
     NAME,
     CrashError,

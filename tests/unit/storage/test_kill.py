@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from coordd.storage.log_store import LogStore
-from tests.unit.storage.support import NAME, contents
+from tests.support.storage.raft_log import NAME, contents
 
 WRITER = """
 import random, sys

@@ -14,7 +14,7 @@ from coordd.storage.checksum import chain_of
 from coordd.storage.high_water import read_mark
 from coordd.storage.log_store import LogStore
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite
-from tests.unit.storage.support import (
+from tests.support.storage.raft_log import (
     CANDIDATE,
     NAME,
     append,

@@ -12,7 +12,7 @@ from coordd.storage.journaled_log import JournaledLog
 from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
 from coordd.types import Base, HardState, LogSlice, LogWrite
-from tests.unit.storage.support import CANDIDATE, NAME, contents, copy_of, entry, run_upkeep
+from tests.support.storage.raft_log import CANDIDATE, NAME, contents, copy_of, entry, run_upkeep
 
 
 class LogHistory(RuleBasedStateMachine):

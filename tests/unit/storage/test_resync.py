@@ -11,9 +11,9 @@ from coordd.storage.high_water import HighWater, Mark
 from coordd.storage.log_store import LogStore
 from coordd.storage.resync import KEPT, discard_log
 from coordd.types import Configuration, HardState, LogSlice, LogWrite, make_server_id
-from tests.unit.server.support import member
-from tests.unit.state.harness import execute_sql
-from tests.unit.storage.support import CANDIDATE, NAME, append, crash_at, filled, fingerprint, reopen, scribble
+from tests.support.server.harness import member
+from tests.support.state.harness import execute_sql
+from tests.support.storage.raft_log import CANDIDATE, NAME, append, crash_at, filled, fingerprint, reopen, scribble
 
 
 @pytest.fixture

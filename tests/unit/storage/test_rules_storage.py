@@ -15,7 +15,7 @@ from coordd.storage.log_schema import connect
 from coordd.storage.log_store import LogStore
 from coordd.storage.snapshot_store import SnapshotStore
 from coordd.types import Base, Configuration, HardState, LogSlice, LogWrite, SnapshotMeta
-from tests.unit.storage.support import CANDIDATE, NAME, append, copy_of, crash_at, filled, mark_of, reopen
+from tests.support.storage.raft_log import CANDIDATE, NAME, append, copy_of, crash_at, filled, mark_of, reopen
 
 CONFIGURATION = Configuration("c", "c", ())
 

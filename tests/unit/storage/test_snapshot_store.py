@@ -18,7 +18,7 @@ from coordd.storage.snapshot_store import SnapshotFile, SnapshotStore, digest_of
 from coordd.storage.throttle import Throttle
 from coordd.types import Configuration, SnapshotMeta
 from tests.support.descriptors import no_descriptors
-from tests.unit.storage.support import rows, scribble
+from tests.support.storage.raft_log import rows, scribble
 
 LiveFile = tuple[str, sqlite3.Connection]
 

@@ -8,7 +8,7 @@ import pytest
 from coordd.errors import StorageError
 from coordd.storage import vacuum
 from coordd.storage.log_store import LogStore
-from tests.unit.storage.support import NAME, filled
+from tests.support.storage.raft_log import NAME, filled
 
 
 def test_old_sqlite_is_refused_before_any_file_is_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

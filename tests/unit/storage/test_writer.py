@@ -29,8 +29,8 @@ from coordd.storage.writer import (
     WritesDone,
 )
 from coordd.types import Base, LogSlice, LogWrite, ServerId
+from tests.support.storage.raft_log import NAME, append, contents, entry, filled, limit_growth
 from tests.support.waiting import TIMEOUT_S, wait_for
-from tests.unit.storage.support import NAME, append, contents, entry, filled, limit_growth
 
 PEER = ServerId("s2#" + "2" * 32)
 LARGER_THAN_JOURNAL = 2 * COPY_BYTES

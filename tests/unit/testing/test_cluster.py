@@ -16,7 +16,7 @@ from coordd.messages.query import Registered
 from coordd.processes.children import TEST_PORTS, ProcessError, hold_port, program
 from coordd.testing import Cluster, Server
 from coordd.testing.programs import LocalAgent
-from tests.e2e.launchers import command_launcher
+from tests.support.launchers import command_launcher
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 PROJECT = """

@@ -12,7 +12,7 @@ from coordd.client import AsyncClient, AsyncEphemeralKey, Client, EphemeralKey, 
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.testing import Cluster
-from tests.e2e.agents import AgentProcess
+from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, eventually, wait_for
 from tests.unit.testing.programs import with_long_timeouts
 

@@ -19,8 +19,8 @@ from coordd.messages.command import CreateSession, DestroySession, KvPut, Step
 from coordd.messages.keyspace import lease_session
 from coordd.messages.query import Transacted
 from coordd.testing import Cluster
-from tests.e2e.cluster import get_value
 from tests.support import fork_server
+from tests.support.cluster import get_value
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import coordctl
 

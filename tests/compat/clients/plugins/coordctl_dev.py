@@ -9,7 +9,6 @@ import json
 import os
 import subprocess
 import tempfile
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -49,11 +48,6 @@ class Dev:
         self.dns_port = int(addresses["dns"].rpartition(":")[2])
         self.reach = ["--agent", addresses["agent"]]
         """Options for coordctl."""
-        until = time.monotonic() + TIMEOUT_S
-        # A node that is registered right after the bootstrap gets its agent's version in a later write.
-        while not self.ask("GET", "coordd/agents"):
-            assert time.monotonic() < until, "the agent's node is not fully registered"
-            time.sleep(0.05)
 
     def __enter__(self) -> "Dev":
         return self

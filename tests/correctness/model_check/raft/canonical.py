@@ -31,7 +31,7 @@ from coordd.raft.replica import Replica
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
 from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Term
-from tests.unit.raft.server import RaftServer, runs_of
+from tests.support.raft.server import RaftServer, runs_of
 
 NOW = 1000.0
 """The time in every state. The clock never moves: the times that a server has stored are shifted instead."""

@@ -11,7 +11,7 @@ from coordd.raft.output import Role
 from coordd.raft.quorum import VoterSets
 from coordd.types import Index, ServerId, Term
 from tests.correctness.model_check.raft.canonical import NOW
-from tests.unit.raft.server import RaftServer
+from tests.support.raft.server import RaftServer
 
 Entry = tuple[Term, bytes]
 

@@ -34,8 +34,8 @@ from coordd.types import Index, Term
 from tests.correctness.model_check.raft.canonical import NOW, freeze, numbers_sessions, renamed, thaw
 from tests.correctness.model_check.raft.history import History, View, check_durable, view_of
 from tests.correctness.model_check.raft.scopes import ACTIONS, WAIT, Action, Scope
-from tests.unit.raft.checks import Checks
-from tests.unit.raft.cluster import RaftCluster, RaftServer
+from tests.support.raft.checks import Checks
+from tests.support.raft.cluster import RaftCluster, RaftServer
 
 State = tuple[int, ...]
 """The interned numbers of each server, each server's inbox, the history and the budgets."""

@@ -19,7 +19,7 @@ from coordd.messages.peer import (
 )
 from coordd.raft import events
 from coordd.raft.output import Role
-from tests.unit.raft.cluster import RaftCluster, member, sid
+from tests.support.raft.cluster import RaftCluster, member, sid
 
 Action = tuple[object, ...]
 """The name of a method of `RaftCluster`, and its arguments after the server's name."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordd.messages.lock import WantedLock
 from tests.correctness.sim.checkers.violation import check
-from tests.unit.state.locks.lock_model import LockModel
+from tests.support.state.lock_model import LockModel
 
 NAMES = {"m0": 0, "m1": 0, "m2": 2}
 """The limit of each lock: 0 for a read-write lock, otherwise the size of the semaphore."""

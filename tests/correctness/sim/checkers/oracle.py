@@ -1,7 +1,7 @@
 """The oracle applies the committed log to a reference model, and checks results, reads and session expiry against
 it.
 
-The model (`tests/unit/state/model.py`) uses plain dicts and lists. Every result of a state machine, and every result
+The model (`tests/support/state/model.py`) uses plain dicts and lists. Every result of a state machine, and every result
 that a client receives, must equal the model's. That detects a deduplicated write that takes effect twice (invariant
 13), and a lock that is granted twice, out of order or without a higher fencing token (14). A read must return a
 value that was current between its request and its response (12), and a view the value at its index (15).
@@ -30,7 +30,7 @@ from coordd.types import Index, Term
 from tests.correctness.sim.checkers.ledger import Ledger
 from tests.correctness.sim.checkers.lock_holders import LockHolders
 from tests.correctness.sim.checkers.violation import Violation, check
-from tests.unit.state.model import MODELLED, Model, Result, plain
+from tests.support.state.model import MODELLED, Model, Result, plain
 
 Subject = tuple[str, str]
 """("kv", key), ("tree", prefix), ("lock", name) or ("service", name)."""

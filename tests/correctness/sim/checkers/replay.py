@@ -16,7 +16,7 @@ from coordd.state.machine import Applied, Machine, QueryAnswer
 from coordd.types import Index, Term
 from tests.correctness.sim.checkers.oracle import UNMODELLED, Reference
 from tests.correctness.sim.checkers.violation import check
-from tests.unit.state.model import plain
+from tests.support.state.model import plain
 
 EVERYTHING = Authorizer(management=True)
 ALL_LOCKS = ListLocks()

@@ -36,7 +36,7 @@ from tests.correctness.sim.virtual.snapshot_store import VirtualSnapshotStore
 from tests.correctness.sim.virtual.torn_writes import mixed, torn
 from tests.correctness.sim.virtual.worker import VirtualWorker, Work
 from tests.correctness.sim.virtual.writer import VirtualWriter
-from tests.unit.storage.wal import read_frames
+from tests.support.storage.wal import read_frames
 
 _WAL = "raft.db-wal"
 _DATABASE = "raft.db"

@@ -35,7 +35,7 @@ from tests.correctness.sim.virtual.server import VirtualServer
 from tests.correctness.sim.virtual.torn_writes import SECTOR, mixed, torn
 from tests.correctness.sim.virtual.worker import VirtualWorker
 from tests.correctness.sim.virtual.writer import VirtualWriter
-from tests.unit.storage.wal import read_frames
+from tests.support.storage.wal import read_frames
 
 NAMES = ["s1", "s2", "s3", "s4", "s5"]
 

@@ -42,9 +42,9 @@ from coordd_agent.services.registrations import (
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.settings import CheckSettings
+from tests.support.check_targets import answering, listening
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.listening import answering, listening
 from tests.unit.agent.support.registry import put_service
 from tests.unit.agent.support.tasks import running
 

@@ -25,8 +25,8 @@ from coordd_agent.checks.network import (
     without_link_local,
 )
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES
+from tests.support.check_targets import answering, listening, refusing, saying
 from tests.support.waiting import eventually
-from tests.unit.agent.support.listening import answering, listening, refusing, saying
 
 NETWORK = Network(allow_link_local=False)
 

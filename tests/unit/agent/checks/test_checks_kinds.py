@@ -23,9 +23,9 @@ from coordd_agent.checks.http2 import grpc, h2ping
 from coordd_agent.checks.network import Network, udp
 from coordd_agent.checks.programs import script, systemd
 from coordd_agent.services.runner import Probe, probe_of
+from tests.support.check_targets import Handler, answering, listening, refusing
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for
-from tests.unit.agent.support.listening import Handler, answering, listening, refusing
 
 NETWORK = Network(allow_link_local=False)
 

@@ -9,7 +9,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.checks.http import http
 from coordd_agent.checks.network import Network
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES
-from tests.unit.agent.support.listening import answering, listening
+from tests.support.check_targets import answering, listening
 
 NETWORK = Network(allow_link_local=False)
 PART = b"x" * 65_536

@@ -25,10 +25,10 @@ from coordd_agent.httpserver.server import HttpServer
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.settings import CheckSettings, HttpSettings, TlsSettings
 from coordd_cli.commands.access.certificates import create_authority, create_certificate
+from tests.support.check_targets import refusing
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
-from tests.unit.agent.support.listening import refusing
 
 T = TypeVar("T")
 

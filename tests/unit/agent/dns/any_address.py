@@ -16,7 +16,7 @@ from coordd_agent.dns.datagrams import Datagrams
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import large
+from tests.support.dns_catalog import large
 
 ADDRESSES = {"0.0.0.0": ["127.0.0.5", "10.99.0.1"], "::": ["127.0.0.5", "10.99.0.1", "::1", "fd99::1"]}
 

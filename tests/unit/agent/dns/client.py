@@ -11,7 +11,7 @@ from coordd_agent.catalog.locality import UNKNOWN, Location
 from coordd_agent.dns.packets import Transport
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import HandmadeCatalog
+from tests.support.dns_catalog import HandmadeCatalog
 
 __all__ = ["DnsClient", "strings"]
 

@@ -13,8 +13,8 @@ import dns.message
 import dns.rcode
 
 from coordd.messages.command import ServiceDefinition
+from tests.support.dns_catalog import HandmadeCatalog, node, server
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.sockets import HOST
 

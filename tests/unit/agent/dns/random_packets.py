@@ -23,7 +23,7 @@ from coordd_agent.dns.recursors import _addresses
 from coordd_agent.dns.resolver import PendingQuery, Resolver
 from coordd_agent.info import memory_bytes
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.support.dns_catalog import HandmadeCatalog, node, server
 
 __all__ = ["Outcome", "run"]
 

@@ -13,9 +13,9 @@ import dns.rrset
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.dns.server import DnsServer, bind_pair
 from coordd_agent.settings import DnsSettings
+from tests.support.dns_catalog import HandmadeCatalog
 from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.agent.dns.catalog import HandmadeCatalog
 
 HOST = "127.0.0.1"
 

@@ -13,7 +13,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings, ServiceTtl
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.support.dns_catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.client import DnsClient, strings
 
 SOA = "coord. 0 IN SOA ns.coord. hostmaster.coord. "

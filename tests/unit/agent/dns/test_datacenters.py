@@ -9,7 +9,7 @@ from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import ListServices, ServiceHealth
 from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.dns.packets import Transport
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node, server
+from tests.support.dns_catalog import HandmadeCatalog, node, server
 from tests.unit.agent.dns.client import DnsClient, strings
 
 

@@ -12,7 +12,7 @@ from coordd.messages.query import Query, ServiceHealth
 from coordd_agent.dns.packet_cache import VARIANTS, PacketCache
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.support.dns_catalog import HandmadeCatalog, large, node
 from tests.unit.agent.dns.client import DnsClient
 
 

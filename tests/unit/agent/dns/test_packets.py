@@ -12,7 +12,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.prepared_query import PreparedQuery
 from coordd_agent.dns.packets import Transport
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.support.dns_catalog import HandmadeCatalog, large, node
 from tests.unit.agent.dns.client import DnsClient, strings
 
 

@@ -14,11 +14,11 @@ import pytest
 
 from coordd.messages.command import ServiceDefinition
 from coordd_agent.settings import DnsSettings
+from tests.support.dns_catalog import HandmadeCatalog, node
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.ports import own_ports
 from tests.support.runner.needs import RESOLVED
 from tests.support.waiting import TIMEOUT_S, eventually
-from tests.unit.agent.dns.catalog import HandmadeCatalog, node
 from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.programs import ask, catalog, check_names, documented_config, running
 from tests.unit.agent.dns.sockets import HOST, serving

@@ -25,9 +25,9 @@ from coordd_agent.dns.recursors import Recursors
 from coordd_agent.dns.selection import select
 from coordd_agent.dns.views import Views
 from coordd_agent.settings import DnsSettings
-from tests.unit.agent.dns.catalog import HandmadeCatalog, large, node
+from tests.support.dns_catalog import HandmadeCatalog, large, node
+from tests.support.state.harness import StateHarness
 from tests.unit.agent.dns.client import DnsClient, strings
-from tests.unit.state.harness import StateHarness
 
 
 def web(*instances: tuple[str, CheckStatus], zones: str = "") -> HandmadeCatalog:

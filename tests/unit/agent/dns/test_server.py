@@ -21,9 +21,9 @@ from coordd_agent.catalog.locality import UNKNOWN
 from coordd_agent.dns.datagrams import BATCH_SIZE, MAX_BYTES, Datagrams
 from coordd_agent.dns.server import bind_pair
 from coordd_agent.settings import DnsSettings, ServiceTtl
+from tests.support.dns_catalog import HandmadeCatalog, large
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually
-from tests.unit.agent.dns.catalog import HandmadeCatalog, large
 from tests.unit.agent.dns.sockets import HOST, question, serving, udp
 
 

@@ -15,11 +15,11 @@ from coordd_agent.etcd.auth import USER
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.passwords import derive_secret
+from tests.support.state.exported import export_of, restore
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.fixtures import StartCluster
 from tests.unit.agent.support.proxy import command_of
-from tests.unit.state.backups.exported import export_of, restore
 
 MAX_STEPS = 12
 

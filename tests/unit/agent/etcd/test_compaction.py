@@ -5,8 +5,8 @@ import pytest
 from coordd.messages.keyspace import CompactHistory, GetHistory, HistoryInfo, KvChange, Put, SetHistory
 from coordd_agent.etcd.errors import EtcdError
 from coordd_agent.etcd.kv import _is_compacted_by_client
+from tests.support.state.harness import StateHarness
 from tests.unit.agent.etcd.served import EtcdApi
-from tests.unit.state.harness import StateHarness
 
 WRITES = 300
 """Enough to trigger retention, which runs every 256 events."""

@@ -9,9 +9,9 @@ from coordd.messages.keyspace import SetHistory
 from coordd.state.limits import Limits
 from coordd_agent.etcd.errors import OUT_OF_RANGE, EtcdError
 from coordd_agent.limits import REFUSALS
+from tests.support.state.ranges import put_all
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.fixtures import StartCluster
-from tests.unit.state.keys.ranges import put_all
 
 PREFIX: dict[str, Any] = {"key": b"a/", "range_end": b"a0"}
 

@@ -19,8 +19,8 @@ from coordd.messages.keyspace import (
     SetHistory,
 )
 from coordd_agent.etcd.keys import bytes_of, key_of, range_of, rest_of
-from tests.unit.state.harness import StateHarness
-from tests.unit.state.keys.ranges import random_range, within
+from tests.support.state.harness import StateHarness
+from tests.support.state.ranges import random_range, within
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -33,9 +33,9 @@ from tests.correctness.sim.agents.server import ServerOptions, SocketServer
 from tests.correctness.sim.simulation import memory_directory
 from tests.correctness.sim.virtual.machine import WatchedMachine
 from tests.correctness.sim.virtual.network import Conditions
+from tests.support.state.harness import StateHarness
 from tests.support.waiting import eventually
 from tests.unit.agent.support.proxy import Proxy
-from tests.unit.state.harness import StateHarness
 
 SERVER = "here"
 SETTLE_S = 0.01

@@ -13,8 +13,8 @@ import pytest
 from coordd.inspection import HIDDEN, HIDDEN_IN
 from coordd.messages.command import AclBootstrap, AclPutToken, CreateSession
 from coordd.state.machine import Machine
-from tests.e2e.cluster import ServerCluster
 from tests.support import fork_server
+from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECRET = "a-secret-that-nobody-sees"

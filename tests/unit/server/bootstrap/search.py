@@ -25,7 +25,7 @@ from coordd.messages.bootstrap import AlreadyMember, BallotRejected, Commit, Pre
 from coordd.server.bootstrap.protocol import commit, conclude, handle_prepare, prepare
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
-from tests.unit.server.builders import expect
+from tests.support.server.builders import expect
 
 __all__ = ["Bounds", "search"]
 

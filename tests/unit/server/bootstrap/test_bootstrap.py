@@ -14,8 +14,8 @@ from coordd.server.members.bootstrap_advice import next_step
 from coordd.storage.bootstrap import BootstrapRecord, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.types import Base, Configuration, HardState, Index, LogSlice, Member, make_server_id
-from tests.unit.server.builders import key, settings, sid
-from tests.unit.server.support import member
+from tests.support.server.builders import key, settings, sid
+from tests.support.server.harness import member
 
 
 def advice(directory: Path, *members: Member, cluster_id: str = "", join: bool = False, expect: int = 0) -> str:

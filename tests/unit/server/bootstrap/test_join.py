@@ -29,9 +29,9 @@ from coordd.transport.join import JoinSocket
 from coordd.transport.security import ClusterSecret, Gate, KeyPair, generate
 from coordd.types import Configuration, Member, ServerId
 from tests.support.ports import own_ports
+from tests.support.server import harness as support
+from tests.support.server.builders import sid
 from tests.support.waiting import wait_for
-from tests.unit.server import support
-from tests.unit.server.builders import sid
 
 SECRET = ClusterSecret(ClusterSecret.generate())
 

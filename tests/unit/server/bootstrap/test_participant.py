@@ -21,9 +21,9 @@ from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
+from tests.support.server.builders import expect, sid
+from tests.support.server.harness import member
 from tests.unit.server.bootstrap.runs import run
-from tests.unit.server.builders import expect, sid
-from tests.unit.server.support import member
 
 ONE, TWO, THREE = (member(sid(name)) for name in ("s1", "s2", "s3"))
 NAMES = ("s1", "s2", "s3")

@@ -10,9 +10,9 @@ from coordd.server.bootstrap.protocol import commit, conclude, handle_prepare, p
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
+from tests.support.server.builders import sid
+from tests.support.server.harness import member
 from tests.unit.server.bootstrap.search import Bounds, search
-from tests.unit.server.builders import sid
-from tests.unit.server.support import member
 
 AGREEMENT = "coordd.server.bootstrap.protocol:"
 ONE, TWO, THREE = (member(sid(name)) for name in ("s1", "s2", "s3"))

@@ -4,7 +4,7 @@ from coordd.messages.peer import Heartbeat, HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.consensus.clock_skew import Clocks
 from coordd.server.runtime.metrics import ServerMetrics
-from tests.unit.server.builders import sid
+from tests.support.server.builders import sid
 
 DAY = 86_400.0
 NAMES = ("s1", "s2", "s3")

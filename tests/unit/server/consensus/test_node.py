@@ -22,9 +22,9 @@ from coordd.state.machine import Machine
 from coordd.storage.reserve import Reserve
 from coordd.storage.writer import CompactLog, DiskFull, InstallBase, Job, ReadLog, WriterFailed
 from coordd.types import Index, LogSlice, LogWrite, ServerId
-from tests.unit.server.builders import expect, put, sid
+from tests.support.server.builders import expect, put, sid
+from tests.support.server.harness import MakeNode, NodeHarness, agreeing_response
 from tests.unit.server.follower import append, snapshot_of, value_of
-from tests.unit.server.support import MakeNode, NodeHarness, agreeing_response
 
 # --- order of writes and messages ---
 

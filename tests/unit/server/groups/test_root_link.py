@@ -8,7 +8,7 @@ from coordd.messages.query import KvGet
 from coordd.server.groups.root_link import RootRegistration
 from coordd.server.groups.settings import FirstCluster, GroupSettings, ServerOfFirstCluster
 from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
-from tests.unit.server.support import MakeServer, raise_level
+from tests.support.server.harness import MakeServer, raise_level
 
 ROOT_CLUSTER = FirstCluster(
     name="main", cluster_id="c1", token="s" * 64, servers=(ServerOfFirstCluster(address="h:1", public_key="k" * 40),)

@@ -25,8 +25,8 @@ from coordd.state.schema import GroupRow
 from coordd.transport.pipe import Pipe
 from coordd.transport.security import ClusterSecret, generate, load_key_file
 from coordd.types import Member, make_server_id
-from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer, RequestHarness, raise_level
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, raise_level
 
 SECRET = "s" * 64
 GROUP = GroupRow("metrics", 1, SECRET, "s2", "main", 7)

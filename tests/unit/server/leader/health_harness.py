@@ -12,8 +12,8 @@ from coordd.raft.events import AddServer, ChangeRequested, RemoveServers
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members.feature_levels import Levels
 from coordd.types import ServerId
-from tests.unit.server.builders import sid
-from tests.unit.server.support import NodeHarness, member
+from tests.support.server.builders import sid
+from tests.support.server.harness import NodeHarness, member
 
 
 class HealthFixture(NodeHarness):

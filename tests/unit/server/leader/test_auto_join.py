@@ -13,8 +13,8 @@ from coordd.raft.events import AddServer, ChangeRequested, RemoveServers
 from coordd.server.leader.auto_join import Decision, Membership, decide_admission, most_are_lost
 from coordd.server.leader.autopilot import Server, advise
 from coordd.types import Configuration, ServerId
-from tests.unit.server.builders import expect, key, sid
-from tests.unit.server.support import RequestHarness, member, run_until, upgrade
+from tests.support.server.builders import expect, key, sid
+from tests.support.server.harness import RequestHarness, member, run_until, upgrade
 
 NEW = sid("s3", 2)
 A, B = Server(sid("s1"), voter=True, leads=True), Server(sid("s2"), voter=True)

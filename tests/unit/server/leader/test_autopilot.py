@@ -5,7 +5,7 @@ import pytest
 from coordd.messages.autopilot import Autopilot
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
 from coordd.server.leader.autopilot import DEAD_S, REPLACED_S, Server, advise
-from tests.unit.server.builders import sid
+from tests.support.server.builders import sid
 
 STABLE_S = 100.0
 """The default for how long a server has been healthy."""

@@ -2,7 +2,7 @@
 
 from coordd.messages.client import AgentBeat
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Register, ServiceDefinition
-from tests.unit.server.support import RequestHarness, run_until, upgrade
+from tests.support.server.harness import RequestHarness, run_until, upgrade
 
 
 def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(server: RequestHarness) -> None:

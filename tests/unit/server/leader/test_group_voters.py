@@ -25,8 +25,8 @@ from coordd.server.leader import server_health
 from coordd.server.leader.auto_join import Membership, decide_admission
 from coordd.server.leader.autopilot import Advice, Server
 from coordd.server.leader.group_voters import follow_root, newest_status, removal_obstacle
-from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.support import RequestHarness, member, raise_level, run_until
+from tests.support.server.builders import expect, hello, key, sid, write
+from tests.support.server.harness import RequestHarness, member, raise_level, run_until
 
 A, B, C = (Server(sid(name), voter=True, stable=60) for name in "abc")
 D = Server(sid("d"), voter=False, standby=True, stable=60)

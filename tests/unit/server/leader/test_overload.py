@@ -14,8 +14,8 @@ from coordd.server.leader.heartbeats import Position
 from coordd.server.settings import ClientSettings
 from coordd.state.machine import Machine
 from coordd.types import ServerId
-from tests.unit.server.builders import expect
-from tests.unit.server.support import FakeInbox, MakeServer, RequestHarness, run_until, upgrade
+from tests.support.server.builders import expect
+from tests.support.server.harness import FakeInbox, MakeServer, RequestHarness, run_until, upgrade
 
 
 def passing(server: RequestHarness, node: str = "n1") -> bool | None:

@@ -11,7 +11,7 @@ from coordd.messages.peer import HeartbeatResponse, RaftMessage
 from coordd.messages.reports import ClusterStatus, LeaderMove, RootView, ServerCondition, ServerReport
 from coordd.raft.events import ChangeRequested, RemoveServers
 from coordd.types import ServerId, make_server_id
-from tests.unit.server.support import RequestHarness, agreeing_response, raise_level, upgrade
+from tests.support.server.harness import RequestHarness, agreeing_response, raise_level, upgrade
 
 
 def sid(name: str) -> ServerId:
@@ -110,7 +110,7 @@ def test_group_applies_priorities_itself_until_the_root_places_its_leader(server
     node.raft.replica.settings = msgspec.structs.replace(node.raft.replica.settings, priority_hold=1.0)
     with (
         patch.object(node, "transfer") as transfer,
-        patch("tests.unit.server.support.agreeing_response", with_priorities),
+        patch("tests.support.server.harness.agreeing_response", with_priorities),
     ):
         server.advance(3)
     assert node.machine.feature_level == level

@@ -6,8 +6,8 @@ from coordd.messages.archive import BeginRestore, FinishRestore, RestoreRows, Sa
 from coordd.messages.client import Error, Renewed, RenewSession, Written
 from coordd.messages.command import CreateSession, Done, Failure, KvPut, LockAcquire
 from coordd.server.leader.expiry import ABANDONED_S
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, run_until
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ from coordd.messages.peer import RaftMessage
 from coordd.raft.events import AddServer, ChangeRequested, ReplaceVoter
 from coordd.server.consensus.disk_space import without_space
 from coordd.server.leader.autopilot import DEAD_S, MIN_SILENCE, REPLACED_S
-from tests.unit.server import support
-from tests.unit.server.builders import sid
+from tests.support.server import harness as support
+from tests.support.server.builders import sid
+from tests.support.server.harness import agreeing_response, member
 from tests.unit.server.leader.health_harness import HealthFixture
-from tests.unit.server.support import agreeing_response, member
 
 
 def test_silent_server_is_not_healthy(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from coordd.messages import command as c
 from coordd.messages.client import Error, Keepalive, Ok, Renewed, RenewSession, Written
 from coordd.server.leader.token_quotas import EventShares, Shares
 from coordd.state.limits import Limits
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness, run_until
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness, run_until
 
 
 def register(server: RequestHarness) -> int:

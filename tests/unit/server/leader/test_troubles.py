@@ -11,8 +11,8 @@ from coordd.messages.diagnosis import problems_of
 from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
+from tests.support.server.harness import RecordedLog
 from tests.unit.server.leader.health_harness import HealthFixture
-from tests.unit.server.support import RecordedLog
 
 
 def test_healthy_and_older_servers_report_no_problem() -> None:

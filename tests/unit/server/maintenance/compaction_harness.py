@@ -6,9 +6,9 @@ from coordd.messages.command import KvDeleteTree
 from coordd.server.maintenance.compaction import Compaction
 from coordd.server.settings import RaftSettings, StorageSettings
 from coordd.storage.writer import CompactLog
-from tests.unit.server.builders import put
-from tests.unit.server.support import ManualWorker, NodeHarness, partial_deps
-from tests.unit.state.harness import entry
+from tests.support.server.builders import put
+from tests.support.server.harness import ManualWorker, NodeHarness, partial_deps
+from tests.support.state.harness import entry
 
 
 class CompactionFixture:

@@ -5,8 +5,8 @@ import pytest
 from coordd.messages.client import Read
 from coordd.messages.query import KvList
 from coordd.server.runtime.query_runner import CHECKPOINT_S, MAX_CHECKPOINT_S
+from tests.support.server.harness import MakeServer, RequestHarness
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
-from tests.unit.server.support import MakeServer, RequestHarness
 
 
 @pytest.fixture

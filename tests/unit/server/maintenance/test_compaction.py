@@ -21,11 +21,11 @@ from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.file import checkpoint
 from coordd.storage.reserve import Reserve
 from coordd.storage.writer import ChainFound, FindChain
+from tests.support.server import harness as support
+from tests.support.server.builders import put, sid
+from tests.support.server.harness import MakeNode, NodeHarness, agreeing_response
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.server import support
-from tests.unit.server.builders import put, sid
 from tests.unit.server.maintenance.compaction_harness import CompactionFixture
-from tests.unit.server.support import MakeNode, NodeHarness, agreeing_response
 
 MIB = 1 << 20
 

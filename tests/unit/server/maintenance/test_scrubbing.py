@@ -18,9 +18,9 @@ from coordd.server.settings import StorageSettings
 from coordd.state.file import scrub
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES
 from coordd.types import ServerId
-from tests.unit.server.builders import put
+from tests.support.server.builders import put
+from tests.support.server.harness import MakeNode, ManualWorker, NodeHarness, partial_deps
 from tests.unit.server.follower import append, following
-from tests.unit.server.support import MakeNode, ManualWorker, NodeHarness, partial_deps
 
 INTERVAL = 60.0
 

@@ -7,7 +7,7 @@ import pytest
 
 from coordd.raft.quorum import has_quorum
 from coordd.server.maintenance.state_maintenance import Comparison, Verdict
-from tests.unit.server.builders import sid
+from tests.support.server.builders import sid
 
 ME, TWO, THREE, FOUR, FIVE = (sid(f"s{n}") for n in range(1, 6))
 X, Y, Z = b"x", b"y", b"z"

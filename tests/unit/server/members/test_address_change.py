@@ -6,7 +6,7 @@ from coordd.raft.events import MoveServer
 from coordd.resolver.hosts import Resolver
 from coordd.server.members.address_change import due
 from coordd.types import Member
-from tests.unit.server.builders import key, sid
+from tests.support.server.builders import key, sid
 
 NAMES = {"s2": "10.0.0.9", "old": "10.0.0.2"}
 

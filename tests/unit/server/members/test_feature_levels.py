@@ -22,9 +22,9 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_peer, encode_peer
 from coordd.messages.command import KvDeleteTree, KvPut, RaiseFeatureLevel
 from coordd.server.members.feature_levels import next_level
-from tests.unit.server import support
-from tests.unit.server.builders import expect, hello, key, sid, write
-from tests.unit.server.support import MakeServer, RequestHarness, run_until
+from tests.support.server import harness as support
+from tests.support.server.builders import expect, hello, key, sid, write
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
 NEW, OLD = levels.SUPPORTED + 1, levels.FIRST
 

@@ -10,8 +10,8 @@ from coordd.messages.peer import Hello, PeerMessage
 from coordd.server.members.handshake import Handshake
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.server.builders import hello, key, sid
-from tests.unit.server.support import RecordedLog, partial_deps
+from tests.support.server.builders import hello, key, sid
+from tests.support.server.harness import RecordedLog, partial_deps
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 

@@ -16,8 +16,8 @@ from coordd.server.members.server_discovery import ServerDiscovery, newer_member
 from coordd.server.peers.roster import Contact, Roster
 from coordd.transport.clients import Connection
 from coordd.types import Member
-from tests.unit.server.builders import key, literal, settings, sid
-from tests.unit.server.support import MakeNode, NodeHarness, partial_deps
+from tests.support.server.builders import key, literal, settings, sid
+from tests.support.server.harness import MakeNode, NodeHarness, partial_deps
 
 FOUR = sid("s4")
 

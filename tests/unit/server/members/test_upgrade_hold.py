@@ -7,7 +7,7 @@ import pytest
 
 from coordd.messages import levels
 from coordd.server.members.upgrade_hold import FILE, UpgradeHold
-from tests.unit.server.support import MakeNode
+from tests.support.server.harness import MakeNode
 
 OLD = levels.SUPPORTED - 1
 

@@ -12,8 +12,8 @@ from coordd.raft.output import Refusal
 from coordd.server.peers.key_rotation import announced, completed
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member
-from tests.unit.server.builders import expect, hello, key, sid
-from tests.unit.server.support import RequestHarness, code, request_and_wait, run_until, text, upgrade
+from tests.support.server.builders import expect, hello, key, sid
+from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
 
 ONE, TWO, THREE = (sid(f"s{n}") for n in range(1, 4))
 OLD, NEW = key("s2"), key("new")

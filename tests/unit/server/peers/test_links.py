@@ -24,8 +24,8 @@ from coordd.server.peers.roster import Contact, Roster
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.storage.identity import Identity
 from coordd.types import Configuration, Member, ServerId, SnapshotMeta
-from tests.unit.server.builders import hello, key, literal, settings, sid
-from tests.unit.server.support import partial_deps
+from tests.support.server.builders import hello, key, literal, settings, sid
+from tests.support.server.harness import partial_deps
 
 ONE, TWO, THREE, FOUR = (sid(f"s{n}") for n in range(1, 5))
 META = SnapshotMeta(5, 1, 0, Configuration("c1", "test", ()), 1, 3, "d")

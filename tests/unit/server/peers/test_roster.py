@@ -7,7 +7,7 @@ import pytest
 
 from coordd.server.peers.roster import MAX_VOUCHED, Contact, Roster
 from coordd.types import Configuration, Member, ServerId
-from tests.unit.server.builders import key, sid
+from tests.support.server.builders import key, sid
 
 ONE, TWO, THREE, FOUR = (sid(f"s{n}") for n in range(1, 5))
 

@@ -42,7 +42,7 @@ from coordd.messages.datacenter import (
 from coordd.messages.event import FireEvent
 from coordd.messages.lock import WantedLock
 from coordd.messages.timeline import BringPast, NoteLeader, NoteLeaderMove
-from tests.unit.server.builders import key, write
+from tests.support.server.builders import key, write
 
 REMOTE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
 COMMANDS: dict[type, c.Command] = {

@@ -8,9 +8,9 @@ from coordd.messages import command as c
 from coordd.messages.client import Credit, View, Written
 from coordd.messages.query import Health, Query, ServiceHealth
 from coordd.messages.stream import Delta
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness
 
 ROOT = "root-secret"
 WEB = ServiceHealth("web")

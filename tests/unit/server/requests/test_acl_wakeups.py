@@ -7,9 +7,9 @@ from coordd.messages.acl import AclSetToken, Grants
 from coordd.messages.client import Subscribe
 from coordd.messages.query import KvGet, ResolveToken
 from coordd.server.requests.watches import Watch
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.unit.server.acl_setup import ROOT, hashed, secured
-from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer, RequestHarness, code
 
 
 class Watchers:

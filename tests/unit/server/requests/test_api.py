@@ -47,11 +47,11 @@ from coordd.server.requests.writes import RESET_FILE
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
-from tests.unit.server import support
+from tests.support.server import harness as support
+from tests.support.server.builders import expect, put, write
+from tests.support.server.harness import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
 from tests.unit.server.acl_setup import NOBODY, ROOT, SECRETS, USER, hashed, secured
-from tests.unit.server.builders import expect, put, write
 from tests.unit.server.requests.examples import BODIES, COMMANDS
-from tests.unit.server.support import MakeServer, RequestHarness, agreeing_response, code, raise_level, run_until
 from tests.unit.state.example_queries import (
     ACL_QUERIES,
     INTERNAL_QUERIES,

@@ -18,9 +18,9 @@ from coordd.messages.client import Read, RemoveServersRequest
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.processes.audit_file import AuditFile, AuditSettings, open_audit, require_writable
 from coordd.server.requests.audit import Audit
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import ROOT, SECRETS, USER, secured
-from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer
 
 
 def audited(make_server: MakeServer, lines: list[bytes], *, reads: bool = False) -> Any:

@@ -9,8 +9,8 @@ from coordd.messages.archive import SaveRequest, StateChunk
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import KvPut
 from coordd.server.requests.backup import IDLE_S, MAX_S, MOST
-from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer, RequestHarness, code
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ from coordd.messages import command as c
 from coordd.messages.client import Body, Read, Subscribe
 from coordd.messages.codec import wrap_for_forwarding
 from coordd.messages.query import KvGet, KvList, ListChecks, ListServices, ReadTransaction
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.unit.server.acl_setup import ROOT, USER, secured
-from tests.unit.server.builders import write
 from tests.unit.server.gateway_harness import GatewayFixture, gateway_fixture
 from tests.unit.server.rpc.group_harness import GroupAndRoot
-from tests.unit.server.support import MakeServer, RequestHarness, code
 
 MIB = 1 << 20
 REQUESTS = 20

@@ -14,9 +14,9 @@ from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet
 from coordd.raft.output import LogEvent
 from tests.support.edge_cases import of_type
+from tests.support.server.builders import write
+from tests.support.server.harness import RequestHarness, run_until
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import write
-from tests.unit.server.support import RequestHarness, run_until
 
 ROOT = "root secret"
 COMMANDS = st.one_of(*(of_type(kind) for kind in get_args(Command) if kind is not RaiseFeatureLevel))

@@ -10,9 +10,9 @@ from coordd.messages.client import Read, ReadResult, Subscribe, Written
 from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter, ServerElsewhere
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import Health, KvGet, ListTokens, ServiceHealth, Tokens
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.unit.server.acl_setup import ROOT, hashed, secured
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, code
 
 TOKEN = "expiring-secret"
 PUT = write(c.KvPut("a", b"1"))

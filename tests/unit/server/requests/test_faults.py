@@ -29,9 +29,9 @@ from coordd.server.rpc import validation
 from coordd.services.service import SERVICE
 from coordd.settings.config import Setting
 from coordd.state.machine import Machine
-from tests.unit.server import builders
-from tests.unit.server.builders import expect
-from tests.unit.server.support import RequestHarness, run_until
+from tests.support.server import builders
+from tests.support.server.builders import expect
+from tests.support.server.harness import RequestHarness, run_until
 
 DEEP = "(" * 400 + "a" + ")" * 400
 NESTED = '{"a":' + "[" * 60_000

@@ -14,9 +14,9 @@ from coordd.messages.query import KvList, ListChecks, ListNodes, ListServices, Q
 from coordd.messages.timeline import ListTimeline, Timeline
 from coordd.server.requests import filtered_index
 from coordd.server.requests.filtered_index import RestrictedIndexes
-from tests.unit.server.builders import expect, write
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness, upgrade
 from tests.unit.server.requests.subscriber import ALL_NODES, ROOT, WEB, Subscriber, grant, register, run
-from tests.unit.server.support import RequestHarness, upgrade
 
 SOME = (
     '{"service": {"web": "read"}, "node": {"n1": "read", "n2": "read"},'

@@ -37,8 +37,8 @@ from coordd.messages.query import Keys
 from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
-from tests.unit.server.builders import expect, sid
-from tests.unit.server.support import RecordingSocket, RequestHarness
+from tests.support.server.builders import expect, sid
+from tests.support.server.harness import RecordingSocket, RequestHarness
 
 NO_UTF8 = b"\xff\xfe\xfd"
 NESTED = b"\x91" * 400_000 + b"\x01"
@@ -55,6 +55,7 @@ def test_token_that_is_not_a_string_is_dropped(server: RequestHarness) -> None:
     frame = encode_request(Request(PROTOCOL_VERSION, 1, "abc", 1000, ServersRequest()))
     server.inbox.frames.append((b"c", frame.replace(b"abc", NO_UTF8)))
     server.run()
+    assert server.replies.bodies == []
     assert isinstance(server.request(ServersRequest()), Servers), "the server keeps responding"
 
 

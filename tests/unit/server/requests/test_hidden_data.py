@@ -19,9 +19,9 @@ from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.event import FireEvent, ListEvents
 from coordd.messages.lock import ListSessionLocks, WantedLock
 from coordd.messages.timeline import ListTimeline
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness, upgrade
 from tests.unit.server.acl_setup import ROOT, hashed
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness, upgrade
 from tests.unit.state.example_queries import with_examples
 
 HIDDEN = 60

@@ -16,9 +16,9 @@ from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import key_cache
 from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S
 from tests.support.identity_provider import Signer, jwks
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, code, run_until, text, upgrade
 from tests.unit.server.acl_setup import NOBODY, ROOT, hashed, secured
-from tests.unit.server.builders import write
-from tests.unit.server.support import MakeServer, RequestHarness, code, run_until, text, upgrade
 
 OLD, NEW = Signer("old"), Signer("new")
 DOWN = FetchError("connection failed: Connection refused")

@@ -9,8 +9,8 @@ from coordd.messages.command import CreateSession, Done, ExpireClients, Failure,
 from coordd.messages.command import command_decoder as commands
 from coordd.messages.entry import COMMAND, decode_command
 from coordd.messages.levels import SUPPORTED
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, run_until
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, run_until
 
 CHUNK = 5
 

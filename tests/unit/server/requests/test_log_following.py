@@ -6,8 +6,8 @@ from coordd.messages.archive import FollowLog, LogPiece, SaveRequest
 from coordd.messages.command import KvPut
 from coordd.messages.entry import COMMAND
 from coordd.storage.writer import ReadLog
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import RequestHarness, code
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness, code
 
 
 def followed(server: RequestHarness, after: int, term: int) -> LogPiece:

@@ -22,9 +22,9 @@ from coordd.server.runtime import query_runner
 from coordd.state.machine import Machine
 from coordd.state.rows import Rows
 from tests.support.garbage import no_collector
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, code
 from tests.unit.server.work import WorkPerTurn
 from tests.unit.state.example_queries import QUERIES
 

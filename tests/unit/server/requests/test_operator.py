@@ -31,8 +31,8 @@ from coordd.messages.peer import AppendEntries, Heartbeat, TimeoutNow
 from coordd.server.requests.log_text import log_record
 from coordd.storage.writer import ReadLog
 from coordd.types import LogSlice, ServerId, server_name
-from tests.unit.server.builders import expect, hello, key, put, sid, write
-from tests.unit.server.support import (
+from tests.support.server.builders import expect, hello, key, put, sid, write
+from tests.support.server.harness import (
     MakeServer,
     RequestHarness,
     code,

@@ -8,9 +8,9 @@ from coordd.messages.keyspace import SetHistory
 from coordd.messages.query import KvList
 from coordd.messages.timeline import ListTimeline
 from coordd.server.requests import watches
-from tests.unit.server.builders import expect, write
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RequestHarness
 from tests.unit.server.requests.subscriber import ROOT, grant, run
-from tests.unit.server.support import RequestHarness
 
 RULES = '{"key_prefix": {"app/": "read", "app/hidden": "deny"}}'
 

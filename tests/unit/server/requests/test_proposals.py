@@ -12,8 +12,8 @@ from coordd.server.deps import AppliedBatch
 from coordd.server.requests.proposals import Proposals
 from coordd.server.rpc.replies import Waiter
 from coordd.state.machine import Applied
-from tests.unit.server.builders import expect
-from tests.unit.server.support import RecordedReplies
+from tests.support.server.builders import expect
+from tests.support.server.harness import RecordedReplies
 
 
 @pytest.fixture

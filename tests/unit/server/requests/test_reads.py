@@ -41,9 +41,9 @@ from coordd.messages.query import KvGet, KvList, Query
 from coordd.state.machine import QueryAnswer
 from coordd.types import LogSlice
 from tests.support.garbage import no_collector
+from tests.support.server.builders import expect, put, write
+from tests.support.server.harness import MakeServer, RequestHarness, code, get, value
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import expect, put, write
-from tests.unit.server.support import MakeServer, RequestHarness, code, get, value
 
 # --- while a leader is elected ----------------------------------------------------------------------------------------
 

@@ -7,10 +7,10 @@ from coordd.messages import command as c
 from coordd.messages.client import Written
 from coordd.messages.datacenter import JoinDatacenter
 from coordd.server.leader.token_quotas import Shares
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, code
 from tests.unit.server.acl_setup import ROOT, USER, hashed, secured
-from tests.unit.server.builders import expect, write
 from tests.unit.server.requests.examples import REMOTE
-from tests.unit.server.support import MakeServer, RequestHarness, code
 
 CLIENT = 77
 REFUSED = (

@@ -24,9 +24,9 @@ from coordd.messages.renewals import DENIED, GONE, MAX_SESSIONS, Renewal, Renewa
 from coordd.messages.summary import described_request
 from coordd.server.requests import inbox
 from coordd.server.requests.audit import Audit
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RequestHarness, run_until, upgrade
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RequestHarness, run_until, upgrade
 
 PUT = write(c.KvPut("a", b"1"))
 

@@ -23,9 +23,9 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.feeds import Feeds
-from tests.unit.server.builders import expect, write
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import RecordingSocket, RequestHarness
 from tests.unit.server.requests.subscriber import ALL_NODES, ONE_NODE, WEB, Subscriber, grant, register, run
-from tests.unit.server.support import RecordingSocket, RequestHarness
 
 
 @pytest.fixture

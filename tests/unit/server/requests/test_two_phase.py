@@ -22,10 +22,10 @@ from coordd.messages.two_phase import ListIntents, PauseCommits, ResolveIntent, 
 from coordd.server.requests.two_phase import coordinator, participants
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.state.file.meter import OverBudgetError
+from tests.support.server.builders import write
+from tests.support.server.harness import MakeServer, RequestHarness, upgrade
 from tests.unit.server.acl_setup import hashed
-from tests.unit.server.builders import write
 from tests.unit.server.rpc.group_harness import GroupAndRoot
-from tests.unit.server.support import MakeServer, RequestHarness, upgrade
 
 SECRET = "s" * 64
 ROOT, USER = "the secret of the operator", "the secret of the user"

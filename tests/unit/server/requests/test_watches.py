@@ -11,7 +11,7 @@ from coordd.server.requests.watches import BlockedRead, Subscription, TrustLevel
 from coordd.server.rpc.replies import Waiter, Waits
 from coordd.state.queries import topics
 from coordd.state.topics import ALL_TOKENS, Topic, token_topic
-from tests.unit.server.builders import expect
+from tests.support.server.builders import expect
 
 
 def make_watches(limit: int = 1000, idle: float = 30.0) -> Watches:

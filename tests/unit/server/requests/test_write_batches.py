@@ -24,9 +24,9 @@ from coordd.server.requests.timing import SAMPLE_EVERY
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_S
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, value
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
-from tests.unit.server.builders import expect, write
-from tests.unit.server.support import MakeServer, RecordingSocket, RequestHarness, code, value
 
 CLIENT = 700
 FIRST_ID = 10_000

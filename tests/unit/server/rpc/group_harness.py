@@ -8,8 +8,8 @@ from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.transport.pipe import Pipe
-from tests.unit.server.builders import write
-from tests.unit.server.support import RequestHarness, raise_level
+from tests.support.server.builders import write
+from tests.support.server.harness import RequestHarness, raise_level
 
 
 class GroupAndRoot:

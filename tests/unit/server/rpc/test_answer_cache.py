@@ -7,8 +7,8 @@ from coordd.messages import command as c
 from coordd.messages import query as q
 from coordd.server.rpc.answer_cache import AnswerCache, _follows_topics
 from coordd.state.machine import Machine
+from tests.support.state.harness import StateHarness
 from tests.unit.state.every_write import WATCHED_QUERIES, describe, every_command, field_changes
-from tests.unit.state.harness import StateHarness
 
 NARROW = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}, "key": {"a": "read"}}')])
 

@@ -16,10 +16,10 @@ from coordd.messages.mirror import CopiedTo, ReadCopy
 from coordd.messages.query import KvGet, KvList, ResolveToken, TokenRules
 from coordd.server.rpc.delegated_acl import KEPT_S, DelegatedAcl
 from coordd.transport.pipe import Pipe
+from tests.support.server.builders import expect, write
+from tests.support.server.harness import MakeServer
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
-from tests.unit.server.builders import expect, write
 from tests.unit.server.rpc.group_harness import GroupAndRoot
-from tests.unit.server.support import MakeServer
 
 PUT = write(c.KvPut("mine/a", b"1"))
 

@@ -14,7 +14,7 @@ from coordd.server.leader import heartbeats
 from coordd.server.requests.watches import Watches
 from coordd.server.rpc import quotas
 from coordd.server.rpc.replies import Waiter
-from tests.unit.server.support import RequestHarness
+from tests.support.server.harness import RequestHarness
 
 
 def sizes(heartbeat: AgentBeat) -> tuple[int, int]:

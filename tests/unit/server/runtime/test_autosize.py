@@ -15,7 +15,7 @@ from coordd.server.settings import MIB, ServerSettings, StorageSettings
 from coordd.settings.config import load
 from coordd.storage.examine import DATABASE
 from coordd.storage.reserve import reserve_bytes
-from tests.unit.server.builders import settings
+from tests.support.server.builders import settings
 
 
 def test_large_volume_keeps_the_settings(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 from coordd.messages.client import Info, InfoRequest
 from coordd.messages.metrics_history import Sample
 from coordd.server.requests.status import MAX_SAMPLES, SAMPLE_S, History
-from tests.unit.server.support import NodeHarness, RequestHarness
+from tests.support.server.harness import NodeHarness, RequestHarness
 
 
 def test_samples_are_periodic_and_bounded(tmp_path: Path) -> None:

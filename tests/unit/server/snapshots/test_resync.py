@@ -15,9 +15,9 @@ from coordd.storage.reserve import Reserve
 from coordd.storage.snapshot_store import EVIDENCE
 from coordd.storage.writer import CompactLog, DiskFull, InstallBase
 from coordd.types import SnapshotMeta
-from tests.unit.server.builders import expect, put
+from tests.support.server.builders import expect, put
+from tests.support.server.harness import MakeNode, NodeHarness, RequestHarness
 from tests.unit.server.follower import TERM, append, following, snapshot_of, value_of
-from tests.unit.server.support import MakeNode, NodeHarness, RequestHarness
 
 
 @pytest.fixture

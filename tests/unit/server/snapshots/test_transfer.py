@@ -31,9 +31,9 @@ from coordd.storage.throttle import Throttle
 from coordd.storage.writer import ChainFound, FindChain, Job
 from coordd.types import Configuration
 from tests.support.descriptors import no_descriptors
-from tests.unit.server.builders import expect, put, sid
-from tests.unit.server.support import ManualWorker, member, partial_deps
-from tests.unit.storage.support import scribble
+from tests.support.server.builders import expect, put, sid
+from tests.support.server.harness import ManualWorker, member, partial_deps
+from tests.support.storage.raft_log import scribble
 
 LEADER, FOLLOWER, OTHER = sid("s1"), sid("s2"), sid("s3")
 CHUNK = 4096

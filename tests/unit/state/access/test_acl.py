@@ -12,7 +12,7 @@ from coordd.messages.lock import GetLockGraph, ListSessionLocks, WantedLock
 from coordd.messages.query import ListPolicies, ListTokens, Query, ResolveToken, TokenRules
 from coordd.state.access.permissions import Permission
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, hashed, with_rules
+from tests.support.state.harness import StateHarness, hashed, with_rules
 
 READ_APP = '{"key_prefix": {"app/": "read"}}'
 

@@ -15,7 +15,7 @@ from coordd.messages.query import ListPolicies, ListTokens, Policies, Tokens
 from coordd.state.access.permissions import Permission
 from coordd.state.access.schema import TokenDetailsRow, TokenRow
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, hashed
+from tests.support.state.harness import StateHarness, hashed
 
 NOTHING = Grants()
 

@@ -7,7 +7,7 @@ from coordd.access.builtin import AGENT, ANONYMOUS_ID, JOIN, JOIN_ONCE
 from coordd.access.host_proofs import FIELD, mark_of
 from coordd.messages import command as c
 from coordd.messages.acl import AclEnrol, AclSetToken, AclStart, Grants, NodeIdentity
-from tests.unit.state.harness import StateHarness, hashed
+from tests.support.state.harness import StateHarness, hashed
 
 
 def enrol(node: str, by: str, *, accessor: str = "") -> AclEnrol:

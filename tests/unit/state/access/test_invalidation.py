@@ -13,7 +13,7 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ListPolicies, ListTokens, Policies, ResolveToken, TokenRules, Tokens
 from coordd.state.access import invalidation, lookups
 from coordd.state.topics import ALL_TOKENS, PERMISSIONS, token_topic
-from tests.unit.state.harness import StateHarness, entry, hashed
+from tests.support.state.harness import StateHarness, entry, hashed
 
 NAMES = ("a", "b", "c", "d")
 

@@ -6,7 +6,7 @@ from coordd.access.builtin import ANONYMOUS
 from coordd.messages import acl
 from coordd.messages import command as c
 from coordd.messages.levels import SUPPORTED
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 DENY, READ = '{"node": {"n1": "deny"}}', '{"node_prefix": {"": "read"}}'
 

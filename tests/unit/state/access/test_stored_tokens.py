@@ -10,7 +10,7 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, Done, RegisterCl
 from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.messages.query import ServiceHealth
 from coordd.state.access.permissions import ACL_WRITE
-from tests.unit.state.harness import StateHarness, hashed
+from tests.support.state.harness import StateHarness, hashed
 
 SECRET_HASH = hashed("lent")
 RULES = '{"service": {"web": "read"}}'

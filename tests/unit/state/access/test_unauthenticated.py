@@ -14,8 +14,8 @@ from coordd.messages.lock import ListSessionLocks, WantedLock
 from coordd.messages.query import ListChecks, ListLocks, ListServices, Query, ServiceNames
 from coordd.messages.timeline import ListTimeline
 from coordd.state.events import timeline
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import StateHarness, with_rules
 
 MORE = (
     ListServices(troubles=True),

@@ -11,7 +11,7 @@ from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
 from coordd.state.access import permissions
-from tests.unit.state.harness import StateHarness, hashed
+from tests.support.state.harness import StateHarness, hashed
 
 LEASE = lease_session("1")
 PUT = KvChange(Put("a/new", b"", LEASE))

@@ -17,7 +17,7 @@ from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries,
 from coordd.state.access import visible
 from coordd.state.access.scopes import narrowed
 from coordd.state.keys import transactions
-from tests.unit.state.harness import StateHarness, with_rules
+from tests.support.state.harness import StateHarness, with_rules
 
 NAMES = ("a", "A@", "a@x", "a[", "a_", "aa", "Ab", "abc", "b", "Z", "z1", "é")
 KINDS = ("key", "node", "service", "session", "event", "query")

@@ -13,8 +13,8 @@ from coordd.state.backups.archived_rows import READERS, deletes_its_keys, past, 
 from coordd.state.keys.schema import KeyHistoryRow
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED, TABLES, ClockRow, TimelineRow
+from tests.support.state.harness import StateHarness
 from tests.unit.state import recording
-from tests.unit.state.harness import StateHarness
 
 Row = tuple[Any, ...]
 

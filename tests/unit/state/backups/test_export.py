@@ -28,8 +28,8 @@ from coordd.state.backups.loading import load
 from coordd.state.limits import Limits
 from coordd.state.schema import ARCHIVED
 from coordd.types import Configuration
+from tests.support.state.harness import StateHarness, rows
 from tests.unit.state import raft_groups, recording
-from tests.unit.state.harness import StateHarness, rows
 
 EXTRA_COMMANDS: list[c.Command] = [
     c.Register(

@@ -18,8 +18,8 @@ from coordd.state.backups.export import Export
 from coordd.state.backups.restore import Leftovers
 from coordd.state.machine import Machine
 from coordd.state.schema import ARCHIVED
-from tests.unit.state.backups.exported import archive, clear, path_of, restore, rows
-from tests.unit.state.harness import SECOND, SEMAPHORE_FLAGS, StateHarness, hashed
+from tests.support.state.exported import archive, clear, path_of, restore, rows
+from tests.support.state.harness import SECOND, SEMAPHORE_FLAGS, StateHarness, hashed
 
 INFO = ArchiveInfo(1, 1, 0, 1, False)
 

@@ -2,7 +2,7 @@
 
 from coordd.messages.mirror import CopyKeys, CopyPart, ListCopies, MirrorInfo, Mirrors, ReadCopy
 from coordd.messages.query import KvList, KvPairs
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 APP = "app/"
 

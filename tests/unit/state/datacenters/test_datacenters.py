@@ -21,7 +21,7 @@ from coordd.messages.datacenter import (
 from coordd.messages.mirror import CopiedTo, FollowKeys, ListCopies, PromoteKeys, ReadCopy, YieldKeys
 from coordd.messages.query import ListPolicies, ListTokens
 from coordd.state.datacenters.datacenters import join_permissions
-from tests.unit.state.harness import SECOND, StateHarness, hashed
+from tests.support.state.harness import SECOND, StateHarness, hashed
 
 KEY, OTHER = "k" * 40, "o" * 40
 SECRET = b"secret"

@@ -28,8 +28,8 @@ from coordd.messages.mirror import (
 from coordd.messages.query import KvList, KvPairs
 from coordd.state.access.permissions import Permission
 from coordd.state.datacenters import mirror, mirror_rules
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.datacenters.mirroring import APP, info, pairs, part, pull
-from tests.unit.state.harness import StateHarness, with_rules
 
 
 def cluster(name: str) -> StateHarness:

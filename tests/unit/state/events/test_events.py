@@ -2,7 +2,7 @@
 
 from coordd.messages.event import Events, FireEvent, ListEvents
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_oldest_events_are_dropped() -> None:

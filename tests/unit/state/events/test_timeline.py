@@ -19,7 +19,7 @@ from coordd.messages.timeline import Before, BringPast, ListTimeline, Timeline
 from coordd.state.events import timeline, wall_clock
 from coordd.state.limits import Limits
 from coordd.types import Member, ServerId
-from tests.unit.state.harness import SECOND, StateHarness, rows, with_rules
+from tests.support.state.harness import SECOND, StateHarness, rows, with_rules
 
 WEB = c.ServiceDefinition("web1", "web")
 _READERS = {"all": ALLOW_ALL, "none": Authorizer()}

@@ -9,7 +9,7 @@ from coordd.messages.command import NoteLeader
 from coordd.messages.query import ListTokens, Tokens
 from coordd.server.leader.state_time import StateTime
 from coordd.state.events import wall_clock
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.support.state.harness import SECOND, StateHarness
 
 HOUR = 3600 * SECOND
 DAY = 24 * HOUR

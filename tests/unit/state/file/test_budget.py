@@ -17,7 +17,7 @@ from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
 from coordd.state.topics import KV_PREFIX, PrefixIndexes
 from coordd.types import Term
-from tests.unit.state.harness import result_of
+from tests.support.state.harness import result_of
 
 KEYS = 600
 PREFIX = ((KV_PREFIX, "k"),)

@@ -19,10 +19,10 @@ from coordd.state.file.meter import OverBudgetError
 from coordd.state.machine import Machine
 from coordd.types import Term
 from tests.support.small_disk import fill, small_disk
+from tests.support.state.harness import entry, result_of, trace
+from tests.support.storage.raft_log import limit_growth
 from tests.unit.state import recording
 from tests.unit.state.example_queries import QUERIES
-from tests.unit.state.harness import entry, result_of, trace
-from tests.unit.storage.support import limit_growth
 
 KEYS = 200
 SETUP = RaiseFeatureLevel(1, SUPPORTED), SetHistory()

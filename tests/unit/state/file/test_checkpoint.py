@@ -12,7 +12,7 @@ from coordd.state.file.checkpoint import checkpoint_file, log_bytes, pending_gro
 from coordd.state.machine import Machine
 from tests.support.descriptors import no_descriptors
 from tests.support.small_disk import fill, small_disk
-from tests.unit.state.harness import entry as command_entry
+from tests.support.state.harness import entry as command_entry
 
 
 def test_pending_growth_predicts_the_file_size(tmp_path: Path) -> None:

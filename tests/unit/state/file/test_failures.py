@@ -17,10 +17,10 @@ from coordd.state.file.connections import storage_error
 from coordd.state.file.scrub import Inspection
 from coordd.state.machine import Machine, examine
 from coordd.state.rows import Rows
+from tests.support.seeds import seeded_rng
 from tests.support.small_disk import fill, small_disk
+from tests.support.state.harness import StateHarness, execute_sql
 from tests.unit.state import recording
-from tests.unit.state.harness import StateHarness, execute_sql
-from tests.unit.state.random_logs import seeded
 
 
 def test_only_lack_of_space_is_a_disk_full_error() -> None:
@@ -169,7 +169,7 @@ def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
     machine.checkpoint()
     content = written.read_bytes()
     machine.close()
-    rng, flipped = seeded(), tmp_path / "flipped.db"
+    rng, flipped = seeded_rng(), tmp_path / "flipped.db"
     occupied = [offset for offset, byte in enumerate(content) if byte]
     outcomes: Counter[str] = Counter()
     for _ in range(100):

@@ -12,7 +12,7 @@ from coordd.errors import StorageError
 from coordd.messages.command import KvDeleteTree, KvPut
 from coordd.state.file import free_pages
 from coordd.state.machine import Machine
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 MIB = 1 << 20
 

@@ -13,9 +13,9 @@ from coordd.messages.query import KvGet, KvPairs
 from coordd.state import machine as machine_module
 from coordd.state.file.connections import storage_error
 from coordd.state.machine import Machine
+from tests.support.state.harness import entry, result_of, rows
+from tests.support.storage.raft_log import limit_growth
 from tests.unit.state import recording
-from tests.unit.state.harness import entry, result_of, rows
-from tests.unit.storage.support import limit_growth
 
 GARBAGE = [(1, b"no entry")]
 

@@ -8,7 +8,7 @@ from coordd.errors import DamagedError, UnsupportedError
 from coordd.messages.command import KvPut
 from coordd.messages.entry import encode_configuration
 from coordd.state.file.position import Position, read_position
-from tests.unit.state.harness import CONFIGURATION, StateHarness, checksums, execute_sql
+from tests.support.state.harness import CONFIGURATION, StateHarness, checksums, execute_sql
 
 
 def snapshot(directory: Path, *, configured: bool = True) -> Path:

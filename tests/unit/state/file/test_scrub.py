@@ -15,8 +15,8 @@ from coordd.messages.command import KvPut
 from coordd.messages.query import KvGet, KvPairs
 from coordd.state.file.scrub import Inspection, Scrub
 from coordd.state.machine import Machine
+from tests.support.state.harness import StateHarness, execute_sql
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.state.harness import StateHarness, execute_sql
 
 KEYS = 300
 

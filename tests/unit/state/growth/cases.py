@@ -32,9 +32,9 @@ from coordd.messages.timeline import Before, ListTimeline
 from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
 from coordd.state.machine import Machine
+from tests.support.state.harness import hashed, result_of
 from tests.unit.state.example_queries import with_examples
 from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, host, uuid
-from tests.unit.state.harness import hashed, result_of
 
 
 class Case(NamedTuple):

@@ -17,8 +17,8 @@ from coordd.messages.prepared_query import PreparedQuery, PutPreparedQuery
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
 from coordd.types import Configuration
+from tests.support.state.harness import SECOND, entry, hashed
 from tests.unit.state import recording
-from tests.unit.state.harness import SECOND, entry, hashed
 
 TERM = 1
 NOW = SECOND

@@ -28,10 +28,10 @@ from coordd.state.keys.two_phase_queries import TwoPhaseQueries
 from coordd.state.leader_queries import LeaderQueries
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
+from tests.support.state.harness import entry, result_of
 from tests.unit.state.growth import thresholds
 from tests.unit.state.growth.cases import COMMANDS, LEADER, QUERIES, REQUESTS, TWO_PHASE, Case, Lookup
 from tests.unit.state.growth.population import NOW, TERM, populated
-from tests.unit.state.harness import entry, result_of
 
 SMALL, LARGE = 20, 200
 _SLACK = (LARGE - SMALL) // 2

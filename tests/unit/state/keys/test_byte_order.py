@@ -29,8 +29,8 @@ from coordd.state.file.indexes import byte_order
 from coordd.state.keys import mvcc_reads
 from coordd.state.topics import KV_PREFIX
 from coordd_agent.etcd.keys import range_of
-from tests.unit.state.harness import SECOND, StateHarness
-from tests.unit.state.keys.ranges import LAYOUTS, put_all, random_key, random_range, read, with_history, within
+from tests.support.state.harness import SECOND, StateHarness
+from tests.support.state.ranges import LAYOUTS, put_all, random_key, random_range, read, with_history, within
 
 KEYS = 1_536
 

@@ -3,7 +3,7 @@
 from coordd.messages.command import KvDelete, KvPut
 from coordd.messages.query import KvGet, KvList
 from coordd.state.schema import HomeRow
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_cached_answer_equals_the_query_after_each_write(state: StateHarness) -> None:

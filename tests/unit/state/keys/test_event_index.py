@@ -23,8 +23,8 @@ from coordd.messages.query import Query
 from coordd.state.keys import mvcc_reads
 from coordd.state.keys.ranges import Keys, keys_within, narrow_events
 from coordd.state.machine import Machine
-from tests.unit.state.keys.ranges import put_all, random_key, with_history
-from tests.unit.state.random_logs import seeded
+from tests.support.seeds import seeded_rng
+from tests.support.state.ranges import put_all, random_key, with_history
 
 LEVELS = [levels.BYTE_ORDER_RANGES - 1, levels.SUPPORTED]
 
@@ -32,7 +32,7 @@ LEVELS = [levels.BYTE_ORDER_RANGES - 1, levels.SUPPORTED]
 @pytest.mark.parametrize("level", LEVELS)
 def test_narrowed_condition_selects_the_same_events(level: int) -> None:
     """Their number decides whether a transaction is refused, so all versions must agree on it."""
-    state, rng = with_history(level=level), seeded()
+    state, rng = with_history(level=level), seeded_rng()
     names = sorted({random_key(rng) for _ in range(500)})
     put_all(state, names)
     state.run(KvChange(DeleteRange("", "")))  # without binary keys in `kv`, ranges are in string order

@@ -14,7 +14,7 @@ from coordd.state.keys.schema import KvRow
 from coordd.state.stream import key_log, keys
 from coordd.state.stream.feeds import has_feed
 from coordd.state.stream.key_log import KeyLog
-from tests.unit.state.harness import StateHarness, entry
+from tests.support.state.harness import StateHarness, entry
 
 
 @pytest.fixture

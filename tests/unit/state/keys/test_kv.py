@@ -7,7 +7,7 @@ from coordd.messages.command import DestroySession, Done, KvDelete, KvDeleteTree
 from coordd.messages.key_bytes import bytes_of, spelled, text_of
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness, entry
+from tests.support.state.harness import SECOND, StateHarness, entry
 
 
 def pair(state: StateHarness, key: str) -> KvPair | None:

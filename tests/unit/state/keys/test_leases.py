@@ -12,7 +12,7 @@ from coordd.messages.query import KvGet, KvList
 from coordd.state.file.tables import CACHED_VALUE_BYTES
 from coordd.state.keys import kv
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, entry, trace
+from tests.support.state.harness import StateHarness, entry, trace
 
 ONE, TWO = k.lease_session("1"), k.lease_session("2")
 

@@ -6,7 +6,7 @@ from coordd.errors import StorageError
 from coordd.messages import keyspace as k
 from coordd.messages.command import CreateSession, DestroySession, Failure
 from coordd.state.limits import Limits
-from tests.unit.state.keys.ranges import put_all, read, with_history
+from tests.support.state.ranges import put_all, read, with_history
 
 LEASE = k.lease_session("1")
 

@@ -12,9 +12,9 @@ from coordd.messages import keyspace as k
 from coordd.messages.key_bytes import text_of
 from coordd.state.keys import etcd_operations, mvcc_reads
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import SECOND, StateHarness
 from tests.unit.state.keys.history_model import HistoryModel, RefusedError
-from tests.unit.state.random_logs import seeded
 
 MINUTE = 60 * SECOND
 
@@ -178,7 +178,7 @@ def test_random_operations_match_the_model(mvcc: StateHarness, level: int) -> No
         mvcc.raise_level(level)
         mvcc.done(k.SetHistory(enabled=False))
         mvcc.done(k.SetHistory())
-    rng, model = seeded(), HistoryModel(mvcc.index, by_bytes=level >= 7)
+    rng, model = seeded_rng(), HistoryModel(mvcc.index, by_bytes=level >= 7)
     for _ in range(400):
         for lease in LEASES:
             if lease not in model.leases:

@@ -10,7 +10,7 @@ from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import DeleteRange, KvChange, KvOutcome, KvRead, Put, Range, ReadRange, SetHistory
 from coordd.state.keys import mvcc_reads
 from coordd.state.keys.range_counts import RangeCounts
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 KEYS = [text_of(bytes((first, second))) for first in b"ab\xc3\xff" for second in b"\0a\xa9\xff"]
 

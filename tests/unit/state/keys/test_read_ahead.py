@@ -10,7 +10,7 @@ from coordd.messages.command import Command, CreateSession, KvDelete, KvPut, Reg
 from coordd.state.file.tables import READ_AT_ONCE
 from coordd.state.keys import read_ahead
 from coordd.state.machine import Machine
-from tests.unit.state.harness import entry, trace
+from tests.support.state.harness import entry, trace
 
 KEYS = [f"key/{number}" for number in range(12 * READ_AT_ONCE)]
 ODD_KEYS = ["ü", "'", "a\0b", "", "x" * 3000]

@@ -23,7 +23,7 @@ from coordd.messages.keyspace import (
 )
 from coordd.messages.levels import SUPPORTED
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.support.state.harness import SECOND, StateHarness
 
 MIB = 1 << 20
 MINUTE = 60 * SECOND

@@ -8,7 +8,7 @@ from coordd.messages import command as c
 from coordd.messages import keyspace as k
 from coordd.messages.query import KvList, KvPairs, Transacted
 from coordd.state.limits import Limits
-from tests.unit.state.harness import LOCK_FLAGS, SECOND, StateHarness
+from tests.support.state.harness import LOCK_FLAGS, SECOND, StateHarness
 
 EVERYTHING = k.ReadRange("", "")
 TICK = c.ExpireClients(1, ())

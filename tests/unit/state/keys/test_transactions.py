@@ -12,7 +12,7 @@ from coordd.messages import command as c
 from coordd.messages.query import KvList, KvPairs, ReadTransaction, StepError, Transacted
 from coordd.state.access.permissions import Permission, refused_steps
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, entry, with_rules
+from tests.support.state.harness import StateHarness, entry, with_rules
 from tests.unit.state.random_logs import MODELLED, OTHERS
 
 

@@ -17,7 +17,7 @@ from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ReadPart
 from coordd.messages.two_phase import ForgetCommits, ListIntents, PauseCommits, ResolveIntent, ResumeCommits
 from coordd.server.requests.two_phase import split
 from coordd.state.keys import commits, intents
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.support.state.harness import SECOND, StateHarness
 from tests.unit.state.raft_groups import SECRET, A, B, clusters, decision, prepare, transacted
 
 

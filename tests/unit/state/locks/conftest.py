@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 from tests.unit.state.locks.shared_locks import with_sessions
 
 

@@ -7,7 +7,7 @@ from coordd.messages.lock import WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state.limits import Limits
 from coordd.state.machine import Machine
-from tests.unit.state.harness import result_of
+from tests.support.state.harness import result_of
 
 SESSIONS, NAMES = "stuvwx", "abc"
 SLOT_LIMITS = {"a": 0, "b": 0, "c": 2}

@@ -3,7 +3,7 @@
 from coordd.messages.command import AcquireLocks, CommandResult, ReleaseLocks
 from coordd.messages.lock import AcquiredLocks, ListSessionLocks, LockUser, SessionLocks, WantedLock
 from coordd.messages.query import ListLocks, LockInfo, Locks
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 WAIT = 60_000
 ME, NO_USER = LockUser("host", "me", 7, "test"), LockUser()

@@ -11,9 +11,9 @@ from coordd.messages.lock import AcquireLocks, GetLockGraph, ListSessionLocks, R
 from coordd.messages.query import KvList, ListLocks, Query
 from coordd.messages.timeline import ListTimeline
 from coordd.state.machine import Machine
-from tests.unit.state.harness import SECOND, entry, trace
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import SECOND, entry, trace
 from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, locks, random_lock_command
-from tests.unit.state.random_logs import seeded
 
 QUERIES: list[Query] = [
     ListLocks(),
@@ -60,7 +60,7 @@ def test_buffered_lock_rows_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_random_lock_requests_have_the_same_results_with_buffered_rows() -> None:
-    rng, tokens, time = seeded(), dict[str, int](), SECOND
+    rng, tokens, time = seeded_rng(), dict[str, int](), SECOND
     with (
         closing(Machine.open(":memory:", limits=LIMITS)) as plain,
         closing(Machine.open(":memory:", limits=LIMITS)) as held,

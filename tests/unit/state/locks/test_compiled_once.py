@@ -10,7 +10,7 @@ import pytest
 from coordd.messages.command import AcquireLocks, KvPut, ReleaseLocks
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.lock import AcquiredLocks, WantedLock
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 @pytest.mark.parametrize("history", [False, True])

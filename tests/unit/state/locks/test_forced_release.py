@@ -5,7 +5,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages.lock import LostLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 from tests.unit.state.locks.shared_locks import acquire, holders, lock_request, locks_of, queued, release
 
 

@@ -7,7 +7,7 @@ from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease
 from coordd.messages.lock import AcquiredLocks, WantedLock
 from coordd.messages.query import KvList, KvPairs, ListLocks, Locks
 from coordd.state.limits import Limits
-from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, trace
+from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, trace
 
 LEASES = "123"
 JOB, SHARED, SLOT = WantedLock("job"), WantedLock("job", shared=True), WantedLock("job", places=2)

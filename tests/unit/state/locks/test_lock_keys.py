@@ -7,7 +7,7 @@ from coordd.messages.archive import ArchiveInfo, BeginRestore, FinishRestore
 from coordd.messages.keyspace import KvChange, KvOutcome, Put, SetHistory, lease_session
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import KvGet, KvList, KvPair, KvPairs, ListLocks, LockInfo, Locks, Transacted
-from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness
+from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness
 
 KEY = "job/.lock"
 

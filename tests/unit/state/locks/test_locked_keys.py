@@ -8,7 +8,7 @@ from coordd.messages.keyspace import KvChange, Put, SetHistory, lease_session
 from coordd.messages.pages import next_page
 from coordd.messages.query import ListLocks, LockInfo, Locks
 from coordd.state import pages
-from tests.unit.state.harness import StateHarness, with_rules
+from tests.support.state.harness import StateHarness, with_rules
 
 
 @pytest.fixture

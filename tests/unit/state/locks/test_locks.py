@@ -5,7 +5,7 @@ import pytest
 from coordd.messages.command import DestroySession, LockAcquire, LockGrant, LockRelease
 from coordd.messages.query import ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
-from tests.unit.state.harness import SECOND, StateHarness
+from tests.support.state.harness import SECOND, StateHarness
 
 WAIT = 60_000
 

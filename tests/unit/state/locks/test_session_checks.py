@@ -6,8 +6,8 @@ import pytest
 
 from coordd.messages import command as c
 from coordd.messages import query as q
-from tests.unit.state.backups.exported import archive, restore
-from tests.unit.state.harness import StateHarness
+from tests.support.state.exported import archive, restore
+from tests.support.state.harness import StateHarness
 
 
 def add_check(

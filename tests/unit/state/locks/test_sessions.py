@@ -8,8 +8,8 @@ from coordd.messages.query import KvGet, KvList, KvPairs, ListSessions, SessionI
 from coordd.state.keys.schema import KvRow
 from coordd.state.limits import Limits
 from coordd.state.locks.sessions import SessionAlive
-from tests.unit.state.backups.exported import clear
-from tests.unit.state.harness import StateHarness
+from tests.support.state.exported import clear
+from tests.support.state.harness import StateHarness
 
 
 def ids(state: StateHarness, query: ListSessions | None = None) -> list[str]:

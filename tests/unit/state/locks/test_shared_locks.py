@@ -18,7 +18,7 @@ from coordd.messages.lock import (
 from coordd.messages.query import KvGet, KvPairs, ListLocks, LockInfo, Locks, LockWaiter
 from coordd.state.limits import Limits
 from coordd.state.locks import deadlock as lock_graph
-from tests.unit.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, with_rules
+from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, StateHarness, with_rules
 from tests.unit.state.locks.shared_locks import (
     ME,
     WAIT,

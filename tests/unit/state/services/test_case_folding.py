@@ -5,7 +5,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.messages.query import ReadTransaction, Transacted
 from coordd.state.services.catalog import MAX_PARTS
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 @pytest.fixture

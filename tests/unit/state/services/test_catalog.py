@@ -12,7 +12,7 @@ from coordd.messages.coordinate import Coordinate
 from coordd.state.limits import Limits
 from coordd.state.queries import is_common
 from coordd.state.topics import Topic
-from tests.unit.state.harness import StateHarness, entry, trace
+from tests.support.state.harness import StateHarness, entry, trace
 
 WEB = c.ServiceDefinition(
     "web1", "web", ("a", "b"), "10.1.1.1", 80, {"v": "2"}, {"wan": ("1.1.1.1", 8080)}, 5, 0, enable_tag_override=True

@@ -4,7 +4,7 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Checks, Health, ListChecks, ListServices, ServiceHealth, ServiceNames
-from tests.unit.state.harness import SECOND, StateHarness, rows
+from tests.support.state.harness import SECOND, StateHarness, rows
 
 
 def report(state: StateHarness, status: CheckStatus, node: str = "n1", output: str = "") -> None:

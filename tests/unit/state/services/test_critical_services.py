@@ -6,7 +6,7 @@ from coordd.messages import command as c
 from coordd.server.leader.expiry import CriticalServiceTimers
 from coordd.state.services import health
 from coordd.state.services.health import CriticalService
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 LIMIT = '{"DeregisterCriticalServiceAfter":"1m30s"}'
 

@@ -1,7 +1,7 @@
 """The lookups with which the leader follows the fleet."""
 
 from coordd.messages.command import AgentRun, CheckStatus, Deregister, NodeStatus, Register, SetNodeStatus
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_nodes_are_found_by_their_lower_case_names(state: StateHarness) -> None:

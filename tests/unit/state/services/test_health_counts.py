@@ -21,8 +21,8 @@ from coordd.messages.query import (
 from coordd.messages.results import HealthCounts, StatusCounts, status_of
 from coordd.state.access import visible
 from coordd.state.services import health_counts
-from tests.unit.state.harness import StateHarness, with_rules
-from tests.unit.state.random_logs import seeded
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import StateHarness, with_rules
 
 STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
 NODES, SERVICES = ("n0", "n1", "n2", "n3", "n4"), "abcd"
@@ -76,7 +76,7 @@ def test_counts_agree_with_health_queries(max_ranges: int, monkeypatch: pytest.M
     """With one range, SQL selects hidden rows between the readable ones too."""
     monkeypatch.setattr(visible, "_MAX_RANGES", max_ranges)
     visible._ranges.cache_clear()
-    rng = seeded()
+    rng = seeded_rng()
     for number in range(12):
         state = StateHarness()
         for node in NODES[:number]:

@@ -6,7 +6,7 @@ import pytest
 
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import ServiceHealth
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 INSTANCES = 20
 

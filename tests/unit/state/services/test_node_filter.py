@@ -6,7 +6,7 @@ from coordd.access.authorizer import ALLOW_ALL
 from coordd.errors import InvalidError
 from coordd.messages.command import LaterFields, Register, ServiceDefinition
 from coordd.messages.query import ListNodes, Nodes
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def selected(state: StateHarness, *fields: tuple[str, str]) -> list[str]:

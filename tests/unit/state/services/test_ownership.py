@@ -5,7 +5,7 @@ import pytest
 
 from coordd.messages.command import AgentRun, Deregister, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.query import ListNodes, Nodes
-from tests.unit.state.harness import StateHarness, with_rules
+from tests.support.state.harness import StateHarness, with_rules
 
 WEB = ServiceDefinition("web", "web")
 FIRST, SECOND, COPY = AgentRun("run1"), AgentRun("run2", ("run1",)), AgentRun("copy", ("run1",))

@@ -20,7 +20,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import Health, ServiceHealth
 from coordd.state.limits import Limits
-from tests.unit.state.harness import StateHarness, hashed, with_rules
+from tests.support.state.harness import StateHarness, hashed, with_rules
 
 
 def put(state: StateHarness, query_id: str, service: str, name: str = "", **fields: Any) -> None:

@@ -6,7 +6,7 @@ import pytest
 from coordd.messages.command import CheckDefinition, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Checks, ListChecks, ListSessions, ServiceHealth, Sessions
 from coordd.state.services.catalog import MAX_PARTS
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def update(*checks: CheckDefinition, removed: tuple[str, ...]) -> Register:

@@ -3,7 +3,7 @@
 from itertools import product
 
 from coordd.messages.prepared_query import FindPreparedQuery, PreparedQueries, PreparedQuery, PutPreparedQuery
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def test_longest_prefix_wins_in_any_case(state: StateHarness) -> None:

@@ -7,8 +7,8 @@ from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Re
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
 from coordd.messages.results import MAX_REASON, Trouble, Troubles, status_of, trouble_of
 from coordd.state.queries import is_common
-from tests.unit.state.harness import StateHarness, with_rules
-from tests.unit.state.random_logs import seeded
+from tests.support.seeds import seeded_rng
+from tests.support.state.harness import StateHarness, with_rules
 
 TROUBLES = ListServices(troubles=True)
 STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
@@ -44,7 +44,7 @@ def random_node(rng: random.Random, node: str) -> Register:
 
 
 def test_summary_agrees_with_each_services_health() -> None:
-    rng = seeded()
+    rng = seeded_rng()
     for _ in range(60):
         state = StateHarness()
         for number in range(rng.randrange(5)):

@@ -15,8 +15,8 @@ from coordd.state.machine import Machine
 from coordd.state.stream import catalog, changelog
 from coordd.state.stream.changelog import Changelog, Position, Touch
 from coordd.state.stream.feeds import has_feed
+from tests.support.state.harness import StateHarness, with_rules
 from tests.unit.state.every_write import describe, every_command, field_changes
-from tests.unit.state.harness import StateHarness, with_rules
 
 QUERIES = (ListNodes(), ServiceHealth("WEB"), ServiceHealth("web", mesh=True), ServiceHealth("db"), ServiceHealth(""))
 NARROW = with_rules('{"service": {"web": "read", "proxy": "read"}, "node": {"n1": "read"}}')

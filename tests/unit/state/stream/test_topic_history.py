@@ -5,7 +5,7 @@ import pytest
 from coordd.messages import command as c
 from coordd.state.stream import topic_history
 from coordd.state.stream.topic_history import TopicHistory
-from tests.unit.state.harness import StateHarness, entry
+from tests.support.state.harness import StateHarness, entry
 
 NODES, CHECKS, PREFIX = ("nodes",), ("checks",), ("kv/", "app/")
 

@@ -12,7 +12,7 @@ from coordd.messages.command import Done
 from coordd.state.backups.export import Export
 from coordd.state.machine import Machine
 from coordd.state.topics import Topic
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 
 def export_of(machine: Machine, *, whole: bool = False) -> Export:

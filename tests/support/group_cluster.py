@@ -8,7 +8,7 @@ from coordd.client import Client
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, RemoveGroup
 from coordd.state.groups import address_of
-from tests.e2e.cluster import ServerCluster, ServerProcess, hold_port_block
+from tests.support.cluster import ServerCluster, ServerProcess, hold_port_block
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 SECRET = "0123456789abcdef" * 4

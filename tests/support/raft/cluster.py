@@ -23,8 +23,8 @@ from coordd.raft.output import Output, Role
 from coordd.raft.replica import Rng
 from coordd.raft.settings import RaftSettings
 from coordd.types import Base, HardState, Index, LogSlice, LogWrite, ServerId, SnapshotMeta, Term
-from tests.unit.raft.checks import Checks
-from tests.unit.raft.server import Disk, RaftServer, command, configuration, make_slice, member, runs_of, sid
+from tests.support.raft.checks import Checks
+from tests.support.raft.server import Disk, RaftServer, command, configuration, make_slice, member, runs_of, sid
 
 __all__ = [
     "Disk",

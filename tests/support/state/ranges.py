@@ -7,7 +7,7 @@ from coordd.messages import levels
 from coordd.messages.key_bytes import text_of
 from coordd.messages.keyspace import Choice, KvChange, KvOutcome, KvRead, Put, Range, ReadRange, SetHistory
 from coordd_agent.etcd.keys import ALL
-from tests.unit.state.harness import StateHarness
+from tests.support.state.harness import StateHarness
 
 LAYOUTS: dict[str, Callable[[int], bytes]] = {
     "text": lambda number: b"/jfs/%08d" % number,

@@ -10,7 +10,7 @@ from coordd.raft.output import Role
 from coordd.types import Index, ServerId, Term
 
 if TYPE_CHECKING:
-    from tests.unit.raft.server import RaftServer
+    from tests.support.raft.server import RaftServer
 
 
 class Checks:

@@ -92,7 +92,7 @@ from coordd.types import (
     make_server_id,
     server_name,
 )
-from tests.unit.server import builders
+from tests.support.server import builders
 
 KEY = builders.key
 T = TypeVar("T")

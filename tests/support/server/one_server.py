@@ -14,7 +14,7 @@ from coordd.raft.events import Bootstrapped
 from coordd.server.rpc.replies import Waiter
 from coordd.server.settings import ClientSettings
 from coordd.types import Configuration, Member
-from tests.unit.server.support import RequestHarness, upgrade
+from tests.support.server.harness import RequestHarness, upgrade
 
 
 class OneServer(RequestHarness):

@@ -23,7 +23,7 @@ __all__ = [
 DEBIAN_PYTHON = Path("/usr/bin/python3")
 """An interpreter that every user of the host may run."""
 
-DIRECTORY = Path(__file__).parents[3] / ".venv" / "clients"
+DIRECTORY = Path(__file__).parents[2] / ".venv" / "clients"
 
 MIRROR, KEYS = "http://deb.debian.org/debian", "/usr/share/keyrings/debian-archive-keyring.gpg"
 

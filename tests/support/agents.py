@@ -17,11 +17,11 @@ from coordd.messages.local import CheckSpec, ListLocalServices, LocalBody, Regis
 from coordd.messages.query import Registered, RegisteredService
 from coordd.testing.cluster import Cluster
 from coordd.testing.programs import LocalAgent
-from tests.e2e.cluster import ServerCluster
-from tests.e2e.launchers import python_launcher
 from tests.support import fork_server
+from tests.support.cluster import ServerCluster
+from tests.support.launchers import python_launcher
 from tests.support.ports import own_ports
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, wait_until_ready
 
 
 def coordctl(
@@ -88,12 +88,17 @@ class AgentProcess(LocalAgent):
         """
         shutil.copytree(other.data, self.data, ignore=shutil.ignore_patterns("*.new"))
 
-    def start(self, first: str = "") -> None:  # type: ignore[override]
-        """Start the agent after the Python code in `first`, and wait until it is ready. Its modules may already be imported."""
+    def start(self, first: str = "", *, registers: bool = True) -> None:  # type: ignore[override]
+        """Start the agent after the Python code in `first`, and wait until it has registered its node.
+
+        Its modules may already be imported. Without `registers`, as in an outage, wait only until it listens.
+        """
         assert not self.running, f"{self.name} is already running"
         self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first])
         super().start()
         self.wait_ready()
+        if registers:
+            wait_until_ready(agents=lambda: [self.metrics()])
 
     def reload(self) -> None:
         self.process.send_signal(signal.SIGHUP)

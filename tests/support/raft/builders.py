@@ -13,7 +13,7 @@ from coordd.messages.peer import (
     VoteResponse,
 )
 from coordd.types import Index, LogSlice, SnapshotMeta, Term
-from tests.unit.raft.cluster import RaftCluster, configuration, make_slice, sid
+from tests.support.raft.cluster import RaftCluster, configuration, make_slice, sid
 
 SESSION = 7
 """The replication session of leaders that exist only as messages."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from coordd.messages import command as c
 from coordd.messages.keyspace import KvChange
-from tests.unit.state.locks.lock_model import LockModel, RefusedError
+from tests.support.state.lock_model import LockModel, RefusedError
 
 Result = tuple[Any, ...]
 MODELLED = (

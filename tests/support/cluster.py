@@ -30,7 +30,6 @@ from coordd.errors import (
     OutcomeUnknownError,
     TimedOutError,
 )
-from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.client import (
     PROTOCOL_VERSION,
@@ -54,8 +53,9 @@ from coordd.processes.children import TEST_PORTS, ProcessError, clean_environmen
 from coordd.testing.programs import LocalProgram, LocalServer
 from coordd.transport.security import generate, secure_client
 from coordd.transport.sockets import Context, Socket, close_context, endpoint, open_context, open_socket, writable
-from tests.e2e.launchers import python_command, python_launcher
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.launchers import python_command, python_launcher
+from tests.support.membership import MembershipChange, has_taken_effect
+from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
 
 T = TypeVar("T")
 
@@ -84,13 +84,6 @@ def put(client: Client, key: str, value: bytes) -> None:
 def get_value(client: Client, key: str, **options: Any) -> bytes | None:
     pair = client.kv_get(key, **options)
     return None if pair is None else pair.value
-
-
-def seeded_rng() -> random.Random:
-    """Return a generator with a random seed, which pytest shows if the test fails."""
-    seed = random.SystemRandom().getrandbits(32)
-    print(f"seed {seed}")
-    return random.Random(seed)
 
 
 def hold_port_block(held: contextlib.ExitStack, offsets: Sequence[int]) -> int:
@@ -199,22 +192,14 @@ class ServerCluster:
             server.start(**options)
 
     def bootstrap(self, *, wait_for_level: bool = True, **options: Any) -> None:
-        """Start all servers, bootstrap at the first, and wait until all know the cluster id and the feature level."""
+        """Start all servers, bootstrap at the first, and wait until the cluster is ready, or only for a leader."""
         self.start(**options)
         with self.client(only=self.servers[0]) as client:
             client.request(BootstrapRequest(), timeout=TIMEOUT_S)
-        self.leader()
-        wait_for(lambda: all((self.info(each) or {}).get("cluster_id") for each in self.servers), "the cluster id")
         if wait_for_level:
-            wait_for(self._has_final_level, "the feature level to rise")
-
-    def _has_final_level(self) -> bool:
-        """A new cluster is at level 1 for a moment, and applies that level's rules and limits."""
-        metrics = [self.metrics(server) for server in self.servers]
-        if any(each.get("upgrade_held") for each in metrics):
-            return True
-        supported = min(each.get("feature_level_supported", levels.FIRST) for each in metrics)
-        return all(each.get("feature_level", levels.FIRST) >= supported for each in metrics)
+            wait_until_ready(lambda: [self.info(server) or {} for server in self.servers])
+        else:
+            self.leader()
 
     def join(self, name: str) -> ServerProcess:
         """Start a new server that is configured to join. The caller must still add it as a peer."""
@@ -264,12 +249,13 @@ class ServerCluster:
     def named(self, name: str) -> ServerProcess:
         return next(server for server in self.servers if server.name == name)
 
-    def operate(self, body: Body, token: str = "") -> Ok:
+    def operate(self, body: MembershipChange, token: str = "") -> Ok:
         """Send an operator's request, and retry it across elections.
 
-        After a retry, a conflict or "not found" counts as success, since an earlier attempt may have taken effect.
+        An attempt whose reply was lost may have taken effect, and then the next is refused. So after a retry a
+        refusal is judged by the resulting membership.
         """
-        is_retry = False
+        is_retry, before = False, retry(lambda: self._listed(token))
 
         def attempt() -> Ok | None:
             nonlocal is_retry
@@ -279,20 +265,24 @@ class ServerCluster:
                 except TRANSIENT_ERRORS:
                     is_retry = True
                     return None
-                except ConflictError as error:
+                except (ConflictError, NotFoundError) as error:
                     if "healthy voters" in str(error) or "has not completed a handshake" in str(error):
                         return None  # the leader or the server has only just started
-                    if is_retry:
-                        return Ok(0, str(error))
-                    raise
-                except NotFoundError as error:
-                    if is_retry:
-                        return Ok(0, error.text)
-                    raise
+                    if not is_retry:
+                        raise
+                    print(f"after a retry: {error}")
+                    is_done = has_taken_effect(body, before, retry(lambda: self._listed(token)))
+                    return Ok(0, str(error)) if is_done else None
             assert isinstance(reply, Ok)
             return reply
 
-        return wait_for(attempt, f"a reply to {body}")
+        return wait_for(attempt, f"{body} to take effect")
+
+    def _listed(self, token: str) -> Sequence[ServerInfo]:
+        with self.client(token=token) as client:
+            reply = client.request(ServersRequest())
+        assert isinstance(reply, Servers)
+        return reply.servers
 
     def members(self) -> dict[str, ServerInfo]:
         """Return the leader's list of members, by name."""

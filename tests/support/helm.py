@@ -1,0 +1,17 @@
+"""Renders the Helm chart."""
+
+import re
+import subprocess
+from pathlib import Path
+
+CHART = Path(__file__).parents[2] / "configs" / "helm" / "coordd"
+
+
+def render(*values: str, release: str = "coordd") -> list[str]:
+    """Return the chart's YAML documents for these `--set` options. Raises: ValueError with Helm's message."""
+    command = ["helm", "template", release, str(CHART), "--namespace=default", *(f"--set={value}" for value in values)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ValueError(done.stderr)
+    documents = re.split(r"^---\n# Source: .*\n", done.stdout, flags=re.MULTILINE)
+    return [f"{document.strip()}\n" for document in documents if document.strip()]

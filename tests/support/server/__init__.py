@@ -1,0 +1,1 @@
+"""The harness of one server without sockets."""

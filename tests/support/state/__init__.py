@@ -1,0 +1,1 @@
+"""The harness of the state machine, and its reference models."""

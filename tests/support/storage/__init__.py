@@ -1,0 +1,1 @@
+"""Helpers that build, read and damage the files of a Raft log."""
