@@ -173,6 +173,8 @@ class Admissions:
             require_newcomer(AddServerRequest(name, new.raft_address, new.client_address, new.public_key))
         except InvalidError as error:
             return error.text
+        if name in self._greeted and self._greeted[name][0].member != new:
+            self._reasons.pop(name, None)  # its command has the key and addresses of the earlier greeting
         known = self._unheard.keys() | self._greeted.keys()
         if name in known or len(known) < _MAX_GREETINGS:
             self._unheard[name] = here

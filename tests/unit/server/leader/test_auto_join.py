@@ -164,6 +164,15 @@ def test_new_incarnation_is_removed_if_the_old_one_returns_first(server: Request
     assert old in configuration(server).voters
 
 
+def test_server_with_a_new_key_does_not_get_the_command_for_its_former_key(server: RequestHarness) -> None:
+    allow(server, admit=False)
+    assert key("s3") in greet(server, 2)
+    wiped = JoinRequest(msgspec.structs.replace(member(sid("s3", 7)), public_key=key("s9")), "", 1, 8)
+    assert server.operator.admissions.greeted(wiped) == ""
+    server.advance(1.0)
+    assert key("s9") in server.operator.admissions.greeted(wiped)
+
+
 def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -> None:
     allow(server, admit=False)
     odd = msgspec.structs.replace(JOIN, member=msgspec.structs.replace(JOIN.member, raft_address="$(reboot):1"))
