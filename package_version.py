@@ -1,6 +1,6 @@
 """The package's version, and the table of releases and feature levels.
 
-A build from a clone is named like `0.3.0.dev2900+1f0c2b7a`: the next release, the number of commits, and a hash of the
+A build from a clone is named like `0.4.0.dev3100+1f0c2b7a`: the next release, the number of commits, and a hash of the
 source. So pip and apt never take newer code for what is installed. Without git, the number of commits comes from the
 variable PACKAGE_COMMITS, or is 0. `make release` sets PACKAGE_RELEASE, which leaves only the release's number.
 """
@@ -20,7 +20,7 @@ class Milestone(NamedTuple):
     release: str = ""
 
 
-NEXT = "0.3.0"
+NEXT = "0.4.0"
 """The number of the release in progress. It exceeds every number in `HISTORY`."""
 HISTORY = (
     Milestone(1, "7b237d0"),
@@ -41,6 +41,7 @@ HISTORY = (
     Milestone(12, "44653a7d", "0.2.0"),
     Milestone(13, "223180bd"),
     Milestone(14, "396f1da1"),
+    Milestone(14, "a5af06c4", "0.3.0"),
 )
 """Oldest first. The table in docs/upgrade.md is generated from it."""
 RELEASES = {milestone.release: milestone.commit for milestone in HISTORY if milestone.release}

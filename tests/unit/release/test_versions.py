@@ -20,7 +20,7 @@ ASCENDING = ("0.2.0.dev2588+ffffffff", "0.3.0.dev999+ffffffff", "0.3.0.dev2900+0
 def test_version_exceeds_all_that_earlier_commits_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACKAGE_COMMITS", "0")
     development = Version(version())
-    assert all(Version(earlier) < development for earlier in ("0.1.0", "0.2.0.dev2898+ffffffff", *RELEASES))
+    assert all(Version(earlier) < development for earlier in ("0.1.0", "0.3.0.dev3026+ffffffff", *RELEASES))
     monkeypatch.setenv("PACKAGE_RELEASE", "1")
     assert version() == NEXT
     assert development < Version(NEXT)
@@ -29,7 +29,7 @@ def test_version_exceeds_all_that_earlier_commits_reported(monkeypatch: pytest.M
 def test_history_has_every_feature_level_in_order() -> None:
     listed = [level for level, _ in itertools.groupby(milestone.level for milestone in HISTORY)]
     assert listed == list(range(levels.FIRST, levels.SUPPORTED + 1))
-    assert RELEASES["0.2.0"] == "44653a7d"
+    assert (RELEASES["0.2.0"], RELEASES["0.3.0"]) == ("44653a7d", "a5af06c4")
 
 
 @pytest.mark.needs("dpkg")
