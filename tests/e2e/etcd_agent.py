@@ -18,14 +18,16 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 class EtcdAgent:
-    def __init__(self, cluster: ServerCluster | Cluster, name: str = "a", extra: str = "") -> None:
+    def __init__(
+        self, cluster: ServerCluster | Cluster, name: str = "a", extra: str = "", *, registers: bool = True
+    ) -> None:
         """Start the agent. `extra` is appended to the `[etcd]` table of its configuration."""
         self.agent = AgentProcess(cluster, name)
         (port,) = own_ports(1)
         self.address = f"127.0.0.1:{port}"
         config = self.agent.directory / "agent.toml"
         config.write_text(f'{config.read_text()}[etcd]\naddress = "{self.address}"\n{extra}')
-        self.agent.start()
+        self.agent.start(registers=registers)
         self.channel = grpc.insecure_channel(self.address)
 
     def method(self, name: str, response: str, *, stream: bool = False) -> Callable[..., Any]:

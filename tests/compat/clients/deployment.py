@@ -85,7 +85,7 @@ class Deployment:
         self._cluster.leader(self.root_token)
         leader.start()
         self.agent.kill()
-        self._start_agent()
+        self._start_agent(registers=False)  # the catalog may refuse a service of the program under test
 
     def assert_loopback_only(self) -> None:
         """Check that no started program accepts connections from other hosts."""
@@ -96,8 +96,8 @@ class Deployment:
                     if socket.status == psutil.CONN_LISTEN and socket.laddr:
                         assert ipaddress.ip_address(socket.laddr.ip).is_loopback, (process.name(), socket.laddr)
 
-    def _start_agent(self) -> None:
-        self.agent.start()
+    def _start_agent(self, *, registers: bool = True) -> None:
+        self.agent.start(registers=registers)
         retry_until(lambda: request("GET", f"{self.agent.http}/v1/coordd/ready"), "the agent to be ready")
 
 

@@ -77,7 +77,7 @@ def test_every_change_arrives_once_and_in_order_under_faults(cluster: Cluster) -
             if number % 40 == 30:
                 cluster.heal()
                 agent.kill()
-                agent.start()
+                agent.start(registers=False)
             write(client, f"app/{number % 7}", b"%d" % number)
             write(client, "other", b"%d" % number)
         client.transact((Step(change=KvDelete("app/first")), Step(change=KvPut(LAST, b""))))

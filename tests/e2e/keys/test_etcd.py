@@ -83,7 +83,7 @@ def test_watch_sends_every_change_once_under_faults() -> None:
             if number % 40 == 30:
                 cluster.heal()
                 api.agent.kill()
-                api.agent.start()
+                api.agent.start(registers=False)
             client.kv_put("w/number", str(number).encode())
         client.kv_put("w/number", b"last")
         follower.join(TIMEOUT_S)

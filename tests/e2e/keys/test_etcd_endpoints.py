@@ -14,7 +14,7 @@ from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 
-def start_api(stack: ExitStack, cluster: ServerCluster | Cluster, name: str = "a") -> EtcdAgent:
+def start_api(stack: ExitStack, cluster: Cluster, name: str) -> EtcdAgent:
     api = EtcdAgent(cluster, name)
     stack.callback(api.close)
     return api
@@ -40,7 +40,8 @@ def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> Non
             preload=["from coordd.server.members.feature_levels import Levels", "Levels.due = lambda _: None"],
             wait_for_level=False,
         )
-        api = start_api(stack, cluster)
+        api = EtcdAgent(cluster, registers=False)
+        stack.callback(api.close)
         probes = [f"http://{api.address}/health", f"http://{api.address}/readyz", f"{api.agent.http}/v1/coordd/ready"]
         wait_for(lambda: api.agent.metrics().get("servers_contact_ms", -1) >= 0, "the agent's first heartbeat")
         assert [status_of(url) for url in probes] == [503, 503, 503]
@@ -69,7 +70,7 @@ def test_newly_enrolled_agent_is_healthy_only_once_it_accepts_puts() -> None:
         run_coordctl(cluster, "--token-file", str(root), "acl", "join-token", "--out", str(join))
         agent, address = AgentProcess(cluster, "a"), f"127.0.0.1:{own_ports(1)[0]}"
         agent.configure(f'join_token_file = "{join}"\n[etcd]\naddress = "{address}"')
-        agent.start()
+        agent.start(registers=False)
         stack.callback(agent.kill)
         wait_for(lambda: status_of(f"http://{address}/health") == 200, "the probe to pass")
         put = urllib.request.Request(

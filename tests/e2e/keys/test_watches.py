@@ -57,7 +57,7 @@ def test_watch_and_templates_miss_no_change(cluster: ServerCluster, agent: Agent
                     cluster.leader().kill()
                 if number == 2 * CHANGES // 3:
                     agent.stop()
-                    agent.start()
+                    agent.start(registers=False)
             last = "".join(f"{pair.key[4:]}={pair.value.decode()}\n" for pair in client.kv_list("app/"))
             wait_for(lambda: output.exists() and output.read_text() == last, "the template's last state")
             wait_for(
@@ -99,7 +99,7 @@ def test_agent_restart_does_not_remove_its_services_from_local_templates(
             agent.stop()
             if number % 2:
                 wait_for(lambda: node_health(cluster) == "critical", "the node to count as failed")
-            agent.start()
+            agent.start(registers=False)
         agent.register("web", port=81, status="passing")
         wait_for(lambda: history.read_text().endswith("81 \n"), "the change")
         assert history.read_text() == "80 \n81 \n"

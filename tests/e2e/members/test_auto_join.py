@@ -7,14 +7,13 @@ from unittest.mock import ANY
 
 import pytest
 
-from coordd.messages import levels
 from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.messages.client import TransferRequest
 from coordd.transport.security import ClusterSecret
 from tests.e2e.members.shared_secret import all_know_a_leader, share_secret
 from tests.support.cluster import ServerCluster, ServerProcess, wait_for_log
 from tests.support.ports import own_ports
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
 from tests.support.writers import Writers, violations
 
 
@@ -141,7 +140,7 @@ def test_leader_that_join_does_not_list_admits_or_is_reported_unreachable(tmp_pa
             later.configure("test", shared | {"join_listen_address": f"127.0.0.1:{other_port}"})
         cluster.servers[:] = initial
         cluster.start()
-        wait_for(lambda: (cluster.info(initial[0]) or {}).get("feature_level") == levels.SUPPORTED, "the newest level")
+        wait_until_ready(lambda: [cluster.info(server) or {} for server in initial])
         later.start()
         cluster.servers.append(later)
         cluster.operate(later.add_request())

@@ -121,7 +121,7 @@ def test_agent_discovers_and_stores_server_keys_by_the_cluster_key(tmp_path: Pat
         names, secret = share_secret(cluster)
         agent = joining(cluster, names, secret)
         with agent:
-            agent.start()  # before the bootstrap
+            agent.start(registers=False)  # before the bootstrap
             cluster.start()
             wait_for_log(agent, "catalog up to date")
             kept = agent.data / "servers.json"

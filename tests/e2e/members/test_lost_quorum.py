@@ -94,13 +94,12 @@ def test_agent_switches_to_the_recovered_cluster(cluster: ServerCluster, remedy:
     left, lost, _ = cluster.servers
     with AgentProcess(cluster, "h1") as agent:
         agent.start()
-        wait_for_log(agent, "catalog up to date")
         agent.stop()  # it saves the cluster id
         for server in cluster.servers:
             server.kill()
         assert recover(left, survivor(left), "--write", typed="test\n").returncode == 0
         left.start()
-        agent.start()
+        agent.start(registers=False)
         wait_for_log(agent, "configure only the other cluster's servers and restart")
         assert SWITCHED not in agent.log
 

@@ -82,7 +82,7 @@ class Site:
         )
         assert set(alerts) <= set(self.firing())
         for agent in self.agents:
-            agent.start()
+            agent.start(registers=False)
 
         def is_exact(firing: list[str]) -> bool:
             return [alert for alert in firing if alert.split()[0] not in ignored] == sorted(alerts)
@@ -312,7 +312,7 @@ def test_service_agent_and_certificate_fail_on_a_healthy_cluster(site: Site, tmp
             f'[http]\naddress = "127.0.0.1:{second.http_port}"\n'
             f'tls = {{address = "127.0.0.1:{own_ports(1)[0]}", cert_file = "{certificate}", key_file = "{key}"}}'
         )
-        second.start()
+        second.start(registers=False)
         site.assert_outage("CoorddServiceDown db", "CoorddAgentProblem h2", "CoorddCertificateExpires h2")
         second.stop()
         second.node = "renamed"

@@ -15,7 +15,6 @@ from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
 from tests.support.etcd_client import DEADLINE_S, EtcdClient
 from tests.support.ports import own_ports
-from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.xdist_group("neighbours")  # each case takes two cores, and several would starve the renewals
 
@@ -49,8 +48,6 @@ def test_quiet_client_loses_nothing(cluster: ServerCluster, operation: noise.Ope
     with ExitStack() as stack:
         agent.start()
         stack.callback(agent.kill)
-        with Client(agent=f"ipc://{agent.socket}", token="management", timeout=DEADLINE_S) as client:
-            wait_for(lambda: client.info().figures["last_sync_ms"] != -1, "the node of the Consul session")
         quiet_client = quiet.QuietClient(stack, agent, address, "quiet")
         etcd = stack.enter_context(closing(EtcdClient(address, "noisy")))
         library = stack.enter_context(Client(agent=f"ipc://{agent.socket}", token="noisy", timeout=DEADLINE_S))

@@ -3,14 +3,12 @@
 from pathlib import Path
 
 from coordd.client.request_types import ClientRequest, write_body
-from coordd.messages import levels
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import Command
 from coordd.messages.keyspace import Choice, DeleteRange, KvChange, Put, SetHistory
 from coordd.messages.query import KvList, KvPairs
 from tests.support.cluster import ServerCluster
 from tests.support.server.builders import expect
-from tests.support.waiting import wait_for
 
 KEYS = 3_000
 
@@ -18,7 +16,6 @@ KEYS = 3_000
 def test_large_query_and_deletion_leave_equal_states_that_survive_a_restart(tmp_path: Path) -> None:
     with ServerCluster(tmp_path) as cluster:
         cluster.bootstrap()
-        wait_for(lambda: cluster.converged()[0]["feature_level"] == levels.SUPPORTED, "the feature level")
         with cluster.client() as client:
 
             def keys() -> int:

@@ -68,7 +68,7 @@ def test_registration_on_a_full_disk_fails_atomically(agent: AgentProcess) -> No
             assert str(agent.data) in caught.value.text
         assert set(agent.services()) == {"web"}
         agent.kill()
-        agent.start()  # on the full disk
+        agent.start(registers=False)  # on the full disk
         assert set(agent.services()) == {"web"}
         ballast.unlink()
         agent.ask(DeregisterService("web"))
@@ -141,7 +141,7 @@ def test_passing_check_stays_passing_across_restarts_and_changes(agent: AgentPro
     saved = agent.data / "ttl-reports.json"
     wait_for(lambda: saved.exists() and "passing" in saved.read_text(), "the result on disk")
     agent.kill()
-    agent.start()
+    agent.start(registers=False)
     observe(1.0)
     assert seen == {"passing"}
 
@@ -160,7 +160,7 @@ def test_service_refused_by_the_catalog_blocks_no_other(agent: AgentProcess) -> 
     definition = ["many", "many", [str(number) for number in range(600)]]
     saved = {"version": 1, "services": [{"definition": definition, "checks": []}]}
     (agent.data / "services.json").write_text(json.dumps(saved))
-    agent.start()
+    agent.start(registers=False)
     wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
 
     def is_registered() -> bool:

@@ -18,7 +18,6 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 SETTINGS = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"
 """A stopped agent keeps its node for the whole test, unless `shorten_timeout` is called."""
-LEVEL = 2
 
 
 class AgentFleet:
@@ -71,8 +70,6 @@ class AgentFleet:
 def hosts(tmp_path: Path) -> Iterator[AgentFleet]:
     with ServerCluster(tmp_path, 1, SETTINGS) as cluster:
         cluster.bootstrap()
-        server = cluster.servers[0]
-        wait_for(lambda: (cluster.info(server) or {}).get("feature_level", 0) >= LEVEL, "the cluster's level")
         hosts = AgentFleet(cluster)
         try:
             yield hosts
@@ -109,7 +106,7 @@ def test_recreated_container_takes_over_from_its_predecessor(hosts: AgentFleet) 
     """The new agent has an empty directory. While the old one lives, the new one's services and heartbeats are ignored."""
     first = start_first_host(hosts)
     second = hosts.agent("second", "h1", "10.0.0.2")
-    second.start()
+    second.start(registers=False)
     second.register("db")
     wait_for(lambda: "belongs to the agent at 10.0.0.1" in str(second.metrics().get("problem")), "the second to say so")
     wait_for(lambda: any("10.0.0.2" in line for line in first.events("error")), "the first to say so")
@@ -130,7 +127,7 @@ def test_cloned_machine_does_not_affect_its_original(hosts: AgentFleet) -> None:
     first = start_first_host(hosts)
     copy = hosts.agent("copy", "h1", "10.0.0.2")
     copy.copy_data_of(first)
-    copy.start()
+    copy.start(registers=False)
     wait_for(lambda: "remove the file node-id there" in str(copy.metrics().get("problem")), "the remedy")
     wait_for(lambda: hosts.has("h1", "10.0.0.1", "web"), "the original has its node")
     copy.register("more")
@@ -168,12 +165,7 @@ def test_service_is_registered_with_its_owners_permission(hosts: AgentFleet) -> 
     agent = hosts.agent("first", "h1", "10.0.0.1")
     (agent.directory / "token").write_text("agent")
     agent.configure('token_file = "token"')
-
-    def start() -> None:
-        agent.start()
-        wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
-
-    start()
+    agent.start()
 
     def put(path: str, body: object = None) -> None:
         request = urllib.request.Request(
@@ -194,7 +186,8 @@ def test_service_is_registered_with_its_owners_permission(hosts: AgentFleet) -> 
     put("service/register", {"Name": "web", "Check": {"TTL": "10m"}})
     wait_for(lambda: in_catalog() == {"service:web": "critical"}, "the service")
     agent.kill()
-    start()
+    agent.start(registers=False)  # the agent's own token can't sync the service
+    wait_for(lambda: agent.metrics().get("servers_connected"), "the agent to have a server")
     put("check/pass/service:web")
     wait_for(lambda: in_catalog() == {"service:web": "passing"}, "its health")
     put("service/deregister/web")
