@@ -115,7 +115,7 @@ class AgentProcess(LocalAgent):
 
     def register(self, service: str, *checks: CheckSpec, port: int = 0, status: CheckStatus | None = None) -> ReplyBody:
         """Register a service. With `status`, add a TTL check that has this initial status."""
-        specs = (CheckSpec(ttl_ms=600_000, status=status),) if status else ()
+        specs = (CheckSpec(ttl_ms=3_600_000, status=status),) if status else ()
         return self.ask(RegisterService(ServiceDefinition(service, service, port=port), (*specs, *checks)))
 
     def services(self) -> dict[str, RegisteredService]:

@@ -61,6 +61,8 @@ T = TypeVar("T")
 
 TOLERANT = Autopilot(last_contact_ms=10_000, max_trailing_logs=10_000)
 """On a busy machine a healthy server may be silent or lag for several seconds."""
+MAX_HEARTBEAT_TIMEOUT_MS = 600_000
+"""The longest timeout that a server accepts."""
 TRANSIENT_ERRORS = (BusyError, NoLeaderError, NotLeaderError, OutcomeUnknownError, TimedOutError)
 """The errors that an election causes. On a busy machine there may be one at any time."""
 
@@ -144,12 +146,18 @@ class ServerCluster:
 
     name = "test"
 
-    def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
-        """`extra` is TOML for the configuration of every server."""
+    def __init__(self, directory: Path, count: int = 3, extra: str = "", *, fails_nodes: bool = False) -> None:
+        """`extra` is TOML for the configuration of every server.
+
+        Under pytest a stall must not fail a node, so the heartbeat timeout is long unless `fails_nodes` is set.
+        Benchmarks and the runs of third-party clients are programs of their own, and keep the default.
+        """
         self.directory = directory
         self.settings = tomllib.loads(extra)
         # pytest keeps the files of many clusters, so they reserve little disk space.
         self.settings.setdefault("storage", {}).setdefault("reserve_mib", 1)
+        if "PYTEST_CURRENT_TEST" in os.environ and not fails_nodes:
+            self.settings.setdefault("clients", {}).setdefault("heartbeat_timeout_ms", MAX_HEARTBEAT_TIMEOUT_MS)
         self._held = contextlib.ExitStack()
         ports = self.new_ports(2 * count)
         self.servers = [

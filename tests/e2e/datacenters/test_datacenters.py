@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from hashlib import sha256
@@ -155,11 +154,11 @@ def test_client_uses_keys_and_locks_of_a_remote_datacenter(pair: tuple[Cluster, 
         dc1.client(timeout=TIMEOUT_S) as here,
     ):
         wait_for_remote(lambda: remote.kv_put("a", "1") and b"", b"")
-        with remote.lock("nightly", ttl=30) as lock:
+        with remote.lock("nightly", ttl=3600) as lock:
             remote.kv_put("a", "2", fence=lock.fence)
             with pytest.raises(LockTakenError):
-                dc2_client.lock("nightly", wait=0.2).acquire()
-        with dc2_client.lock("nightly", wait=TIMEOUT_S):
+                dc2_client.lock("nightly", ttl=3600, wait=0.2).acquire()
+        with dc2_client.lock("nightly", ttl=3600, wait=TIMEOUT_S):
             pass
         assert here.kv_get("a") is None
     assert coordctl_output(dc1, "kv", "get", "a", "--datacenter", "dc2").strip() == "2"
@@ -180,8 +179,12 @@ def test_remote_lock_through_an_agent_needs_only_the_permissions_of_a_local_one(
         for client in (Client(agent=str(agent.socket), **options), HttpClient(agent.http, **options)):
             with client:
                 wait_for_remote(lambda client=client: client.kv_list() or b"", b"")
-                with client.lock("nightly", ttl=30, wait=TIMEOUT_S) as lock:
+                with client.lock("nightly", ttl=3600, wait=TIMEOUT_S) as lock:
                     assert lock.token
+
+
+def watches(client: Client) -> int:
+    return int(request_types.expect(client.request(InfoRequest()), Info).figures["watches"])
 
 
 def test_remote_blocking_query_returns_on_a_change(pair: tuple[Cluster, Cluster]) -> None:
@@ -189,10 +192,11 @@ def test_remote_blocking_query_returns_on_a_change(pair: tuple[Cluster, Cluster]
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
         index = remote.kv_put("a", "1").index
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
+        before = watches(remote)
         waiting = here.start(
-            request_types.forward_to_datacenter("dc2", request_types.read(KvGet("a"), index=index, wait=50))
+            request_types.forward_to_datacenter("dc2", request_types.read(KvGet("a"), index=index, wait=600))
         )
-        time.sleep(0.2)
+        wait_for(lambda: watches(remote) > before, "the query to block in dc2")
         remote.kv_put("a", "2")
         result = waiting.result(timeout=TIMEOUT_S)
         assert isinstance(result, ReadResult)
@@ -205,23 +209,19 @@ def test_many_remote_blocking_queries_starve_nobody_and_are_cancelled_with_their
 ) -> None:
     dc1, dc2 = pair
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
-
-        def watches() -> int:
-            return int(request_types.expect(remote.request(InfoRequest()), Info).figures["watches"])
-
         remote.kv_put("a", "1")
         wait_for_remote(lambda: get_remote(here, "dc2"), b"1")
-        before = watches()
+        before = watches(remote)
         waiting = request_types.forward_to_datacenter(
             "dc2", request_types.read(KvGet("a"), index=remote.read(KvGet("a")).index, wait=600)
         )
         with dc1.client(timeout=TIMEOUT_S) as greedy:
             calls = [greedy.start(waiting) for _ in range(600)]
-            wait_for(lambda: watches() >= before + 600, "all queries to block in dc2")
+            wait_for(lambda: watches(remote) >= before + 600, "all queries to block in dc2")
             assert get_remote(here, "dc2") == b"1"
             calls.pop().cancel()
-            wait_for(lambda: watches() == before + 599, "the cancellation of one query")
-        wait_for(lambda: watches() == before, "the cancellation of all queries")
+            wait_for(lambda: watches(remote) == before + 599, "the cancellation of one query")
+        wait_for(lambda: watches(remote) == before, "the cancellation of all queries")
 
 
 def test_remote_service_is_known_during_a_partition_and_after_a_restart(pair: tuple[Cluster, Cluster]) -> None:

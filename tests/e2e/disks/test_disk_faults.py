@@ -73,7 +73,7 @@ class FaultyCluster:
             writers.stop()
         records = writers.finish()
         self.cluster.assert_equal_states()
-        with self.cluster.client(timeout=30.0) as client:
+        with self.cluster.client() as client:
             assert not violations(records, client.kv_list(prefix, consistency="consistent"))
 
     def heal(self) -> None:

@@ -68,7 +68,7 @@ def read(cluster: ServerCluster, server: ServerProcess, consistency: Consistency
 def assert_no_write_lost(cluster: ServerCluster, writers: Writers) -> None:
     records = writers.finish()
     cluster.assert_equal_states()
-    with cluster.client(timeout=30.0) as client:
+    with cluster.client() as client:
         pairs = [pair for pair in client.kv_list(consistency="consistent") if pair.key not in ("known", "big")]
     assert not violations(records, pairs)
 
@@ -146,8 +146,9 @@ def test_buffered_keys_can_be_listed_while_the_disk_fills_up(tmp_path: Path) -> 
 def test_sole_server_starts_and_serves_reads_on_a_full_disk(tmp_path: Path) -> None:
     with small_disks(tmp_path, 1) as cluster:
         [server] = cluster.servers
-        with cluster.client(timeout=2.0) as client:
+        with cluster.client() as client:
             client.kv_put("known", b"value")
+        with cluster.client(timeout=2.0) as client:
             ballast = fill(server.data)
             server.stop()
             server.start()
@@ -237,7 +238,7 @@ def write_until_refused(client: Client, keys: Iterable[str] = repeat("big")) -> 
 def test_start_on_a_full_disk_deletes_the_kept_copy_of_a_damaged_state(tmp_path: Path) -> None:
     with small_disks(tmp_path, 1) as cluster:
         [server] = cluster.servers
-        with cluster.client(timeout=2.0) as client:
+        with cluster.client() as client:
             client.kv_put("known", b"value")
         server.stop()
         (server.data / EVIDENCE).write_bytes(bytes(8 << 20))

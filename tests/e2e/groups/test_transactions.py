@@ -119,7 +119,7 @@ def test_consul_results_have_indexes_for_compare_and_swap(deployment: GroupDeplo
 
 def test_fenced_writes(deployment: GroupDeployment) -> None:
     client = deployment.client
-    with client.lock("fence") as lock:
+    with client.lock("fence", ttl=3600) as lock:
         fence = lock.fence
         done = client.kv_put("a/fenced", "1", fence=fence)
         assert not client.kv_put("a/fenced", "2", cas=0, fence=fence).ok

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,14 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = 500
 RESTARTS = 4
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
+    """Yield a cluster in which the node of a stopped agent fails."""
+    with ServerCluster(tmp_path / "cluster", fails_nodes=True) as servers:
+        servers.bootstrap()
+        yield servers
 
 
 @pytest.fixture

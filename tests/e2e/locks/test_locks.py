@@ -27,6 +27,8 @@ TTL = 20.0
 """A busy machine can delay a renewal by ten seconds."""
 SHORT_TTL = 4.0
 """The TTL of a holder that must lose its lock."""
+LONG_TTL = 3600.0
+"""The TTL of a successor, which must not lose its lock."""
 PAUSE_S = 1.25 * TTL
 HARMLESS_ERRORS = {"not-leader", "no-leader", "busy", "timed-out", "outcome-unknown", "not-found"}
 """The errors that a deposed leader may return."""
@@ -150,7 +152,7 @@ def test_paused_holder_loses_its_lock_and_is_fenced_off(
     wait_for(lambda: "wrote" in lines(), "the command to write")
     _, pid, token = lines()[0].split()
     with cluster.client() as client:
-        waiter = client.lock("job", ttl=TTL, wait=2 * TIMEOUT_S)
+        waiter = client.lock("job", ttl=LONG_TTL, wait=2 * TIMEOUT_S)
         stopped_at = time.monotonic()
         holder.send_signal(signal.SIGSTOP)
         waiter.acquire()
@@ -182,7 +184,7 @@ def test_paused_program_detects_the_loss_of_its_lock(cluster: ServerCluster) -> 
             assert process.stdout is not None
             token = int(process.stdout.readline())
             process.send_signal(signal.SIGSTOP)
-            with second.lock("job", ttl=TTL, wait=2 * TIMEOUT_S) as lock:
+            with second.lock("job", ttl=LONG_TTL, wait=2 * TIMEOUT_S) as lock:
                 assert lock.token > token
                 process.send_signal(signal.SIGCONT)
                 output, _ = process.communicate("go on\n", timeout=TIMEOUT_S)
@@ -206,7 +208,8 @@ def test_lock_queue_keeps_its_order_through_an_outage_longer_than_the_ttl() -> N
         return len(lock.waiters)
 
     with Cluster() as cluster, ExitStack() as stack:
-        client, *others = [stack.enter_context(cluster.client(timeout=SHORT_TTL)) for _ in range(4)]
+        client = stack.enter_context(cluster.client(timeout=TIMEOUT_S))
+        others = [stack.enter_context(cluster.client(timeout=SHORT_TTL)) for _ in range(3)]
         held, waiters = client.lock("job", ttl=SHORT_TTL), []
         held.acquire()
         for number, other in enumerate(others, 1):

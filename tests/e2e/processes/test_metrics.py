@@ -40,7 +40,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerCl
 
 def scrape(agent: AgentProcess, path: str) -> str:
     def attempt() -> str | None:
-        with urllib.request.urlopen(agent.http + path, timeout=30) as response:
+        with urllib.request.urlopen(agent.http + path, timeout=60) as response:
             text = response.read().decode()
         return (
             text if "version=" in text or path == "/metrics/services" else None

@@ -21,7 +21,8 @@ LOCK = ["lock", "a", "--ttl", "1h", "--"]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
-    with ServerCluster(tmp_path / "cluster", 1, 'log_level = "warning"\n') as cluster:
+    # One test appends the table [clients], so the configuration must not have it.
+    with ServerCluster(tmp_path / "cluster", 1, 'log_level = "warning"\n', fails_nodes=True) as cluster:
         cluster.bootstrap()
         yield cluster
 

@@ -22,14 +22,12 @@ from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 TEN_MINUTES = 600_000
-LONG_HEARTBEAT_TIMEOUT = "[clients]\nbeat_timeout_ms = 600000\n"
-"""Keeps a busy machine from failing the node."""
 
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[AgentProcess]:
     """Yield the agent `h1`, not yet started, of a single server."""
-    with ServerCluster(tmp_path / "cluster", 1, LONG_HEARTBEAT_TIMEOUT) as cluster:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
         cluster.bootstrap()
         with AgentProcess(cluster, "h1") as agent:
             yield agent
@@ -85,7 +83,7 @@ def test_stopped_agent_enters_maintenance_and_keeps_its_sessions(agent: AgentPro
     agent.register("web", status="passing")
     wait_for(lambda: checks(agent).get("serfHealth") == "passing", "the node to live")
     with agent.cluster.client() as client:
-        client.write(CreateSession("s1", "h1", ttl_ms=600_000))
+        client.write(CreateSession("s1", "h1", ttl_ms=3_600_000))
 
     def stopped_in_time() -> bool:
         """Return whether the server heard of the stop within the two seconds that the agent waits."""
@@ -263,7 +261,7 @@ def test_reload_prints_what_it_ignored_and_what_needs_a_restart(agent: AgentProc
 def test_reloads_queue_and_the_last_files_win(agent: AgentProcess) -> None:
     """Each version of the file moves a check id to the other service."""
     agent.start()
-    with_check, without = "[[services.checks]]\nid = 'c'\nttl_ms = 60000\n", ""
+    with_check, without = "[[services.checks]]\nid = 'c'\nttl_ms = 3600000\n", ""
     for number in range(30):
         a_checks, b_checks = (with_check, without) if number % 2 else (without, with_check)
         text = f"[[services]]\nname = 'a'\n{a_checks}[[services]]\nname = 'b'\nport = {number}\n{b_checks}"

@@ -16,7 +16,7 @@ from tests.support.agents import AgentProcess, coordctl
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
-SETTINGS = "[clients]\nbeat_interval_ms = 200\nbeat_timeout_ms = 600000\n"
+SETTINGS = "[clients]\nheartbeat_interval_ms = 200\nheartbeat_timeout_ms = 600000\n"
 """A stopped agent keeps its node for the whole test, unless `shorten_timeout` is called."""
 
 
@@ -183,7 +183,7 @@ def test_service_is_registered_with_its_owners_permission(hosts: AgentFleet) -> 
         assert isinstance(value, Checks)
         return {entry.check.id: entry.check.status for entry in value.checks if entry.check.service_id}
 
-    put("service/register", {"Name": "web", "Check": {"TTL": "10m"}})
+    put("service/register", {"Name": "web", "Check": {"TTL": "1h"}})
     wait_for(lambda: in_catalog() == {"service:web": "critical"}, "the service")
     agent.kill()
     agent.start(registers=False)  # the agent's own token can't sync the service

@@ -31,8 +31,6 @@ from tests.support.waiting import wait_for
 
 HOURS = 24
 INTERVAL_MS = 200
-LONG_HEARTBEAT_TIMEOUT = "[clients]\nbeat_timeout_ms = 600000\n"
-"""On a busy machine an agent's restart may exceed the default heartbeat timeout."""
 NAME_SERVER = "127.0.53.2"
 """A loopback address that no other test uses."""
 RESOLVER_OPTIONS = "options timeout:30 attempts:5\n"
@@ -197,7 +195,7 @@ class HostEvents:
 def test_dns_stays_correct_through_everyday_host_events(tmp_path: Path) -> None:
     seed = random.getrandbits(32)
     endpoints = HealthEndpoints()
-    with ServerCluster(tmp_path / "cluster", 1, LONG_HEARTBEAT_TIMEOUT) as cluster:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
         cluster.bootstrap()
         # Changes must reach the catalog without the periodic anti-entropy.
         agent = AgentProcess(cluster, "h1", address="10.0.0.1", sync_interval_s=3600)

@@ -26,7 +26,7 @@ authorizers._LOOKUP_TIMEOUT_S = anti_entropy._CALL_S = local_requests._CATALOG_T
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[AgentProcess]:
     """Return an agent that is not started yet, beside one server."""
-    with ServerCluster(tmp_path / "cluster", 1, "[clients]\nbeat_timeout_ms = 600000\n") as cluster:
+    with ServerCluster(tmp_path / "cluster", 1) as cluster:
         cluster.bootstrap()
         agent = AgentProcess(cluster, "h1")
         try:

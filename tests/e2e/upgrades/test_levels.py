@@ -131,7 +131,7 @@ def details(cluster: ServerCluster) -> tuple[str, str]:
 
 def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_path: Path) -> None:
     """Until then an upgraded leader accepts such registrations, but drops the details."""
-    with ServerCluster(tmp_path) as cluster:
+    with ServerCluster(tmp_path, fails_nodes=True) as cluster:  # the oldest version has another name for the timeout
         for server in cluster.servers:
             start_released(server)
         with cluster.client(only=cluster.servers[0]) as client:

@@ -57,11 +57,11 @@ def agent(cluster: ServerCluster) -> Iterator[AgentProcess]:
 
 
 def test_exclusive_locks_work_through_an_old_agent(agent: AgentProcess) -> None:
-    done = coordctl(agent.cluster, "lock", "nightly", "--", "echo", "worked", agent=agent)
+    done = coordctl(agent.cluster, "lock", "nightly", "--ttl", "1h", "--", "echo", "worked", agent=agent)
     assert (done.returncode, done.stdout) == (0, "worked\n"), done.stderr
     for client in (Client(agent=str(agent.socket), timeout=TIMEOUT_S), HttpClient(agent.http, timeout=TIMEOUT_S)):
         with client:
-            with client.lock("nightly", wait=TIMEOUT_S) as lock:
+            with client.lock("nightly", ttl=3600, wait=TIMEOUT_S) as lock:
                 client.kv_put("report", "x", fence=lock.fence)
             with pytest.raises(ConflictError, match="restart coordd-agent"), client.lock("nightly", shared=True):
                 pass

@@ -18,7 +18,7 @@ from coordd.errors import TimedOutError
 from coordd.testing import Cluster
 from tests.support.waiting import eventually
 
-TTL = 600.0
+TTL = 3600.0
 
 
 @pytest.mark.asyncio

@@ -30,7 +30,7 @@ def programs() -> list[object]:
 @pytest.mark.parametrize("code", programs())
 def test_documented_program_runs_and_type_checks(code: str, coordd_server: Cluster, tmp_path: Path) -> None:
     program = tmp_path / "test_program.py"
-    program.write_text(with_long_timeouts(code, ttl=600), encoding="utf-8")
+    program.write_text(with_long_timeouts(code, ttl=3600), encoding="utf-8")
     command = [sys.executable, "-W", "error", str(program)]
     if "\ndef test_" in code:
         (tmp_path / "conftest.py").write_text('pytest_plugins = ["coordd.testing.fixtures"]\n', encoding="utf-8")

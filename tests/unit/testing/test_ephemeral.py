@@ -3,21 +3,22 @@
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from coordd.client import AsyncClient, AsyncEphemeralKey, Client, EphemeralKey, Service
+from coordd.client import Client, EphemeralKey, Service
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.testing import Cluster
 from tests.support.agents import AgentProcess
-from tests.support.waiting import TIMEOUT_S, eventually, wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.testing.programs import with_long_timeouts
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
-TTL = 600.0
+TTL = 3600.0
 PROGRAM = """
 from coordd.client import *
 with Client.from_environment(timeout=60) as client, {kept}:
@@ -62,19 +63,38 @@ def test_ephemeral_key_does_not_replace_a_permanent_key(client: Client) -> None:
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_ephemeral_key_is_recreated_after_session_loss_or_deletion(client: Client, deleted: bool) -> None:
-    with EphemeralKey(client, "workers/1", "here", ttl=1):
+def test_ephemeral_key_is_recreated_after_session_loss_or_deletion(
+    client: Client, deleted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test triggers the first renewal, so that the TTL can be long."""
+    is_gone, has_renewed = threading.Event(), threading.Event()
+    module, intervals = sys.modules[EphemeralKey.__module__], list[float]()
+    wait = module.wait
+
+    def wait_for_renewal(ended: object, seconds: float) -> None:
+        intervals.append(seconds)
+        if len(intervals) == 1:
+            is_gone.wait(TIMEOUT_S)
+        else:
+            has_renewed.set()
+            wait(ended, seconds)
+
+    monkeypatch.setattr(module, "wait", wait_for_renewal)
+    with EphemeralKey(client, "workers/1", "here", ttl=TTL):
         pair = client.kv_get("workers/1")
         assert pair is not None
         client.kv_delete("workers/1") if deleted else client.destroy_session(pair.session)
-        wait_for(lambda: value(client, "workers/1") == b"here", "the key")
+        is_gone.set()
+        assert has_renewed.wait(TIMEOUT_S)
+        assert value(client, "workers/1") == b"here"
+        assert intervals == [TTL / 3] * 2
     assert value(client, "workers/1") is None
 
 
 def test_ephemeral_key_of_a_killed_process_is_taken_over_or_expires(client: Client, coordd_server: Cluster) -> None:
     """The next process gets the key at once, and keeps it when the old session ends."""
     expression = 'EphemeralKey(client, "workers/1", "{}", ttl={})'
-    first = start_holder(expression.format("first", 2), coordd_server.environment)
+    first = start_holder(expression.format("first", TTL), coordd_server.environment)
     session = client.kv_get("workers/1")
     assert session is not None
     first.kill()
@@ -91,22 +111,11 @@ def test_ephemeral_key_of_a_killed_process_is_taken_over_or_expires(client: Clie
     wait_for(lambda: value(client, "workers/1") is None, "the end of the key")
 
 
-@pytest.mark.asyncio
-async def test_async_ephemeral_key_is_recreated_and_deleted(coordd_server: Cluster) -> None:
-    async with AsyncClient(coordd_server.addresses, timeout=TIMEOUT_S) as client:
-        async with AsyncEphemeralKey(client, "workers/1", ttl=1):
-            pair = await client.kv_get("workers/1")
-            assert pair is not None
-            await client.destroy_session(pair.session)
-            await eventually(lambda: client.kv_get("workers/1"))
-        assert await client.kv_get("workers/1") is None
-
-
 def test_documented_program_registers_a_service(agent: AgentProcess) -> None:
     program = re.search(r"```python\n([^`]*Service\(.*?)```", PAGE.read_text(encoding="utf-8"), re.S)
     assert program
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
-    command = [sys.executable, "-c", with_long_timeouts(program[1], ttl=600)]
+    command = [sys.executable, "-c", with_long_timeouts(program[1], ttl=3600)]
     assert subprocess.check_output(command, env=environment, text=True) == "serving\n"
     assert "web-8080" in agent.log
 

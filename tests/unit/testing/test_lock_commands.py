@@ -24,7 +24,7 @@ from tests.support.cluster import get_value
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import coordctl
 
-TTL = 600.0
+TTL = 3600.0
 """Long enough not to expire on a stalled machine."""
 
 Run = Callable[..., tuple[int, str]]
@@ -68,7 +68,7 @@ def test_several_locks_are_taken_together_or_not_at_all(client: Client, run: Run
     with client.lock("b", ttl=TTL) as other:
         with pytest.raises(ConflictError, match="'b' is held"), client.locks(["a", "b"], wait=0):
             pass
-        with client.lock("a", wait=0):
+        with client.lock("a", wait=0, ttl=TTL):
             pass
         assert other.token
     with client.locks(["a", "b"], purpose="moving", ttl=TTL) as both:
@@ -81,7 +81,7 @@ def test_several_locks_are_taken_together_or_not_at_all(client: Client, run: Run
         ]
     with client.locks([f"{number:0128}" for number in range(32)], ttl=TTL) as maximum:
         assert len(maximum.tokens) == 32
-    assert run("lock", "a", "--also", "b", "--", "sh", "-c", "echo $COORD_LOCK_NAME") == (0, "a\n")
+    assert run("lock", "a", "--also", "b", "--ttl", "1h", "--", "sh", "-c", "echo $COORD_LOCK_NAME") == (0, "a\n")
 
 
 def test_locks_taken_together_are_not_upgraded(client: Client) -> None:
@@ -96,7 +96,7 @@ def test_locks_taken_together_are_not_upgraded(client: Client) -> None:
 def test_only_locks_of_one_client_share_a_session(client: Client, coordd_server: Cluster) -> None:
     with (
         client.lock("x", ttl=TTL) as held,
-        coordd_server.client() as other,
+        coordd_server.client(timeout=60) as other,
         pytest.raises(InvalidError, match="another client"),
     ):
         other.lock("y", same_session_as=held)
@@ -199,7 +199,7 @@ def test_forced_release_reports_its_reason_to_the_holder(client: Client, run: Ru
 
 
 def test_waiting_command_reports_the_holder(client: Client, coordd_server: Cluster) -> None:
-    command = [sys.executable, "-m", "coordd_cli.main", "lock", "list", "--", "echo", "mine"]
+    command = [sys.executable, "-m", "coordd_cli.main", "lock", "list", "--ttl", "1h", "--", "echo", "mine"]
     with client.lock("list", purpose="cleaning", ttl=TTL):
         waiting = subprocess.Popen(
             command, env=coordd_server.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -224,7 +224,7 @@ def test_holder_of_a_semaphore_shared_with_consul_is_not_denied(client: Client, 
 
 
 def test_lock_once_runs_each_turn_once(run: Run) -> None:
-    line = ("lock", "nightly", "--once", "monday", "--", "sh", "-c")
+    line = ("lock", "nightly", "--ttl", "1h", "--once", "monday", "--", "sh", "-c")
     assert run(*line, "exit 3")[0] == 1
     assert run(*line, "echo done") == (0, "done\n")
     assert run(*line, "echo done") == (0, "nightly: monday has been done\n")

@@ -23,7 +23,7 @@ from coordd.messages.query import KvPair
 from coordd.testing import Cluster
 from tests.support.waiting import wait_for
 
-TTL = 600.0
+TTL = 3600.0
 NOTHING = KvPair("", b"", 0, 0, 0, 0, 0)
 
 

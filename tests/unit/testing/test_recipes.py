@@ -19,6 +19,8 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.testing.programs import PROGRAM, with_long_timeouts
 
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
+SHORT_TTL = 12
+"""The TTL in tests that wait for the session of a killed or paused process to expire."""
 
 Start = Callable[..., "RecipeProcess"]
 
@@ -33,7 +35,7 @@ class RecipeProcess:
         environment: dict[str, str],
         *arguments: str,
         number: int = 0,
-        ttl: int = 12,
+        ttl: int = 3600,
     ) -> None:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}")[2].partition("\n## ")[0]
         program = with_long_timeouts(PROGRAM.findall(section)[number], ttl=ttl)
@@ -65,8 +67,8 @@ class RecipeProcess:
 def start(coordd_server: Cluster, tmp_path: Path) -> Iterator[Start]:
     hosts: list[RecipeProcess] = []
 
-    def begin(heading: str, *arguments: str) -> RecipeProcess:
-        hosts.append(RecipeProcess(heading, tmp_path, coordd_server.environment, *arguments))
+    def begin(heading: str, *arguments: str, ttl: int = 3600) -> RecipeProcess:
+        hosts.append(RecipeProcess(heading, tmp_path, coordd_server.environment, *arguments, ttl=ttl))
         return hosts[-1]
 
     yield begin
@@ -89,7 +91,7 @@ def test_elected_worker_campaigns_again_and_resigns(coordd_server: Cluster, tmp_
 
     def start_worker() -> RecipeProcess:
         environment = coordd_server.environment | {"COORD_SERVERS": "", "COORD_HTTP": agent.http}
-        worker = RecipeProcess("Leader-elected worker", tmp_path, environment, number=number, ttl=3600)
+        worker = RecipeProcess("Leader-elected worker", tmp_path, environment, number=number)
         stack.callback(worker.process.communicate)
         stack.callback(worker.process.kill)
         return worker
@@ -123,7 +125,7 @@ def test_elected_worker_campaigns_again_and_resigns(coordd_server: Cluster, tmp_
 
 
 def test_run_once_job_completes_once_although_its_host_dies(start: Start) -> None:
-    hosts = [start("Run a job once") for _ in range(3)]
+    hosts = [start("Run a job once", ttl=SHORT_TTL) for _ in range(3)]
     wait_for(lambda: any("working" in host.lines for host in hosts), "one working")
     worker = next(host for host in hosts if "working" in host.lines)
     worker.process.kill()
@@ -168,10 +170,10 @@ def is_balanced(hosts: list[RecipeProcess]) -> bool:
 
 
 def test_shards_are_rebalanced_when_members_join_die_or_stall(start: Start) -> None:
-    hosts = [start("Shard assignment")]
+    hosts = [start("Shard assignment", ttl=SHORT_TTL)]
     wait_for(lambda: is_balanced(hosts), "one owner of all")
     before = owned(hosts[0])
-    hosts += [start("Shard assignment"), start("Shard assignment")]
+    hosts += [start("Shard assignment", ttl=SHORT_TTL), start("Shard assignment", ttl=SHORT_TTL)]
     wait_for(lambda: is_balanced(hosts), "three owners")
     assert all(generation > before[shard] for host in hosts[1:] for shard, generation in owned(host).items())
     hosts.pop().process.kill()
@@ -184,7 +186,7 @@ def test_shards_are_rebalanced_when_members_join_die_or_stall(start: Start) -> N
 
 
 def test_training_job_publishes_once_although_its_coordinator_stalls(start: Start, coordd_server: Cluster) -> None:
-    workers = {name: start("Training job", "v7", name) for name in "abc"}
+    workers = {name: start("Training job", "v7", name, ttl=SHORT_TTL) for name in "abc"}
     wait_for(lambda: any("coordinating" in host.lines for host in workers.values()), "a coordinator")
     stalled = workers.pop(next(name for name, host in workers.items() if "coordinating" in host.lines))
     stalled.process.send_signal(signal.SIGSTOP)

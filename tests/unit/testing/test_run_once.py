@@ -13,10 +13,10 @@ from tests.unit.cli.small_cluster import coordctl
 def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> None:
     done = []
     for turn in ("21", "22", "21", "22", "20", "22", "21", "20"):
-        run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=600)  # type: ignore[misc]
+        run_once(client, "nightly", turn, lambda _, turn=turn: done.append(turn), ttl=3600)  # type: ignore[misc]
     assert done == ["21", "22", "20"]
     for turn in ("22", "23", "21", "23"):
-        line = ("lock", "nightly", "--once", turn, "--", "echo", "working")
+        line = ("lock", "nightly", "--ttl", "1h", "--once", turn, "--", "echo", "working")
         ran = coordctl(*line, environment=coordd_server.environment)
         assert ("working" in ran.stdout) == (turn not in done), ran.stderr
         done.append(turn)
@@ -34,7 +34,7 @@ def test_turns_are_compatible_with_an_earlier_version(client: Client) -> None:
     """The earlier version knows only the key NAME/.done."""
 
     def run(turn: str) -> bool:
-        return run_once(client, "job", turn, lambda _: None, ttl=600)
+        return run_once(client, "job", turn, lambda _: None, ttl=3600)
 
     def run_earlier_version(turn: str) -> bool:
         last = client.kv_get("job/.done")
@@ -49,9 +49,9 @@ def test_turns_are_compatible_with_an_earlier_version(client: Client) -> None:
 
 def test_deleting_the_done_key_forgets_all_turns(client: Client) -> None:
     for _ in range(2):
-        assert run_once(client, "job", "1", lambda _: None, ttl=600)
-        assert run_once(client, "job", "2", lambda _: None, ttl=600)
-        assert not run_once(client, "job", "1", lambda _: None, ttl=600)
+        assert run_once(client, "job", "1", lambda _: None, ttl=3600)
+        assert run_once(client, "job", "2", lambda _: None, ttl=3600)
+        assert not run_once(client, "job", "1", lambda _: None, ttl=3600)
         client.kv_delete("job/.done")
 
 

@@ -7,7 +7,7 @@ import pytest
 from coordd.client import Client, WorkQueue, jobs
 from coordd.errors import InvalidError, NoJobError
 
-TTL = 600.0
+TTL = 3600.0
 AT_ONCE = 0.0
 
 

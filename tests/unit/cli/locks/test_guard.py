@@ -172,7 +172,7 @@ def test_stop_by_systemd_is_clean_and_releases_the_lock(
         guarded.send_signal(TERM, [process.pid, *(helper.pid for helper in helpers)])
         assert process.wait(60) == status
         assert all(has_ended(helper.pid) for helper in helpers)
-    client.lock("a", wait=0).acquire()
+    client.lock("a", ttl=3600, wait=0).acquire()
 
 
 def test_group_signal_reaches_a_command_that_has_left_the_group(
@@ -208,7 +208,7 @@ def test_waiter_whose_guard_was_killed_releases_the_lock(
             helper.kill()
     assert "its guard process has exited (signal 9)" in waiter.communicate(timeout=60)[1]
     assert waiter.returncode == 1
-    client.lock("a", wait=0).acquire()
+    client.lock("a", ttl=3600, wait=0).acquire()
 
 
 @pytest.mark.parametrize("verb", [["elect", "a"], ["lock", "a", "--once", "monday"]], ids=["elect", "once"])

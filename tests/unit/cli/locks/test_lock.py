@@ -67,7 +67,7 @@ def test_command_gets_its_fencing_token_and_the_lock_is_released(cli: Cli) -> No
     script = "echo $COORD_LOCK_NAME $COORD_LOCK_TOKEN"
     tokens = []
     for _ in range(2):
-        done = cli.run("lock", "a", "--wait", "0", "--", "sh", "-c", script)
+        done = cli.run("lock", "a", "--ttl", "1h", "--wait", "0", "--", "sh", "-c", script)
         assert done.returncode == 0, done.stderr
         name, token = done.stdout.split()
         assert name == "a"
@@ -86,14 +86,14 @@ def test_command_gets_its_fencing_token_and_the_lock_is_released(cli: Cli) -> No
     ],
 )
 def test_exit_codes(cli: Cli, arguments: list[str], script: str, status: int) -> None:
-    done = cli.run("lock", "a", *arguments, "--", "sh", "-c", script)
+    done = cli.run("lock", "a", "--ttl", "1h", *arguments, "--", "sh", "-c", script)
     assert done.returncode == status, done.stderr
 
 
 def test_no_such_command(cli: Cli) -> None:
-    done = cli.run("lock", "a", "--pass-exit", "--", "/no/such")
+    done = cli.run("lock", "a", "--ttl", "1h", "--pass-exit", "--", "/no/such")
     assert (done.returncode, "can't run /no/such: No such file" in done.stderr) == (127, True)
-    line = cli.run("lock", "a", "echo 1; echo 2")
+    line = cli.run("lock", "a", "--ttl", "1h", "echo 1; echo 2")
     assert "sh -c" in line.stderr
 
 
@@ -105,7 +105,7 @@ def test_lock_may_be_named_list(cli: Cli) -> None:
 
 
 def test_options_after_the_separator_belong_to_the_command(cli: Cli) -> None:
-    done = cli.run("lock", "a", "--", "echo", "--ttl", "--", "--output")
+    done = cli.run("lock", "a", "--ttl", "1h", "--", "echo", "--ttl", "--", "--output")
     assert done.stdout == "--ttl -- --output\n"
 
 
@@ -123,7 +123,7 @@ def test_options_after_the_program_belong_to_it(cli: Cli, line: str) -> None:
 
 
 def test_wait_option_limits_the_wait(cli: Cli, start: Start) -> None:
-    first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
+    first_line(start("a", "--", "sh", "-c", "echo held; sleep 600"))
     at_once = cli.run("lock", "a", "--wait", "0", "--", "true")
     assert (at_once.returncode, "is held by session" in at_once.stderr) == (1, True)
     late = cli.run("lock", "a", "--wait", "300ms", "--", "true")
@@ -162,7 +162,7 @@ def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, num
 
 
 def test_signal_removes_a_waiter_from_the_queue(cli: Cli, start: Start) -> None:
-    first_line(start("a", "--", "sh", "-c", "echo held; sleep 60"))
+    first_line(start("a", "--", "sh", "-c", "echo held; sleep 600"))
     waiter = start("a", "--", "true")
 
     def waiting() -> int:
@@ -284,12 +284,14 @@ def test_repeatedly_forking_command_is_killed_too(cli: Cli, start: Start, tmp_pa
     assert not locks(cli).get("a")
 
 
-def lock_as_other_user(server: SmallCluster, environment: Environment, wrapper: list[str]) -> "subprocess.Popen[str]":
+def lock_as_other_user(
+    server: SmallCluster, environment: Environment, wrapper: list[str], ttl: str
+) -> "subprocess.Popen[str]":
     """Imitate `coordctl lock a -- sudo job`: coordctl lacks CAP_KILL, and the job runs as another user."""
     weak = ["setpriv", "--bounding-set=-kill", *COORDCTL, *server.option]
     other = ["setpriv", "--reuid=65534", "--clear-groups", "sh", "-c", "echo $$; exec sleep 60 >&- 2>&-"]
     return subprocess.Popen(
-        [*wrapper, *weak, "lock", "a", "--ttl", "15s", "--", *other],
+        [*wrapper, *weak, "lock", "a", "--ttl", ttl, "--", *other],
         env=environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -304,7 +306,7 @@ def test_unkillable_command_keeps_the_lock_until_its_ttl(
     """The cgroup hierarchy is read-only, so coordctl can only use signals."""
     read_only = "".join(f"mount -o remount,bind,ro {mount} && " for mount in control_groups())
     wrapper = [*OWN_MOUNTS, "sh", "-c", read_only + 'exec "$@"', "sh"]
-    process = lock_as_other_user(server, environment, wrapper)
+    process = lock_as_other_user(server, environment, wrapper, "15s")
     pid = int(first_line(process))
     try:
         wait_for(lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
@@ -322,7 +324,7 @@ def test_unkillable_command_keeps_the_lock_until_its_ttl(
 
 @pytest.mark.needs("mounts", "control groups", "setpriv")
 def test_cgroup_kills_processes_of_other_users(cli: Cli, server: SmallCluster, environment: Environment) -> None:
-    process = lock_as_other_user(server, environment, [])
+    process = lock_as_other_user(server, environment, [], "1h")
     pid = int(first_line(process))
     group = Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip()
     assert "/coordctl-lock-" in group

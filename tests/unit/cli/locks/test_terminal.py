@@ -39,7 +39,7 @@ class Terminal:
 
 def test_processes_left_by_a_shell_can_be_interrupted(server: SmallCluster, environment: dict[str, str]) -> None:
     """An interactive shell moves the terminal to its own process group, and its jobs to others."""
-    command = [*COORDCTL, *server.option, "lock", "a", "--"]
+    command = [*COORDCTL, *server.option, "lock", "a", "--ttl", "1h", "--"]
     pid, descriptor = pty.fork()
     if pid == 0:
         os.execve(command[0], [*command, "bash", "--norc", "-i"], environment)
@@ -60,7 +60,7 @@ def test_processes_left_by_a_shell_can_be_interrupted(server: SmallCluster, envi
 
 
 def test_waiter_on_a_terminal_prints_what_it_waits_for(server: SmallCluster, environment: dict[str, str]) -> None:
-    command = [*COORDCTL, *server.option, "lock", "a", "--"]
+    command = [*COORDCTL, *server.option, "lock", "a", "--ttl", "1h", "--"]
     with subprocess.Popen(
         [*command, "sh", "-c", "echo held; read line"], env=environment, stdin=-1, stdout=-1
     ) as holder:
@@ -78,7 +78,7 @@ def test_waiter_on_a_terminal_prints_what_it_waits_for(server: SmallCluster, env
 
 
 def test_command_reads_the_terminal_and_ignores_ctrl_z(server: SmallCluster, environment: dict[str, str]) -> None:
-    command = [*COORDCTL, *server.option, "lock", "a", "--pass-exit", "--"]
+    command = [*COORDCTL, *server.option, "lock", "a", "--ttl", "1h", "--pass-exit", "--"]
     pid, descriptor = pty.fork()
     if pid == 0:
         os.execve(command[0], [*command, "sh", "-c", SCRIPT], environment)

@@ -1,0 +1,3 @@
+"""Fixtures of the simulated cluster."""
+
+from tests.unit.agent.support.fixtures import *  # noqa: F403
