@@ -65,7 +65,7 @@ def test_watch_sends_every_change_once_under_faults() -> None:
     watch."""
     seen, breaks = list[tuple[int, str]](), set[int]()
     faults = itertools.cycle(["kill", "cut", "cut from agents"])
-    with Cluster(3) as cluster, cluster.client(timeout=60) as client, contextlib.ExitStack() as stack:
+    with Cluster(3) as cluster, cluster.client(timeout=TIMEOUT_S) as client, contextlib.ExitStack() as stack:
         stack.callback(lambda: print(*(server.log for server in cluster.servers)))  # the cluster deletes its logs
         api = stack.enter_context(contextlib.closing(EtcdAgent(cluster)))
         api.wait_until_serving()

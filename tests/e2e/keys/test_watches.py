@@ -59,7 +59,7 @@ def test_watch_and_templates_miss_no_change(cluster: ServerCluster, agent: Agent
     template = start(agent, "template", f"{source}:{output}")
     consul_template = start(agent, "template", "--consul", f"{consul_source}:{consul_output}")
     try:
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             for number in range(CHANGES):
                 client.kv_put(f"app/{number % 10}", str(number).encode())
                 if number == CHANGES // 3:

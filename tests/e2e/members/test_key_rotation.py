@@ -106,7 +106,7 @@ def test_key_rotation_of_all_servers_fails_no_write(cluster: ServerCluster) -> N
         third.stop()
         use_pair(third, old[2])
         third.start()
-        assert third.process.wait(60) == 2
+        assert third.process.wait(TIMEOUT_S) == 2
         assert "the cluster knows s3 by" in third.log
 
         agent.stop()
@@ -144,7 +144,7 @@ def test_server_with_a_lost_key_pair_rejoins_with_its_data(cluster: ServerCluste
     identity = cluster.members()[lost.name].id
     lose_pair(lost)
     lost.start()
-    assert lost.process.wait(60) == 2
+    assert lost.process.wait(TIMEOUT_S) == 2
     assert f"change-key {lost.name} --public-key '{lost.keys.public}'" in lost.log
     others = [server for server in cluster.servers if server is not lost]
     cluster.operate(ChangeKeyRequest(lost.name, lost.keys.public))

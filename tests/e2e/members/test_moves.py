@@ -2,7 +2,7 @@
 
 from coordd.messages.client import MoveServerRequest
 from tests.support.cluster import ServerCluster, ServerProcess
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 def renumber(cluster: ServerCluster, servers: list[ServerProcess]) -> None:
@@ -23,7 +23,7 @@ def wait_for_new_addresses(cluster: ServerCluster) -> None:
 
 
 def put(cluster: ServerCluster, key: str) -> None:
-    with cluster.client(timeout=60) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         client.kv_put(key, b"x")
 
 
@@ -47,7 +47,7 @@ def test_rule_78_cluster_reconnects_after_all_addresses_change(cluster: ServerCl
     cluster.leader()
     put(cluster, "by the configuration")
     wait_for_new_addresses(cluster)
-    with cluster.client(timeout=60) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         assert client.kv_keys("") == ("before", "by the configuration", "by the file")
 
 

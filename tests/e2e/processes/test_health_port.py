@@ -15,7 +15,7 @@ def test_server_is_ready_only_after_bootstrap(tmp_path: Path) -> None:
 
     def status(path: str) -> int:
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=60) as response:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=TIMEOUT_S) as response:
                 return int(response.status)
         except urllib.error.HTTPError as error:
             with error:

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from coordd_agent.metrics.definitions import SCRAPE_ONLY, TABLES
 from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.consul.prometheus import samples as parse
 
 pytestmark = pytest.mark.xdist_group("metrics")
@@ -40,7 +40,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerCl
 
 def scrape(agent: AgentProcess, path: str) -> str:
     def attempt() -> str | None:
-        with urllib.request.urlopen(agent.http + path, timeout=60) as response:
+        with urllib.request.urlopen(agent.http + path, timeout=TIMEOUT_S) as response:
             text = response.read().decode()
         return (
             text if "version=" in text or path == "/metrics/services" else None

@@ -16,7 +16,7 @@ import pytest
 from coordd.transport.security import generate, write_key_file
 from tests.e2e.state_files import checkpoint
 from tests.support.cluster import ServerCluster, ServerProcess
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 CONFIG, STORAGE, IN_USE = 2, 3, 4
 NOBODY = 65534
@@ -39,7 +39,7 @@ def assert_refuses_to_start(server: ServerProcess, code: int, *words: str, user:
     loaded = "import coordd.server.daemon, coordd.server.runtime.autosize"
     program = f"{loaded}; from coordd.server.main import main; {become}main()"
     command = [sys.executable, "-c", program, "--config", str(server.config)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     messages = [line for line in done.stderr.splitlines() if line.startswith("coordd: ")]
     assert done.returncode == code, done.stderr
     assert len(messages) == 1, done.stderr

@@ -102,7 +102,7 @@ def test_server_as_pid_1_stops_on_sigterm(cluster: ServerCluster) -> None:
         wait_for(lambda: (cluster.info(server) or {}).get("role") == "leader", "it to lead")
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         subprocess.run(["kill", "-TERM", *children], check=True)
-        assert process.wait(60) == 0, server.log[before:]
+        assert process.wait(TIMEOUT_S) == 0, server.log[before:]
     finally:
         process.kill()
         process.wait()

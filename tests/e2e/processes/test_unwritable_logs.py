@@ -35,4 +35,4 @@ def test_unread_log_does_not_stop_a_server(tmp_path: Path, number: int) -> None:
         with cluster.client(timeout=TIMEOUT_S) as client:
             assert client.kv_put("a", b"b").ok
         server.signal(number)
-        assert server.process.wait(60) == 0
+        assert server.process.wait(TIMEOUT_S) == 0

@@ -216,7 +216,7 @@ def test_reload_monitor_and_leave_over_http(agent: AgentProcess) -> None:
     status, text = put("reload")
     assert (status, str(agent.services_dir / "x.toml") in text) == (500, True)
     assert put("leave") == (200, "")
-    assert agent.process.wait(60) == 0
+    assert agent.process.wait(TIMEOUT_S) == 0
     with agent.cluster.client() as client:
         catalog = client.read(NodeCatalog("h1")).value
     # The agent waits only five seconds for the server.

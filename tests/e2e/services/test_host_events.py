@@ -27,7 +27,7 @@ from tests.support.agents import AgentProcess
 from tests.support.cluster import ServerCluster
 from tests.support.mounts import with_name_server
 from tests.support.small_disk import BALLAST, fill, small_disk
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 HOURS = 24
 INTERVAL_MS = 200
@@ -204,7 +204,7 @@ def test_dns_stays_correct_through_everyday_host_events(tmp_path: Path) -> None:
             resolv_conf.write(RESOLVER_OPTIONS)
         with small_disk(agent.data, 1), socket.socket(type=socket.SOCK_DGRAM) as silent_name_server:
             silent_name_server.bind((NAME_SERVER, 53))
-            silent_name_server.settimeout(60)
+            silent_name_server.settimeout(TIMEOUT_S)
             try:
                 agent.start()
                 agent.register("web", endpoints.check("/web"))

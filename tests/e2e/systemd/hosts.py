@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from tests.support.mounts import OWN_MOUNTS
+from tests.support.waiting import TIMEOUT_S
 
 BOOT_S = 300.0
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -19,7 +20,7 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def run(*command: str) -> None:
-    subprocess.run(command, check=True, capture_output=True, timeout=60)
+    subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT_S)
 
 
 @contextlib.contextmanager
@@ -115,7 +116,7 @@ class Container:
 
     def _has_booted(self, init: int) -> bool:
         command = ["nsenter", "--target", str(init), "--all", "--root", "systemctl", "is-active", "basic.target"]
-        return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
+        return subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=False).returncode == 0
 
     def shell(self, lines: str, status: int = 0) -> str:
         """Run lines in the shell, check their exit status, and return their output."""
@@ -150,7 +151,7 @@ class Container:
             "-u",
             "coordd*",
         ]
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
+        return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False).stdout
 
     def close(self) -> None:
         if self._shell is not None:

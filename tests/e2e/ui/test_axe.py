@@ -13,6 +13,7 @@ from coordd.client import Client
 from tests.e2e.ui.browser import Page, browser, dev, resize
 from tests.e2e.ui.screenshots import SIZES, fill
 from tests.support.packages import npm_packages
+from tests.support.waiting import TIMEOUT_S
 
 PACKAGE = "axe-core@4.14.1"
 VIEWS = {
@@ -50,7 +51,7 @@ def page(axe: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     with (
         dev(tmp_path_factory.mktemp("dev")) as cluster,
         browser() as driver,
-        Client(agent=cluster.agent, timeout=60) as client,
+        Client(agent=cluster.agent, timeout=TIMEOUT_S) as client,
     ):
         fill(cluster)
         client.kv_put("config/bytes", b"\x00\xff")

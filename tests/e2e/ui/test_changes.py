@@ -10,7 +10,7 @@ from selenium.webdriver.common.keys import Keys
 
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, resize, retry_stale
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),
@@ -38,7 +38,7 @@ def test_prefix_is_deleted_except_for_later_writes(page: Page, cluster: DevClust
 
 
 def test_lock_release_requires_a_reason(page: Page, cluster: DevCluster) -> None:
-    with Client(agent=cluster.agent, timeout=60) as client:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         lock = client.lock("stuck", ttl=3600)
         lock.acquire()
         page.open("locks")

@@ -6,6 +6,7 @@ from selenium.webdriver.common.keys import Keys
 
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),
@@ -17,7 +18,7 @@ def test_search_by_name_works_with_the_keyboard_alone(page: Page, cluster: DevCl
     cluster.coordctl("services", "register", "billing-web", "--port", "1")
     cluster.coordctl("kv", "put", "config/BILLING/limit", "1")
     cluster.put("/v1/catalog/register", {"Node": "billing-host", "Address": "10.0.0.7"})
-    with Client(agent=cluster.agent, timeout=60) as client, client.lock("nightly-billing", ttl=3600):
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client, client.lock("nightly-billing", ttl=3600):
         page.open("servers")
         page.wait_for_text("leader")
         page.driver.switch_to.active_element.send_keys(Keys.CONTROL, "k")

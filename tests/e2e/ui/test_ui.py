@@ -19,7 +19,7 @@ from selenium.webdriver.remote.webelement import WebElement
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
 from tests.support.ports import own_ports
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),
@@ -176,7 +176,7 @@ def test_edit_preserves_line_endings(page: Page, cluster: DevCluster) -> None:
     assert (page.text(".gone"), page.text(".new")) == ("", "three")
     page.click("Save it")
     page.wait_for_text("Saved.")
-    with Client(agent=cluster.agent, timeout=60) as client:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         (pair,) = client.kv_list("config/dos")
         assert pair.value == b"one\r\ntwo\r\nthree"
         client.kv_put("config/dos", b"one\r\ntwo\n")
@@ -185,7 +185,7 @@ def test_edit_preserves_line_endings(page: Page, cluster: DevCluster) -> None:
 
 
 def test_long_key_list_is_truncated_and_filtered_by_prefix(page: Page, cluster: DevCluster) -> None:
-    with Client(agent=cluster.agent, timeout=60) as client:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         for number in range(250):
             client.kv_put(f"many/{number:03}", b"")
     page.open("keys/many/")
@@ -291,7 +291,7 @@ def test_service_in_maintenance_is_not_down_and_shows_the_reason(page: Page, clu
 
 
 def test_binary_value_is_shown_as_bytes(page: Page, cluster: DevCluster) -> None:
-    with Client(agent=cluster.agent, timeout=60) as client:
+    with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
         client.kv_put("config/bytes", b"\x00\xffab")
     page.open("keys/config/bytes")
     page.wait_for_text("4 bytes", "00 ff 61 62", "··ab")
@@ -352,7 +352,7 @@ def test_restricted_token_filters_views_and_a_lost_connection_is_shown(
         page.wait_for_text("web", "secret")
 
         cluster.process.terminate()
-        cluster.process.wait(60)
+        cluster.process.wait(TIMEOUT_S)
         page.wait_for_text("The agent has been unreachable", where="#state")
         page.wait_for_text("web", "secret")
 

@@ -76,7 +76,7 @@ def refusal_of(cluster: ServerCluster, server: ServerProcess, prefix: str) -> st
 
 def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster: ServerCluster) -> None:
     first, second, third = cluster.servers
-    with cluster.client(timeout=60) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         for number in range(3):
             client.kv_put(f"tree/{number}", b"x")
     upgrade(cluster, first)
@@ -84,7 +84,7 @@ def test_rule_95_rolling_upgrade_raises_the_level_after_the_last_server(cluster:
     reason = f"not until every server has been upgraded: s3 supports level {OLD} only"
     wait_for(lambda: reason in refusal_of(cluster, first, "tree/"), "a refusal")
     wait_for(lambda: levels(cluster) == [OLD] * 3, "the level of the old version")
-    with cluster.client(timeout=60) as client:
+    with cluster.client(timeout=TIMEOUT_S) as client:
         assert len(client.kv_list("tree/")) == 3
     upgrade(cluster, third)
     wait_for(lambda: levels(cluster) == [NEW] * 3, "all servers at the new level")
@@ -120,8 +120,8 @@ def start_released(server: ServerProcess) -> None:
 
 def details(cluster: ServerCluster) -> tuple[str, str]:
     """Register the proxy again, and return its kind and check definition from the catalog."""
-    with cluster.client(timeout=60) as client:
-        client.ask(request_types.write(PROXY, timeout=60))
+    with cluster.client(timeout=TIMEOUT_S) as client:
+        client.ask(request_types.write(PROXY, timeout=TIMEOUT_S))
         catalog = client.read(NodeCatalog("n1")).value
     assert isinstance(catalog, Catalog)
     (entry,) = catalog.entries
@@ -135,7 +135,7 @@ def test_catalog_details_are_stored_only_after_the_last_server_is_upgraded(tmp_p
         for server in cluster.servers:
             start_released(server)
         with cluster.client(only=cluster.servers[0]) as client:
-            client.request(BootstrapRequest(), timeout=60)
+            client.request(BootstrapRequest(), timeout=TIMEOUT_S)
         cluster.leader()
         for server in cluster.servers:
             wait_for(lambda: set(levels(cluster)) == {1}, "the level of the released version everywhere")

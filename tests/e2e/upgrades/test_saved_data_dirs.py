@@ -9,7 +9,7 @@ from coordd.messages import query as q
 from package_version import HISTORY
 from tests.e2e.saved_data_dirs import DIRECTORY, KEYS, LOCK, NODE, POLICY, SavedCluster
 from tests.support.agents import coordctl
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 
 @pytest.mark.parametrize("commit", [milestone.commit for milestone in HISTORY])
@@ -19,7 +19,7 @@ def test_data_dir_of_a_released_version_opens_whole(tmp_path: Path, commit: str)
         cluster.unpack(DIRECTORY / f"{commit}.tar.xz")
         cluster.start()
         cluster.leader()
-        with cluster.client(timeout=60) as client:
+        with cluster.client(timeout=TIMEOUT_S) as client:
             _assert_has_all_data(client)
             client.kv_put("written", b"later")
         cluster.converged()

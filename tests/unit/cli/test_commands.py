@@ -51,6 +51,7 @@ from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, Node
 from coordd.state.limits import Limits
 from coordd.types import ServerId
 from coordd.version import version
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -154,7 +155,7 @@ def test_output_on_a_full_disk_is_an_error_in_one_sentence(
                 stdout=full,
                 stderr=subprocess.PIPE,
                 text=True,
-                timeout=60,
+                timeout=TIMEOUT_S,
                 check=False,
             )
         message = "coordctl: the output can't be written: no space left on device\n"
@@ -244,7 +245,7 @@ main.main()
 def test_default_agent_socket_is_used(environment: Environment, tmp_path: Path) -> None:
     del environment["COORD_AGENT"]
     command = [sys.executable, "-c", DEFAULT_AGENT, "kv", "list", f"{tmp_path}/agent.sock"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert f"no agent can be reached at {tmp_path}/agent.sock (default): No such file" in done.stderr
 
 
@@ -606,7 +607,7 @@ def test_sessions(cli: Cli) -> None:
 
 def loaded_by(*arguments: str, environment: Environment) -> set[str]:
     command = [sys.executable, "-v", "-m", "coordd_cli.main", *arguments]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
     return set(re.findall(r"^import '([\w.]+)'", done.stderr, re.MULTILINE))
 
 
@@ -640,7 +641,9 @@ def test_closed_pipe_gives_no_traceback(server: SmallCluster, environment: Envir
     reading, writing = os.pipe()
     os.close(reading)
     command = [*COORDCTL, *server.option, "kv", "list"]
-    done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, text=True, timeout=60)
+    done = subprocess.run(
+        command, env=environment, stdout=writing, stderr=subprocess.PIPE, text=True, timeout=TIMEOUT_S
+    )
     os.close(writing)
     assert "Traceback" not in done.stderr
 

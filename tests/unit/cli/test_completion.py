@@ -16,6 +16,7 @@ from coordd.messages.client import ReadResult
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd.messages.local import ListLocalChecks
 from coordd.messages.query import CheckInfo, Checks
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import PATIENT, SmallCluster, coordctl
 from tests.unit.cli.support import Cli
 
@@ -69,7 +70,13 @@ def test_completed_names_are_quoted(agent: SmallCluster, environment: Environmen
     # Evaluate each completion, as if the user had chosen it and pressed Enter.
     script = f'{function}\n{ask}\nfor one in "${{COMPREPLY[@]}}"; do eval "printf \'%s\\n\' $one"; done'
     done = subprocess.run(
-        ["bash", "-c", script], env=environment, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60
+        ["bash", "-c", script],
+        env=environment,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=TIMEOUT_S,
     )
     assert sorted(done.stdout.splitlines()) == ["x$(touch made)", "xa b", "xback'; touch made; '", "xit's"]
     assert not (tmp_path / "made").exists()

@@ -16,6 +16,7 @@ import typer
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd_cli.main import app
 from coordd_cli.parsing import suggestions
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 from tests.unit.cli.support import COORDCTL
 
@@ -181,7 +182,7 @@ def test_closed_pipe_is_not_an_error(cluster: SmallCluster, environment: dict[st
     reading, writing = os.pipe()
     os.close(reading)
     try:
-        done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, timeout=60)
+        done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, timeout=TIMEOUT_S)
     finally:
         os.close(writing)
     assert done.stderr == b""
@@ -201,7 +202,7 @@ def test_characters_outside_the_output_encoding_are_escaped(cluster: SmallCluste
                 env=environment | {"PYTHONIOENCODING": encoding},
                 capture_output=True,
                 check=True,
-                timeout=60,
+                timeout=TIMEOUT_S,
             )
             assert name in done.stdout.decode(encoding)
             assert output == "table" or json.loads(done.stdout.decode(encoding))[0]["key"] == "encoding/łü"

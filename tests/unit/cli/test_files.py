@@ -14,6 +14,7 @@ from coordd.errors import ConfigError
 from coordd_cli.commands.access.certificates import create_authority
 from coordd_cli.files import replace_file
 from tests.support.mounts import OWN_MOUNTS
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import Cli
 
@@ -43,7 +44,7 @@ def test_backup_is_saved_to_a_pipe_or_a_device(cli: Cli, tmp_path: Path) -> None
     assert cli.run("kv", "put", "a", "1").returncode == 0
     run("save", str(tmp_path / "null"))
     run("save", str(tmp_path / "pipe"))
-    reader.join(60)
+    reader.join(TIMEOUT_S)
     (tmp_path / "received").write_bytes(reader.content)
     run("check", str(tmp_path / "received"))
     assert (tmp_path / "pipe").is_fifo()
@@ -70,7 +71,7 @@ def test_bind_mounted_file_is_written_in_place(tmp_path: Path) -> None:
     for name in ("real", "mounted"):
         (tmp_path / name).write_text("longer than the new content")
     command = [*OWN_MOUNTS, "sh", "-euc", MOUNTED, "sh", str(tmp_path), sys.executable]
-    subprocess.run(command, check=True, timeout=60, cwd=tmp_path)
+    subprocess.run(command, check=True, timeout=TIMEOUT_S, cwd=tmp_path)
     assert (tmp_path / "real").read_text() == "new"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mounted", "real"]
 

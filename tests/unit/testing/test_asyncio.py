@@ -16,14 +16,14 @@ from coordd.client import (
 )
 from coordd.errors import TimedOutError
 from coordd.testing import Cluster
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 
 TTL = 3600.0
 
 
 @pytest.mark.asyncio
 async def test_recipes_share_one_event_loop(coordd_server: Cluster) -> None:
-    async with AsyncClient(coordd_server.addresses, timeout=60) as client:
+    async with AsyncClient(coordd_server.addresses, timeout=TIMEOUT_S) as client:
         done: list[str] = []
 
         async def work(lock: AsyncLock) -> None:
@@ -70,7 +70,7 @@ async def test_recipes_share_one_event_loop(coordd_server: Cluster) -> None:
 
 @pytest.mark.asyncio
 async def test_cancelled_party_has_not_arrived_at_a_barrier(coordd_server: Cluster) -> None:
-    async with AsyncClient(coordd_server.addresses, timeout=60) as client, asyncio.timeout(60):
+    async with AsyncClient(coordd_server.addresses, timeout=TIMEOUT_S) as client, asyncio.timeout(TIMEOUT_S):
         arriving = asyncio.create_task(AsyncBarrier(client, "start", 2, party="a").arrive())
         await eventually(lambda: client.kv_get("start"))
         arriving.cancel()

@@ -62,7 +62,7 @@ def test_fixtures_work_in_another_project(tmp_path: Path) -> None:
 
 def test_agent_keeps_its_services_for_its_next_run(coordd_server: Cluster) -> None:
     for expected in (), ("web",):
-        with coordd_server.agent("web1") as agent, Client(agent=str(agent.socket), timeout=60) as client:
+        with coordd_server.agent("web1") as agent, Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client:
             reply = client.ask(request_types.request(ListLocalServices(with_owners=True)))  # type: ignore[arg-type]
             assert isinstance(reply, ReadResult)
             assert isinstance(reply.value, Registered)
@@ -82,7 +82,7 @@ def test_groups_can_be_added() -> None:
 
 def test_small_range_of_ports_is_enough() -> None:
     """The ports are far apart, so that another test's block of ports can't take them all."""
-    with Cluster(ports=TEST_PORTS[::251]) as cluster, cluster.client(timeout=60) as client:
+    with Cluster(ports=TEST_PORTS[::251]) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
         client.kv_put("a", "1")
 
 
@@ -102,7 +102,7 @@ def test_ports_of_a_starting_agent_stay_reserved(monkeypatch: pytest.MonkeyPatch
 
 
 def test_leader_is_killed_paused_and_partitioned() -> None:
-    with Cluster(servers=3) as cluster, cluster.client(timeout=60) as client:
+    with Cluster(servers=3) as cluster, cluster.client(timeout=TIMEOUT_S) as client:
         for fault in ("kill", "pause", "cut"):
             leader = cluster.leader()
             getattr(leader, fault)()
@@ -121,7 +121,7 @@ def responds(client: Client, server: Server) -> bool:
 
 
 def test_partitioned_server_is_reachable_after_healing() -> None:
-    with Cluster() as cluster, cluster.client(timeout=60) as client:
+    with Cluster() as cluster, cluster.client(timeout=TIMEOUT_S) as client:
         client.kv_put("a", "1")
         cluster.servers[0].partition()
         client.timeout = 1

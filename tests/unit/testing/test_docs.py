@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordd.testing import Cluster
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.testing.programs import documented_programs, with_long_timeouts
 
 NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(")
@@ -50,7 +51,7 @@ def first_line(command: list[str], server: Cluster) -> str:
     seen = threading.Event()
 
     def order() -> None:
-        with server.client(timeout=60) as client:
+        with server.client(timeout=TIMEOUT_S) as client:
             number = 0
             while not seen.wait(0.1):
                 number += 1

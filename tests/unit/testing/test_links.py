@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 
 from coordd.testing.links import Links
+from tests.support.waiting import TIMEOUT_S
 
 
 def test_connection_that_arrives_during_close_is_closed() -> None:
@@ -22,8 +23,8 @@ def test_connection_that_arrives_during_close_is_closed() -> None:
         address, links = listening.getsockname(), Links()
         links.add(listening, target.getsockname()[1])
         links._loop.call_soon_threadsafe(be_busy)
-        assert busy.wait(60)
-        with socket.create_connection(address, timeout=60) as near:
+        assert busy.wait(TIMEOUT_S)
+        with socket.create_connection(address, timeout=TIMEOUT_S) as near:
             links.close()
             with suppress(ConnectionResetError):  # the connection was never accepted
                 assert near.recv(1) == b""

@@ -21,7 +21,7 @@ from coordd.messages.query import Transacted
 from coordd.testing import Cluster
 from tests.support import fork_server
 from tests.support.cluster import get_value
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import coordctl
 
 TTL = 3600.0
@@ -96,7 +96,7 @@ def test_locks_taken_together_are_not_upgraded(client: Client) -> None:
 def test_only_locks_of_one_client_share_a_session(client: Client, coordd_server: Cluster) -> None:
     with (
         client.lock("x", ttl=TTL) as held,
-        coordd_server.client(timeout=60) as other,
+        coordd_server.client(timeout=TIMEOUT_S) as other,
         pytest.raises(InvalidError, match="another client"),
     ):
         other.lock("y", same_session_as=held)
@@ -187,7 +187,7 @@ def test_forced_release_reports_its_reason_to_the_holder(client: Client, run: Ru
     assert run("lock", "release", "job", "--reason", "repair")[0] == 0
     with pytest.raises(ConflictError):
         client.kv_put("report", "late", fence=fence)
-    assert held.lost.wait(60)
+    assert held.lost.wait(TIMEOUT_S)
     with pytest.raises(LockLostError):
         held.check()
     held.release()
@@ -237,7 +237,7 @@ def test_election_fails_over_when_the_leader_dies_or_stalls(
     seen: list[bytes | None] = []
 
     def observe() -> None:
-        with coordd_server.client(timeout=60) as observer:
+        with coordd_server.client(timeout=TIMEOUT_S) as observer:
             for leader in observer.observe("main"):
                 seen.append(leader and leader.value)
                 if leader and leader.value == b"second":

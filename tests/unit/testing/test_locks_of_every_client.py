@@ -19,7 +19,7 @@ from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.lock import ForceLockRelease
 from coordd.messages.query import ListLocks
 from coordd.testing import Cluster, LocalAgent
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 
 TTL = 3600.0
 KINDS = ["Client", "AsyncClient", "HttpClient", "AsyncHttpClient"]
@@ -38,7 +38,7 @@ def name(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def rival(agent: LocalAgent) -> Iterator[Client]:
-    with Client(agent=str(agent.socket), timeout=60) as client:
+    with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as client:
         yield client
 
 
@@ -46,13 +46,13 @@ def rival(agent: LocalAgent) -> Iterator[Client]:
 async def tested(request: pytest.FixtureRequest, agent: LocalAgent) -> AsyncIterator[Any]:
     async with AsyncExitStack() as stack:
         if request.param == "AsyncClient":
-            yield await stack.enter_async_context(AsyncClient(agent=str(agent.socket), timeout=60))
+            yield await stack.enter_async_context(AsyncClient(agent=str(agent.socket), timeout=TIMEOUT_S))
         elif request.param == "AsyncHttpClient":
-            yield await stack.enter_async_context(AsyncHttpClient(agent.http, timeout=60))
+            yield await stack.enter_async_context(AsyncHttpClient(agent.http, timeout=TIMEOUT_S))
         elif request.param == "Client":
-            yield stack.enter_context(Client(agent=str(agent.socket), timeout=60))
+            yield stack.enter_context(Client(agent=str(agent.socket), timeout=TIMEOUT_S))
         else:
-            yield stack.enter_context(HttpClient(agent.http, timeout=60))
+            yield stack.enter_context(HttpClient(agent.http, timeout=TIMEOUT_S))
 
 
 async def call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

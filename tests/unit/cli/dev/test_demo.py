@@ -12,6 +12,7 @@ import pytest
 from coordd_cli.demo.report import Report
 from coordd_cli.demo.stage import CommandError, Stage
 from coordd_cli.demo.steps import STEPS, Step, play
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import COORDCTL
 
 
@@ -106,5 +107,5 @@ def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
 
 def test_break_option_refuses_an_unknown_step(environment: dict[str, str]) -> None:
     command = [*COORDCTL, "demo", "--break", "leg"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, "there is no step leg; there are http, " in done.stderr) == (2, True)

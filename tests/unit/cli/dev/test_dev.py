@@ -74,7 +74,7 @@ def test_printed_exports_work_for_the_cli_and_the_library(environment: dict[str,
                 env=environment,
                 capture_output=True,
                 text=True,
-                timeout=60,
+                timeout=TIMEOUT_S,
             )
             assert done.returncode == 0, (options, done.stderr)
             assert "-c" not in options or not done.stderr, options

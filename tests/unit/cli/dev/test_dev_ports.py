@@ -12,6 +12,7 @@ from coordd.client import Client
 from coordd.errors import ConfigError
 from coordd_cli.dev import cluster as dev_cluster
 from tests.support.dev_ports import dev_ports, read_addresses
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import COORDCTL
 
@@ -39,7 +40,7 @@ def test_all_ports_can_be_chosen(environment: dict[str, str], short_dir: Path) -
         assert addresses["etcd"] == f"127.0.0.1:{etcd}"
         assert addresses["server"].startswith(f"127.0.0.1:{client}@")
         assert f'"127.0.0.1:{raft}"' in (short_dir / "server.toml").read_text()
-        with Client(agent=addresses["agent"], timeout=60) as connected:
+        with Client(agent=addresses["agent"], timeout=TIMEOUT_S) as connected:
             assert connected.kv_put("hello", b"world").ok
 
 

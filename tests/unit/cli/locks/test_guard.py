@@ -20,6 +20,7 @@ from coordd.processes import guarded
 from coordd.processes.children import GUARD, program, wait_for
 from coordd.processes.guarded import FORWARD_DELAY_S, SignalFilter
 from tests.support.processes import has_ended
+from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster
 
 PARENT, GROUP, ALL = SignalFilter.PARENT, SignalFilter.GROUP, SignalFilter.ALL
@@ -42,7 +43,7 @@ def cleanup() -> Iterator[ExitStack]:
 
 @pytest.fixture
 def client(server: SmallCluster) -> Iterator[Client]:
-    with Client(f"{server.address}@{server.pair.public}", timeout=60) as opened:
+    with Client(f"{server.address}@{server.pair.public}", timeout=TIMEOUT_S) as opened:
         yield opened
 
 
@@ -139,7 +140,7 @@ def test_job_gets_sigterm_in_the_grace_period_and_sigkill_at_the_deadline(cleanu
     assert read_line(guard.process) == "terminated"
     assert not has_ended(pid)
     guard.set_remaining(0)
-    assert (guard.process.wait(60), guard.reports.read().split()) == (128 + signal.SIGKILL, ["expired"])
+    assert (guard.process.wait(TIMEOUT_S), guard.reports.read().split()) == (128 + signal.SIGKILL, ["expired"])
 
 
 def test_stopped_job_is_not_continued_after_the_deadline(cleanup: ExitStack) -> None:
@@ -148,13 +149,13 @@ def test_stopped_job_is_not_continued_after_the_deadline(cleanup: ExitStack) -> 
     job = psutil.Process(int(read_line(guard.process)))
     wait_for("the stop", lambda: job.status() == psutil.STATUS_STOPPED, 60)
     guard.set_remaining(0)
-    assert guard.process.communicate(timeout=60)[0] == ""
+    assert guard.process.communicate(timeout=TIMEOUT_S)[0] == ""
 
 
 def test_command_does_not_start_if_the_lock_is_about_to_expire(cleanup: ExitStack) -> None:
     guard = GuardProcess(cleanup, "echo started")
     guard.set_remaining(999)
-    assert guard.process.communicate(timeout=60)[0] == ""
+    assert guard.process.communicate(timeout=TIMEOUT_S)[0] == ""
     assert guard.reports.read().split() == ["expired"]
 
 
@@ -170,7 +171,7 @@ def test_stop_by_systemd_is_clean_and_releases_the_lock(
     for process, status in ((standby, 128 + TERM), (leader, -TERM)):
         helpers = psutil.Process(process.pid).children(recursive=True)
         guarded.send_signal(TERM, [process.pid, *(helper.pid for helper in helpers)])
-        assert process.wait(60) == status
+        assert process.wait(TIMEOUT_S) == status
         assert all(has_ended(helper.pid) for helper in helpers)
     client.lock("a", ttl=3600, wait=0).acquire()
 
@@ -182,7 +183,7 @@ def test_group_signal_reaches_a_command_that_has_left_the_group(
     holder = start(cleanup, [*lock, "timeout", "600", "sh", "-c", LOOP], environment)
     pid = int(read_line(holder))
     os.killpg(holder.pid, TERM)
-    assert (holder.wait(60), has_ended(pid)) == (-TERM, True)
+    assert (holder.wait(TIMEOUT_S), has_ended(pid)) == (-TERM, True)
 
 
 def test_interrupted_turn_is_not_marked_as_done(
@@ -192,8 +193,8 @@ def test_interrupted_turn_is_not_marked_as_done(
     first = start(cleanup, [*once, f"trap 'exit 0' TERM; {LOOP}"], environment)
     read_line(first)
     first.terminate()
-    errors = first.communicate(timeout=60)[1]
-    assert start(cleanup, [*once, "echo again"], environment).communicate(timeout=60)[0] == "again\n"
+    errors = first.communicate(timeout=TIMEOUT_S)[1]
+    assert start(cleanup, [*once, "echo again"], environment).communicate(timeout=TIMEOUT_S)[0] == "again\n"
     assert "monday is not marked as done: the command was interrupted by SIGTERM" in errors
 
 
@@ -206,7 +207,7 @@ def test_waiter_whose_guard_was_killed_releases_the_lock(
         wait_for_waiter(client)
         for helper in psutil.Process(waiter.pid).children():
             helper.kill()
-    assert "its guard process has exited (signal 9)" in waiter.communicate(timeout=60)[1]
+    assert "its guard process has exited (signal 9)" in waiter.communicate(timeout=TIMEOUT_S)[1]
     assert waiter.returncode == 1
     client.lock("a", ttl=3600, wait=0).acquire()
 
@@ -226,7 +227,7 @@ def test_waiter_needs_no_file_of_the_package(
         waiter = start(cleanup, command, environment | {"PYTHONPATH": str(packages)})
         wait_for_waiter(client)
         shutil.rmtree(packages)
-    output, errors = waiter.communicate(timeout=60)
+    output, errors = waiter.communicate(timeout=TIMEOUT_S)
     assert (waiter.returncode, output) == (0, "ran\n"), errors
 
 
@@ -246,7 +247,7 @@ def test_waiter_of_an_older_version_finds_its_guard(
     report = cleanup.enter_context((tmp_path / "report").open("w")).fileno()
     watch = [sys.executable, "-I", "-S", str(install(tmp_path) / path), "watch", str(os.getpid())]
     watch += [option.format(report=report) for option in options]
-    assert start(cleanup, [*watch, "sh", "-c", "exit 7"], None, (report,)).wait(60) == 7
+    assert start(cleanup, [*watch, "sh", "-c", "exit 7"], None, (report,)).wait(TIMEOUT_S) == 7
     guard = start(cleanup, [*watch, "sh", "-c", f"trap 'echo signalled' TERM USR1; {LOOP}"], None, (report,))
     pid = int(read_line(guard))
     os.killpg(guard.pid, signal.SIGUSR1)
@@ -254,4 +255,4 @@ def test_waiter_of_an_older_version_finds_its_guard(
     guard.send_signal(signal.SIGRTMAX - 1)
     assert read_line(guard) == "signalled"
     guard.send_signal(signal.SIGRTMAX)
-    assert (guard.wait(60), has_ended(pid)) == (128 + signal.SIGKILL, True)
+    assert (guard.wait(TIMEOUT_S), has_ended(pid)) == (128 + signal.SIGKILL, True)

@@ -18,7 +18,7 @@ from coordd.messages.command import KvPut
 from tests.support.mounts import OWN_MOUNTS
 from tests.support.processes import has_ended
 from tests.support.runner.needs import control_groups
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 
@@ -142,7 +142,7 @@ def test_next_waiter_gets_the_lock(start: Start) -> None:
     token = int(first_line(first))
     second = start("a", "--wait", "60s", "--", "sh", "-c", "echo $COORD_LOCK_TOKEN")
     assert int(first_line(second)) > token
-    assert (first.wait(60), second.wait(60)) == (0, 0)
+    assert (first.wait(TIMEOUT_S), second.wait(TIMEOUT_S)) == (0, 0)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
@@ -157,7 +157,7 @@ def test_signals_are_forwarded_to_the_command_and_its_children(start: Start, num
     process = start("a", "--pass-exit", "--", *command)
     assert first_line(process) == "up"
     process.send_signal(number)
-    output, errors = process.communicate(timeout=60)
+    output, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, output) == (5, "child ended with 9\n"), errors
 
 
@@ -171,7 +171,7 @@ def test_signal_removes_a_waiter_from_the_queue(cli: Cli, start: Start) -> None:
 
     wait_for(lambda: waiting() == 1)
     waiter.terminate()
-    assert waiter.wait(60) == 128 + signal.SIGTERM
+    assert waiter.wait(TIMEOUT_S) == 128 + signal.SIGTERM
     assert waiting() == 0
 
 
@@ -186,7 +186,7 @@ def test_command_is_terminated_before_the_ttl_expires(
     assert first_line(process) == "up"
     wait_for(lambda: any(isinstance(body, RenewSession) for body in server.seen))
     server.hold_replies = True
-    output, errors = process.communicate(timeout=60)
+    output, errors = process.communicate(timeout=TIMEOUT_S)
     assert (process.returncode, output) == (6, "asked\n"), errors
     assert "was lost" in errors
     assert "ended: no renewal was answered in time" in errors
@@ -197,7 +197,7 @@ def test_command_that_ignores_sigterm_is_killed(server: SmallCluster, start: Sta
     pid = int(first_line(process))
     wait_for(lambda: any(isinstance(body, RenewSession) for body in server.seen))
     server.hold_replies = True
-    assert process.wait(60) == 6
+    assert process.wait(TIMEOUT_S) == 6
     assert has_ended(pid)
 
 
@@ -206,7 +206,7 @@ def test_destroyed_session_terminates_the_command(cli: Cli, start: Start) -> Non
     pid = int(first_line(process))
     session = locks(cli)["a"]
     assert cli.run("session", "destroy", session).returncode == 0
-    assert process.wait(60) == 6
+    assert process.wait(TIMEOUT_S) == 6
     assert has_ended(pid)
 
 
@@ -217,7 +217,7 @@ def test_suspended_holder_kills_its_command_when_resumed(cli: Cli, start: Start)
     wait_for(lambda: not locks(cli).get("a"))
     os.kill(process.pid, signal.SIGCONT)
     wait_for(lambda: has_ended(pid))
-    assert process.wait(60) == 6
+    assert process.wait(TIMEOUT_S) == 6
 
 
 def test_killing_the_holder_kills_its_command(start: Start) -> None:
@@ -254,7 +254,7 @@ def test_lock_is_held_until_all_descendants_have_exited(
     assert locks(cli)["a"]
     assert not has_ended(pid)
     file.unlink()
-    assert process.wait(60) == 7
+    assert process.wait(TIMEOUT_S) == 7
     assert has_ended(pid)
     assert not locks(cli).get("a")
 
@@ -265,7 +265,7 @@ def test_signal_terminates_the_commands_descendants(cli: Cli, start: Start, numb
     process = start("a", "--", "sh", "-c", "sleep 60 & echo $!; setsid sleep 60 & echo $!; wait")
     children = [int(first_line(process)) for _ in range(2)]
     process.send_signal(number)
-    assert process.wait(60) == -number
+    assert process.wait(TIMEOUT_S) == -number
     assert all(map(has_ended, children))
     assert not locks(cli).get("a")
 
@@ -277,7 +277,7 @@ def test_repeatedly_forking_command_is_killed_too(cli: Cli, start: Start, tmp_pa
     assert first_line(process) == "up"
     wait_for((tmp_path / "links").exists)
     process.terminate()
-    assert process.wait(60) in (0, -signal.SIGTERM)
+    assert process.wait(TIMEOUT_S) in (0, -signal.SIGTERM)
     links = (tmp_path / "links").stat().st_size
     time.sleep(0.3)
     assert (tmp_path / "links").stat().st_size == links
@@ -311,7 +311,7 @@ def test_unkillable_command_keeps_the_lock_until_its_ttl(
     try:
         wait_for(lambda: Path(f"/proc/{pid}/comm").read_text() == "sleep\n")
         process.terminate()
-        assert process.wait(60) == 1
+        assert process.wait(TIMEOUT_S) == 1
         assert process.stderr is not None
         assert f"can't be killed: sleep ({pid})" in process.stderr.read()
         assert locks(cli)["a"]
@@ -329,7 +329,7 @@ def test_cgroup_kills_processes_of_other_users(cli: Cli, server: SmallCluster, e
     group = Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip()
     assert "/coordctl-lock-" in group
     process.terminate()
-    _, errors = process.communicate(timeout=60)
+    _, errors = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 1
     assert "ended" not in errors
     assert has_ended(pid)
@@ -343,7 +343,7 @@ def test_killed_guard_leaves_no_cgroup(start: Start) -> None:
     child, guard = map(int, first_line(process).split())
     group = Path(f"/proc/{child}/cgroup").read_text().rpartition("0::")[2].strip()
     os.kill(guard, signal.SIGKILL)
-    process.wait(60)
+    process.wait(TIMEOUT_S)
     assert has_ended(child)
     assert not any(Path(mount + group).exists() for mount in control_groups())
 
@@ -352,7 +352,7 @@ def test_key_locked_through_consuls_api_is_listed_and_released(cli: Cli, server:
     def lock(*arguments: str) -> "subprocess.CompletedProcess[str]":
         return cli.run("lock", *arguments)
 
-    with Client(f"{server.address}@{server.pair.public}", timeout=60) as client:
+    with Client(f"{server.address}@{server.pair.public}", timeout=TIMEOUT_S) as client:
         session = client.create_session(ttl=3600, name="web-1")
         assert client.write(KvPut("app/leader", b"", acquire=session)).ok
         table = lock("list").stdout

@@ -10,6 +10,7 @@ from coordd.messages.client import ReadResult, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters
 from coordd.messages.query import Health
 from coordd_cli.watching import topology
+from tests.support.waiting import TIMEOUT_S
 
 
 def first_views(query: topology.TopologyQuery, count: int, *replies: Any) -> list[Any]:
@@ -18,7 +19,7 @@ def first_views(query: topology.TopologyQuery, count: int, *replies: Any) -> lis
     client = mock.Mock(ask=lambda _: pending.pop(0) if len(pending) > 1 else pending[0])
     polling = topology.poll(client, query, views.put)
     try:
-        return [views.get(timeout=60).value for _ in range(count)]
+        return [views.get(timeout=TIMEOUT_S).value for _ in range(count)]
     finally:
         polling.close()
 
