@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterable, Sequence
 
 import pytest
+from hypothesis import Phase, settings
 
 from tests.correctness.sim.mutation import Edit, planted
 from tests.support.runner.examples import take_examples
@@ -33,9 +34,14 @@ class _Count:
 def preload(tests: Iterable[str]) -> None:
     """Do the slow setup once, before forking: import the tests and pytest's plugins, and check the installation."""
     take_examples(300)  # a property test stops at its first failure
+    # Shrinking can take minutes, and nobody reads the example.
+    settings.register_profile("mutation", settings(phases=(Phase.explicit, Phase.generate)))
+    settings.load_profile("mutation")
     find_difference()
     for plugin in importlib.metadata.entry_points(group="pytest11"):
-        plugin.load()
+        # Hypothesis's plugin, if loaded but disabled, fails property tests with a warning about its initialization.
+        if plugin.name not in _DISABLED_PLUGINS:
+            plugin.load()
     for path in sorted({test.partition(".py::")[0] for test in tests}):
         importlib.import_module(f"tests.{path.replace('/', '.')}")
     gc.freeze()
@@ -47,7 +53,7 @@ def is_detected_by(edits: Sequence[Edit], test: str) -> bool:
     Call this in a child process, because a failing test may leave threads and files behind.
 
     Raises:
-        LookupError: if an edit no longer matches the source.
+        LookupError: if an edit no longer matches the source, or uses an undefined name.
         RuntimeError: if the test did not run.
     """
     count = _Count()

@@ -1,11 +1,14 @@
 """Mutation of production code at run time, by replacing a piece of one function's source.
 
 Only the function's code object is swapped, so every existing reference to the function runs the mutation. An edit
-that no longer matches the source raises LookupError, so that no mutation is skipped silently.
+that no longer matches the source raises LookupError, so that no mutation is skipped silently. So does an edit that uses
+an undefined name, because every test would "detect" its NameError.
 """
 
 import ast
+import builtins
 import contextlib
+import dis
 import importlib
 import inspect
 import re
@@ -85,4 +88,14 @@ def _edited(function: FunctionType, edit: Edit) -> CodeType:
     code = names[definition.name].__code__  # type: ignore[attr-defined]
     assert isinstance(code, CodeType)
     assert not code.co_freevars
+    if undefined := set(_global_names(code)) - function.__globals__.keys() - vars(builtins).keys():
+        raise LookupError(f"the edit of {edit.where} uses undefined names: {', '.join(sorted(undefined))}")
     return code
+
+
+def _global_names(code: CodeType) -> Iterator[str]:
+    """Yield the global names that the code reads, also in nested functions and comprehensions."""
+    yield from (each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL")
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _global_names(constant)

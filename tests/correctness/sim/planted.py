@@ -8,6 +8,7 @@ change what a seed does, so `--check` also tries the following seeds, and record
 """
 
 import argparse
+import re
 import sys
 import time
 from pathlib import Path
@@ -30,6 +31,8 @@ WALL_LIMIT_S = 4 * CPU_LIMIT_S
 CANDIDATE_SEEDS = 2
 """A search picks the fastest of this many seeds that detect the bug."""
 MAX_SEEDS = 150
+_BROKEN_EDIT = re.compile(r"\b(AttributeError|ImportError|ModuleNotFoundError|NameError|TypeError)\b")
+"""These errors suggest that an edit no longer fits the code around it, so they don't count as a catch."""
 
 
 class Catch(NamedTuple):
@@ -63,7 +66,7 @@ def hunt(bug: str, seeds: range, enough: int = 1) -> Catch | None:
         with planted(*BUGS[bug].edits):
             failure = _failure(bug, seed)
         spent = time.process_time() - before
-        if failure and not _failure(bug, seed):
+        if failure and not _BROKEN_EDIT.search(failure) and not _failure(bug, seed):
             caught.append(Catch(bug, f"seed {seed}", round(spent, 2), failure.split("(")[0].strip()))
     return min(caught, key=lambda catch: catch.seconds, default=None)
 

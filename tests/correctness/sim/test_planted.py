@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.correctness.sim.bugs import BUGS
-from tests.correctness.sim.mutation import planted
+from tests.correctness.sim.bugs import BUGS, Bug
+from tests.correctness.sim.mutation import Edit, planted
 from tests.correctness.sim.planted import CPU_LIMIT_S, hunt, recorded
 
 
@@ -36,3 +36,9 @@ def test_harmless_edit_survives() -> None:
         assert hunt("harmless", range(1, 3)) is None
     finally:
         del BUGS["harmless"]
+
+
+def test_edit_that_only_crashes_is_not_a_catch(monkeypatch: pytest.MonkeyPatch) -> None:
+    edit = Edit("coordd.raft.leadership:advance_commit", "r.recount", "r.renamed")
+    monkeypatch.setitem(BUGS, "stale", Bug("1", (edit,)))
+    assert hunt("stale", range(1, 2)) is None
