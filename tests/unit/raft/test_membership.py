@@ -231,7 +231,8 @@ def test_rule_65_one_change_at_a_time() -> None:
     change(cluster, remove("c"))
     cluster.persist("a")
     ack(cluster, "bc", 4)
-    assert joint(leader) is False or change(cluster, add("f")).change is Refusal.CHANGE_PENDING
+    assert not joint(leader), "C_new is appended, but not committed"
+    assert change(cluster, add("f")).change is Refusal.CHANGE_PENDING
 
 
 def test_rule_67_joint_configuration_outlasts_the_commit_of_an_earlier_entry() -> None:

@@ -178,5 +178,5 @@ def test_obstacles_name_the_operators_remedy() -> None:
     ],
 )
 def test_runs_find_planted_bugs(bug: Edit) -> None:
-    with planted(bug), pytest.raises(AssertionError):
+    with planted(bug), pytest.raises(AssertionError, match="two clusters"):
         list(map(run, range(300)))

@@ -77,7 +77,8 @@ def test_new_name_becomes_a_standby() -> None:
     assert added is not None
     assert (added.standby, added.learner, added.replaces) == (True, True, "")
     many = [Server(sid(f"s{number}"), voter=False) for number in range(10, 42)]
-    assert "has 32 servers" in decide(*many, join=join).text or "no majority" in decide(*many, join=join).text
+    assert decide(A, *many[:30], join=join).request is not None
+    assert "has 32 servers" in decide(A, *many[:31], join=join).text
     assert "has 33 servers" in decide(A, *many, join=join).text
 
 

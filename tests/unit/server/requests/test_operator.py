@@ -388,8 +388,10 @@ def test_membership_change_has_an_unknown_outcome_if_leadership_is_lost(server: 
 
 
 def test_transfer_names_the_new_leader(server: RequestHarness) -> None:
+    server.peers_respond = False  # keeps the sent messages
     number = server.send(TransferRequest("s2"))
-    assert server.sent(TimeoutNow) or server.replies.to(number) == []
+    assert [message.receiver for message in server.sent(TimeoutNow)] == [server.peers[0]]
+    assert server.replies.to(number) == []
     server.receive(Heartbeat(server.node.raft.replica.term + 1, server.peers[0], server.me, 1, 0, 1))
     server.run()
     server.clients.tick(server.now)
