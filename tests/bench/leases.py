@@ -75,6 +75,7 @@ def _load(address: str, *loops: Callable[[str], None]) -> Iterator[None]:
                 process.start()
             wait_for(lambda: client.call("Range", key=b"none").header.revision > revision, "the load to begin")
             yield
+            assert all(process.is_alive() for process in processes), "the load has ended before the measurement"
         finally:
             for process in processes:
                 process.kill()

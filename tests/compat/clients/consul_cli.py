@@ -51,16 +51,16 @@ def run() -> bool:
         consul("snapshot", "save", f"{directory}/saved")
         consul("kv", "put", "late", "1")
         consul("snapshot", "restore", f"{directory}/saved")
-        consul("kv", "get", "late", fails=True)
+        assert "No key exists" in consul("kv", "get", "late", fails=True)
     return True
 
 
 def _keys(consul: _Consul) -> None:
     consul("kv", "put", "-flags=7", "app/limit", "10")
-    consul("kv", "put", "-cas", "-modify-index=1", "app/limit", "11", fails=True)
+    assert "CAS failed" in consul("kv", "put", "-cas", "-modify-index=1", "app/limit", "11", fails=True)
     saved = consul("kv", "export", "app")
     consul("kv", "delete", "-recurse", "app")
-    consul("kv", "get", "app/limit", fails=True)
+    assert "No key exists" in consul("kv", "get", "app/limit", fails=True)
     consul("kv", "import", saved)
     assert consul("kv", "get", "app/limit") == "10\n"
     assert json.loads(consul("watch", "-type=key", "-key=app/limit"))["Flags"] == 7
@@ -104,8 +104,10 @@ def _locks(consul: _Consul) -> None:
     """Check that `coordctl lock` and `consul lock` exclude each other."""
     ours = [*json.loads(suite_environment()["COORDCTL"]), "lock", "job"]
     inner = f"{consul.program} lock -try=1s job true"
-    held = subprocess.run([*ours, "--pass-exit", "--", "sh", "-c", inner], env=consul.environment, check=False)
+    command = [*ours, "--pass-exit", "--", "sh", "-c", inner]
+    held = subprocess.run(command, env=consul.environment, capture_output=True, text=True, check=False)
     assert held.returncode == 1, held
+    assert "timeout during lock acquisition" in held.stderr, held
     outer = " ".join((*ours, "--wait", "1", "--", "true"))
     assert "was not granted" in consul("lock", "-child-exit-code", "job", outer, fails=True)
     consul("lock", "job", "true")

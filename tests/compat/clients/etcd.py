@@ -54,6 +54,8 @@ COMMANDS = (
     ("get app/a --print-value-only", "1"),
 )
 """Each command, with a part of its expected output."""
+REFUSALS = {"permission denied", "authentication failed", "user name is empty"}
+"""The expected outputs of the commands that must fail. All others must exit with 0."""
 
 KNOWN = {
     # These also fail against etcd, with today's versions of the client's dependencies.
@@ -93,9 +95,11 @@ def _prints(program: os.PathLike[str], port: int, words: str, part: str, directo
         timeout=2 * TIMEOUT_S,
         check=False,
     )
-    if part in done.stdout:
+    # `check perf` exits with 1 on a slow machine.
+    has_expected_status = bool(done.returncode) == (part in REFUSALS) or words.startswith("check perf")
+    if has_expected_status and part in done.stdout:
         return True
-    print(f"etcdctl {words}: {done.stdout[-500:]!r} has no {part!r}")
+    print(f"etcdctl {words}: exit status {done.returncode}, output {done.stdout[-500:]!r}, expected {part!r}")
     return False
 
 
