@@ -1,4 +1,4 @@
-"""Outcomes that differ from the observation before the event, and are accepted because the docs describe them."""
+"""The changed observations and the refusals that are accepted, because the docs describe them."""
 
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -22,6 +22,7 @@ LEVEL = Page("upgrade.md", "automatic address changes, the timeline")
 ACROSS = Page("upgrade.md", "transactions and fenced writes across Raft groups")
 PASSED = Page("from-etcd.md", "Restart programs that may have seen lower ones")
 MOVED = Page("groups.md", "restarts when the key moves")
+STAYS = Page("groups.md", "they stay where they are, and the command names one")
 TOKENS = Page("access.md", "Give each program a token, as below. Then deny the rest")
 TAKEN = Page("locks.md", "restoring these keys revokes the slots: the holders notice at once and stop")
 UNREAD = Page("locks.md", "Holders whose token may no longer read these keys stop too")
@@ -71,6 +72,19 @@ ACCEPTED = (
     ("process-key", "acl-denies", "refused: *there is no key*", TOKENS),
 )
 """A pattern for the feature, the events, a pattern for the observation, and the quotation."""
+REFUSALS = tuple(
+    (holders, f"{GROUPS} group-restored", "*test/ stays in dc1: key * belongs to a session or lease*", STAYS)
+    for holders in ("process-key*", "lease*", "*lock*", "semaphore*")
+)
+"""The same for events that must be refused, with a pattern for the message. Any other refusal is a failure."""
+
+
+def expected_refusal(feature: str, event: str) -> str:
+    """Return the pattern for the message with which this event must be refused, or ""."""
+    rows = (
+        text for features, events, text, _ in REFUSALS if event in events.split() and fnmatchcase(feature, features)
+    )
+    return next(rows, "")
 
 
 def page(feature: str, event: str, seen: str) -> str:

@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from coordd.client import Client
+from coordd.messages.client import Servers, ServersRequest
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import ClusterSecret, generate, write_key_file
 from tests.support.cluster import hold_port_block
 from tests.support.launchers import python_launcher, shift_clock
+from tests.support.server.builders import expect
 from tests.support.small_disk import small_disk
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for, wait_until_ready
 
 PORTS = 30
 """The size of the block: three ports for each server, a Raft group's at offset 10, and the agent's at offset 20."""
@@ -126,8 +128,13 @@ class Datacenter:
         )
 
     def __enter__(self) -> "Datacenter":
-        self.start()
-        self.agent.start()
+        with ExitStack() as started:
+            started.push(self)
+            self.start()
+            self.agent.start()
+            with self.client() as client:
+                wait_until_ready(agents=lambda: [client.info().figures])
+            started.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -136,11 +143,13 @@ class Datacenter:
         self._held.close()
 
     def start(self) -> None:
-        """Start all servers, and wait for a leader."""
+        """Start all servers, and wait until the members are ready."""
         for server in self.servers.values():
             server.start()
         with Client([f"{self.seeds[0]}@{self.key}"], timeout=2 * TIMEOUT_S) as client:
             client.kv_get("none")
+            members = expect(Servers, client.request(ServersRequest())).servers
+            wait_until_ready(lambda: [client.info(member.client_address).figures for member in members])
 
     def bootstrap_again(self) -> None:
         """Wipe all servers and restart them, so that they bootstrap a new cluster."""

@@ -1,7 +1,7 @@
 """The events that happen to a cluster, as scripts for `Steps`.
 
-The feature defines two of their commands: `meanwhile` lets time pass, and `mistake` deletes data that a restore must
-bring back.
+Three of their commands run for each feature in the cluster: `meanwhile` lets time pass, `change` writes the feature's
+key, and `mistake` deletes data that a restore must bring back.
 """
 
 import json

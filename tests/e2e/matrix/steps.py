@@ -7,8 +7,8 @@
     datacenter
     until WORD LINE                                repeats until the output contains the word
 
-Any other line begins with one of `Steps.commands`. DIRECTORY is the datacenter's directory, and b64:TEXT is TEXT in
-base64.
+Any other line begins with one of `Steps.commands`. DIRECTORY is the datacenter's directory, $own is the name of the
+feature, and b64:TEXT is TEXT in base64.
 """
 
 import base64
@@ -23,7 +23,11 @@ import signal
 import threading
 import time
 import urllib.request
-from collections.abc import Callable
+from collections import ChainMap
+from collections.abc import Callable, MutableMapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from coordd.client import EphemeralKey
@@ -51,18 +55,46 @@ class RefusedError(Exception):
     """A request has failed. The message is the error that the user sees."""
 
 
+class CrashError(Exception):
+    """A program has failed with a traceback, which is never a refusal."""
+
+
+def check_no_crash(program: str, output: str) -> None:
+    if "Traceback (most recent call last)" in output:
+        raise CrashError(f"{program} crashed: {output[-600:]}")
+
+
+@dataclass
+class Scene:
+    """The state that the scripts of an event and of its features share."""
+
+    dc1: Datacenter
+    stack: contextlib.ExitStack
+    dc2: Datacenter | None = None
+    source: str = ""
+    """The PYTHONPATH of the version of `coordctl` to run, or "" for this one."""
+    observes_in_dc2: bool = False
+    enters_in_dc2: bool = False
+    """Whether the requests for dc1 go to the agent of dc2, which forwards them."""
+    outputs: list[Path] = field(default_factory=list)
+    """The output files of the programs in the background."""
+
+    def check_programs(self) -> None:
+        """Raise CrashError if a server or an agent has exited by itself, or a background program has crashed."""
+        for datacenter in filter(None, (self.dc1, self.dc2)):
+            for process in (*datacenter.servers.values(), datacenter.agent):
+                if process.should_run and not process.running:
+                    raise CrashError(f"{process.name} has exited: {process.log[-600:]}")
+        for output in self.outputs:
+            check_no_crash(output.stem, output.read_text())
+
+
 class Steps:
-    def __init__(
-        self, datacenter: Datacenter, stack: contextlib.ExitStack, variables: dict[str, str], source: str = ""
-    ) -> None:
-        self.source = source
-        """The PYTHONPATH of the version of `coordctl` to run, or "" for this one."""
-        self.datacenter, self.stack, self.variables = datacenter, stack, variables
-        self.number, self.first, self.watcher_output = 0, 0, datacenter.directory / "watch.out"
-        self.other, self.where = self, self
-        """The other datacenter, once there is one, and the datacenter in which the user observes after the event."""
-        self.entry_point = datacenter
-        """The datacenter whose agent gets the requests. If it is the other one, they are forwarded."""
+    def __init__(self, scene: Scene, datacenter: Datacenter, variables: MutableMapping[str, str]) -> None:
+        self.scene, self.datacenter, self.variables = scene, datacenter, variables
+        self.name = variables["own"]
+        self.key = f"test/{self.name}/a"
+        self.number, self.first, self.watcher_output = 0, 0, self._output("watch")
         self.commands: dict[str, Callable[..., Any]] = {
             "wait": lambda seconds: time.sleep(float(seconds)),
             "until": lambda word, line: wait_for(lambda: word in self.observe(line), f"{word} in: {line}"),
@@ -96,13 +128,34 @@ class Steps:
             "followed": self._followed,
             "arrives": self._arrives,
             "etcd-watch": self._etcd_watch,
-            "elsewhere": lambda: setattr(self, "where", self.other),
-            "from-dc2": lambda: setattr(self, "entry_point", self.other.datacenter),
+            "elsewhere": lambda: setattr(scene, "observes_in_dc2", True),
+            "from-dc2": lambda: setattr(scene, "enters_in_dc2", True),
         }
 
+    def for_feature(self, name: str) -> "Steps":
+        """Return an interpreter with its own programs and variables, which also sees these variables."""
+        return Steps(self.scene, self.datacenter, ChainMap({"own": name}, self.variables))
+
+    @cached_property
+    def other(self) -> "Steps":
+        assert self.scene.dc2 is not None
+        return Steps(self.scene, self.scene.dc2, self.variables)
+
+    @property
+    def where(self) -> "Steps":
+        """The interpreter for the datacenter in which the user observes."""
+        return self.other if self.scene.observes_in_dc2 else self
+
     def run(self, lines: str) -> str:
-        """Run a script, and return its output. Raise RefusedError if a line fails."""
-        return " | ".join(filter(None, [self._line(line.strip()) for line in lines.splitlines()]))
+        """Run a script, and return its output. Raises: RefusedError if a line fails, CrashError."""
+        outputs = []
+        for line in filter(None, map(str.strip, lines.splitlines())):
+            try:
+                outputs.append(self._line(line))
+            except Exception as error:
+                error.add_note(f"({self.name}: {line})")
+                raise
+        return " | ".join(filter(None, outputs))
 
     def observe(self, lines: str) -> str:
         """Run a script, and return its output including any errors, without the fields that vary."""
@@ -141,15 +194,17 @@ class Steps:
         return self._request(rest, word[:-1]) if word.endswith(":") else self._request(line, self.datacenter.token)
 
     def _request(self, line: str, token: str, direct: bool = False) -> str:
-        entry_point = self.datacenter if direct or LOCAL_ONLY.match(line) else self.entry_point
+        is_forwarded = self.scene.enters_in_dc2 and not (direct or LOCAL_ONLY.match(line))
+        entry_point = self.other.datacenter if is_forwarded else self.datacenter
         if line.startswith("coordctl "):
             environment = entry_point.environment(token, direct)
             if entry_point is not self.datacenter:
                 environment["COORD_DATACENTER"] = self.datacenter.name
             words, first = shlex.split(line)[1:], ""
-            if self.source:
-                environment["PYTHONPATH"], first = self.source, exec_statement(python_command("coordctl", words))
+            if source := self.scene.source:
+                environment["PYTHONPATH"], first = source, exec_statement(python_command("coordctl", words))
             done = fork_server.run("coordctl", words, environment, timeout=4 * TIMEOUT_S, first=first)
+            check_no_crash(line, done.stderr)
             if done.returncode:
                 raise RefusedError(WAITS.sub("", done.stderr).strip() or f"exit code {done.returncode}, without a word")
             return str(done.stdout).strip()
@@ -167,12 +222,16 @@ class Steps:
             raise RefusedError(f"{response.status} {text[:300]}")
         return text
 
+    def _output(self, program: str) -> Path:
+        return self.datacenter.directory / f"{self.name}-{program}.out"
+
     def _start_background(self, name: str, line: str) -> str:
-        output = self.datacenter.directory / (name or f"{line.split()[1]}.out")
+        output = self._output(name or line.split()[1])
         with output.open("ab") as file:
             words, environment = shlex.split(line)[1:], self.datacenter.environment(self.datacenter.token)
             program = fork_server.start("coordctl", words, environment, stdout=file.fileno(), stderr=file.fileno())
-        self.stack.callback(program.kill)
+        self.scene.stack.callback(program.kill)
+        self.scene.outputs.append(output)
         if name:
             self.commands |= {
                 f"kill-{name}": program.kill,
@@ -183,7 +242,7 @@ class Steps:
 
     def _keep_key(self, name: str, key: str) -> None:
         """Create an ephemeral key, and commands that end its holder."""
-        client = self.stack.enter_context(self.datacenter.client())
+        client = self.scene.stack.enter_context(self.datacenter.client())
         kept = EphemeralKey(client, key, name, ttl=3)
         kept.__enter__()
         self.commands |= {f"kill-{name}": client.close, f"end-{name}": lambda: kept.__exit__(None, None, None)}
@@ -197,20 +256,26 @@ class Steps:
         def leads() -> bool:
             with contextlib.suppress(RefusedError):
                 self.run(f"coordctl operator raft transfer-leader {name}")
-            with contextlib.suppress(RefusedError):
-                peers = json.loads(self.run("coordctl -o json operator raft list-peers"))
-                return any(peer["name"] == name and peer["role"] == "leader" for peer in peers)
-            return False
+            return self._peer(name).get("role") == "leader"
 
         wait_for(leads, f"{name} to be the leader")
+
+    def _peer(self, name: str) -> dict[str, Any]:
+        """Return the leader's row for a server, which is empty during an election."""
+        with contextlib.suppress(RefusedError):
+            peers = json.loads(self.run("coordctl -o json operator raft list-peers"))
+            return next((peer for peer in peers if peer["name"] == name), {})
+        return {}
 
     def _rotate(self, name: str) -> None:
         """docs/cluster.md, "Change a server's key pair"."""
         pair = self.datacenter.directory / f"{name}.new"
-        public = shlex.quote(self.run(f"coordctl keys generate --out {pair}").split()[-1])
-        self.run(f"coordctl operator raft change-key {name} --public-key {public}")
+        public = self.run(f"coordctl keys generate --out {pair}").split()[-1]
+        command = f"coordctl operator raft change-key {name} --public-key {shlex.quote(public)}"
+        self._request(command, self.datacenter.token)  # a substitution could alter the key
         pair.rename(self.datacenter.directory / name / "server.key")
         self.run(f"stop {name} \n start {name}")
+        wait_for(lambda: self._peer(name).get("public_key") == public, f"the new key of {name}")
 
     def _prefer(self, name: str) -> None:
         config = self.datacenter.servers[name].config
@@ -233,12 +298,12 @@ class Steps:
             return bytes(reply.read())
 
     def _join(self) -> None:
-        other = self.stack.enter_context(Datacenter(self.datacenter.directory / "dc2", "dc2", source=self.source))
-        self.other = Steps(other, self.stack, self.variables, self.source)
+        other = Datacenter(self.datacenter.directory / "dc2", "dc2", source=self.scene.source)
+        self.scene.dc2 = self.scene.stack.enter_context(other)
 
     def _change(self) -> list[int]:
         self.number += 1
-        self.run(f"servers: coordctl kv put test/a n{self.number}n")
+        self.run(f"servers: coordctl kv put {self.key} n{self.number}n")
         return self._reported()
 
     def _change_and_wait(self) -> None:
@@ -248,7 +313,7 @@ class Steps:
             wait_for(lambda: self.number in self._reported(), "the change", timeout_s=5)
 
     def _follow(self, file: str) -> None:
-        """Change test/a until the watcher that writes to this file reports a change."""
+        """Change the feature's key until the watcher that writes to this file reports a change."""
         self.watcher_output = self.datacenter.directory / file
         wait_for(self._change, "the watcher's first event")
         self.first = self._reported()[0]
@@ -276,30 +341,30 @@ class Steps:
     def _arrives(self) -> str:
         """Write here, and report whether the value reaches the other datacenter."""
         self.number += 1
-        self.run(f"servers: coordctl kv put test/a n{self.number}")
+        self.run(f"servers: coordctl kv put {self.key} n{self.number}")
         with contextlib.suppress(AssertionError):
             wait_for(
-                lambda: self.other.observe("coordctl kv get test/a") == f"n{self.number}",
+                lambda: self.other.observe(f"coordctl kv get {self.key}") == f"n{self.number}",
                 "the mirror",
                 timeout_s=SETTLE_S,
             )
             return "arrives"
-        return self.other.observe("coordctl kv get test/a \n coordctl kv copies")
+        return self.other.observe(f"coordctl kv get {self.key} \n coordctl kv copies")
 
     def _etcd_watch(self) -> None:
         """Watch in a thread, and resume after the last revision when the connection ends, as etcd's clients do."""
-        ending, after = threading.Event(), 0
+        ending, after, key = threading.Event(), 0, base64.b64encode(self.key.encode()).decode()
 
         def read() -> None:
             nonlocal after
             while not ending.wait(0.2):
                 start = {"start_revision": after + 1} if after else {}
-                body = json.dumps({"create_request": {"key": "dGVzdC9h"} | start}).encode()  # test/a
+                body = json.dumps({"create_request": {"key": key} | start}).encode()
                 token = {"Authorization": self.datacenter.token} if self.datacenter.token else {}
                 request = urllib.request.Request(f"{self.datacenter.etcd}/v3/watch", body, token)
                 with (
                     contextlib.suppress(OSError, ValueError),
-                    (self.datacenter.directory / "etcd").open("a", 1) as output,
+                    self._output("etcd").open("a", 1) as output,
                 ):
                     for line in urllib.request.urlopen(request, timeout=300):
                         result = json.loads(line).get("result", {})
@@ -308,5 +373,5 @@ class Steps:
                             after = int(event["kv"]["mod_revision"])
                             output.write(base64.b64decode(event["kv"].get("value", "")).decode() + "\n")
 
-        self.stack.callback(ending.set)
+        self.scene.stack.callback(ending.set)
         threading.Thread(target=read, daemon=True).start()

@@ -1,44 +1,49 @@
-"""Tests that the tables of the feature matrix agree with the docs and with each other."""
+"""Tests that the feature matrix can fail, and that its tables agree with the docs and with each other."""
 
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.e2e.matrix.__main__ import drills, select_pairs
-from tests.e2e.matrix.accepted import ACCEPTED, Page, page
+from tests.e2e.matrix.accepted import ACCEPTED, REFUSALS, Page, page
 from tests.e2e.matrix.events import EVENTS
-from tests.e2e.matrix.features import FEATURES
+from tests.e2e.matrix.features import FEATURES, SHOWN
+from tests.e2e.matrix.plan import Trial, plan_drills, plan_matrix
+from tests.e2e.matrix.steps import CrashError
+from tests.e2e.matrix.trial import run_trial
+from tests.e2e.matrix.verdicts import judge
+from tests.support import fork_server
 
 DOCS = Path(__file__).parents[3] / "docs"
 
 
-@pytest.mark.parametrize("accepted", sorted({row[3] for row in ACCEPTED}))
+@pytest.mark.parametrize("accepted", sorted({row[3] for row in (*ACCEPTED, *REFUSALS)}))
 def test_accepted_results_are_documented(accepted: Page) -> None:
     text = " ".join((DOCS / accepted.name).read_text(encoding="utf-8").split())
     assert accepted.words
     assert accepted.words in text
 
 
-def test_parts_cover_each_pair_once() -> None:
-    features, events = list(FEATURES), list(EVENTS)
-    pairs = select_pairs(features, events, "1/1", "old")
-    assert sorted(pairs) == sorted(
-        pair for part in range(1, 8) for pair in select_pairs(features, events, f"{part}/7", "old")
+def test_plan_has_each_pair_once() -> None:
+    planned = sorted((feature, trial.event) for trial in plan_matrix() for feature in trial.features)
+    assert planned == sorted(
+        (name, event_name)
+        for event_name, event in EVENTS.items()
+        for name, feature in FEATURES.items()
+        if feature.kind in event.kinds.split() and not event.is_drill_only
     )
-    assert {feature for feature, _ in pairs} == {*features}
-    assert {event for _, event in pairs} >= {
-        name for name, event in EVENTS.items() if not (event.disk_mib or event.is_drill_only)
-    }
+    assert {feature for feature, _ in planned} == {*FEATURES} == {*SHOWN}
 
 
 def test_drills_use_each_procedure() -> None:
-    events = {event for _, event, _ in drills([], [], ["all"], "old")}
+    events = {trial.event for trial in plan_drills(["all"])}
     assert {name for name, event in EVENTS.items() if event.is_drill_only} <= events <= {*EVENTS}
 
 
 def test_accepted_outcomes_name_existing_features_and_events() -> None:
-    for features, events, _, _ in ACCEPTED:
+    for features, events, _, _ in (*ACCEPTED, *REFUSALS):
         assert {*events.split()} <= {*EVENTS}
         assert any(fnmatchcase(feature, features) for feature in FEATURES)
 
@@ -47,3 +52,35 @@ def test_undocumented_result_is_a_failure() -> None:
     assert "has lost it" in page("lease", "restored", "{}")
     assert page("key", "restored", "{}") == ""
     assert "Restart" in page("etcd-watch", "overtaken", "lost [5], twice []: n4n n6n")
+
+
+def test_unlisted_refusal_is_a_failure() -> None:
+    assert not judge("key", "restored", before="one", difference="", refusal="").is_fault
+    assert judge("key", "restored", before="one", difference="", refusal="coordctl: internal error").is_fault
+    assert judge("history", "upgraded", before="one", difference="[]", refusal="anything").is_fault
+
+
+def test_listed_refusal_must_happen_with_its_message_and_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.e2e.matrix.accepted.REFUSALS", (("key", "restored", "*is in use", Page("", "")),))
+    verdict = partial(judge, "key", "restored", before="one")
+    assert verdict(difference="", refusal="the key is in use").word == "refused"
+    assert verdict(difference="", refusal="another reason").is_fault
+    assert verdict(difference="", refusal="").is_fault
+    assert verdict(difference="two", refusal="the key is in use").is_fault
+    assert Trial(("key",), "restored") in plan_matrix(), "the refusal would also affect the cluster's other features"
+
+
+def test_features_that_share_a_cluster_survive_a_restore() -> None:
+    verdicts = run_trial(Trial(("key", "binary-value", "external-node"), "restored"), "")
+    assert [verdict.word for verdict in verdicts] == ["right"] * 3
+
+
+def test_crash_of_the_event_is_no_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = fork_server.run
+
+    def crash_in_backups(name: str, words: list[str], *more: Any, **options: Any) -> object:
+        return run(name, words, *more, **options | ({"first": "1 / 0"} if words[:2] == ["backup", "save"] else {}))
+
+    monkeypatch.setattr(fork_server, "run", crash_in_backups)
+    with pytest.raises(CrashError, match="ZeroDivisionError"):
+        run_trial(Trial(("key",), "restored"), "")
