@@ -17,6 +17,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -111,17 +112,16 @@ def _inside(seconds: float) -> None:
         workload = Workload(port, seconds)
         begin = Client(port).ask("GET", MAPS)["metadata"]["resourceVersion"]
         threading.Thread(target=workload.watch, args=(begin,), daemon=True).start()
-        threads = [threading.Thread(target=workload.update, args=(number,)) for number in range(WRITERS)]
-        threads.append(threading.Thread(target=workload.deploy))
-        for thread in threads:
-            thread.start()
+        pool = stack.enter_context(ThreadPoolExecutor(WRITERS + 1))
+        workers = [pool.submit(workload.deploy), *(pool.submit(workload.update, number) for number in range(WRITERS))]
         while time.monotonic() + KILL_EVERY_S < workload.until:
             time.sleep(KILL_EVERY_S)
             leader = cluster.leader()
             leader.kill()
             leader.start()
-        for thread in threads:
-            thread.join()
+        for worker in workers:
+            worker.result()
+        assert Client(port).ask("GET", DEPLOYMENTS)["items"], "no deployment was created"
         stored = {item["metadata"]["name"]: item["data"] for item in Client(port).ask("GET", MAPS)["items"]}
         print(f"{workload.writes} updates; refused: {dict(workload.errors) or 'none'}", flush=True)
         assert len(workload.acknowledged) == WRITERS

@@ -2,6 +2,7 @@
 
 import contextlib
 import sqlite3
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -166,8 +167,8 @@ def test_state_corrupted_while_running_is_never_served_and_is_replaced(tmp_path:
                     )
             if text in target.read_bytes():
                 corrupt(target, text)
-            with contextlib.suppress(AssertionError):
-                wait_for(is_detected, "the corruption to be detected", timeout_s=4.0)
+            until = time.monotonic() + 4
+            wait_for(lambda: is_detected() or time.monotonic() > until)
             return is_detected()
 
         wait_for(damaged, "lasting corruption")

@@ -205,6 +205,7 @@ class Bank:
                     timeout_s=TIMEOUT_S * (1 + len(GROUPS)),  # each log begins with its own backup
                 )
                 yield
+                assert follower.poll() is None, "`backup follow` has exited"
             finally:
                 follower.kill()
 
@@ -275,6 +276,7 @@ def run(rounds: int, seed: int, directory: Path) -> Counter[str]:
             file.write_bytes(content)
         with_gap = [restorable(fresh, bank, archive, moment) for moment in moments]
         assert with_gap[0], "the first moment precedes the gap"
+        assert not all(with_gap), "a moment after the end of a log was restored"
         bank.counts["moments refused with a gap"] = with_gap.count(False)
     return bank.counts
 

@@ -73,6 +73,8 @@ class Writer:
     def __init__(self, key: str, put: Callable[[str, str], object], reader: VersionedAgent) -> None:
         self.key, self._put, self._reader = key, put, reader
         self.acknowledged = self.failed = self.verified = 0
+        self._failed_values: set[str] = set()
+        """A failed put may still take effect."""
 
     def run(self, stop: threading.Event) -> None:
         while not stop.is_set():
@@ -81,6 +83,7 @@ class Writer:
                 self._put(self.key, value)
             except (OSError, RequestError):
                 self.failed += 1
+                self._failed_values.add(value)
                 continue
             self.acknowledged += 1
             with suppress(OSError):
@@ -88,7 +91,9 @@ class Writer:
 
     def _verify(self, written: str) -> None:
         value, version = self._reader.get(self.key)
-        assert value == written or self.failed, f"{self.key} is {value} after {written} was acknowledged"
+        assert value == written or value in self._failed_values, (
+            f"{self.key} is {value} after {written} was acknowledged"
+        )
         assert 0 <= version - self.acknowledged <= self.failed, f"{self.key}: version {version} after {written}"
         self.verified += 1
 
