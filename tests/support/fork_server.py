@@ -181,6 +181,27 @@ def _watch(request: tuple[str, tuple[str, ...], dict[str, str], str, str], strea
     os._exit(0)
 
 
-if __name__ == "__main__":
+def _main() -> None:
+    statuses: list[int] = []
+
+    @atexit.register
+    def skip_teardown() -> None:
+        """Exit after the program's threads and exit handlers. Freeing the preloaded modules would copy all their
+        pages, which takes longer than a command of coordctl."""
+        if statuses:
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(statuses[0])
+
     _serve(socket.socket(fileno=int(sys.argv[1])))
-    sys.exit(importlib.import_module(MODULES[sys.argv[0]]).main())
+    name = sys.argv[0]
+    try:
+        sys.exit(importlib.import_module(MODULES[name]).main())
+    except SystemExit as error:
+        if name == "coordctl" and isinstance(error.code, int | None):
+            statuses.append(error.code or 0)
+        raise
+
+
+if __name__ == "__main__":
+    _main()
