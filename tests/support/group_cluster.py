@@ -17,8 +17,8 @@ SECRET = "0123456789abcdef" * 4
 class GroupCluster(ServerCluster):
     """A cluster that also reserves the ports of two Raft groups for each server."""
 
-    def __init__(self, directory: Path, count: int = 3, extra: str = "") -> None:
-        super().__init__(directory, count, extra)
+    def __init__(self, directory: Path, count: int = 3, extra: str = "", *, fails_nodes: bool = False) -> None:
+        super().__init__(directory, count, extra, fails_nodes=fails_nodes)
         self._numbers: dict[str, int] = {}
         """The number of each group that `wait_for_group` has seen."""
 

@@ -33,7 +33,6 @@ def pair(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:
         yield dc1, dc2
 
 
-@pytest.mark.promised
 def test_joined_datacenters_forward_requests_to_each_other(pair: tuple[Cluster, Cluster]) -> None:
     dc1, dc2 = pair
     with dc1.client(timeout=TIMEOUT_S) as here, dc2.client(timeout=TIMEOUT_S) as remote:
@@ -99,7 +98,7 @@ def test_invitation_is_valid_for_one_cluster(tmp_path: Path, pair: tuple[Cluster
             third, "datacenter", "join", str(tmp_path / "file"), status=4
         )
         with third.client() as client:
-            assert datacenters(client).joined == ()
+            wait_for(lambda: datacenters(client).joined == (), "the server to drop the refused link")
     with datacenter("dc1") as namesake:
         coordctl_output(dc1, "datacenter", "invite", "--out", str(tmp_path / "another"))
         assert "cluster_name" in coordctl_output(namesake, "datacenter", "join", str(tmp_path / "another"), status=1)

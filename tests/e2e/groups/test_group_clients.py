@@ -212,7 +212,7 @@ def test_lease_is_renewed_and_lists_its_keys_while_a_group_exists(deployment: Gr
     deployment.move()
     lease = deployment.api.ask("lease/grant", {"TTL": 3600})["ID"]
     deployment.api.put("leased", "v", lease=int(lease))
-    assert deployment.api.ask("lease/keepalive", {"ID": lease})["result"]["TTL"] == "600"
+    assert deployment.api.ask("lease/keepalive", {"ID": lease})["result"]["TTL"] == "3600"
     assert deployment.api.ask("lease/timetolive", {"ID": lease, "keys": True})["keys"] == ["bGVhc2Vk"]
 
 

@@ -25,9 +25,14 @@ TEN_MINUTES = 600_000
 
 
 @pytest.fixture
-def agent(tmp_path: Path) -> Iterator[AgentProcess]:
+def fails_nodes() -> bool:
+    return False
+
+
+@pytest.fixture
+def agent(tmp_path: Path, fails_nodes: bool) -> Iterator[AgentProcess]:
     """Yield the agent `h1`, not yet started, of a single server."""
-    with ServerCluster(tmp_path / "cluster", 1) as cluster:
+    with ServerCluster(tmp_path / "cluster", 1, fails_nodes=fails_nodes) as cluster:
         cluster.bootstrap()
         with AgentProcess(cluster, "h1") as agent:
             yield agent
@@ -53,7 +58,9 @@ def checks(agent: AgentProcess) -> dict[str, str]:
 
 
 @pytest.mark.needs("mounts")
+@pytest.mark.parametrize("fails_nodes", [True])
 def test_registration_on_a_full_disk_fails_atomically(agent: AgentProcess) -> None:
+    """The run on the full disk can't record itself, so the next run gets the node only once that has failed."""
     with small_disk(agent.data, 1):
         agent.start()
         agent.register("web")

@@ -112,7 +112,7 @@ class Upgrade:
 @pytest.fixture
 def upgrade(tmp_path: Path, release: str) -> Iterator[Upgrade]:
     (tmp_path / "old").mkdir()
-    with GroupCluster(tmp_path / "cluster") as cluster:
+    with GroupCluster(tmp_path / "cluster", fails_nodes=True) as cluster:  # older versions lack the timeout's setting
         upgrade = Upgrade(cluster, unpack(tmp_path / "old", release), LEVELS[release])
         try:
             yield upgrade
