@@ -1,22 +1,32 @@
 # Developer commands. The README also has `demo` and `test` as plain shell lines, for hosts without make.
-.PHONY: demo install test test-all dev check coverage clients format generate bench sim screenshots deb release
+.PHONY: demo install test test-all dev check coverage clients format generate lock bench sim screenshots deb release
 
 demo:
 	python3 -m venv .venv && .venv/bin/pip install . && .venv/bin/coordctl demo
 
 test: install
-	.venv/bin/pytest -q -n 4 --dist loadgroup $(ARGS)
+	.venv/bin/pytest -q -n 2 --dist loadgroup $(ARGS)
 
 # Plain `pytest` runs only the quick tests (tests/support/runner/selection.py).
 test-all: install
-	.venv/bin/pytest -q -n 4 --dist loadgroup tests $(ARGS)
+	.venv/bin/pytest -q -n 2 --dist loadgroup -m 'not (processes or extended)' $(ARGS)
+	.venv/bin/pytest -q -n 3 --dist loadgroup -m 'processes and not extended' $(ARGS)
+
+# Older versions of pip apply the first variable to the build backend too, and newer ones need the second.
+LOCKED = PIP_CONSTRAINT=requirements.lock PIP_BUILD_CONSTRAINT=requirements.lock
 
 install:
-	python3 -m venv .venv && .venv/bin/pip install '.[dev]'
+	python3 -m venv .venv && $(LOCKED) .venv/bin/pip install '.[dev]'
 
 # An editable installation. `demo` and `test` replace it with the built package.
 dev:
-	python3 -m venv .venv && .venv/bin/pip install -e '.[dev]'
+	python3 -m venv .venv && $(LOCKED) .venv/bin/pip install -e '.[dev]'
+
+# Locks the newest versions that pyproject.toml allows. Use the oldest supported Python, whose versions suit all.
+lock:
+	rm -rf build/lock && python3 -m venv build/lock && build/lock/bin/pip install --quiet --upgrade '.[dev]' editables hatchling pip
+	{ head -n 1 requirements.lock && build/lock/bin/pip freeze --all --exclude coordd --exclude setuptools; } >build/lock/new
+	mv build/lock/new requirements.lock
 
 # Both write to dist/ (docs/packages.md). The Debian package runs on the distribution's Python, so that one builds it.
 deb release:
@@ -31,11 +41,9 @@ check: | .venv/bin/lint-imports
 	PYTHONPATH=coordd:agent:cli .venv/bin/lint-imports --no-cache --no-logo
 
 # Requires full branch coverage of raft/ and state/ by their own tests.
-# Randomized cluster tests reach a branch without showing its purpose, so they do not count.
 coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage erase
-	.venv/bin/coverage run -m pytest -q tests/unit/raft tests/correctness/scenarios tests/unit/state \
-		--ignore tests/unit/raft/test_lab.py --ignore tests/unit/raft/test_fuzzy.py $(ARGS)
+	.venv/bin/coverage run -m pytest -q -m coverage tests/unit/raft tests/correctness/scenarios tests/unit/state $(ARGS)
 	.venv/bin/coverage combine -q
 	.venv/bin/coverage report
 

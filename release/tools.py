@@ -9,6 +9,7 @@ from pathlib import Path
 from package_version import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+LOCK_FILE = ROOT / "requirements.lock"
 
 
 class BuildError(Exception):
@@ -29,7 +30,7 @@ def run(*command: str | Path) -> str:
 
 
 class Tools:
-    """A virtual environment with pip and the build backend."""
+    """A virtual environment with pip and the build backend. It installs only the locked versions."""
 
     def __init__(self, directory: Path) -> None:
         run(sys.executable, "-m", "venv", directory)
@@ -37,7 +38,9 @@ class Tools:
         self.install(*PYPROJECT["build-system"]["requires"])
 
     def install(self, *arguments: str | Path) -> None:
-        run(self._python, "-I", "-m", "pip", "install", "--quiet", "--no-compile", *arguments)
+        run(
+            self._python, "-I", "-m", "pip", "install", "--quiet", "--no-compile", "--constraint", LOCK_FILE, *arguments
+        )
 
     def build(self, target: str, directory: Path) -> Path:
         """Build the "wheel" or the "sdist" in a new directory, and return its path."""

@@ -8,19 +8,14 @@ from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.support.part import parse_part
 from tests.support.runner import allowed_skips
 from tests.support.runner.examples import take_examples
 from tests.support.runner.installed_copy import find_difference
 from tests.support.runner.leaks import LeakDetector
 from tests.support.runner.needs import skip_without
-from tests.support.runner.selection import leave_out
+from tests.support.runner.processes import ProcessGuard
+from tests.support.runner.selection import mark_by_path, select_quick
 from tests.support.seeds import SEED
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    description = "run the tests that plain `pytest` omits or may skip; of the longest tests, only part K of N"
-    parser.addoption("--rest", type=parse_part, metavar="K/N", help=description)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -28,6 +23,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(difference)
     allowed_skips.pytest_configure(config)
     config.pluginmanager.register(LeakDetector(), "left-behind")
+    config.pluginmanager.register(ProcessGuard(), "process-guard")
     take_examples()
 
 
@@ -46,8 +42,12 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    mark_by_path(item)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    leave_out(config, items)
+    select_quick(config, items)
     for item in items:
         skip_without(item)
 

@@ -1,7 +1,11 @@
 """Tests the exact number of function calls per write. A change that needs 5 % more must update these numbers."""
 
+import pytest
+
 from coordd.server.consensus.apply_schedule import MAX_DELAYED_ENTRIES
 from tests.bench.calls import count
+
+pytestmark = pytest.mark.processes
 
 LEADER, FOLLOWER = 310, 128
 """The calls of Python functions for one write of one client."""

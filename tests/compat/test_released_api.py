@@ -82,6 +82,7 @@ def available_in(owner: Any) -> set[str]:
     return {*parameters, *(former for former, current in aliases.items() if current in parameters)}
 
 
+@pytest.mark.slow
 def test_every_released_name_exists() -> None:
     missing = []
     for line in RELEASED.read_text(encoding="utf-8").splitlines():
@@ -100,6 +101,7 @@ def test_every_released_name_exists() -> None:
     assert missing == []
 
 
+@pytest.mark.slow
 def test_former_names_refer_to_the_same_objects_in_a_new_process() -> None:
     program = """
 import coordd.client.over_http, coordd.client.with_tasks.kept as kept

@@ -8,6 +8,8 @@ from coordd.server.leader.expiry import SessionTimers
 from coordd_agent.etcd import lock
 from tests.correctness.etcd_guarantees import simulated
 
+pytestmark = pytest.mark.slow
+
 
 def test_guarantees_hold_under_faults() -> None:
     assert simulated.run(2) == {}

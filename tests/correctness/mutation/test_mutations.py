@@ -6,6 +6,7 @@ from tests.correctness.mutation import MUTATIONS, Mutation
 from tests.correctness.sim.mutation import Edit, planted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: f"{mutation.rule} {mutation.edits[0].where}")
 def test_mutation_matches_the_source(mutation: Mutation) -> None:
     with planted(*mutation.edits):

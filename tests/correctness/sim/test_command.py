@@ -11,6 +11,8 @@ from tests.correctness.sim.__main__ import main
 from tests.correctness.sim.bugs import BUGS
 from tests.correctness.sim.mutation import planted
 
+pytestmark = pytest.mark.slow
+
 Capture = pytest.CaptureFixture[str]
 SHORT = ["--seeds", "1", "--seconds", "2", "--quiet"]
 

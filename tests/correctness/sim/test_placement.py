@@ -21,6 +21,8 @@ from tests.correctness.sim.virtual.environment import Options
 from tests.correctness.sim.virtual.network import Conditions
 from tests.correctness.sim.virtual.server import ClientReply, ClientRequest, VirtualServer
 
+pytestmark = pytest.mark.slow
+
 ROUND_TRIPS = {("s1", "s2"): 0.005, ("s1", "s3"): 0.040, ("s2", "s3"): 0.080}
 HOLD_S = 15.0
 

@@ -28,6 +28,7 @@ def test_no_records_of_removed_bugs() -> None:
     assert set(recorded()) <= set(BUGS)
 
 
+@pytest.mark.slow
 def test_harmless_edit_survives() -> None:
     name = "vote not stored"
     edit = BUGS[name].edits[0]

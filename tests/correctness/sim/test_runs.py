@@ -13,7 +13,7 @@ from tests.correctness.sim.virtual.environment import Options
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.timeout(900)  # CPU-bound, and run in parallel with other such tests
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # CPU-bound, and run in parallel with other such tests
 
 
 def run_passing(options: Options) -> Outcome:

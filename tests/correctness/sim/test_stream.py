@@ -8,7 +8,7 @@ from coordd.server.requests.watches import StreamState
 from coordd.state.stream.changelog import Changelog
 from tests.correctness.sim.stream import run_stream
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_views_from_deltas_equal_the_state() -> None:

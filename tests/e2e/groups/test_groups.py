@@ -57,7 +57,6 @@ def move(source: Client, target: Client, names: tuple[str, str], meanwhile: Call
     source.write(MoveKeys(METRICS, names[1]))
 
 
-@pytest.mark.promised
 def test_prefix_moves_to_a_group_and_back_under_load(tmp_path: Path) -> None:
     with GroupCluster(tmp_path, extra="[raft]\npriority_hold_ms = 500\n") as cluster:
         cluster.bootstrap()

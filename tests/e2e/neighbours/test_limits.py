@@ -16,7 +16,8 @@ from tests.support.cluster import ServerCluster
 from tests.support.etcd_client import DEADLINE_S, EtcdClient
 from tests.support.ports import own_ports
 
-pytestmark = pytest.mark.xdist_group("neighbours")  # each case takes two cores, and several would starve the renewals
+# Each case takes two cores, and several would starve the renewals.
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("neighbours")]
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ def programs(directory: Path) -> Iterator[Path]:
     lines = _commands()[:LINES_FOR_ALL]
     with layer(directory) as below:
         copy_sources(below / "srv" / "clone")
-        chrooted(below, "\n".join(["cd /srv/clone", *lines]))
+        chrooted(below, "\n".join(["cd /srv/clone", *lines]), PIP_CONSTRAINT="/srv/clone/requirements.lock")
         yield below.parent / "upper"
 
 

@@ -1,6 +1,6 @@
 """The Debian package on four clean hosts with systemd and no network: installation, upgrade and removal.
 
-The tests are the steps of one history, and run in order. Only `.ci/run --all` runs them.
+The tests are the steps of one history, and run in order. `.ci/run release` runs them.
 """
 
 import os
@@ -18,6 +18,7 @@ from tests.e2e.systemd.installed import copy_sources, installed_hosts
 from tests.support.waiting import wait_for
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.needs("mounts", "systemd-nspawn", "ip", "make", "mmdebstrap"),
     pytest.mark.timeout(1800),
     pytest.mark.xdist_group("hosts"),

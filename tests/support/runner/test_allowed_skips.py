@@ -44,6 +44,7 @@ def run(directory: Path, source: str, allowed: str, *options: str, ci: str = "tr
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), XDIST], ids=["alone", "xdist"])
 def test_unlisted_skip_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
     code, output = run(tmp_path, SKIPS, "test_it.py::test_skips\tneeds a program\n", *options)
@@ -53,6 +54,7 @@ def test_unlisted_skip_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -
     assert "test_it.py::test_skips: " not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), XDIST], ids=["alone", "xdist"])
 def test_module_level_skip_fails_the_run(tmp_path: Path, options: tuple[str, ...]) -> None:
     source = 'import pytest\npytest.skip("not on this system", allow_module_level=True)\n'
@@ -67,6 +69,7 @@ def test_listed_skips_pass(tmp_path: Path) -> None:
     assert code == pytest.ExitCode.OK, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ci", ["", "false"])
 def test_outside_ci_skips_pass(tmp_path: Path, ci: str) -> None:
     code, output = run(tmp_path, SKIPS, "", ci=ci)

@@ -4,8 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes import has_ended
 from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[3]
 STARTS = """

@@ -35,6 +35,7 @@ def test_busy_thread_is_reported_with_its_test() -> None:
         ended.set()
 
 
+@pytest.mark.processes
 def test_busy_child_process_is_reported() -> None:
     left = LeakDetector(timeout_s=0.3)
     with subprocess.Popen([sys.executable, "-c", "print(flush=True)\nwhile True: pass"], stdout=-1) as program:

@@ -29,6 +29,7 @@ async def api() -> AsyncIterator[ConsulApi]:
         yield served
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)  # thousands of requests
 async def test_permissions_match_the_docs() -> None:
     """After an intended change of permissions, run `python -m tests.unit.access.permission_matrix`."""

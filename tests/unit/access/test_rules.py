@@ -60,6 +60,7 @@ def test_invalid_rules_are_reported_with_their_location(text: str, location: str
         parse_rules(text)
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_arbitrary_text_parses_or_raises_invalid_error(text: str) -> None:
     try:

@@ -97,6 +97,7 @@ async def test_least_recently_used_view_is_evicted(cluster: UnitCluster) -> None
     await eventually(lambda: queries[1] not in subscribed(cluster))
 
 
+@pytest.mark.slow
 async def test_bytes_are_bounded(cluster: UnitCluster) -> None:
     cache, _ = await caching(cluster, max_bytes=64 * 1024)
     for number in range(1_000):

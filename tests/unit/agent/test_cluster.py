@@ -9,6 +9,7 @@ from pathlib import Path
 import dns.message
 import dns.query
 import dns.rcode
+import pytest
 
 from coordd.client import Client, Fence, request_types
 from coordd.messages.client import InfoRequest
@@ -17,6 +18,8 @@ from coordd.messages.local import CheckSpec, DeregisterService, RegisterService
 from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 from tests.unit.agent.support.processes import HOST, AgentProcess, ServerProcess, bootstrap_acls, new_agent
+
+pytestmark = pytest.mark.processes
 
 WEB = ServiceDefinition("web", "web", port=80, tags=("blue",))
 

@@ -21,6 +21,8 @@ from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.agent.support.processes import HOST, AgentProcess
 
+pytestmark = pytest.mark.processes
+
 WEB = ServiceDefinition("web", "web", port=80)
 
 

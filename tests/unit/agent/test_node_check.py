@@ -29,6 +29,7 @@ async def sync(cluster: UnitCluster) -> None:
         await anti_entropy.push(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, levels.SUPPORTED])
 @pytest.mark.parametrize("was_external", [False, True])
 @pytest.mark.parametrize("writes", [1, 2])

@@ -22,6 +22,8 @@ from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.proxy import Forward
 
+pytestmark = pytest.mark.slow
+
 KEEP_ALIVE = next(method for method in METHODS if method.name.endswith("KeepAlive"))
 LEASES = range(1, 201)
 SESSION = "00000000-0000-4000-8000-000000000001"

@@ -98,6 +98,7 @@ def test_consul_tools_find_the_files_they_expect() -> None:
     assert any(blocks[-1536:-1024]), "no padding follows the two empty blocks"
 
 
+@pytest.mark.slow
 def test_every_bit_flip_is_detected() -> None:
     """This includes the header bits that gzip ignores."""
     whole = packed()

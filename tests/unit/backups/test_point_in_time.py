@@ -20,6 +20,7 @@ from tests.unit.backups.support import saved
 from tests.unit.state import recording
 
 
+@pytest.mark.slow
 def test_loaded_state_continues_like_the_saved_one(tmp_path: Path) -> None:
     """The recorded log has every kind of command."""
     recorded = recording.load(recording.file_of(levels.SUPPORTED))
@@ -82,6 +83,7 @@ def value_at(moment: Moment, backup: Path, directory: Path) -> tuple[int, bytes]
     return restored.meta.index, value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moment", "index", "value"),
     [
@@ -105,6 +107,7 @@ SECOND = 10**9
 HOUR = 3600 * SECOND
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moment", "index"),
     [(Moment(index=1), 1), (Moment(index=2), 2), (Moment(time=HOUR + 250), 3), (Moment(index=6), 6)],
@@ -121,6 +124,7 @@ def test_rebuilt_state_has_the_metadata_of_a_backup_saved_at_that_moment(
     assert rebuilt.meta == saved(machine, tmp_path / "b.snap", ahead=HOUR).meta
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [HOUR, -HOUR])
 def test_temporary_clock_error_does_not_affect_the_restore(machine: Machine, tmp_path: Path, ahead: int) -> None:
     file = tmp_path / "a.snap"
@@ -135,6 +139,7 @@ def test_temporary_clock_error_does_not_affect_the_restore(machine: Machine, tmp
         assert rebuilt.meta.time == number * 10 * SECOND, "Raft groups are restored to this time"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lags", "unknown"),
     [

@@ -58,6 +58,7 @@ def backups(tmp_path: Path) -> tuple[Backup, Backup]:
     return both
 
 
+@pytest.mark.slow
 def test_group_has_exactly_the_commits_of_the_root(backups: tuple[Backup, Backup]) -> None:
     root, group = backups
     group.write_log()

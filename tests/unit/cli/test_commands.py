@@ -55,6 +55,8 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import TERM, SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli
 
+pytestmark = pytest.mark.processes
+
 Environment = dict[str, str]
 
 

@@ -20,6 +20,8 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import PATIENT, SmallCluster, coordctl
 from tests.unit.cli.support import Cli
 
+pytestmark = pytest.mark.processes
+
 Environment = dict[str, str]
 
 

@@ -62,6 +62,7 @@ def listening(request: pytest.FixtureRequest) -> Iterator[str]:
         server.shutdown()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("listening", [FakeAgentHandler], indirect=True)
 @pytest.mark.parametrize("lasting", [False, True])
 def test_cli_falls_back_to_http(listening: str, monkeypatch: pytest.MonkeyPatch, lasting: bool) -> None:
@@ -73,6 +74,7 @@ def test_cli_falls_back_to_http(listening: str, monkeypatch: pytest.MonkeyPatch,
     assert FakeAgentHandler.tokens[-1][1] == "secret"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("listening", [OtherServiceHandler], indirect=True)
 def test_missing_agent_error_names_both_ways_to_connect(listening: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as unused:

@@ -6,6 +6,8 @@ import pytest
 
 from tests.unit.cli.support import Cli
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.parametrize(
     ("option", "keys"),

@@ -32,6 +32,7 @@ def test_query_returns_records() -> None:
     ]
 
 
+@pytest.mark.processes
 def test_lost_query_is_retried() -> None:
     ids = []
 
@@ -103,6 +104,7 @@ def test_response_with_a_long_pointer_chain_is_invalid() -> None:
         query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "data", "seconds", "error"),
     [("CAA", b"\0\1\xc0a", 0.5, TimedOutError), ("NAPTR", b"\0\1\0\1\1\xc0\0\0\0", TIMEOUT_S, TransportError)],
@@ -134,6 +136,7 @@ def test_invalid_name_or_type_is_refused(name: str, kind: str) -> None:
         query("127.0.0.1", 9, name, kind, 1)
 
 
+@pytest.mark.processes
 def test_resolve_command(environment: dict[str, str]) -> None:
     questions = []
 
@@ -160,6 +163,7 @@ def test_resolve_command(environment: dict[str, str]) -> None:
     ]
 
 
+@pytest.mark.processes
 def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agent: SmallCluster) -> None:
     node = NodeInfo("h1", "10.0.0.1", "", {}, {}, 1, 1)
     entries = tuple(
@@ -184,6 +188,7 @@ def test_trace_names_instances_hidden_from_the_agents_token(agent_cli: Cli, agen
     assert dns.message.from_wire(request.message).question[0].to_text() == "web.service.coord. IN A"
 
 
+@pytest.mark.processes
 def test_trace_reports_an_unknown_service(agent_cli: Cli, agent: SmallCluster) -> None:
     agent.replies = {
         TraceQuestion: DnsTrace("none", "NXDOMAIN", 90, 1232, 5, ()),

@@ -20,6 +20,8 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 from tests.unit.cli.support import COORDCTL
 
+pytestmark = pytest.mark.processes
+
 WORKS = """
 -h | help kv put | kv help put | kv put -h | version -o json | kv version | -v | members | nodes | services -o=json | checks
 session

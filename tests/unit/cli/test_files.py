@@ -33,6 +33,7 @@ class FifoReader(threading.Thread):
         self.content = self._path.read_bytes()
 
 
+@pytest.mark.processes
 def test_backup_is_saved_to_a_pipe_or_a_device(cli: Cli, tmp_path: Path) -> None:
     reader = FifoReader(tmp_path / "pipe")
     (tmp_path / "null").symlink_to(os.devnull)
@@ -51,6 +52,7 @@ def test_backup_is_saved_to_a_pipe_or_a_device(cli: Cli, tmp_path: Path) -> None
     assert (tmp_path / "null").is_char_device()
 
 
+@pytest.mark.processes
 def test_invalid_file_name_is_reported(cli: Cli, tmp_path: Path) -> None:
     name = str(tmp_path / ("n" * 300))
     every = ("backup save", "backup restore", "backup check", "acl bootstrap --out", "validate")
@@ -66,6 +68,7 @@ mount --bind "$1/real" "$1/mounted"
 """
 
 
+@pytest.mark.processes
 @pytest.mark.needs("mounts")
 def test_bind_mounted_file_is_written_in_place(tmp_path: Path) -> None:
     for name in ("real", "mounted"):
@@ -85,6 +88,7 @@ def test_file_is_replaced_atomically(tmp_path: Path) -> None:
     before.close()
 
 
+@pytest.mark.processes
 @pytest.mark.needs("root")
 def test_files_that_root_creates_in_a_service_directory_belong_to_the_service(
     tmp_path: Path, environment: dict[str, str]

@@ -104,6 +104,7 @@ def test_client_refuses_a_second_live_event_loop() -> None:
         client.close()
 
 
+@pytest.mark.slow
 @both_loops
 def test_bursts_and_idle_periods_lose_no_wakeup(uv: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A send may swallow the socket's edge trigger, leaving a reply unread until a retry. Retries are disabled here."""
@@ -227,6 +228,7 @@ def test_relay_can_check_whether_its_views_are_current() -> None:
         assert {request.body for request in server.seen} == {Keepalive()}
 
 
+@pytest.mark.processes
 def test_blocking_read_is_not_retried_during_its_wait() -> None:
 
     async def work() -> None:
@@ -244,6 +246,7 @@ def test_blocking_read_is_not_retried_during_its_wait() -> None:
         run(work, False)
 
 
+@pytest.mark.slow
 async def test_failed_call_leaves_no_reference_cycle() -> None:
     with fake_server(lambda request: Error("denied", "no")) as server:
         async with AsyncClient([server.target]) as client:
@@ -310,6 +313,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.processes
 def test_garbage_collection_of_an_unclosed_client_does_not_hang() -> None:
     """The test uses its own process, since a hang would block every thread."""
     subprocess.run([sys.executable, "-c", FORGETFUL], check=True, timeout=60)

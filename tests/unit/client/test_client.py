@@ -160,6 +160,7 @@ def test_write_is_retried_with_its_sequence_number_when_the_server_dies() -> Non
         assert len(results) == 1
 
 
+@pytest.mark.processes
 def test_write_without_deduplication_is_not_retried() -> None:
     with fake_server(silent) as server, Client([server.target], timeout=1.5) as client:
         connected(server)
@@ -171,6 +172,7 @@ def test_write_without_deduplication_is_not_retried() -> None:
         assert [type(request.body) for request in server.seen] == [Write, TransferRequest]
 
 
+@pytest.mark.processes
 def test_deadline_reports_an_unreachable_server_or_a_missing_leader() -> None:
     with Client([("127.0.0.1:1", generate().public)], timeout=0.3) as client:
         with pytest.raises(TimedOutError, match=r"127\.0\.0\.1:1$"):  # without advice about keys
@@ -222,6 +224,7 @@ def test_invalid_server_in_the_list_is_skipped() -> None:
                 assert client.kv_get("k") == PAIR
 
 
+@pytest.mark.processes
 def test_server_with_another_key_is_not_used() -> None:
     with fake_server(pair_reader) as server, Client([(server.address, generate().public)], timeout=1) as client:
 

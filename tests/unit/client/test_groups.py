@@ -430,6 +430,7 @@ def listed(fixture: RoutingFixture, query: KvList) -> ReadResult:
     return pages.result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_list_across_clusters_is_merged(seed: int) -> None:
     rng = random.Random(seed)
@@ -614,6 +615,7 @@ def test_write_that_may_have_reached_a_removed_group_is_not_rerouted(fixture: Ro
 # --- randomized ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_no_write_is_lost_or_applied_twice(seed: int) -> None:
     """Keys move back and forth while connections are lost."""

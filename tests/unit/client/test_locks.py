@@ -567,6 +567,7 @@ def kinds(server: LockServer) -> list[type]:
     return [type(command) for command in server.commands if not isinstance(command, RegisterClient)]
 
 
+@pytest.mark.processes
 def test_lock_is_acquired_renewed_and_released(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server, Client([server.target]) as client:
@@ -600,6 +601,7 @@ def test_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> None:
         assert notified.wait(60)
 
 
+@pytest.mark.processes
 def test_lease_counts_from_the_renewal_request_and_not_its_reply(clock: Clock) -> None:
     script = LockServer()
     received_at: list[float] = []
@@ -691,6 +693,7 @@ def test_holder_gets_the_reason_for_a_forced_release(clock: Clock) -> None:
         assert kinds(script)[-2:] == [ReleaseLocks, DestroySession]
 
 
+@pytest.mark.slow
 def test_unanswered_renewal_blocks_no_other(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     script = LockServer()
     script.renew = False
@@ -734,6 +737,7 @@ class DropsFirstWaiter(LockServer):
 AGAIN = [CreateSession, AcquireLocks, ReleaseLocks, DestroySession, CreateSession, AcquireLocks]
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("clock")
 def test_waiter_whose_session_expired_queues_again() -> None:
     script = DropsFirstWaiter()
@@ -745,6 +749,7 @@ def test_waiter_whose_session_expired_queues_again() -> None:
         assert not losses
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("clock")
 async def test_async_waiter_whose_session_expired_queues_again() -> None:
     script = DropsFirstWaiter()
@@ -754,6 +759,7 @@ async def test_async_waiter_whose_session_expired_queues_again() -> None:
             assert not lock.lost.is_set()
 
 
+@pytest.mark.processes
 def test_waiter_stays_queued_during_an_outage_longer_than_its_ttl(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -818,6 +824,7 @@ def test_exception_in_the_with_block_is_not_hidden() -> None:
             lock.check()
 
 
+@pytest.mark.processes
 async def test_async_lock_is_acquired_renewed_and_released(clock: Clock) -> None:
     script = LockServer()
     with fake_server(script) as server:
@@ -847,6 +854,7 @@ async def test_async_holder_learns_of_the_loss_before_the_ttl(clock: Clock) -> N
                 await lock.__aexit__(None, None, None)
 
 
+@pytest.mark.processes
 async def test_failing_loss_callback_does_not_affect_other_locks(clock: Clock) -> None:
     script = LockServer()
 
@@ -907,6 +915,7 @@ async def test_waiter_cancelled_before_it_has_a_session_leaves_none() -> None:
             assert kinds(script) == [CreateSession, DestroySession]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("together", "minimum", "maximum"), [(True, 1, 12), (False, 40, 1000)])
 def test_all_locks_of_a_client_are_renewed_together(clock: Clock, together: bool, minimum: int, maximum: int) -> None:
     """Servers of feature level 1 reply only for the first session, so they get one request for each."""

@@ -212,6 +212,7 @@ def test_expired_registration_is_renewed_for_all_writes_of_a_batch(client: Batch
     assert [request.body for request in requests_in(send)] == [Write(put().command, 78, number, 1) for number in (1, 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_try_start_write_sends_the_same_frames_as_start(seed: int) -> None:
     rng = random.Random(seed)

@@ -50,6 +50,7 @@ def test_users_settings_do_not_reach_children(monkeypatch: pytest.MonkeyPatch, t
     assert {"COORD_AGENT", "COORDD_NAME"}.isdisjoint(clean_environment(tmp_path))
 
 
+@pytest.mark.processes
 def test_daemon_becomes_ready_and_stops(tmp_path: Path) -> None:
     daemon = Daemon.start("d", python(READY), tmp_path / "d.log", os.environ)
     daemon.wait_ready(60)
@@ -61,6 +62,7 @@ def test_daemon_becomes_ready_and_stops(tmp_path: Path) -> None:
     again.kill()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("script", "error"),
     [
@@ -79,6 +81,7 @@ def test_early_exit_is_reported_in_one_line(tmp_path: Path, script: str, error: 
     assert str(raised.value) == error
 
 
+@pytest.mark.processes
 def test_lines_logged_before_start_returns_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class SlowParent(subprocess.Popen):
         def __init__(self, *arguments, **options) -> None:
@@ -90,6 +93,7 @@ def test_lines_logged_before_start_returns_are_kept(tmp_path: Path, monkeypatch:
         assert Daemon.start("d", python(f"print({line!r})"), tmp_path / "d.log", os.environ).lines() == [line]
 
 
+@pytest.mark.processes
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     ignoring = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {READY}"
     daemon = Daemon.start("d", python(ignoring), tmp_path / "d.log", os.environ)
@@ -97,6 +101,7 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     assert daemon.stop(0.1) == -signal.SIGKILL
 
 
+@pytest.mark.processes
 def test_children_die_with_their_parent(tmp_path: Path) -> None:
     """A child that is started with `guarded=False` survives its parent, which `coordctl demo --keep` relies on."""
     script = (
@@ -130,6 +135,7 @@ def test_wait_for_times_out() -> None:
         wait_for("the moon", lambda: None, 0.05)
 
 
+@pytest.mark.processes
 def test_command_is_killed_before_its_descendants_are_searched() -> None:
     """On a busy host the search may outlast the lock."""
     command = subprocess.Popen(["sleep", "60"])

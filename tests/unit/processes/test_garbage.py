@@ -8,6 +8,7 @@ import pytest
 from tests.unit.processes import garbage_scenarios
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", garbage_scenarios.SCENARIOS)
 def test_collector(scenario: str) -> None:
     command = [sys.executable, garbage_scenarios.__file__, scenario]

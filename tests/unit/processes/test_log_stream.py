@@ -24,6 +24,7 @@ def test_lines_come_in_order_and_whole(tmp_path: Path) -> None:
     os.close(descriptor)
 
 
+@pytest.mark.processes
 def test_lines_lost_on_a_full_disk_are_counted_once_there_is_space(tmp_path: Path) -> None:
     descriptor = os.open("/dev/full", os.O_WRONLY)
     stream = LogStream(descriptor)

@@ -68,6 +68,7 @@ def decommission(lab: LabCluster, *names: str) -> None:
     lab.disconnected -= set(names)
 
 
+@pytest.mark.slow
 @seeds
 def test_leadership_transfers(seed: int) -> None:
     """Ported from FuzzyLeadershipTransfer."""
@@ -155,6 +156,7 @@ def test_partitioned_server_is_removed(seed: int) -> None:
     writer.verify()
 
 
+@pytest.mark.slow
 @seeds
 def test_leader_is_partitioned_with_a_minority(seed: int) -> None:
     """Ported from LeaderPartitions."""
@@ -172,6 +174,7 @@ def test_leader_is_partitioned_with_a_minority(seed: int) -> None:
     writer.verify()
 
 
+@pytest.mark.slow
 @seeds
 @pytest.mark.parametrize("slow", ["abcde", "ab"])
 def test_slow_votes(slow: str, seed: int) -> None:

@@ -370,6 +370,7 @@ def test_figure_8_unreliable(seed: int) -> None:
     lab.all_equal()
 
 
+@pytest.mark.slow
 @seeds
 @pytest.mark.parametrize("link", [RELIABLE, UNRELIABLE], ids=["reliable", "unreliable"])
 def test_churn(link: LinkQuality, seed: int) -> None:
@@ -460,6 +461,7 @@ def test_snapshot_basic() -> None:
     assert all(len(lab[name].disk.entries) <= 11 for name in lab.names)
 
 
+@pytest.mark.slow
 @seeds
 @pytest.mark.parametrize("link", [RELIABLE, UNRELIABLE], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize(("cut", "crash"), [(True, False), (False, True)], ids=["cut", "crashed"])

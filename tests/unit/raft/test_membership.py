@@ -307,6 +307,7 @@ def test_rule_71_new_leader_refuses_a_removal_until_it_has_heard_all_voters() ->
     assert isinstance(change(cluster, remove("b")).change, Accepted)
 
 
+@pytest.mark.slow
 def test_dead_voter_and_standby_swap_once_the_standby_has_caught_up() -> None:
     cluster, leader = with_leader()
     cluster.add("d", empty=True)

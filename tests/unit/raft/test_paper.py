@@ -88,6 +88,7 @@ def test_candidate_yields_to_a_leader(term: Term) -> None:
     assert (server.role, server.replica.term, server.replica.leader) == (Role.FOLLOWER, term, "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE])
 def test_election_timeouts_are_randomized(role: Role) -> None:
     """Section 3.4: "election timeouts are chosen randomly from a fixed interval". Here [T, 2T)."""

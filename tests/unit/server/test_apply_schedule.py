@@ -62,6 +62,7 @@ def client() -> Iterator[FollowerClient]:
             yield client
 
 
+@pytest.mark.slow
 def test_follower_applies_after_a_delay_or_when_many_entries_wait(client: FollowerClient) -> None:
     assert client.follower.daemon._sleep() <= DELAY_S + 1e-6
     client.cluster._clock.advance(DELAY_S)

@@ -27,6 +27,7 @@ def test_instance_with_very_many_checks_is_streamed_in_slices(
     assert work.maximum < 1_500 < 5_000 < work.total
 
 
+@pytest.mark.slow
 def test_critical_services_are_removed_if_the_scan_exceeds_its_budget(upgraded: RequestHarness) -> None:
     server = upgraded
     server.budget.query = 0

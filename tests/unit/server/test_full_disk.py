@@ -102,6 +102,7 @@ def test_disk_stays_full_until_the_state_commits(harness: NodeHarness, monkeypat
     assert events == ["disk full"]
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mounts")
 @pytest.mark.parametrize("delay", ["no tick", "slow checkpoint", "applying paused"])
 def test_writes_are_refused_while_a_checkpoint_still_fits(on_small_disk: CompactionFixture, delay: str) -> None:

@@ -65,6 +65,7 @@ def keys_in(body: object) -> int:
     return len(expect(KvPairs, body.value).pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [DELETE, KvDeleteTree("k"), DestroySession(LEASE), Transaction((Step(change=KvDeleteTree("k")),))],

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 BUSY = """
 import sys, threading
 from coordd.server import main

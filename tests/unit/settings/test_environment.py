@@ -188,6 +188,7 @@ def check_server(*options: str, **variables: str) -> tuple[int, str]:
     return done.returncode, done.stderr
 
 
+@pytest.mark.slow
 def test_check_flag_validates_variables(tmp_path: Path) -> None:
     key = tmp_path / "server.key"
     write_key_file(key, generate())

@@ -81,6 +81,7 @@ def promtool_test(directory: Path, series: list[dict[str, str]], checks: list[di
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize(
     ("label", "clusters", "end"),
@@ -106,6 +107,7 @@ def test_each_incident_raises_only_its_alerts_until_it_ends(
     promtool_test(tmp_path, series, checks)
 
 
+@pytest.mark.slow
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize(
     ("overrides", "alerts"),

@@ -411,6 +411,7 @@ def test_request_that_spans_clusters_is_refused(main: StateHarness) -> None:
     assert isinstance(main.run(c.Transaction(both[1:])), Transacted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_no_write_is_lost_during_random_moves(main: StateHarness, group: StateHarness, seed: int) -> None:
     """Each write takes effect in at most one cluster."""

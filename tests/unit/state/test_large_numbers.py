@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+import pytest
 
 from coordd.messages.archive import BeginRestore
 from coordd.messages.command import KvPut, RaiseFeatureLevel, command_decoder, encode
@@ -31,6 +32,7 @@ def varied(value: Any, number: int) -> Iterator[Any]:
                 yield (*value[:position], part, *value[position + 1 :])
 
 
+@pytest.mark.slow
 def test_large_numbers_do_not_crash_the_state_machine(state: StateHarness) -> None:
     tried = 0
     for command in STORY:

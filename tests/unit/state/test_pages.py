@@ -60,6 +60,7 @@ def test_hidden_keys_do_not_count_towards_the_size_limit(
     assert answer == state.value(q.KvList("a/", keys_only=keys_only))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("authorizer", [None, SOME], ids=["everything", "some"])
 @pytest.mark.parametrize(
     "query",

@@ -10,6 +10,7 @@ from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -31,6 +32,8 @@ from tests.unit.state.random_logs import (
     random_modelled,
     random_steps,
 )
+
+pytestmark = pytest.mark.slow
 
 
 @given(

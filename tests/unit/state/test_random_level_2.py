@@ -34,6 +34,8 @@ from coordd.state.machine import Machine, QueryAnswer
 from tests.support.seeds import seeded_rng
 from tests.support.state.harness import LOCK_FLAGS, SECOND, SEMAPHORE_FLAGS, covers, entry, result_of, rows, with_rules
 
+pytestmark = pytest.mark.slow
+
 SOME = with_rules('{"key_prefix": {"a": "read"}, "node": {"a": "read"}, "service_prefix": {"": "read"}}')
 LIMITS = Limits(topics=16, events=3, held_by_one_session=3, replies_for_one_client=3)
 STEPS = 1_500

@@ -18,6 +18,7 @@ def test_every_level_has_its_file() -> None:
     assert set(FILES) == expected, "record the new level: python -m tests.unit.state.recording"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_rule_93_recorded_log_of_a_level_has_the_same_results_and_digests(path: Path) -> None:
     recorded = recording.load(path)
@@ -27,6 +28,7 @@ def test_rule_93_recorded_log_of_a_level_has_the_same_results_and_digests(path: 
         assert line == then, f"{path.name}: entry {then.index} ({then.kind}) has another result or digest now"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_recorded_log_has_the_same_digest_in_one_batch(path: Path) -> None:
     recorded = recording.load(path)

@@ -30,6 +30,7 @@ def temporary_files() -> set[str]:
     return {path for path in paths if "etilqs" in path}
 
 
+@pytest.mark.slow
 def test_topics_with_long_names_are_reaped_without_a_temporary_file() -> None:
     """Without a writable temporary directory, all servers would stop at the same entry."""
     state = StateHarness(limits=Limits(topics=8))

@@ -2,6 +2,7 @@
 
 from typing import get_args
 
+import pytest
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
@@ -108,6 +109,7 @@ def test_every_query_and_command_is_covered() -> None:
     assert {type(command_of(batch[-1][1])) for batch in every_command()} >= set(get_args(c.Command))
 
 
+@pytest.mark.slow
 def test_every_change_of_a_result_raises_the_index_and_wakes_the_subscription() -> None:
     changed: set[q.Query] = set()
     missed = replay(field_changes(), changed) + replay(every_command(), changed)

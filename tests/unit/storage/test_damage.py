@@ -321,6 +321,7 @@ def test_free_list_with_a_live_page_is_refused(stopped: Path) -> None:
     assert_refused(stopped, "raft.db is damaged")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_damaged_checkpointed_wal_yields_no_mixed_log(tmp_path: Path, seed: int) -> None:
     """SQLite replays the WAL's valid prefix over newer pages, and the result must not be accepted."""
@@ -360,6 +361,7 @@ def test_files_are_synced_before_they_are_read(crashed: Path, monkeypatch: pytes
     assert before_reading >= {"raft.db-wal", "raft.db"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -398,6 +400,7 @@ def _empty(name: str) -> Callable[[Path], object]:
     return lambda data_dir: (data_dir / name).write_bytes(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "text"),
     [

@@ -169,6 +169,7 @@ def test_start_on_a_full_disk_uses_the_reserve(tmp_path: Path) -> None:
         store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mounts")
 def test_compaction_needs_little_free_space(tmp_path: Path) -> None:
     """A third of a 24 MiB log is compacted with 5 MiB free."""
@@ -256,6 +257,7 @@ def test_file_system_without_a_reported_size_is_not_full(tmp_path: Path, monkeyp
     store.close()
 
 
+@pytest.mark.slow
 def test_start_without_space_reports_how_much_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = filled(tmp_path / "data", 1000, size=3000)
     directory = copy_of(tmp_path / "data")

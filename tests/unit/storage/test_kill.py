@@ -6,8 +6,12 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from coordd.storage.log_store import LogStore
 from tests.support.storage.raft_log import NAME, contents
+
+pytestmark = pytest.mark.processes
 
 WRITER = """
 import random, sys

@@ -4,6 +4,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -13,6 +14,8 @@ from coordd.storage.log_store import LogStore
 from coordd.storage.recovery import Recovered
 from coordd.types import Base, HardState, LogSlice, LogWrite
 from tests.support.storage.raft_log import CANDIDATE, NAME, contents, copy_of, entry, run_upkeep
+
+pytestmark = pytest.mark.slow
 
 
 class LogHistory(RuleBasedStateMachine):

@@ -114,6 +114,7 @@ def test_file_system_that_cannot_reserve_space_still_works(tmp_path: Path, monke
     assert reserve.whole
 
 
+@pytest.mark.slow
 def test_reserve_is_created_later_if_descriptors_run_out(tmp_path: Path) -> None:
     reserve = Reserve(tmp_path, MIB)
     with no_descriptors():

@@ -143,6 +143,7 @@ def test_writeback_is_started_for_the_wal_of_a_live_state(
     assert begun == [Path(f"{store.path(live[0])}-wal")]
 
 
+@pytest.mark.slow
 def test_failed_writeback_is_ignored(store: SnapshotStore, live: LiveFile) -> None:
     store.start_writeback(store.new_name(7))  # it has no WAL
     with no_descriptors():

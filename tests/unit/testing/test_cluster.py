@@ -19,6 +19,8 @@ from coordd.testing.programs import LocalAgent
 from tests.support.launchers import command_launcher
 from tests.support.waiting import TIMEOUT_S, wait_for
 
+pytestmark = pytest.mark.processes
+
 PROJECT = """
 import subprocess, sys
 from coordd.client import Client

@@ -32,6 +32,8 @@ from coordd.messages.command import KvPut
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
 
+pytestmark = pytest.mark.processes
+
 HttpKind = type[HttpClient] | type[AsyncHttpClient]
 
 DENIED = """

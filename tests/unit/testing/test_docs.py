@@ -11,6 +11,8 @@ from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.testing.programs import documented_programs, with_long_timeouts
 
+pytestmark = pytest.mark.processes
+
 NOT_STANDALONE = ("pytest_plugins", "sys.argv", "Shards(", "Service(")
 """Marks fragments, and programs that need peers. test_recipes.py and test_ephemeral.py run the latter."""
 FOLLOWS = "client.changes("

@@ -17,6 +17,8 @@ from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.testing.programs import with_long_timeouts
 
+pytestmark = pytest.mark.processes
+
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 TTL = 3600.0
 PROGRAM = """

@@ -21,6 +21,8 @@ from coordd.messages.query import ListLocks
 from coordd.testing import Cluster, LocalAgent
 from tests.support.waiting import TIMEOUT_S, eventually
 
+pytestmark = pytest.mark.processes
+
 TTL = 3600.0
 KINDS = ["Client", "AsyncClient", "HttpClient", "AsyncHttpClient"]
 

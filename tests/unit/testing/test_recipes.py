@@ -18,6 +18,8 @@ from coordd.testing import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.testing.programs import PROGRAM, with_long_timeouts
 
+pytestmark = pytest.mark.processes
+
 PAGE = Path(__file__).parents[3] / "docs" / "recipes.md"
 SHORT_TTL = 12
 """The TTL in tests that wait for the session of a killed or paused process to expire."""

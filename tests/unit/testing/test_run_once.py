@@ -9,6 +9,8 @@ from coordd.messages.query import KvPair
 from coordd.testing import Cluster
 from tests.unit.cli.small_cluster import coordctl
 
+pytestmark = pytest.mark.processes
+
 
 def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> None:
     done = []
@@ -25,7 +27,7 @@ def test_late_host_repeats_no_turn(client: Client, coordd_server: Cluster) -> No
 def test_turn_that_cannot_be_encoded_is_not_run(client: Client, coordd_server: Cluster) -> None:
     line = ("lock", "nightly", "--once", "\udcff", "--", "echo", "working")
     ran = coordctl(*line, environment=coordd_server.environment)
-    assert (ran.returncode > 0, ran.stdout) == (True, ""), ran.stderr
+    assert (ran.returncode, ran.stdout, "Traceback" in ran.stderr) == (2, "", False), ran.stderr
     with pytest.raises(InvalidError):
         run_once(client, "nightly", "\udcff", lambda _: pytest.fail("begun"))
 

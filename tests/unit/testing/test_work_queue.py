@@ -7,6 +7,8 @@ import pytest
 from coordd.client import Client, WorkQueue, jobs
 from coordd.errors import InvalidError, NoJobError
 
+pytestmark = pytest.mark.processes
+
 TTL = 3600.0
 AT_ONCE = 0.0
 

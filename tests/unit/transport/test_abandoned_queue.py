@@ -7,6 +7,10 @@ libzmq 4.3.5 aborts if one of its heartbeats falls due on a closed connection th
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.processes
+
 ACTOR = """
 import time
 from coordd.transport.clients import ClientSocket, Connection

@@ -72,6 +72,7 @@ def test_request_gets_its_reply(clients: ClientSocket, outside: Context) -> None
     connection.close()
 
 
+@pytest.mark.slow
 def test_connect_without_descriptors_fails_cleanly(clients: ClientSocket, outside: Context) -> None:
     with no_descriptors(), pytest.raises(TransportError, match="Too many open files"):
         Connection.to_server(outside, clients.address, PAIR.public, generate())
@@ -110,6 +111,7 @@ def test_send_to_a_client_that_does_not_read_fails(clients: ClientSocket, outsid
     connection.close()
 
 
+@pytest.mark.processes
 def test_unread_large_answers_are_bounded_in_bytes(clients: ClientSocket, outside: Context) -> None:
     """Small replies still fit, and large ones fit again once the earlier ones are read."""
     reader = open_socket(outside, zmq.DEALER, queue=1)  # or ZeroMQ would read ahead
@@ -139,6 +141,7 @@ def test_unread_large_answers_are_bounded_in_bytes(clients: ClientSocket, outsid
     reader.close()
 
 
+@pytest.mark.processes
 def test_client_that_pauses_for_seconds_loses_no_reply(clients: ClientSocket, outside: Context) -> None:
     """The kernel must not close its connection as dead."""
     reader = open_socket(outside, zmq.DEALER, queue=1)
@@ -156,6 +159,7 @@ def test_client_that_pauses_for_seconds_loses_no_reply(clients: ClientSocket, ou
     reader.close()
 
 
+@pytest.mark.processes
 def test_pending_handshake_is_not_restarted(
     clients: ClientSocket, inside: tuple[Context, Gate], outside: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +221,7 @@ def test_wrong_key_is_distinguished_from_an_absent_server(clients: ClientSocket,
         opened.close()
 
 
+@pytest.mark.processes
 def test_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Context) -> None:
     context, gate = inside
     address = own_address()
@@ -233,6 +238,7 @@ def test_lost_connection_stays_lost(inside: tuple[Context, Gate], outside: Conte
         opened.close()
 
 
+@pytest.mark.processes
 def test_loss_between_two_checks_is_detected(inside: tuple[Context, Gate], outside: Context) -> None:
     context, gate = inside
     address = own_address()

@@ -249,6 +249,7 @@ def test_deliveries_during_a_scan_never_count_as_buffered(monkeypatch: pytest.Mo
         assert [server.listener._buffered_bytes(connection, 0.0) for _ in range(3)] == [0, 0, 0]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("size", [15_000, MIB])
 def test_total_limit_on_replies_disconnects_clients_that_do_not_read(size: int) -> None:
     with serving(unsent_bytes=24 * MIB) as server:

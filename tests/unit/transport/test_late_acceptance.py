@@ -29,6 +29,7 @@ def sides() -> Iterator[tuple[PeerSockets, Gate, str, PeerSockets]]:
         close_context(context)
 
 
+@pytest.mark.processes
 def test_key_accepted_later_can_connect(sides: tuple[PeerSockets, Gate, str, PeerSockets]) -> None:
     here, gate, key, there = sides
     assert stays_false(lambda: bool(there.connected_peers()))

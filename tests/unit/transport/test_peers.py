@@ -148,6 +148,7 @@ def test_queued_messages_are_dropped_with_their_connection(servers: list[PeerEnd
     servers[1] = again
 
 
+@pytest.mark.processes
 def test_unchanged_peers_keep_their_connection(servers: list[PeerEndpoint]) -> None:
     first, second = servers
     third = PeerEndpoint()

@@ -174,6 +174,7 @@ def test_sender_is_the_key_whatever_routing_id_it_claims() -> None:
         peers.close()
 
 
+@pytest.mark.processes
 def test_unknown_key_is_refused_and_logged_once() -> None:
     mine, impostor = generate(), generate()
     refusals: list[tuple[str, str]] = []
@@ -218,6 +219,7 @@ def test_accepted_set_changes_while_running() -> None:
         peers.close()
 
 
+@pytest.mark.processes
 def test_no_client_is_accepted_without_a_gate() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
@@ -233,6 +235,7 @@ def test_no_client_is_accepted_without_a_gate() -> None:
         clients.close()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("domain", ["RAFT", "other"])
 def test_unknown_domain_accepts_no_client(domain: str) -> None:
     mine, theirs = generate(), generate()
@@ -248,6 +251,7 @@ def test_unknown_domain_accepts_no_client(domain: str) -> None:
         router.close()
 
 
+@pytest.mark.processes
 def test_client_with_another_server_key_does_not_connect() -> None:
     mine, theirs = generate(), generate()
     with gated_context() as (context, gate), zmq_context() as outside:
@@ -258,6 +262,7 @@ def test_client_with_another_server_key_does_not_connect() -> None:
         clients.close()
 
 
+@pytest.mark.processes
 def test_client_without_curve_is_refused() -> None:
     with gated_context() as (context, gate), zmq_context() as outside:
         clients = ClientSocket.on_network(context, generate(), "127.0.0.1:0", gate)

@@ -8,6 +8,8 @@ from tests.correctness.model_check.mirror.move_model import MOVES, MoveModel
 from tests.correctness.model_check.search import Result, search
 from tests.correctness.sim.mutation import Edit, planted
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 
 

@@ -8,6 +8,8 @@ from tests.correctness.model_check.raft.scopes import SCOPES
 from tests.correctness.model_check.raft.search import search
 from tests.correctness.sim.mutation import planted
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 
 

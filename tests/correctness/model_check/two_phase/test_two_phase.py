@@ -5,6 +5,8 @@ import pytest
 from tests.correctness.model_check.search import search
 from tests.correctness.model_check.two_phase.model import BUGS, SCOPES, TwoPhaseModel
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 
 

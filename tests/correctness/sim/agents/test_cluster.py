@@ -43,6 +43,7 @@ async def test_token_has_only_its_permissions(cluster: SimulatedCluster) -> None
         await client.kv_put("b", b"1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "pause", "partition"])
 async def test_writes_continue_after_a_fault_of_the_leader(cluster_of_three: SimulatedCluster, fault: str) -> None:
     cluster, leader = cluster_of_three, cluster_of_three.leader

@@ -2,11 +2,14 @@
 
 import io
 
+import pytest
+
 from tests.correctness.sim.agents.simulation import run
 
 SEED = 3
 
 
+@pytest.mark.slow
 def test_seed_reproduces_its_run() -> None:
     first, second = io.StringIO(), io.StringIO()
     outcome = run(SEED, first)

@@ -35,6 +35,7 @@ async def put_in_bursts(host: SimulatedHost, revisions: dict[str, int]) -> None:
                 await asyncio.sleep(0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_batched_puts_take_effect_once_under_faults(seed: int) -> None:

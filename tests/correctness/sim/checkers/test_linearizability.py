@@ -74,6 +74,7 @@ def history(
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "draw"), OBJECTS)
 def test_checker_agrees_with_brute_force(model: Model[Any], draw: Callable[..., Any]) -> None:
     verdicts = []

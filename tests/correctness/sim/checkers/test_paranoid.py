@@ -366,6 +366,7 @@ def test_all_requests_are_answered_in_time_after_healing() -> None:
 # --- in a run -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_run_reports_everything_to_its_checker() -> None:
     with memory_directory() as directory:
         sim = Simulation(Options(8, seconds=5, paranoid=True), directory)  # a seed with a watcher

@@ -66,6 +66,7 @@ class HistoryFollower:
         return self.following is not None and self.following._query.revision >= last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [4])
 def test_every_change_is_seen_once_and_in_order(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     sim: Any = Simulation(Options(seed, seconds=12), tmp_path)

@@ -129,6 +129,7 @@ def test_partition_shape_cuts_some_links_but_not_all(shape: str) -> None:
     assert len(set(links)) < len(NAMES) * (len(NAMES) - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: int, directory: Path) -> None:
     sim = Simulation(Options(seed), directory)
@@ -153,6 +154,7 @@ def test_power_failure_keeps_finished_writes_and_a_prefix_of_the_others(seed: in
     reopened.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_power_failure_during_background_work_keeps_the_state_intact(seed: int, directory: Path) -> None:
     env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"helper/{seed}")
@@ -208,6 +210,7 @@ def test_torn_write_spares_unwritten_bytes_of_a_sector(seed: int) -> None:
     assert torn(before, before + b"new", rng)[: len(before)] == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_bit_flip_in_the_log_never_loses_entries_silently(seed: int, directory: Path) -> None:
     env, rng = Simulation(Options(seed), directory).env, SeededRandom(f"flip/{seed}")
@@ -234,6 +237,7 @@ def test_bit_flip_in_the_log_never_loses_entries_silently(seed: int, directory: 
     again.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flipped", [8, 2000])
 def test_bit_flip_in_an_unread_wal_frame_is_detected_at_the_next_start(flipped: int, directory: Path) -> None:
     """In seed 4215, the flip was in a WAL that had been checkpointed completely."""
@@ -358,6 +362,7 @@ def test_liveness_timeout_covers_the_longest_election_timer() -> None:
             assert sim.liveness_timeout >= longest + 20.0
 
 
+@pytest.mark.slow
 def test_convergence_waits_for_a_leadership_transfer() -> None:
     """In seeds 11815 and 12938, the leader was handing over to a server of higher priority when all had caught up."""
     converge = Simulation._converge
@@ -375,6 +380,7 @@ def test_convergence_waits_for_a_leadership_transfer() -> None:
         assert not run(Options(4, 2.0)).failure
 
 
+@pytest.mark.slow
 def test_disk_stall_ends_with_the_first_phase() -> None:
     """In seed 4473, a healed disk completed its pending write only at the original end of the stall."""
     with mock.patch.object(Faults, "_draw_duration", return_value=100.0):

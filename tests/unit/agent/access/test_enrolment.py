@@ -27,6 +27,8 @@ from tests.support.waiting import wait_for
 from tests.unit.agent.support.cluster import secret_hash
 from tests.unit.agent.support.processes import HOST, ServerProcess, bootstrap_acls, new_agent
 
+pytestmark = pytest.mark.processes
+
 
 def nodes(client: Client) -> set[str]:
     result = client.read(ListNodes()).value

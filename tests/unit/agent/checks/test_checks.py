@@ -262,6 +262,7 @@ def alias(registry: Registry, check_id: str = "service:web") -> tuple[str, str]:
     return state.status, state.output
 
 
+@pytest.mark.processes
 async def test_alias_follows_the_worst_check_of_its_target() -> None:
     runner: CheckRunner | None = None
     registry = Registry(lambda checks: runner.checks_changed() if runner else None)

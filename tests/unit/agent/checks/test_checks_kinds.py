@@ -61,6 +61,7 @@ async def test_udp_check_passes_on_a_reply() -> None:
     transport.close()
 
 
+@pytest.mark.processes
 async def test_udp_passes_in_silence_and_is_critical_when_refused() -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
@@ -167,6 +168,7 @@ def nginx(tmp_path: Path, certificate: Path) -> Iterator[str]:
     server.wait()
 
 
+@pytest.mark.processes
 @pytest.mark.needs("nginx")
 async def test_http2_ping_of_nginx_with_tls(nginx: str) -> None:
     async with asyncio.timeout(60):
@@ -187,6 +189,7 @@ def shell(command: str) -> CheckSpec:
     return CheckSpec(script=("sh", "-c", command))
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("command", "status", "output"),
     [
@@ -213,6 +216,7 @@ def has_ended(process: int) -> bool:
         return True
 
 
+@pytest.mark.processes
 async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path) -> None:
     path = tmp_path / "pid"
     known = set(psutil.Process().children())
@@ -229,6 +233,7 @@ async def test_script_cancelled_while_starting_leaves_no_process(tmp_path: Path)
     await eventually(lambda: has_ended(child))
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("end", ["exit 0", "wait"])
 async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) -> None:
     path = tmp_path / "pid"
@@ -245,11 +250,13 @@ async def test_child_processes_of_a_script_are_killed(end: str, tmp_path: Path) 
     await eventually(lambda: has_ended(child))
 
 
+@pytest.mark.processes
 async def test_missing_script_raises() -> None:
     with pytest.raises(FileNotFoundError):
         await script(CheckSpec(script=("/no/such/program",)), NETWORK)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("inspected", "code", "status"),
     [("echo true", 1, "warning"), ("echo false", 1, "critical"), ("exit 1", 1, "critical"), ("exit 1", 0, "passing")],
@@ -275,6 +282,7 @@ esac
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("unit", "status", "output"),
     [
@@ -300,6 +308,7 @@ async def test_systemd_unit_must_be_active(
 # --- this host --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.processes
 def test_process_check_counts_live_processes_by_name(tmp_path: Path) -> None:
     name = f"one-{os.getpid()}"  # unique among concurrent runs
     program = tmp_path / name

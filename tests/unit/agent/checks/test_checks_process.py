@@ -18,6 +18,8 @@ from tests.support.ports import own_ports
 from tests.support.waiting import wait_for
 from tests.unit.agent.support.processes import HOST, AgentProcess
 
+pytestmark = pytest.mark.processes
+
 NAME_SERVER = "127.0.53.1"
 """A loopback address that no other test uses."""
 

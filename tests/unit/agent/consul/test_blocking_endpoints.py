@@ -220,6 +220,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("virtual_time")
 async def test_every_change_raises_the_index_and_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,

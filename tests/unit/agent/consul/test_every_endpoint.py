@@ -4,6 +4,7 @@ import asyncio
 import random
 from urllib.parse import quote, urlencode
 
+import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ from tests.unit.agent.support.socket_loop import SocketLoop
 GENERAL = ("filter", "near", "node-meta", "dc", "pretty", "stale", "consistent", "cached", "index", "wait", "token")
 
 
+@pytest.mark.slow
 @seed(7)
 @settings(
     max_examples=8, deadline=None, suppress_health_check=list(HealthCheck), database=None, phases=[Phase.generate]

@@ -81,6 +81,7 @@ def registered(check: CheckDetails, service: ServiceDetails) -> Register:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", list(malformed_commands()), ids=lambda command: str(msgspec.json.encode(command)[40:100])
 )

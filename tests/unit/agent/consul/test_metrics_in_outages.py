@@ -8,6 +8,8 @@ from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.unit.agent.consul.prometheus import samples
 
+pytestmark = pytest.mark.slow
+
 SCRAPER = "prometheus"
 NAMES = ("s1", "s2", "s3")
 

@@ -16,6 +16,8 @@ from tests.unit.access import permission_matrix
 from tests.unit.access.reuse import Reused
 from tests.unit.agent.consul.served import ConsulApi, Response
 
+pytestmark = pytest.mark.slow
+
 TRIED = [row for row in ENDPOINTS if (row.method, row.path) not in permission_matrix.NOT_TRIED]
 
 

@@ -11,6 +11,7 @@ from tests.unit.agent.support.cases import for_each
 NAMES = ("/a", "a//b", "//", "a/", "a//", "http://10.0.0.1:80/x", "a/../b", "a/./b", "..", ".", "/", "a/b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("way", ["/v1/kv/{}?", "/v1/kv/?key={}&"])
 async def test_key_with_unusual_segments_is_addressed_exactly(consul: ConsulApi, name: str, way: str) -> None:
@@ -56,6 +57,7 @@ async def test_path_with_empty_segments_redirects_unless_its_key_exists(consul: 
     assert (await consul.get("/v1/kv/a/b?raw")).body == b"other"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("safe", ["", "/"])
 async def test_service_with_any_id_can_be_deregistered(consul: ConsulApi, name: str, safe: str) -> None:

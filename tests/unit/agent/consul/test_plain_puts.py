@@ -41,6 +41,7 @@ def spy_on_posts(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> list[tup
     return posts
 
 
+@pytest.mark.slow
 async def test_plain_and_routed_puts_agree(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     await consul.cluster.apply(AclStart("root", secret_hash("root")))
     await consul.cluster.apply(AclPutPolicy("p", '{"key_prefix": {"app": "write"}}'))

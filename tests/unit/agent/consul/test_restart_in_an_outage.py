@@ -10,6 +10,8 @@ from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.unit.agent.consul.random_bodies import ENDLESS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def host(cluster_of_three: SimulatedCluster) -> SimulatedHost:

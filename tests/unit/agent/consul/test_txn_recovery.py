@@ -32,6 +32,7 @@ def lose_response(consul: ConsulApi, *meanwhile: Command) -> list[Transacted]:
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operations", "meanwhile"),
     [

@@ -24,6 +24,7 @@ def check_invariants(packed: PacketCache) -> None:
     assert named == {(query, key) for key, entry in entries.items() for query in entry.queries}
 
 
+@pytest.mark.slow
 def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 16)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", math.inf)
@@ -39,6 +40,7 @@ def test_variants_cover_every_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     assert min(seen.values()) > 25
 
 
+@pytest.mark.slow
 def test_variant_generation_is_limited_by_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordd_agent.dns.resolver.HITS_PER_VARIANT", 1)
     monkeypatch.setattr("coordd_agent.dns.resolver.MAX_VARIANT_TIME_FRACTION", 1e-9)

@@ -68,6 +68,7 @@ def test_untruncated_answer_may_fill_512_compressed_bytes() -> None:
     assert sum(len(rrset) for rrset in reply.additional) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qtype", ["A", "SRV", "ANY"])
 def test_response_never_exceeds_the_requested_size(qtype: str) -> None:
     client = DnsClient(large(100, meta={"key": "v" * 60}))
@@ -91,6 +92,7 @@ def test_last_answer_is_kept_at_the_cost_of_additional_records() -> None:
     assert [rrset.rdtype for rrset in reply.additional] == [1]
 
 
+@pytest.mark.slow
 def test_tcp_response_holds_thousands_of_records() -> None:
     client = DnsClient(large(5000))
     assert 4_000 <= len(client.query("big.service.coord", tcp=True).answer[0]) <= 4096

@@ -23,6 +23,8 @@ from tests.unit.agent.dns.client import strings
 from tests.unit.agent.dns.programs import ask, catalog, check_names, documented_config, running
 from tests.unit.agent.dns.sockets import HOST, serving
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.needs("root", "dnsmasq")
 async def test_dnsmasq() -> None:

@@ -119,6 +119,7 @@ def test_malformed_options_are_a_format_error(options: bytes) -> None:
     assert message.question[0].name.to_text() == "a.coord."
 
 
+@pytest.mark.slow
 def test_mutated_packets_cause_no_error() -> None:
     outcome = run(8_000, seed=int.from_bytes(os.urandom(4), "big"))
     assert outcome.growth < MAX_GROWTH

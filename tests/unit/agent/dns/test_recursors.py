@@ -73,6 +73,7 @@ async def test_response_to_another_question_is_ignored() -> None:
         assert len((await udp(port, question("www.example.com"))).answer[0]) == 1
 
 
+@pytest.mark.processes
 async def test_recursors_are_tried_in_order_before_servfail() -> None:
     def silent(query: dns.message.Message) -> list[bytes]:
         return []

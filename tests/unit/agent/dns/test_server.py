@@ -234,6 +234,7 @@ async def test_dig() -> None:
         assert "SERVER: 127.0.0.1" in shown
 
 
+@pytest.mark.slow
 @pytest.mark.needs("mounts", "ip")
 def test_response_comes_from_the_queried_address() -> None:
     command = ["unshare", "--net", sys.executable, "-m", "tests.unit.agent.dns.any_address"]

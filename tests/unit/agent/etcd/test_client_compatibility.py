@@ -97,6 +97,7 @@ async def test_stream_errors_have_the_fields_of_etcd_3_5(etcd: EtcdApi) -> None:
     assert (error["code"], error["error"]) == (2, error["message"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "without_leader", "without_servers"),
     [

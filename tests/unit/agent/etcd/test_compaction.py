@@ -8,6 +8,8 @@ from coordd_agent.etcd.kv import _is_compacted_by_client
 from tests.support.state.harness import StateHarness
 from tests.unit.agent.etcd.served import EtcdApi
 
+pytestmark = pytest.mark.slow
+
 WRITES = 300
 """Enough to trigger retention, which runs every 256 events."""
 

@@ -239,6 +239,7 @@ async def agent(cluster: UnitCluster) -> Agent:
     return agent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_both_paths_agree(
     start_cluster: StartCluster, tasks: list[EagerTask], codes: list[int], monkeypatch: pytest.MonkeyPatch, seed: int
@@ -269,6 +270,7 @@ async def test_both_paths_agree(
     assert INTERNAL_ERRORS.count == errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("credential", ["login", "acl", "certificate"])
 async def test_calls_of_go_clients_need_no_task(agent: Agent, tasks: list[EagerTask], credential: str) -> None:
     async def call(method: str, request: Any) -> None:
@@ -335,6 +337,7 @@ async def test_cancelled_call_is_freed_before_the_cluster_replies(agent: Agent) 
     agent.assert_idle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fast", [True, False])
 @pytest.mark.parametrize(
     ("method", "key", "fault"),

@@ -64,6 +64,7 @@ def resume(client: GrpcClient, stream: int) -> None:
     client.client.acknowledge_received_data(len(client.data(stream)), stream)
 
 
+@pytest.mark.slow
 async def test_large_range_is_sent_at_one_revision_with_backpressure(client: GrpcClient, etcd: EtcdApi) -> None:
     revision, stream = etcd.state.index, await stall(client)
     assert pages_read(etcd) == len(KEYS) // 2
@@ -136,6 +137,7 @@ async def test_large_transaction_response_is_sent_in_slices(client: GrpcClient) 
     assert client.backend.memory.taken == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"limit": 5, "sort_order": 1}, {"count_only": True}, {"keys_only": True}])
 async def test_range_stream_merges_to_a_range(client: GrpcClient, etcd: EtcdApi, options: dict[str, Any]) -> None:
     stream = client.call("RangeStream", wire.RangeRequest(**PREFIX, **options))

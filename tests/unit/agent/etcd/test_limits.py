@@ -88,6 +88,7 @@ async def test_responses_before_first_write_have_previous_revision(etcd: EtcdApi
     assert response.responses[0].response_range.header.revision == response.header.revision == old + 2
 
 
+@pytest.mark.slow
 async def test_delete_range_removes_more_than_10000_keys_at_one_revision(etcd: EtcdApi) -> None:
     put_all(etcd.state, [b"a/%05d" % number for number in range(10_001)])
     response = await etcd.call("DeleteRange", **PREFIX)

@@ -58,6 +58,7 @@ def claims(etcd: EtcdApi) -> list[str]:
     return [key for key in keys if key != "job/.lock"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Lock", "Campaign"])
 @pytest.mark.parametrize(("query", "error"), OUTAGES)
 async def test_waiter_keeps_its_place(etcd: EtcdApi, method: str, query: type, error: type[CoorddError]) -> None:

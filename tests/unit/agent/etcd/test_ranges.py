@@ -23,6 +23,7 @@ from tests.support.state.harness import StateHarness
 from tests.support.state.ranges import random_range, within
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_ranges_follow_byte_order(seed: int) -> None:
     rng, state, keys = random.Random(seed), StateHarness(), set[bytes]()

@@ -68,6 +68,7 @@ def random_range(rng: random.Random) -> dict[str, Any]:
     return fields | {name: option for name, option in options.items() if rng.random() < 0.2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_replica_agrees_with_the_server(etcd: EtcdWithFeeds, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are small, so that writes arrive during loading. Some pushes are lost."""

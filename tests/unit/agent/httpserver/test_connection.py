@@ -40,6 +40,7 @@ async def server(echo: Echo) -> AsyncIterator[HttpServer]:
         yield server
 
 
+@pytest.mark.processes
 async def test_request_may_arrive_byte_by_byte(server: HttpServer, echo: Echo) -> None:
     whole = request("/a?b=c", "PUT", "X-Some: Thing", body=b"body")
     assert (await talk(server, whole)).endswith(b"\r\n\r\n/a body")
@@ -68,6 +69,7 @@ async def test_chunked_body_is_decoded(server: HttpServer) -> None:
     assert (await talk(server, head, b"3\r\nabc\r\n", b"2\r\nde\r\n0\r\n\r\n")).endswith(b"/a abcde")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "offer",
     [
@@ -239,6 +241,7 @@ async def test_blocking_request_keeps_its_time_when_others_are_pipelined(monkeyp
         writer.close()
 
 
+@pytest.mark.processes
 async def test_idle_connection_is_closed() -> None:
     async with serving(HttpSettings(idle_s=1)) as (server, _):
         assert (await talk(server, request(close=False))).endswith(b"/ ")

@@ -57,6 +57,7 @@ async def expire_during_setup(iterations: int, certificate: Path | None, is_surp
     assert INTERNAL_ERRORS.count == logged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("is_surplus", [False, True], ids=["ordinary", "surplus"])

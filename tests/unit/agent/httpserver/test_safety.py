@@ -125,6 +125,7 @@ PARAMETERS = {
 NOT_TRIED = ("/v1/agent/leave", "/v1/snapshot", "/v1/agent/monitor", "/v1/agent/metrics/stream")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parameters", "body"),
     [*(("", body) for body in BODIES.values()), *((query, None) for query in PARAMETERS.values())],

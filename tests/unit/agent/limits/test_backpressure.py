@@ -83,6 +83,7 @@ async def test_connection_stops_reading_at_its_backlog(monkeypatch: pytest.Monke
     await link.disconnect()
 
 
+@pytest.mark.slow
 async def test_calls_that_wait_for_others_have_no_limit_by_number() -> None:
     gate = Gate(waits=True)
     link = Http2Link([gate.method])

@@ -72,6 +72,7 @@ def test_unauthenticated_bodies_leave_memory_for_valid_tokens() -> None:
     assert fits("valid", "127.0.0.1", 300)
 
 
+@pytest.mark.processes
 def test_etcd_api_takes_250_connections_from_another_host(tmp_path: Path) -> None:
     port, dns_port, nobodys_port = own_ports(3)
     agent = AgentProcess(tmp_path, dns_port, nobodys_port)
@@ -88,6 +89,7 @@ def test_etcd_api_takes_250_connections_from_another_host(tmp_path: Path) -> Non
                 received += data
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("api", ["http", "etcd"])
 def test_agent_survives_more_connections_than_file_descriptors(tmp_path: Path, api: str) -> None:
     port, dns_port, nobodys_port = own_ports(3)

@@ -10,6 +10,7 @@ from tests.unit.agent.support.cluster import SETTLE_S
 from tests.unit.agent.support.cycles import no_frames_in_cycles
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "target"),
     [

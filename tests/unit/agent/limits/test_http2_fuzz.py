@@ -202,6 +202,7 @@ async def has_leader() -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
@@ -231,6 +232,7 @@ async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch
         await link.disconnect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_cached_header_blocks_decode_as_without_the_cache(seed: int) -> None:
     random = Random(seed)

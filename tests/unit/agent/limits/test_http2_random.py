@@ -192,6 +192,7 @@ class Session:
         pytest.fail(f"streams {list(self.calls)} hang")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_every_call_gets_its_reply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:  # backpressure all the time

@@ -70,6 +70,7 @@ async def test_lookup_after_a_change_waits_longer(
         await authorizers.of("root")
 
 
+@pytest.mark.slow
 async def test_invented_tokens_do_not_evict_valid_ones(cluster: UnitCluster) -> None:
     authorizers = await knowing_root(cluster)
     for number in range(1100):
@@ -106,6 +107,7 @@ async def test_lookups_of_unknown_tokens_are_bounded(cluster: UnitCluster, monke
     assert [type(error) for error in errors] == [DeniedError, DeniedError]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [2000, 16_000])
 async def test_long_tokens_are_not_kept(cluster: UnitCluster, length: int) -> None:
     authorizers, rates = await knowing_root(cluster), RateLimiter(10, lambda token: False)

@@ -426,6 +426,7 @@ async def test_invalid_container_is_logged_once_and_blocks_no_other(
     ]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("status", "content", "problem"),
     [

@@ -222,6 +222,7 @@ def test_service_with_more_checks_than_fit_one_write_begins_with_the_worst(host:
     assert host.anti_entropy.unsynced == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [40, MAX_ITEMS])
 def test_checks_that_move_along_a_chain_of_services_leave_none_passing(host: DiscoveryHarness, count: int) -> None:
     def services(shift: int) -> Iterator[ServiceWithChecks]:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -39,6 +40,8 @@ from coordd_agent.services.registrations import (
     set_maintenance,
 )
 from tests.unit.agent.services.discovery_harness import DiscoveryHarness
+
+pytestmark = pytest.mark.slow
 
 LIMIT_S = 60
 SAVED_WITHIN_S = 1.3

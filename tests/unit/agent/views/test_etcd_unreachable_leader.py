@@ -11,6 +11,8 @@ from coordd_agent.keys import feeds
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.grpc import Call
 
+pytestmark = pytest.mark.slow
+
 FAILOVER_S, HEALTHY_S = 10, 2
 """The times of docs/guarantees.md."""
 PUT, GRANT = "etcdserverpb.KV/Put", "etcdserverpb.Lease/LeaseGrant"

@@ -19,6 +19,8 @@ from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 WEB, NAME, CACHED = ServiceHealth("web"), "web.service.coord", "/v1/health/service/web?cached"
 OLD, NEW = "192.0.2.101", "192.0.2.102"
 FAILOVER_S, NEW_CLUSTER_S = 10.0, 20.0

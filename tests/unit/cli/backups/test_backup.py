@@ -28,6 +28,8 @@ from coordd_cli.settings import resolve
 from tests.unit.cli.small_cluster import TERM, SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 
+pytestmark = pytest.mark.processes
+
 Environment = dict[str, str]
 
 

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 from coordd.backups.archive_file import read_meta
 from coordd.backups.log_file import cluster_in, read_entries
 from coordd.messages.archive import FollowLog
@@ -15,6 +17,8 @@ from coordd.messages.command import KvPut
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import COORDCTL, Cli
+
+pytestmark = pytest.mark.processes
 
 Environment = dict[str, str]
 

@@ -315,6 +315,7 @@ def test_random_time_layouts_match_go() -> None:
         assert (layout, go_time(layout, MOMENT)) == (layout, go.get("written", ""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "reason"),
     [

@@ -84,6 +84,7 @@ def test_recursor_templates_are_resolved() -> None:
     assert any(remark.part == MISSING and "GetPublicIP" in remark.note for remark in result.remarks)
 
 
+@pytest.mark.processes
 def test_dropped_fields_of_definitions_are_reported(tmp_path: Path, environment: dict[str, str]) -> None:
     (tmp_path / "a.hcl").write_text(
         'server = true\nacl_agent_token = "t"\nservices {\n name = "a"\n tags = ["x"]\n tags = ["y"]\n socket_path = "/s"\n'

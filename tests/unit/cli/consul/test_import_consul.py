@@ -70,6 +70,7 @@ def test_settings_table_matches_the_settings_and_the_manual() -> None:
     )
 
 
+@pytest.mark.processes
 def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, tmp_path: Path) -> None:
     report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
@@ -107,6 +108,7 @@ def test_local_programs_get_the_local_address_after_the_import() -> None:
     assert (remark.part, remark.note[:13]) == (MISSING, "nothing to do")
 
 
+@pytest.mark.processes
 def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -> None:
     arguments = (*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     assert {row["state"] for row in run(*arguments)["files"]} == {"written"}
@@ -117,6 +119,7 @@ def test_import_is_idempotent_and_keeps_edited_files(run: Run, tmp_path: Path) -
     assert (tmp_path / "agent.toml").read_text() == "mine"
 
 
+@pytest.mark.processes
 def test_dry_run_writes_nothing_and_lists_services_that_would_leave_dns(run: Run, tmp_path: Path) -> None:
     (tmp_path / "web.json").write_text(
         '{"service": {"name": "web", "check": {"args": ["/bin/true"], "interval": "1s"}}}'
@@ -131,6 +134,7 @@ def test_dry_run_writes_nothing_and_lists_services_that_would_leave_dns(run: Run
     assert run(str(tmp_path), "--out", str(out), "--dry-run", "--server", SERVER)["leaves_dns"] == []
 
 
+@pytest.mark.processes
 def test_settings_that_the_agent_would_refuse_are_reported(run: Run, tmp_path: Path) -> None:
     (tmp_path / "web.json").write_text('{"service": {"name": "web", "port": "8080"}}')
     (tmp_path / "tls.hcl").write_text('ports { https = 8501 }\ntls { https { cert_file = "/no/such.pem" } }')
@@ -144,6 +148,7 @@ def test_settings_that_the_agent_would_refuse_are_reported(run: Run, tmp_path: P
     assert 'port = "8080": must be a whole number' in reason
 
 
+@pytest.mark.processes
 def test_check_program_that_the_service_user_cannot_run_is_reported(run: Run, tmp_path: Path) -> None:
     program = tmp_path / "check.sh"
     program.write_text("#!/bin/sh\n")
@@ -160,6 +165,7 @@ def test_check_program_that_the_service_user_cannot_run_is_reported(run: Run, tm
     assert "no such program" in rows[1]["reason"]
 
 
+@pytest.mark.processes
 def test_client_host_needs_the_server_option(run: Run, environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.hcl").write_text('node_name = "h1"')
     out = tmp_path / "out"
@@ -215,6 +221,7 @@ def test_invalid_values_are_reported_and_the_others_imported() -> None:
     assert notes["dns_config.udp_answer_limit"][0] == DIFFERS
 
 
+@pytest.mark.processes
 def test_service_defined_in_two_files_is_reported_with_their_names(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "10.0.0.5"}')
     for name in ("b.json", "c.json"):
@@ -338,6 +345,7 @@ def test_disabled_http_port_stays_disabled(settings: dict[str, Any]) -> None:
         assert converted({"client_addr": client_addr, **settings}).agent["http"] == {"address": ""}
 
 
+@pytest.mark.processes
 def test_ca_directory_becomes_a_file(run: Run, tmp_path: Path) -> None:
     directory = tmp_path / "ca"
     directory.mkdir()
@@ -352,6 +360,7 @@ def test_ca_directory_becomes_a_file(run: Run, tmp_path: Path) -> None:
     assert converted(given).agent["http"]["tls"]["client_ca_file"] == "client-ca.pem"
 
 
+@pytest.mark.processes
 def test_host_without_a_detectable_address_gets_advice(environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "no.address"}')
     done = coordctl(
@@ -424,6 +433,7 @@ MANAGEMENT, TEAM_TOKEN = "b3a1f0c2-5d64-4e0f-9c4e-2f1a7d9e6b10", "6f2a1c55-0d3e-
 SNAPSHOT = TEAM / "state.snap"
 
 
+@pytest.mark.processes
 def test_snapshot_import_is_idempotent(run: Run, server: SmallCluster, environment: dict[str, str]) -> None:
     def ask(*arguments: str, token: str = MANAGEMENT) -> str:
         done = coordctl(*server.option, *arguments, environment=environment | {"COORD_TOKEN": token})
@@ -447,6 +457,7 @@ def test_snapshot_import_is_idempotent(run: Run, server: SmallCluster, environme
     assert [row["changed"] for row in run(*server.option, "--from", str(SNAPSHOT))["state"]] == [0, 0, 0, 1, 0, 0]
 
 
+@pytest.mark.processes
 def test_import_is_refused_without_a_permanent_management_token(
     cli: Cli, server: SmallCluster, environment: dict[str, str]
 ) -> None:
@@ -472,6 +483,7 @@ def test_records_of_cluster_peers_are_skipped() -> None:
     assert (list(nodes), state.left) == (["own"], {"records of peers": 1})
 
 
+@pytest.mark.processes
 def test_old_token_permissions_show_which_services_would_leave_dns(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(
         json.dumps(
@@ -579,6 +591,7 @@ WITHOUT_ACL: dict[str, Any] = {
 }
 
 
+@pytest.mark.processes
 def test_http_import_reads_keys_and_external_nodes() -> None:
     with consul(WITHOUT_ACL) as address:
         state = from_http(address, "", Tls())
@@ -588,6 +601,7 @@ def test_http_import_reads_keys_and_external_nodes() -> None:
     assert (node["Node"], node["NodeMeta"], node["Services"]) == ("x/1", {"a": "b"}, [{"ID": "s", "Service": "s"}])
 
 
+@pytest.mark.processes
 def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "service": {"id": "w1", "name": "web"}}')
     with consul(WITHOUT_ACL) as address:
@@ -595,6 +609,7 @@ def test_services_registered_over_http_are_reported(run: Run, tmp_path: Path) ->
     assert [(row["service"], "over HTTP" in row["reason"]) for row in rows] == [("by hand", True)]
 
 
+@pytest.mark.processes
 def test_import_with_a_restricted_token_is_refused(environment: dict[str, str]) -> None:
     """Consul silently omits the records that the token may not read."""
     answers = WITHOUT_ACL | {"acl/policies": [], "acl/roles": [], "acl/tokens": []}

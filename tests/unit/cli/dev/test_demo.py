@@ -65,6 +65,7 @@ def test_break_option_inverts_expectations(capsys: pytest.CaptureFixture[str]) -
     assert [row["status"] for row in document["steps"]] == ["failed", "ok", "ok"]
 
 
+@pytest.mark.processes
 def test_demo_removes_its_files_and_processes(capsys: pytest.CaptureFixture[str]) -> None:
     seen: list[Stage] = []
 
@@ -96,6 +97,7 @@ def demo(environment: dict[str, str], directory: Path) -> tuple[int, dict[str, A
     return done.returncode, document
 
 
+@pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
     status, document = demo(environment, short_dir)
@@ -105,6 +107,7 @@ def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
     assert os.listdir(short_dir) == []
 
 
+@pytest.mark.processes
 def test_break_option_refuses_an_unknown_step(environment: dict[str, str]) -> None:
     command = [*COORDCTL, "demo", "--break", "leg"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)

@@ -21,6 +21,8 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
 from tests.unit.cli.support import COORDCTL
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.promised
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

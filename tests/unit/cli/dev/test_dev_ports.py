@@ -32,6 +32,7 @@ def dev(environment: dict[str, str], directory: Path, *options: str) -> Iterator
             process.terminate()
 
 
+@pytest.mark.processes
 def test_all_ports_can_be_chosen(environment: dict[str, str], short_dir: Path) -> None:
     options = dev_ports()
     raft, client, dns, http, etcd = options[1::2]
@@ -44,6 +45,7 @@ def test_all_ports_can_be_chosen(environment: dict[str, str], short_dir: Path) -
             assert connected.kv_put("hello", b"world").ok
 
 
+@pytest.mark.processes
 def test_data_dir_with_bootstrapped_acls_can_be_reused(environment: dict[str, str], short_dir: Path) -> None:
     options = dev_ports()
     with dev(environment, short_dir, *options) as addresses:

@@ -4,6 +4,8 @@ import pytest
 
 from tests.unit.cli.support import Cli
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),

@@ -129,6 +129,7 @@ MOVES: dict[str, Callable[[Clusters], None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "second"), [("main", "metrics"), ("main", "logs"), ("main", "main"), ("metrics", "main")]
 )

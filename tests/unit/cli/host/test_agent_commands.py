@@ -4,12 +4,16 @@ import json
 import subprocess
 from functools import partial
 
+import pytest
+
 from coordd.messages.client import Error, Ok, ReadResult
 from coordd.messages.command import CheckDefinition
 from coordd.messages.local import Leave, ListLocalChecks, ReadLog, Reload, SetMaintenance
 from coordd.messages.query import CheckInfo, Checks
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
+
+pytestmark = pytest.mark.processes
 
 Environment = dict[str, str]
 

@@ -9,6 +9,8 @@ import pytest
 
 from coordd.processes.children import program
 
+pytestmark = pytest.mark.processes
+
 MAX_EXPOSURE = 2.0
 PROGRAMS = {
     "coordd.service": "coordd",

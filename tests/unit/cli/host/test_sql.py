@@ -17,6 +17,8 @@ from tests.support import fork_server
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
+pytestmark = pytest.mark.processes
+
 SECRET = "a-secret-that-nobody-sees"
 DAY_MS = 86_400_000
 SENSITIVE = re.compile("secret|sealed|password|token$|key$|config$|replies|^client$|^run$|^taken_from$|^refused$")

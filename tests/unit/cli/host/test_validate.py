@@ -7,6 +7,8 @@ import pytest
 
 from tests.unit.cli.small_cluster import coordctl
 
+pytestmark = pytest.mark.processes
+
 Environment = dict[str, str]
 KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
 AGENT = (

@@ -23,6 +23,8 @@ from tests.support.processes import has_ended
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster
 
+pytestmark = pytest.mark.processes
+
 PARENT, GROUP, ALL = SignalFilter.PARENT, SignalFilter.GROUP, SignalFilter.ALL
 TERM = signal.SIGTERM
 LOOP = "echo $$; while :; do sleep 0.05; done"

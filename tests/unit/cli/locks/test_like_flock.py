@@ -19,7 +19,7 @@ from tests.unit.cli.locks.shell import PROMPT, TIMEOUT, Shell
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL
 
-pytestmark = pytest.mark.needs("bash", "flock")
+pytestmark = [pytest.mark.processes, pytest.mark.needs("bash", "flock")]
 
 CTRL_C, CTRL_Z, CTRL_BACKSLASH = "\x03", "\x1a", "\x1c"
 

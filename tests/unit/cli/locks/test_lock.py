@@ -22,6 +22,8 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL, Cli
 
+pytestmark = pytest.mark.processes
+
 Environment = dict[str, str]
 Start = Callable[..., "subprocess.Popen[str]"]
 

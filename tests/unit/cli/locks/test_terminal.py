@@ -6,8 +6,12 @@ import select
 import subprocess
 import time
 
+import pytest
+
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import COORDCTL
+
+pytestmark = pytest.mark.processes
 
 SCRIPT = """
 trap 'echo interrupted; exit 3' INT

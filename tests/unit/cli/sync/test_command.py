@@ -14,6 +14,8 @@ from coordd_cli.sync.plan import Change
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import Cli
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def file(tmp_path: Path, server: SmallCluster) -> Path:

@@ -15,6 +15,8 @@ from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import COORDCTL, Cli, running
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.needs("mounts")
 def test_template_survives_missing_agent_disk_space_and_command(environment: dict[str, str], tmp_path: Path) -> None:

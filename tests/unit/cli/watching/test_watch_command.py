@@ -10,6 +10,8 @@ from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster
 from tests.unit.cli.support import running
 
+pytestmark = pytest.mark.processes
+
 
 def keys_until(last: str, environment: dict[str, str], directory: Path, *arguments: str) -> list[str]:
     """Run a watch until it has printed the key `last` and saved its index. Return the printed keys."""

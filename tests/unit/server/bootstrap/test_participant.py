@@ -57,6 +57,7 @@ class Participant:
         return [name for by, answer in replies.items() for name, _ in self.protocol.answered(by, answer)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(0, 150), range(150, 300)])
 def test_rule_77_random_faults_bootstrap_exactly_one_cluster(seeds: range) -> None:
     """`python -m tests.unit.server.bootstrap.runs` runs more seeds."""

@@ -23,12 +23,14 @@ def cluster_of(members: tuple[Member, ...]) -> Configuration:
     return Configuration("c1", "test", members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bounds", [Bounds(3, 3, 0), Bounds(3, 2, 1), Bounds(4, 2, 0)])
 def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bounds) -> None:
     wrong, path, _ = search(bounds)
     assert wrong is None, path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bug",
     [

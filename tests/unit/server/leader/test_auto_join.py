@@ -136,6 +136,7 @@ def allow(server: RequestHarness, *, admit: bool | None = True) -> None:
         server.write(SetAutopilot(Autopilot(), admit=admit))
 
 
+@pytest.mark.slow
 def test_leader_admits_a_server_that_has_lost_its_disk(server: RequestHarness) -> None:
     allow(server)
     old = server.peers[1]
@@ -150,6 +151,7 @@ def test_leader_admits_a_server_that_has_lost_its_disk(server: RequestHarness) -
     assert greet(server, 2) == ""
 
 
+@pytest.mark.slow
 def test_new_incarnation_is_removed_if_the_old_one_returns_first(server: RequestHarness) -> None:
     allow(server)
     old = server.peers[1]

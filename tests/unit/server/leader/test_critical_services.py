@@ -1,8 +1,12 @@
 """Tests that the leader deregisters services by DeregisterCriticalServiceAfter."""
 
+import pytest
+
 from coordd.messages.client import AgentBeat
 from coordd.messages.command import CheckDefinition, CheckDetails, CheckStatus, Register, ServiceDefinition
 from tests.support.server.harness import RequestHarness, run_until, upgrade
+
+pytestmark = pytest.mark.slow
 
 
 def test_service_is_deregistered_after_its_agent_has_been_gone_long_enough(server: RequestHarness) -> None:

@@ -64,6 +64,7 @@ def test_renewal_that_waited_for_a_suspended_server_is_accepted(make_server: Mak
     assert isinstance(server.request(RenewSession("s")), Renewed)
 
 
+@pytest.mark.slow
 def test_permanent_overload_still_detects_dead_nodes_and_holders(
     server: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -96,6 +96,7 @@ def test_load_does_not_move_a_leader_to_a_server_with_high_latency() -> None:
     assert Counter(status.leader for status in model.clusters.values()) == {"s1": 2, "s2": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("root_rate", [0, 500])
 def test_four_busy_groups_spread_over_three_servers_one_move_a_minute(root_rate: float) -> None:
     model = Model(cluster("s1", "", root_rate), *(cluster("s1", name, 500) for name in "abcd"))
@@ -132,6 +133,7 @@ def test_server_without_a_report_gets_leadership_only_by_priority() -> None:
     assert not model.moves
 
 
+@pytest.mark.slow
 def test_steady_cluster_moves_nothing_in_a_day() -> None:
     """Latency jitters, and slow writes and bursts of load last up to a minute."""
     rng = random.Random(1)

@@ -55,6 +55,7 @@ def test_renewal_is_busy_while_a_restore_destroys_sessions(server: RequestHarnes
     assert expect(Error, server.request(RenewSession("s"))).code == "not-found"
 
 
+@pytest.mark.slow
 def test_abandoned_restore_is_cleared(server: RequestHarness) -> None:
     server.advance(ABANDONED_S - 10)
     assert has_leftovers(server)

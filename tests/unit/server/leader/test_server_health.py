@@ -100,6 +100,7 @@ def test_dead_voter_without_a_replacement_is_removed_after_days(tmp_path: Path) 
     assert fixture.dead() == dead
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("servers", "silent", "settings"),
     [

@@ -23,6 +23,7 @@ def test_client_that_leaves_is_forgotten(server: RequestHarness) -> None:
     run_until(server, lambda: server.node.machine.clients_alive() == [stays], 1.0)
 
 
+@pytest.mark.slow
 def test_silent_clients_expire_sooner_near_the_limit(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = server.duties._settings
     object.__setattr__(settings, "expiry_s", 3600)

@@ -100,6 +100,7 @@ def test_start_does_not_trigger_a_checkpoint(harness: NodeHarness) -> None:
     assert fixture.worker.jobs == fixture.flusher.jobs == []
 
 
+@pytest.mark.slow
 def test_checkpoint_is_due_by_time_or_entries(fixture: CompactionFixture) -> None:
     fixture.write(1)
     fixture.harness.now += 9.9
@@ -115,6 +116,7 @@ def test_checkpoint_is_due_by_time_or_entries(fixture: CompactionFixture) -> Non
     assert fixture.compaction.checkpoints == 1
 
 
+@pytest.mark.slow
 def test_free_space_is_returned_in_steps_while_writes_continue(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
     fixture.idle(11)
@@ -131,6 +133,7 @@ def test_free_space_is_returned_in_steps_while_writes_continue(fixture: Compacti
     assert fixture.node.machine.verify()
 
 
+@pytest.mark.slow
 def test_idle_server_returns_the_space_of_its_state_and_its_wal(
     fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +150,7 @@ def test_idle_server_returns_the_space_of_its_state_and_its_wal(
     assert fixture.compaction.checkpoints == checkpoints
 
 
+@pytest.mark.slow
 def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixture) -> None:
     fixture.write(48, MIB // 4)
     with closing(fixture.node.open_snapshot(fixture.harness.now)):  # type: ignore[type-var]
@@ -158,6 +162,7 @@ def test_vacuum_waits_while_a_reader_blocks_checkpoints(fixture: CompactionFixtu
     assert fixture.file_bytes() < MIB + MIB // 2
 
 
+@pytest.mark.slow
 def test_wal_is_checkpointed_between_long_entries(fixture: CompactionFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     """The periodic check may always fall inside a long entry, so each completed batch must check the WAL's size too."""
     monkeypatch.setattr("coordd.state.rows._MAX_BUFFERED_BYTES", 1)
@@ -272,6 +277,7 @@ def test_log_is_also_compacted_by_size(harness: NodeHarness) -> None:
     assert len(fixture.compactions) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_log_size_is_bounded_in_bytes(harness: NodeHarness, restarts: bool) -> None:
     """A few large entries among many small ones all fit into `trailing_entries`."""
@@ -493,6 +499,7 @@ def test_rule_83_log_is_kept_for_a_lagging_follower_while_it_responds(
     assert fixture.compactions[-1] == harness.node.machine.applied - 5
 
 
+@pytest.mark.slow
 def test_rule_82_slow_transfer_retains_no_more_log_than_the_states_size(harness: NodeHarness) -> None:
     """The transfer continues, although the follower will need a newer snapshot afterwards."""
     fixture = CompactionFixture(harness, compact_after_bytes=64 * 1024)

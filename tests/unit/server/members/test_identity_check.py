@@ -89,6 +89,7 @@ def test_data_dir_of_another_cluster_is_refused() -> None:
         require_membership(settings(cluster="test"), ME, OURS.public, remembered(OURS.public))
 
 
+@pytest.mark.slow
 def test_process_with_another_servers_key_exits_and_creates_nothing(tmp_path: Path) -> None:
     write_key_file(tmp_path / "key", OURS)
     (tmp_path / "server.toml").write_text(

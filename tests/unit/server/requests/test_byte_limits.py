@@ -54,6 +54,7 @@ def fixture(server: RequestHarness) -> Iterator[GatewayFixture]:
     yield from gateway_fixture(server)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("query", "token"), [(large, ""), (nested, ""), (nested, USER)])
 def test_answered_queries_are_not_retained(
     server: RequestHarness, query: Callable[[int], ListServices], token: str
@@ -62,6 +63,7 @@ def test_answered_queries_are_not_retained(
     assert {code(body) for body in server.replies.to(server.send(Read(query(0)), token=token))} == {"ReadResult"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [
@@ -81,6 +83,7 @@ def test_unauthenticated_watches_share_a_byte_quota(server: RequestHarness, body
     assert "busy" not in server.codes(server.send(body(0), connection=b"last"))
 
 
+@pytest.mark.slow
 def test_quota_counts_the_decoded_size(server: RequestHarness) -> None:
     small_values = Subscribe(1, ListServices(node_meta=(("ab", "cd"),) * 10_000))  # 70 kB, and 1.6 MB decoded
     requests = [server.send(small_values, connection=connection(number)) for number in range(15)]

@@ -5,6 +5,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, get_args
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ OTHERS = [of_type(kind) for kind in get_args(wire.Body) if kind is not wire.Writ
 REQUESTS = st.tuples(WRITES | st.one_of(OTHERS), st.sampled_from([ROOT, ROOT, "", "unknown"]))
 
 
+@pytest.mark.slow
 @seed(7)
 @settings(suppress_health_check=list(HealthCheck), database=None)
 @given(requests=st.lists(REQUESTS, min_size=5, max_size=30), secured=st.booleans())

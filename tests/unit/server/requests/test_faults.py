@@ -95,6 +95,7 @@ def test_failed_start_of_leader_duties_is_retried(server: RequestHarness, monkey
     run_until(server, lambda: machine.row_counts["sessions"] == 0, 30.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

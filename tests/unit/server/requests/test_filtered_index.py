@@ -74,6 +74,7 @@ def random_command(rng: random.Random) -> c.Command:
     return rng.choice([canary(node), c.Deregister(f"n{node}"), c.KvPut(key, rng.randbytes(8)), c.KvDelete(key)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_index_rises_with_every_change_for_a_reader_that_alternates_between_servers(
     servers: list[RequestHarness], seed: int
@@ -95,6 +96,7 @@ def test_index_rises_with_every_change_for_a_reader_that_alternates_between_serv
             at_server[peer, query] = after.index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", [WEB, KEYS])
 def test_index_hides_changes_while_the_server_sees_each_of_them(web: RequestHarness, query: Query) -> None:
     index = read(web, query).index

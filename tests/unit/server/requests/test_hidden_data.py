@@ -236,12 +236,14 @@ def label(value: object) -> str:
     return re.sub(r"\w+=(''|False|None|\(\)|0)(, )?", "", repr(value))[:90]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES, ids=label)
 def test_query_is_independent_of_hidden_data(twins: tuple[RequestHarness, RequestHarness], query: q.Query) -> None:
     for token in TOKENS:
         assert_alike(twins, Read(query), token, same_work=not unequal_work(query))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES, ids=label)
 def test_whether_a_query_blocks_is_independent_of_hidden_data(
     twins: tuple[RequestHarness, RequestHarness], query: q.Query

@@ -86,6 +86,7 @@ def test_no_iteration_exceeds_the_budget(server: RequestHarness, query: Query, m
     assert work.maximum < 1_200 < 2_400 < work.total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("token", [ROOT, USER])
 def test_every_query_has_the_same_result_on_a_snapshot(server: RequestHarness, token: str) -> None:
     for query in QUERIES.values():

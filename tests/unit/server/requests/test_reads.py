@@ -307,6 +307,7 @@ def test_read_without_a_lease_uses_a_read_index(server: RequestHarness) -> None:
     assert server.metrics.reads_index == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["default", "consistent", "stale"])
 def test_denied_read_leaves_no_reference_cycle(server: RequestHarness, consistency: str) -> None:
     """The garbage collector seldom runs in a server, and a request may exceed a megabyte."""

@@ -46,6 +46,7 @@ def test_refused_write_with_a_sequence_number_is_not_logged(guarded: RequestHarn
     assert last(guarded) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [*REFUSED, c.DestroySession("missing")], ids=name)
 def test_refused_write_is_not_logged_while_the_leader_has_no_lease(guarded: RequestHarness, command: c.Command) -> None:
     before = last(guarded)

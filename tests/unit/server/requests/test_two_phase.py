@@ -323,6 +323,7 @@ def test_proclamation_in_a_group_is_not_reported_as_a_lost_lock(clusters: Cluste
     assert clusters.root.codes(request) == ["invalid"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("body", "code"), [(READ_BOTH, "timed-out"), (write(BOTH), "outcome-unknown")])
 def test_started_request_frees_its_slot_if_a_callback_is_lost(
     make_server: MakeServer, add_group: AddsGroup, body: Read | Write, code: str
@@ -439,6 +440,7 @@ def test_read_tolerates_one_cluster_that_keeps_changing(clusters: Clusters, root
         assert listed_values(clusters, request) == [b"2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet_round", [1, 2, 3, None])
 def test_default_list_of_busy_clusters_shows_whole_transactions(clusters: Clusters, quiet_round: int | None) -> None:
     clusters.root.write(BOTH)

@@ -136,6 +136,7 @@ def depose(server: RequestHarness) -> None:
 CONDITIONS: list[Callable[[RequestHarness], None]] = [fill_disk, move_keys, limit_pending_writes, depose]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_batches_and_single_writes_give_the_same_replies_log_and_audit_records(
     make_server: MakeServer, seed: int

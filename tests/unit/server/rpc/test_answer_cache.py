@@ -1,5 +1,7 @@
 """A cached answer is never outdated, whatever was written since."""
 
+import pytest
+
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.access.rules import parse_rules
 from coordd.errors import RequestError
@@ -13,6 +15,7 @@ from tests.unit.state.every_write import WATCHED_QUERIES, describe, every_comman
 NARROW = Authorizer([parse_rules('{"service": {"web": "read"}, "node": {"n1": "read"}, "key": {"a": "read"}}')])
 
 
+@pytest.mark.slow
 def test_cached_answer_equals_the_query_after_every_write() -> None:
     queries = [q.ServiceHealth("web"), q.ListChecks(), *filter(_follows_topics, WATCHED_QUERIES)]
     hits = 0

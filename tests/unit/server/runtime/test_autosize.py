@@ -78,6 +78,7 @@ def test_caches_scale_with_memory_up_to_their_settings() -> None:
     assert sizes(replace(given, storage=StorageSettings(state_cache_mib=16)), 256) == (16, 16)
 
 
+@pytest.mark.slow
 def test_caches_are_fitted_at_startup_and_reload(tmp_path: Path) -> None:
     file = tmp_path / "server.toml"
     file.write_text(

@@ -288,6 +288,7 @@ def test_congested_connection_is_retried(pair: TransferPair) -> None:
     check_arrived(pair, pair.run()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_transfer_completes_over_a_lossy_link(pair: TransferPair, seed: int) -> None:
     rng = random.Random(seed)
@@ -630,6 +631,7 @@ def test_replacing_the_state_during_verification_does_not_cancel_a_later_build(p
     check_arrived(pair, pair.run()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("core_notified", [True, False])
 def test_snapshot_received_during_another_install_is_kept(pair: TransferPair, core_notified: bool) -> None:
     """Otherwise the log would name a missing file: the next snapshot is on disk before the core learns of it."""
@@ -828,6 +830,7 @@ def test_transfer_duration_is_logged(tmp_path: Path) -> None:
     pair.close()
 
 
+@pytest.mark.slow
 def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair) -> None:
     turn = pair.leader.run_once
 
@@ -846,6 +849,7 @@ def test_leader_without_descriptors_sends_its_snapshot_later(pair: TransferPair)
     pair.arrived().close()
 
 
+@pytest.mark.slow
 def test_follower_without_descriptors_receives_a_snapshot_later(pair: TransferPair) -> None:
     expect = pair.follower.snapshots.expect
 
@@ -862,6 +866,7 @@ def test_follower_without_descriptors_receives_a_snapshot_later(pair: TransferPa
     pair.arrived().close()
 
 
+@pytest.mark.slow
 def test_follower_without_descriptors_verifies_a_snapshot_later(
     pair: TransferPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -75,6 +75,7 @@ def test_resolve_token_returns_the_rules_and_policy_names(state: StateHarness) -
     assert answer.value == TokenRules("t1", True, False, (READ_APP, "{}"), policies=("a", "b"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"),
     [
@@ -147,6 +148,7 @@ MANAGE = Permission("acl", "", "write")
 READ_WRITE_C = ("c", "read"), ("c", "write")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("item", "needed"),
     [
@@ -326,6 +328,7 @@ QUERIES: list[Query] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
 def test_token_without_rules_sees_nothing(full: StateHarness, query: Query) -> None:
     nothing = full.value(query, Authorizer())
@@ -333,6 +336,7 @@ def test_token_without_rules_sees_nothing(full: StateHarness, query: Query) -> N
         assert f"'{name}" not in repr(nothing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", QUERIES, ids=repr)
 def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarness, query: Query) -> None:
     """The `filtered` flag must follow from the token's rules, not from the rows."""
@@ -342,6 +346,7 @@ def test_hidden_rows_look_like_missing_rows(state: StateHarness, full: StateHarn
         assert (there.value, there.filtered) == (absent.value, absent.filtered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "rules", "seen", "hidden"),
     [

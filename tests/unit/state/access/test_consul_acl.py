@@ -187,6 +187,7 @@ def test_level_1_token_update_keeps_level_2_fields(started: StateHarness) -> Non
     assert started.authorizer("t").allows("service", "web", "write")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "text"),
     [

@@ -93,6 +93,7 @@ def decisions(state: StateHarness) -> dict[str, object]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_cached_authorizers_equal_fresh_ones_after_random_commands(state: StateHarness, seed: int) -> None:
     rng, machine = random.Random(seed), start(state).machine

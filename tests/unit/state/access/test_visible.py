@@ -96,6 +96,7 @@ def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
     )
 
 
+@pytest.mark.slow
 def test_responses_equal_the_filtered_responses_of_management(catalog: StateHarness) -> None:
     @settings(max_examples=25)
     @given(RULES, st.sampled_from(NAMES))
@@ -114,6 +115,7 @@ def test_responses_equal_the_filtered_responses_of_management(catalog: StateHarn
     compare()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "levels", [{"": "read", "a@": "deny"}, {"a@": "read"}, {"a": "read", "ab": "deny", "z": "read"}, {"": "read"}, {}]
 )

@@ -36,11 +36,13 @@ def written() -> dict[str, set[Row]]:
     return seen
 
 
+@pytest.mark.slow
 def test_every_row_that_the_state_writes_is_valid(written: dict[str, set[Row]]) -> None:
     assert {name for name, seen in written.items() if not seen} <= {"session_owners"}
     require_readable(tuple((name, tuple(seen)) for name, seen in written.items()))
 
 
+@pytest.mark.slow
 def test_malformed_column_is_named(written: dict[str, set[Row]]) -> None:
     for name, readers in READERS.items():
         kind, facts = TABLES[name]

@@ -127,6 +127,7 @@ WRITES: list[c.Command] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", WRITES, ids=str)
 def test_every_write_to_a_mirror_is_refused(replica: StateHarness, command: c.Command) -> None:
     replica.done(k.SetHistory())
@@ -408,6 +409,7 @@ def test_nothing_is_mirrored_without_a_history() -> None:
         state.ask(ReadCopy(APP, CopiedTo()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_mirror_converges_under_random_writes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run has small pages, writes of all kinds between them, and lost histories."""
@@ -462,6 +464,7 @@ def test_source_with_an_older_epoch_is_not_followed(replica: StateHarness) -> No
     assert "dc1 has forgotten a promotion (epoch 4, here 5)" in info(replica).stopped
 
 
+@pytest.mark.slow
 def test_suspect_keys_of_an_earlier_comparison_are_cleared_in_batches(
     local: StateHarness, source: StateHarness
 ) -> None:

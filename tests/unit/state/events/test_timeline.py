@@ -171,6 +171,7 @@ def test_long_key_history_is_searched_in_pages(level_7: StateHarness, monkeypatc
     assert requests == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selector", [{}, {"lock": ""}, {"lock": "job"}, {"service": "web"}], ids=str)
 def test_page_scans_a_fixed_number_of_rows(
     level_7: StateHarness, monkeypatch: pytest.MonkeyPatch, selector: dict[str, Any]

@@ -90,6 +90,7 @@ def test_query_sees_buffered_rows(machine: Machine, query: Query) -> None:
         assert machine.digest == plain.digest
 
 
+@pytest.mark.slow
 def test_every_query_has_the_same_result_with_buffered_rows() -> None:
     def outcome(machine: Machine, query: Query) -> object:
         try:

@@ -89,6 +89,7 @@ def test_file_that_was_replaced_meanwhile_is_not_recreated(tmp_path: Path) -> No
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_checkpoint_without_file_descriptors_can_be_retried(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     machine = Machine.open(str(path))

@@ -159,6 +159,7 @@ def test_corruption_found_at_run_time_is_a_storage_error(damage: str, act: Calla
         act(state)
 
 
+@pytest.mark.slow
 def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
     """The file has rows in every table. A flip in the format version makes it unsupported."""
     written = tmp_path / "written.db"
@@ -189,6 +190,7 @@ def test_random_bit_flip_is_detected_or_harmless(tmp_path: Path) -> None:
     assert outcomes["DamagedError"] > 30, outcomes
 
 
+@pytest.mark.slow
 def test_page_corrupted_after_startup_is_damage(tmp_path: Path) -> None:
     """A state that exceeds its page cache reads pages again after verifying them at startup."""
     state = StateHarness(str(tmp_path / "state.db"))

@@ -44,6 +44,7 @@ def committed_index(path: Path) -> int:
     return int(applied)
 
 
+@pytest.mark.slow
 def test_held_batches_give_the_same_state_as_committed_ones(tmp_path: Path) -> None:
     """The log has every kind of command. Some batches first fail on an invalid entry."""
     log = list(recording.log())

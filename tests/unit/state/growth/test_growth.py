@@ -180,6 +180,7 @@ def name_of(case: Case) -> str:
     return "computed" if callable(case.item) else type(case.item).__name__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", cases(QUERIES), ids=name_of)
 def test_query_cost(machines: Machines, case: Case) -> None:
     """A query runs with a management token, and with one that may read only object 7."""
@@ -188,11 +189,13 @@ def test_query_cost(machines: Machines, case: Case) -> None:
     check(machines, counts, case.reason, case.reason_above)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", cases(COMMANDS), ids=name_of)
 def test_command_cost(machines: Machines, case: Case) -> None:
     check(machines, outgrows_result(machines, partial(command_cost, case=case)), case.reason)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*LEADER, *REQUESTS], ids=lambda name: getattr(name, "__name__", name))
 def test_lookup_cost(machines: Machines, name: str | type) -> None:
     lookup = LEADER[name] if isinstance(name, str) else REQUESTS[name]
@@ -229,6 +232,7 @@ def test_every_request_type_has_a_row(machines: Machines) -> None:
     assert not names, f"add rows for {names} to tests/unit/state/growth/cases.py"
 
 
+@pytest.mark.slow
 def test_every_threshold_is_crossed() -> None:
     known = {*thresholds.CROSSED, *thresholds.EXEMPT}
     assert thresholds.functions_with_thresholds() == known, "update tests/unit/state/growth/thresholds.py"

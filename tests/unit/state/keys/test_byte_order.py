@@ -46,6 +46,7 @@ def test_sql_expression_decodes_every_key() -> None:
             assert digits == bytes_of(key).hex().upper()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     state, key_at = with_history(), LAYOUTS[layout]
@@ -76,6 +77,7 @@ def test_range_cost_does_not_depend_on_other_keys(layout: str) -> None:
     assert {name: count for name, count in steps.items() if count > (8_000 if "old" in name else 1_500)} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("few_events", [0, 1_000])
 @pytest.mark.parametrize("seed", range(4))
 def test_past_ranges_of_binary_keys_match_model(seed: int, few_events: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,8 @@ from coordd.state.machine import Machine
 from tests.support.seeds import seeded_rng
 from tests.support.state.ranges import put_all, random_key, with_history
 
+pytestmark = pytest.mark.slow
+
 LEVELS = [levels.BYTE_ORDER_RANGES - 1, levels.SUPPORTED]
 
 

@@ -53,6 +53,7 @@ def random_command(state: StateHarness, rng: random.Random, session: str) -> c.C
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_deltas_rebuild_the_range_and_match_the_history(state: StateHarness, seed: int) -> None:
     rng = random.Random(seed)

@@ -78,6 +78,7 @@ def test_list_must_fit_into_a_reply(state: StateHarness) -> None:
     assert keys(state, "a") == ()
 
 
+@pytest.mark.slow
 def test_keys_are_counted_in_bytes(state: StateHarness) -> None:
     long = "\U0001f511" * 125
     state.machine.apply(1, [(1, entry(KvPut(f"{long}{number}", b""))) for number in range(9_000)])

@@ -51,6 +51,7 @@ def assert_counts_match_keys(state: StateHarness) -> None:
     assert {row[:2] for row in content["held_keys"]} == {(session, sessions.count(session)) for session in sessions}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Level 12 deletes keys one by one. The replica applies the log in one batch, without flushes."""

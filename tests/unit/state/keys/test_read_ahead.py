@@ -82,6 +82,7 @@ def test_read_ahead_pauses_after_a_miss(tmp_path: Path, monkeypatch: pytest.Monk
     assert sum(" IN (" in text for text in statements) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_read_ahead_does_not_change_the_state(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

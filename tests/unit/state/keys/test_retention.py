@@ -197,6 +197,7 @@ def test_restore_cancels_every_older_watch() -> None:
         assert (watch(state, start, key), watch(state, restored, key)) == (None, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_watch_is_complete_or_cancelled(seed: int) -> None:
     rng, state = random.Random(seed), with_history(deleted_ranges=3)

@@ -123,6 +123,7 @@ def test_write_step_returns_its_own_key_before_the_lock_is_settled(state: StateH
     assert (result.errors, [pair.key for _, pair in result.keys]) == ((), [key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_random_transactions_agree_with_their_revision(state: StateHarness, seed: int) -> None:
     rng, sessions = random.Random(seed), dict[str, int]()

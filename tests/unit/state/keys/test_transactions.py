@@ -318,6 +318,7 @@ def test_hidden_reads_are_omitted_and_denied_conditions_are_reported(state: Stat
 PARTS = st.one_of(*MODELLED, *OTHERS).filter(lambda command: isinstance(command, c.Step.__annotations__["change"]))
 
 
+@pytest.mark.slow
 @given(
     before=st.lists(st.one_of(*MODELLED, *OTHERS), max_size=15),
     parts=st.lists(PARTS, min_size=1, max_size=6),

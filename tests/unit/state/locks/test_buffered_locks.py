@@ -59,6 +59,7 @@ def test_buffered_lock_rows_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None
         assert "locks" in written_tables(statements)
 
 
+@pytest.mark.slow
 def test_random_lock_requests_have_the_same_results_with_buffered_rows() -> None:
     rng, tokens, time = seeded_rng(), dict[str, int](), SECOND
     with (

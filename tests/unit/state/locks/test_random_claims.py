@@ -59,6 +59,7 @@ def assert_fifo(held: set[str], before: dict[str, int], after: dict[str, int], h
         assert not overtaken, (session, before, after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [5, 6])
 def test_oldest_key_holds_the_lock_exclusively(level: int) -> None:
     rng, time, claims = seeded_rng(), SECOND, 0

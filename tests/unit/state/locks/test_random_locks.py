@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL
@@ -13,6 +14,8 @@ from tests.support.seeds import seeded_rng
 from tests.support.state.harness import SECOND, covers, entry, rows
 from tests.support.state.model import Model, plain
 from tests.unit.state.locks.random_locks import LIMITS, SESSIONS, delayed, locks, random_lock_command
+
+pytestmark = pytest.mark.slow
 
 STEPS = 1_500
 QUERIES: list[Query] = [ListLocks(), GetLockGraph(), *map(ListSessionLocks, SESSIONS)]

@@ -209,6 +209,7 @@ def test_node_name_can_be_taken_over_only_from_a_dead_node(state: StateHarness) 
     assert "belongs to" in state.failed(c.Register("n2", "10.0.0.2", "id-2"), "conflict")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [

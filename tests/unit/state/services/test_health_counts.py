@@ -71,6 +71,7 @@ def random_token(rng: random.Random) -> Authorizer:
     return with_rules(json.dumps(rules))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_ranges", [1, 2_000])
 def test_counts_agree_with_health_queries(max_ranges: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With one range, SQL selects hidden rows between the readable ones too."""

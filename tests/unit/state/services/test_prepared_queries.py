@@ -60,6 +60,7 @@ def test_names_are_unique(state: StateHarness) -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "text"),
     [

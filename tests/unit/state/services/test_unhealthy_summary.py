@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
 from coordd.messages.command import CheckDefinition, CheckStatus, Deregister, Register, ServiceDefinition
 from coordd.messages.query import Health, ListServices, ServiceHealth, ServiceNames
@@ -43,6 +45,7 @@ def random_node(rng: random.Random, node: str) -> Register:
     return Register(node, "10.0.0.1", services=services, checks=tuple(checks))
 
 
+@pytest.mark.slow
 def test_summary_agrees_with_each_services_health() -> None:
     rng = seeded_rng()
     for _ in range(60):

@@ -46,6 +46,7 @@ class Reader:
                 return value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "value"), [("MAX_ENTRIES", 1), ("MAX_BYTES", 1)])
 def test_assembled_result_equals_the_query_after_every_write(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
@@ -86,6 +87,7 @@ def test_page_of_hidden_proxies_does_not_end_the_snapshot(limit: str, monkeypatc
     assert state.machine.feeds.version(query) == state.index
 
 
+@pytest.mark.slow
 def test_large_backlog_is_read_in_chunks_without_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "MAX_TOUCHES", 100)
     state, reader = StateHarness(), Reader(ServiceHealth("web"))

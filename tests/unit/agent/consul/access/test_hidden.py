@@ -34,6 +34,7 @@ async def with_secrets(consul: AclApi) -> tuple[AclApi, dict[str, str]]:
     return consul, {"X-Consul-Token": token["SecretID"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize(
     "operation",

@@ -546,6 +546,7 @@ async def test_check_id_with_a_service_suffix_cannot_take_over_another_services_
     assert (await consul.ask("GET", CHECKS, headers=root)).json["service:db:1"] == before["service:db:1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [
