@@ -72,16 +72,21 @@ def kill(group: int) -> None:
         os.killpg(group, signal.SIGKILL)
 
 
+def report(*lines: str) -> None:
+    """Print lines in one write, since two jobs may report at once."""
+    print("".join(f"{line}\n" for line in lines), end="", flush=True)
+
+
 def run_job(job: Job, logs: Path) -> Result:
     """Run all commands of a job, even after one has failed, and print the end of their output."""
     log, began = logs / f"{job.name}.log", time.monotonic()
     log.write_text("")
-    print(f"== {job.name}: started", flush=True)
+    report(f"== {job.name}: started")
     statuses = {execute(command, log, began + TIMEOUT_S) for command in job.commands} - {0}
     outcome = "passed" if not statuses else "left out" if job.may_be_left_out and statuses == {LEFT_OUT} else "FAILED"
     result = Result(job.name, outcome, time.monotonic() - began)
     lines = log.read_text(encoding="utf-8", errors="replace").splitlines()[-300 if statuses else -2 :]
-    print("\n".join([*lines, f"== {job.name}: {outcome}, {result.seconds:.0f} s"]), flush=True)
+    report(*lines, f"== {job.name}: {outcome}, {result.seconds:.0f} s")
     return result
 
 

@@ -261,7 +261,7 @@ class ServerCluster:
         """Send an operator's request, and retry it across elections.
 
         An attempt whose reply was lost may have taken effect, and then the next is refused. So after a retry a
-        refusal is judged by the resulting membership.
+        refusal counts as success only if the membership shows the change.
         """
         is_retry, before = False, retry(lambda: self._listed(token))
 

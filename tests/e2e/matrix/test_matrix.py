@@ -13,7 +13,7 @@ from tests.e2e.matrix.features import FEATURES, SHOWN
 from tests.e2e.matrix.plan import Trial, plan_drills, plan_matrix
 from tests.e2e.matrix.steps import CrashError
 from tests.e2e.matrix.trial import run_trial
-from tests.e2e.matrix.verdicts import judge
+from tests.e2e.matrix.verdicts import decide_verdict
 from tests.support import fork_server
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -55,14 +55,14 @@ def test_undocumented_result_is_a_failure() -> None:
 
 
 def test_unlisted_refusal_is_a_failure() -> None:
-    assert not judge("key", "restored", before="one", difference="", refusal="").is_fault
-    assert judge("key", "restored", before="one", difference="", refusal="coordctl: internal error").is_fault
-    assert judge("history", "upgraded", before="one", difference="[]", refusal="anything").is_fault
+    assert not decide_verdict("key", "restored", before="one", difference="", refusal="").is_fault
+    assert decide_verdict("key", "restored", before="one", difference="", refusal="coordctl: internal error").is_fault
+    assert decide_verdict("history", "upgraded", before="one", difference="[]", refusal="anything").is_fault
 
 
 def test_listed_refusal_must_happen_with_its_message_and_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.e2e.matrix.accepted.REFUSALS", (("key", "restored", "*is in use", Page("", "")),))
-    verdict = partial(judge, "key", "restored", before="one")
+    verdict = partial(decide_verdict, "key", "restored", before="one")
     assert verdict(difference="", refusal="the key is in use").word == "refused"
     assert verdict(difference="", refusal="another reason").is_fault
     assert verdict(difference="", refusal="").is_fault

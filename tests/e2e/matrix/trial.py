@@ -16,7 +16,7 @@ from tests.e2e.matrix.initial_states import INITIAL_STATES, InitialState
 from tests.e2e.matrix.plan import Trial
 from tests.e2e.matrix.procedures import Procedures
 from tests.e2e.matrix.steps import SETTLE_S, RefusedError, Scene, Steps
-from tests.e2e.matrix.verdicts import Verdict, judge
+from tests.e2e.matrix.verdicts import Verdict, decide_verdict
 from tests.support.waiting import wait_for
 
 T = TypeVar("T")
@@ -124,6 +124,6 @@ def run_trial(trial: Trial, old: str) -> list[Verdict]:
             procedures.assert_one_protected_cluster()
             steps.run("" if trial.event in _LEAVES_INITIAL_STATE else start.check)
         return [
-            judge(user.name, trial.event, before=user.before, difference=difference, refusal=refusal)
+            decide_verdict(user.name, trial.event, before=user.before, difference=difference, refusal=refusal)
             for user, difference in zip(users, differences, strict=True)
         ]

@@ -1,4 +1,4 @@
-"""Judges what a user observed after an event."""
+"""Decides whether what a user observed after an event is a failure."""
 
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -20,7 +20,7 @@ def fault(text: str) -> Verdict:
     return Verdict("FAULT", text)
 
 
-def judge(feature: str, event: str, *, before: str, difference: str, refusal: str) -> Verdict:
+def decide_verdict(feature: str, event: str, *, before: str, difference: str, refusal: str) -> Verdict:
     """`difference` is the observation if it has changed, and `refusal` the error if the event was refused."""
     expected, refusal = expected_refusal(feature, event), " ".join(refusal.split())
     if not fnmatchcase(refusal, expected):
