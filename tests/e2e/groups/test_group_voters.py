@@ -3,7 +3,7 @@
 import contextlib
 from pathlib import Path
 
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, NotFoundError
 from coordd.messages.autopilot import SetAutopilot
 from coordd.messages.client import AddServerRequest, ClusterHealth, HealthRequest, RemoveServersRequest, ServersRequest
 from coordd.messages.client import Servers as ServerList
@@ -120,7 +120,15 @@ def test_only_voter_may_stop_as_soon_as_it_is_removed(tmp_path: Path) -> None:
         kill(cluster, "s1")
         wait_for_voters(cluster, 0)
         with cluster.group_client("g") as client:  # the step that earlier versions required still succeeds
-            client.request(RemoveServersRequest(("s1",)))
+
+            def is_accepted() -> bool:
+                try:
+                    client.request(RemoveServersRequest(("s1",)))
+                except NotFoundError:  # the root cluster drops s1 after the group does, and then reports that
+                    return False
+                return True
+
+            wait_for(is_accepted, "the group to accept the removal of s1")
 
 
 def test_group_follows_a_standby_swap_and_the_return_of_a_removed_server(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ every vote and acknowledge every entry while `peers_respond` is true. `NodeHarne
 `RequestHarness` adds the client API.
 """
 
+import copy
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -298,7 +299,8 @@ class NodeHarness:
         self.start_gateway: Callable[[], Any] = lambda: None
         self.key_fetches: list[KeyFetch] = []
         """The fetches of JWT keys that the server has started. The test sets their results."""
-        self.settings = builders.settings(directory, clients=self.CLIENT_SETTINGS, limits=limits or LimitSettings())
+        clients = copy.copy(self.CLIENT_SETTINGS)  # some tests change their server's settings
+        self.settings = builders.settings(directory, clients=clients, limits=limits or LimitSettings())
         listed = [Contact(f"s{n}", f"10.0.0.{n}:8310", f"10.0.0.{n}:8311", KEY(f"s{n}")) for n in (1, 2, 3)]
         self.roster = Roster(KEY("s1"), listed)
         self.resolver = builders.literal()

@@ -25,7 +25,8 @@ Environment = dict[str, str]
 
 def logged(directory: Path, cluster: str = "c1") -> int:
     """Return the last index in the cluster's newest archived log."""
-    logs = sorted(log for log in directory.glob("state-*.log") if cluster_in(log) == cluster)
+    logs = [log for log in directory.glob("state-*.log") if cluster_in(log) == cluster]
+    logs.sort(key=lambda log: (log.stem.split("-")[1], int(log.stem.split("-")[2])))  # by second, then by index
     return max((entry.index for entry in read_entries(logs[-1])), default=0) if logs else 0
 
 
