@@ -120,7 +120,9 @@ JOBS = (
     extended(
         "release",
         "the files of a release, and the Debian package on clean hosts",
-        "make release && cd dist/*/ && sha256sum --check SHA256SUMS",
+        # In a clone, because it refuses uncommitted changes, such as the seeds that `planted-bugs` records.
+        "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
+        " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
         "pytest -q -m extended --ignore tests/e2e/neighbours",
     ),
     extended("upgrade", "a rolling upgrade from the last release, under load", "python -m tests.e2e.upgrades.rolling"),
