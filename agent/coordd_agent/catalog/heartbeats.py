@@ -1,5 +1,9 @@
 """Sends this node's heartbeats. While they arrive, the leader keeps the node's `serfHealth` check
-passing. Each response sets the next interval, which grows with the size of the cluster."""
+passing. Each response sets the next interval, which grows with the size of the cluster.
+
+A heartbeat that a server rejects or does not answer is repeated at another server at once, by the
+client. An acknowledged heartbeat is repeated if a server disconnects before it can have forwarded it.
+"""
 
 import asyncio
 import contextlib
@@ -27,6 +31,8 @@ LAG_S = 0.2
 registration yet."""
 TIMEOUT_S = 2.0
 """Heartbeat timeout. A later response would be stale."""
+FORWARD_S = 0.25
+"""A follower forwards a heartbeat within this time after acknowledging it."""
 MIN_REPORT_INTERVAL_S = 15.0
 _HEARTBEATS_PER_REPORT = 15
 REPORTS_PER_SECOND = 30
@@ -158,7 +164,7 @@ class Heartbeats:
         loop = asyncio.get_running_loop()
         problem = ""
         while not self._stopped:
-            began = loop.time()
+            began, connected = loop.time(), self._cluster.connected
             previous, problem = problem, await self._heartbeat()
             if problem and not previous:
                 log.warning("heartbeat rejected: %s", problem)
@@ -167,10 +173,16 @@ class Heartbeats:
                 self._on_resumed()
             # Add jitter, so that agents don't all send at the same time.
             delay = min(self.interval, _FIRST_INTERVAL_S) if problem else self.interval
+            check = loop.call_later(FORWARD_S, self._repeat_if_disconnected, connected)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(began + delay * random.uniform(0.85, 1.0)):  # noqa: S311
                     await self._wanted.wait()
+            check.cancel()
             self._wanted.clear()
+
+    def _repeat_if_disconnected(self, connected: frozenset[str]) -> None:
+        if not connected <= self._cluster.connected:
+            self._wanted.set()
 
     async def _heartbeat(self) -> str:
         try:

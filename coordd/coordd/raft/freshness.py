@@ -12,6 +12,8 @@ Heartbeat 8 was sent after the response to heartbeat 7, so everything committed 
 an index of at most 42. A leader without a valid lease also sends the time since its leadership was
 last confirmed. Responses from an earlier boot of this server prove nothing.
 
+The echo also shows that this server's messages reached the leader at 1,000 ms (`echoed_at`).
+
 Invariants: `at` never decreases. No entry committed anywhere before `at` has an index above
 `commit`.
 """
@@ -35,8 +37,10 @@ class Freshness:
         self.commit: Index = 0
         self.at = float("-inf")
         """Monotonic seconds of this server."""
-        self._term: Term = 0
-        """The term of the heartbeats in `_answers`."""
+        self.echoed_at = float("-inf")
+        """When this server sent the newest response that the leader of `term` has echoed."""
+        self.term: Term = 0
+        """The term of the last heartbeat."""
         self._answers: deque[tuple[int, float]] = deque(maxlen=_ANSWERS_KEPT)
         """(heartbeat round, response time), ascending. The newest response is always included."""
 
@@ -44,15 +48,16 @@ class Freshness:
         """Record a heartbeat from the current leader, which is answered in the same step. `boot` is
         this server's boot id."""
         answers = self._answers
-        if message.term != self._term:
-            self._term = message.term
+        if message.term != self.term:
+            self.term, self.echoed_at = message.term, float("-inf")
             answers.clear()
         if message.heard_in == boot:
             while len(answers) > 1 and answers[1][0] <= message.heard:
                 answers.popleft()
-            if message.leader_commit and answers and answers[0][0] <= message.heard:
-                vouched = answers[0][1] - message.unsure
-                if vouched > self.at:
+            if answers and answers[0][0] <= message.heard:
+                self.echoed_at = answers[0][1]
+                vouched = self.echoed_at - message.unsure
+                if message.leader_commit and vouched > self.at:
                     self.at, self.commit = vouched, max(self.commit, message.leader_commit)
         if not answers or answers[-1][0] < message.round:
             if len(answers) > 1 and answers[-1][1] - answers[-2][1] < _MIN_SPACING:

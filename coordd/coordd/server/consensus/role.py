@@ -1,11 +1,15 @@
 """A server's current role, and the availability and staleness of its state."""
 
+import math
 from collections.abc import Callable
 
 from coordd.raft.core import Raft
 from coordd.server.snapshots.resync import Resync
 from coordd.state.machine import Machine
 from coordd.types import Configuration, Index, Member, SnapshotMeta
+
+ECHO_S = 1.0
+"""How long the leader's echo of a response counts as evidence that messages reach the leader."""
 
 
 class Staleness:
@@ -57,6 +61,20 @@ class Role:
         every write that was ever acknowledged."""
         leading = self.raft.replica.leading
         return leading is not None and self.machine.applied >= leading.term_start
+
+    def echo_age(self, now: float) -> float:
+        """Return the seconds since this follower sent the newest message that its leader is known to
+        have received. Return infinity if there is no such message, or no other server leads."""
+        replica = self.raft.replica
+        if replica.leader in (None, replica.me) or replica.freshness.term != replica.term:
+            return math.inf
+        return now - replica.freshness.echoed_at
+
+    def reaches_leader(self, now: float) -> bool:
+        """Return whether this follower's messages reached its leader within the last second, or
+        within half the election timeout if that is longer. A successful send proves nothing: each
+        direction has its own connection, and the kernel accepts data for seconds after it fails."""
+        return self.echo_age(now) < max(ECHO_S, self.raft.replica.election_timeout / 2)
 
     @property
     def configuration(self) -> Configuration | None:

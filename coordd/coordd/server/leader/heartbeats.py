@@ -1,7 +1,13 @@
 """Forward agents' heartbeats to the leader in batches.
 
-Heartbeats are never saved for a later leader, which would mistake a dead node for a live one. While
-no leader is reachable they are rejected, so that agents switch to another server.
+Heartbeats are never saved for a later leader, which would mistake a dead node for a live one.
+
+A follower acknowledges a heartbeat before it forwards it, so it needs evidence that its messages
+arrive (`Node.reaches_leader`). Without evidence it rejects the heartbeat, and the agent repeats it
+at another server at once. Heartbeats that were acknowledged in the second before may be lost. So
+the leader hears from an agent after at most two intervals and that second: 4.3 s at the longest
+interval that a timeout of 5 s allows. On a slow network older evidence counts too, and the follower
+makes up for its age by halving the interval.
 
 A follower that is behind on its requests reports that, and the leader pauses its node timers.
 """
@@ -9,11 +15,12 @@ A follower that is behind on its requests reports that, and the leader pauses it
 import math
 from random import Random
 
-from coordd.errors import NoLeaderError
+from coordd.errors import BusyError, NoLeaderError
 from coordd.messages.client import AgentBeat
 from coordd.messages.coordinate import ORIGIN, moved
 from coordd.messages.peer import AgentHeartbeats
 from coordd.server.consensus.node import Node
+from coordd.server.consensus.role import ECHO_S
 from coordd.server.deps import Deps
 from coordd.server.leader.duties import LeaderDuties
 from coordd.types import ServerId
@@ -62,17 +69,22 @@ class HeartbeatRelay:
         self._counted: set[str] = set()
         self._count_at = 0.0
 
-    def heard(self, node: str) -> None:
-        """Note a heartbeat of this node's agent. Raises: NoLeaderError."""
+    def heard(self, node: str) -> int:
+        """Record a heartbeat of this node's agent, and return the milliseconds until its next one.
+        Raises: NoLeaderError, BusyError."""
         self._counted.add(node)
+        now, interval_ms = self._clock(), self._duties.heartbeat_interval_ms
         if self._node.leading:
-            self._duties.heartbeat(node, self._clock())
-        elif self._node.raft.replica.leader is None:
+            self._duties.heartbeat(node, now)
+            return interval_ms
+        if self._node.raft.replica.leader is None:
             raise NoLeaderError("this server knows no leader to forward the heartbeat to: try another server")
-        elif len(self._nodes) < _MAX_NODES:
-            self._nodes.add(node)
-            if self._cut_off:
-                raise NoLeaderError("this server can't reach the leader to forward the heartbeat: try another server")
+        if len(self._nodes) >= _MAX_NODES:
+            raise BusyError("this server has too many heartbeats to forward: try another server")
+        self._nodes.add(node)  # even if it is rejected: the link may only be slow, and the agent may have no other
+        if self._cut_off or not self._node.reaches_leader(now):
+            raise NoLeaderError("this server can't reach the leader to forward the heartbeat: try another server")
+        return interval_ms if self._node.echo_age(now) < ECHO_S else interval_ms // 2
 
     def taken(self, heartbeats: AgentHeartbeats, now: float) -> None:
         """Handle heartbeats that another server has passed on to this leader."""

@@ -865,7 +865,7 @@ def test_node_that_registers_again_during_a_status_update_gets_its_check(server:
 def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(server: RequestHarness) -> None:
     for node in ("n1", "n2"):
         server.write(c.Register(node, "10.1.1.1"))
-    server.depose(5)
+    server.receive_heartbeats(0)
     server.run()
     server.relay.run_once()
     assert server.links.heartbeats == []
@@ -881,7 +881,7 @@ def test_heartbeats_are_forwarded_to_the_leader_and_not_kept_for_a_later_one(ser
 def test_heartbeats_that_reach_no_leader_are_refused(server: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent then tries another server."""
     server.write(c.Register("n1", "10.1.1.1"))
-    server.depose(5)
+    server.receive_heartbeats(0)
     server.run()
     monkeypatch.setattr(server.relay, "_send", lambda beats: False)
     assert isinstance(server.request(AgentBeat("n1")), HeartbeatAck)
