@@ -418,10 +418,10 @@ class Api:
             raise NotFoundError(f"node {body.node} is not registered for this agent: register it again")
         if not owned:
             raise ConflictError(f"node {body.node} belongs to another agent")
-        self._heartbeats.heard(body.node)
+        interval_ms = self._heartbeats.heard(body.node)
         self._position.sample(body, now)
         return wire.HeartbeatAck(
-            self._duties.heartbeat_interval_ms,
+            interval_ms,
             self._node.raft.replica.me,
             self._position.coordinate,
             self._duties.agents,
