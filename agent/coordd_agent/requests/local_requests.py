@@ -78,8 +78,8 @@ class LocalRequests:
         return spec if known is None or known.has_result else msgspec.structs.replace(spec, status=known.status)
 
     async def change(self, change: Change) -> None:
-        """Change the registrations. On return the change is durable and in effect. Raises:
-        RequestError, in which case nothing has changed."""
+        """Change the registrations. On return the change is in effect, and durable as
+        `Registrar.change` says. Raises: RequestError, in which case nothing has changed."""
         await self.registrar.change(change)
         await self.anti_entropy.push(_CATALOG_TIMEOUT_S)
 

@@ -13,6 +13,7 @@ import contextlib
 import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import reduce
 from urllib.parse import quote
 
 import msgspec
@@ -23,7 +24,7 @@ from coordd.messages.check import CheckSpec
 from coordd_agent.checks.http import read_headers, read_status
 from coordd_agent.services.containers import Described, describe_all
 from coordd_agent.services.registrar import Registrar
-from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers
+from coordd_agent.services.registrations import Registrations, ServiceWithChecks, apply_containers, remove_service
 
 log = logging.getLogger(__name__)
 
@@ -110,15 +111,24 @@ class ContainerEngine:
         await self._register(services, errors)
 
     async def _register(self, services: Sequence[ServiceWithChecks], errors: dict[str, str]) -> None:
-        """Replace the services of all containers. Raises: RequestError if the disk is full; nothing
-        has changed then."""
+        """Replace the services of all containers. Raises: RequestError if the disk is full; only
+        the services of stopped containers are removed then."""
 
         def change(known: Registrations) -> Registrations:
             changed, refused = apply_containers(known, services)
             errors.update(refused)
             return changed
 
-        await self._registrar.change(change)
+        def remove_stopped(known: Registrations) -> Registrations:
+            running = {service.definition.id for service in services}
+            stopped = [key for key, service in known.services.items() if service.container and key not in running]
+            return reduce(remove_service, stopped, known)
+
+        try:
+            await self._registrar.change(change)
+        except CoorddError:
+            await self._registrar.change(remove_stopped)
+            raise
         for name, error in errors.items():
             if self._errors.get(name) != error:
                 log.error("container %s is not registered: %s", name, error)

@@ -2,6 +2,10 @@
 
 Changes are queued, applied in order and written as one batch. A rejected change does not affect the
 others. A reload of the files is queued like any other change, so reloads never overlap.
+
+If the disk is full or has failed, a change that only withdraws something takes effect anyway, or
+clients would still be sent to an instance that has shut down. The write is retried until it succeeds.
+A restart before that undoes the change.
 """
 
 import asyncio
@@ -23,6 +27,7 @@ from coordd_agent.services.registrations import (
     Registrations,
     apply_files,
     from_bytes,
+    only_withdraws,
     remove_service,
     to_bytes,
 )
@@ -32,7 +37,7 @@ from coordd_agent.services.services_files import Files, read_files
 log = logging.getLogger(__name__)
 
 Change: TypeAlias = Callable[[Registrations], Registrations]
-_RETRY_S = 30.0
+_RETRY_S = 5.0
 MAX_LINES = 20
 """Maximum log lines per change. A reload can register thousands of services."""
 MIN_CRITICAL_S = 60.0
@@ -71,7 +76,8 @@ class Registrar:
             self._wanted.set()
 
     async def change(self, change: Change) -> None:
-        """Apply a change. On return it is on disk and in effect. Raises: RequestError; nothing has changed then."""
+        """Apply a change. On return it is in effect, and on disk unless it only withdraws something
+        and the disk has failed. Raises: RequestError; nothing has changed then."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(_Waiting(change, done))
         self._wanted.set()
@@ -95,34 +101,33 @@ class Registrar:
             await self._apply(waiting)
 
     async def _apply(self, waiting: list[_Waiting]) -> None:
-        registered, accepted = self._registry.registered, []
-        for pending in waiting:
-            try:
-                registered = pending.change(registered)
-                accepted.append(pending.done)
-            except RequestError as error:
-                _resolve(pending.done, error)
-        refusal = await self._save(to_bytes(registered))
-        if refusal is None and registered is not self._registry.registered:
+        registered, errors = _applied(self._registry.registered, waiting)
+        try:
+            await self._save(to_bytes(registered))
+        except StorageError as error:
+            registered, errors = _applied(self._registry.registered, waiting, self._refusal_for(error))
+            self._dirty = to_bytes(registered) != self._saved
+            if any(errors):
+                log.error("a change of the registrations was refused: %s", error)
+            if registered != self._registry.registered:
+                log.error("a change is in effect, but a restart undoes it until it can be saved: %s", error)
+        if registered is not self._registry.registered:
             _warn_of_invalid_dns_names(registered, self._registry.registered)
             _log_changes(registered, self._registry.registered)
             self._registry.adopt(registered)
-        for done in accepted:
-            _resolve(done, refusal)
+        for pending, refusal in zip(waiting, errors, strict=True):
+            _resolve(pending.done, refusal)
 
-    async def _save(self, content: bytes) -> RequestError | None:
-        if content == self._saved:
-            return None
-        try:
+    async def _save(self, content: bytes) -> None:
+        """Raises: StorageError."""
+        if content != self._saved:
             await self._persistence.save_registrations(content)
-        except DiskFullError as error:
-            log.error("nothing was registered or deregistered: %s", error)
-            return RequestError(f"the disk of {self._persistence.directory} on this host is full: nothing was changed")
-        except StorageError as error:
-            log.error("nothing was registered or deregistered: %s", error)
-            return RequestError(f"{error}; nothing was changed")
         self._saved, self._dirty = content, False
-        return None
+
+    def _refusal_for(self, error: StorageError) -> RequestError:
+        if isinstance(error, DiskFullError):
+            return RequestError(f"the disk of {self._persistence.directory} on this host is full: nothing was changed")
+        return RequestError(f"{error}; nothing was changed")
 
     def _change_for_files(self, files: Files) -> Change:
         def change(known: Registrations) -> Registrations:
@@ -134,6 +139,26 @@ class Registrar:
             return changed
 
         return change
+
+
+def _applied(
+    known: Registrations, waiting: list[_Waiting], unsaved: RequestError | None = None
+) -> tuple[Registrations, list[RequestError | None]]:
+    """Return the registrations after the changes, and each change's error. With `unsaved`, that is
+    the error of the changes that must not take effect without the disk."""
+    errors: list[RequestError | None] = []
+    for pending in waiting:
+        try:
+            changed = pending.change(known)
+        except RequestError as error:
+            errors.append(error)
+            continue
+        if unsaved is None or only_withdraws(known, changed) or to_bytes(changed) == to_bytes(known):
+            known = changed
+            errors.append(None)
+        else:
+            errors.append(unsaved)
+    return known, errors
 
 
 def _warn_of_invalid_dns_names(registered: Registrations, before: Registrations) -> None:

@@ -237,6 +237,16 @@ def set_maintenance(known: Registrations, service_id: str, reason: str | None) -
     return msgspec.structs.replace(known, maintenance={service_id: reason, **known.maintenance})
 
 
+def only_withdraws(before: Registrations, after: Registrations) -> bool:
+    """Return whether a change does no more than remove services and checks, or start maintenance."""
+    ended = before.maintenance.keys() - after.maintenance.keys()
+    return (
+        all(before.services.get(key) == service for key, service in after.services.items())
+        and all(before.checks.get(key) == check for key, check in after.checks.items())
+        and not any(key == "" or key in after.services for key in ended)
+    )
+
+
 def _without_maintenance(known: Registrations, service_id: str) -> Registrations:
     left = {key: reason for key, reason in known.maintenance.items() if key != service_id}
     return msgspec.structs.replace(known, maintenance=left)
