@@ -295,7 +295,7 @@ class Agent:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FIRST_ROUND_S):
                     pushed = await self._anti_entropy.push(_FIRST_ROUND_S)
-                    if self._client.connected:
+                    if self._client.connected and not self._anti_entropy.is_stalled:
                         await self._wait_until_alive(pushed.index)
         self._start(self._local.run())
         async with contextlib.AsyncExitStack() as stack:
