@@ -32,8 +32,9 @@ import msgspec
 from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError
+from coordd.messages.client import Read, ReadResult
 from coordd.messages.command import AgentRun, CheckDefinition, Deregister, Done, LockGrant, Register, ServiceDefinition
-from coordd.messages.query import Catalog, NodeCatalog
+from coordd.messages.query import Catalog, NodeCatalog, ResolveToken
 from coordd.services.check_kinds import CONFLICT_CHECK
 from coordd.types import Index
 from coordd_agent.catalog.diff import (
@@ -64,6 +65,8 @@ DEBOUNCE_S = 0.02
 _RETRY_S, _MAX_RETRY_S = 0.5, 15.0
 _CALL_S = 10.0
 _DISCONNECTED_TIMEOUT_S = 1.0
+_ELECTION_MS = 5_000
+"""How long a server may be without a leader although a majority runs."""
 _SHUTDOWN_TIMEOUT_S = 2.0
 STALL_S = 0.5
 """A round that takes longer counts as stalled: a server may hang, or the cluster has no leader."""
@@ -99,7 +102,7 @@ class AntiEntropy:
         self.was_claimed = False
         """Whether this run has ever owned the node in the catalog."""
         self.was_claimed_before = False
-        """Whether an earlier run owned the node. This only counts while no server is reachable."""
+        """Whether an earlier run owned the node. This only counts while the cluster can't decide."""
         self.denied = False
         self.is_stalled = False
         """Whether the last round failed, or the current one is overdue."""
@@ -145,7 +148,10 @@ class AntiEntropy:
 
     @property
     def is_admitted(self) -> bool:
-        return self.was_claimed or (self.was_claimed_before and not self._cluster.connected)
+        """Whether the cluster has accepted this agent: in this run, or in an earlier one if it can't
+        decide now. Connected servers may be a minority."""
+        is_undecided = not self._cluster.connected or (self.is_stalled and not self.denied and not self.has_conflict)
+        return self.was_claimed or (self.was_claimed_before and is_undecided)
 
     @property
     def has_conflict(self) -> bool:
@@ -237,18 +243,30 @@ class AntiEntropy:
 
     async def push(self, timeout_s: float, service_id: str = "") -> Pushed:
         """Wait until the current registrations are synced or rejected, for up to `timeout_s`, or
-        one second if no server is connected. With `service_id`, rejections of other services are
-        ignored."""
+        one second if the cluster is unreachable or has lost its quorum. With `service_id`,
+        rejections of other services are ignored."""
         wanted = self._generation
         self._awaited.set()
         first = min(timeout_s, _DISCONNECTED_TIMEOUT_S)
         tried = await self._wait_for_round(wanted, first)
-        if not tried and self._cluster.connected:
-            tried = await self._wait_for_round(wanted, timeout_s - first)
+        deadline = time.monotonic() + timeout_s - first
+        if not tried and timeout_s > first and await self._may_have_quorum(min(STALL_S, timeout_s - first)):
+            tried = await self._wait_for_round(wanted, deadline - time.monotonic())
         if not tried:
             return Pushed(0, self.problem or "no server answered in time; the agent keeps retrying")
         problem = self.refusal_of(service_id) if service_id and self._refusals.errors else self.problem
         return Pushed(0 if problem else self._index, problem)
+
+    async def _may_have_quorum(self, timeout_s: float) -> bool:
+        """Return False if no server is connected, or if one has been without a leader for longer than
+        an election takes."""
+        if not self._cluster.connected:
+            return False
+        with contextlib.suppress(CoorddError):
+            reply = await self._cluster.request(Read(ResolveToken(), "stale"), timeout=timeout_s)
+            if isinstance(reply, ReadResult) and not reply.known_leader:
+                return 0 <= reply.age_ms < _ELECTION_MS
+        return True
 
     async def _wait_for_round(self, generation: int, timeout_s: float) -> bool:
         """Wait for a round that covers this generation of changes. Return False on timeout."""

@@ -34,6 +34,8 @@ log = logging.getLogger(__name__)
 
 RETRY_S, MAX_RETRY_S = 0.5, 15.0
 """Backoff after a permanent error, which an operator may correct."""
+_OVERDUE_S = 0.9
+"""When a first result is overdue: just before a query's default `max_wait_ms` ends."""
 
 
 def _now() -> float:
@@ -46,7 +48,7 @@ class _Pin:
         self.value: QueryResult | None = None
         self.freshness = Freshness()
         self.size = 0
-        self.used_at = _now()
+        self.added_at = self.used_at = _now()
         self.denial = ""
         """Why the servers have denied the view since `denied_at`, or ""."""
         self.denied_at = math.inf
@@ -111,8 +113,13 @@ class Cache:
         return query in self._present
 
     def of_this_host(self, query: AnyQuery) -> QueryResult | None:
-        """Return what this host itself knows, if no server can be reached."""
-        return None if self._subscriptions.is_connected else self._own(query)
+        """Return what this host itself knows, for a query that `peek` has not answered, if the
+        servers fail to supply it. A connected server may hang, or have no leader."""
+        if self._subscriptions.is_connected:
+            pin = self._find(query)
+            if pin is None or pin.denial or (pin.value is None and _now() - pin.added_at < _OVERDUE_S):
+                return None
+        return self._own(query)
 
     def expire(self) -> None:
         """Report the results that have exceeded `max_stale_ms` as changed. Call this before using

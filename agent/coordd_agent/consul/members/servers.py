@@ -169,7 +169,7 @@ async def _ready(request: Request) -> Answer[str]:
     syncer = request.agent.local.anti_entropy
     if not syncer.is_admitted:
         return Answer("this agent has not joined the cluster yet; see its log for the reason", status=503)
-    # An agent that restarts while no server is reachable stays ready: it answers from its cache.
+    # An agent that restarts while the cluster can't decide stays ready: it answers from its cache.
     metrics = request.agent.metrics()
     if metrics.get("cache_expired"):
         return Answer("this agent's DNS views are older than cache.max_stale_ms", status=503)

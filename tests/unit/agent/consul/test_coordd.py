@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from coordd.errors import BusyError, NoLeaderError
+from coordd.errors import BusyError, DeniedError, NoLeaderError
 from coordd.messages.client import (
     HealthRequest,
     Info,
@@ -38,6 +38,7 @@ from coordd.messages.query import Keys, KvList, ListLocks
 from coordd.state import views
 from coordd.state.limits import Limits
 from coordd.types import make_server_id
+from tests.support.waiting import eventually
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.fixtures import StartCluster
@@ -312,6 +313,15 @@ async def test_previously_registered_agent_is_ready_without_servers(consul: Cons
     assert (await consul.get("/v1/coordd/ready")).status == 503, "a reachable server must confirm the registration"
     await consul.cluster.disconnect()
     assert (await consul.get("/v1/coordd/ready")).status == 200
+
+
+async def test_previously_registered_agent_is_not_ready_once_denied(consul: ConsulApi) -> None:
+    syncer = consul.agent.anti_entropy
+    syncer.was_claimed, syncer.was_claimed_before = False, True
+    consul.cluster.proxy.error = DeniedError("ACL token not found")
+    consul.cluster.spawn(syncer.run())
+    await eventually(lambda: syncer.is_stalled)
+    assert (await consul.get("/v1/coordd/ready")).status == 503
 
 
 # --- keys --------------------------------------------------------------------------------------------------------------
