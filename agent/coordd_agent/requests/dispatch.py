@@ -33,6 +33,7 @@ from coordd.messages.local import LocalBody, UpdateTtlCheck
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.budget import LoopBudget
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.remote import AnyQuery, Remote
 from coordd_agent.cluster.shared_reads import SharedReads
@@ -103,6 +104,7 @@ class Requests:
         self._waits = TokenQuota("waiting_reads", MAX_WAITING, "blocking queries", authorizers, QUERY_BYTES)
         self._check_updates = TokenQuota("check_updates", MAX_REQUESTS, "check updates", authorizers, _REQUEST_BYTES)
         self.renewals = RenewalLane(cluster, authorizers, start_task)
+        self.budget = LoopBudget(authorizers.accepted)
         self._queues = False
         self._cluster = cluster
         self._subscriptions = subscriptions
