@@ -11,7 +11,7 @@ A request goes through these steps:
   4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
      the endpoint's function.
   5. `_write` sends a command, `_planned` sends a simple query, and `_finish` handles all other
-     outcomes. The result becomes a reply with Consul's headers.
+     outcomes. The result becomes a reply with Consul's headers (`rendering.py`).
 
 There is no web framework, because the table of endpoints is all the routing that is needed.
 """
@@ -20,7 +20,6 @@ import asyncio
 import dataclasses
 import html
 import math
-import re
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from functools import partial
 from typing import TypeVar
@@ -33,16 +32,19 @@ from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, in
 from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, ReplyBody
 from coordd.messages.command import Done, LockGrant
+from coordd_agent.access.budget import SLICE_BYTES
+from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import unwrap
-from coordd_agent.consul import filtering, replies, tenancy
+from coordd_agent.consul import filtering, rendering, replies, tenancy
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
 from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.keys import kv
 from coordd_agent.consul.parameters import CacheControl, read_options
+from coordd_agent.consul.rendering import Convert, Keep, Rendering
 from coordd_agent.consul.routes import Route, Routes, answer_to_absent
-from coordd_agent.consul.services.plans import CachedPlan, Plan, Plans
+from coordd_agent.consul.services.plans import CachedPlan, Plan, Plans, Shown
 from coordd_agent.future import Future
 from coordd_agent.httpserver import reply
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
@@ -62,8 +64,8 @@ T = TypeVar("T")
 
 UNROUTED_BODY_LIMIT = 64 * 1024
 """Body limit in bytes for a request that matches no endpoint."""
-_GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
-"""Finds `gzip` in `Accept-Encoding`, unless `q=0` rules it out."""
+_VALUE_BYTES = 256
+"""What decoding one value of a JSON body costs, in the bytes of `LoopBudget`."""
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
 _ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
 """Path prefixes that are rejected when ACLs are disabled."""
@@ -266,6 +268,8 @@ class Application:
                 raise HttpError(401, "ACL support disabled")
             if endpoint.access.resource:
                 return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
+            if incoming.body and not self._requests.budget.try_acquire(_decoding_size(endpoint, request)):
+                return self._finish(endpoint, _run_within_budget(endpoint, request), request, incoming)
             outcome = endpoint.run(request)
             if isinstance(outcome, Write):
                 return self._write(endpoint, outcome, request)
@@ -314,14 +318,21 @@ class Application:
                 return await self._read(endpoint, outcome, request, incoming)
             unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
             invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
-            if outcome.filter:
-                fitting = await filtering.of_request(outcome.filter, request, self._plans.aside)
-                slow = filtering.is_slow(request)
-                body = await self._plans.aside.run(fitting, outcome.body) if slow else fitting(outcome.body)
-                outcome = msgspec.structs.replace(outcome, body=body)
-            return self._with_common_headers(_packed(_with_cache_headers(outcome, request), {}, request))
+            return self._with_common_headers(await self._answer_reply(outcome, request))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error))
+
+    async def _answer_reply(self, answer: Answer, request: Request) -> Reply:
+        """Raises: HttpError for an invalid filter, BusyError."""
+        keep = await filtering.of_request(answer.filter, request, self._plans.aside) if answer.filter else None
+        if keep is not None and filtering.is_slow(request):
+            answer, keep = msgspec.structs.replace(answer, body=await self._plans.aside.run(keep, answer.body)), None
+        answer = _with_cache_headers(answer, request)
+        size = len(answer.body) if isinstance(answer.body, bytes) else answer.size
+        if not size and keep is None:
+            return rendering.packed(answer, {}, request)
+        refusable = None if request.cluster.may_have_written else answer
+        return await rendering.within_budget(lambda: (answer, {}, keep), request, refusable, size)
 
     def _write(self, endpoint: Endpoint, outcome: Write, request: Request) -> Future[Reply]:
         """Send the command, and return its reply. Raises: CoorddError if the command can't be sent."""
@@ -348,7 +359,9 @@ class Application:
     def _write_reply(self, request: Request, shown: Json | Answer) -> Reply:
         if isinstance(shown, bool) and not request.has("pretty"):
             return self._boolean_reply(shown)
-        return self._with_common_headers(_packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request))
+        return self._with_common_headers(
+            rendering.packed(shown if isinstance(shown, Answer) else Answer(shown), {}, request)
+        )
 
     def _boolean_reply(self, shown: bool | Answer) -> Reply:
         if not isinstance(shown, bool):
@@ -368,20 +381,41 @@ class Application:
             if simple and not slow:
                 return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
             outcome, result = await _read_with_inputs(endpoint, outcome, request)
-            show = partial(_render_read, endpoint, outcome, request, keep)
             if slow:
                 about = (_reply_key(request), *caller.cache_headers().items())
-                return self._with_common_headers(await self._plans.written_in_thread(about, result, show))
+                write = partial(_render_read, endpoint, outcome, request, keep)
+                return self._with_common_headers(await self._plans.written_in_thread(about, result, write))
+            show = partial(self._show, endpoint, outcome, request, keep)
             # The age of an outdated view is in the reply, and differs for each request.
             if not judged and (not result.age_ms if caller.cache else options.index):
                 about = (_reply_key(request), *caller.cache_headers().items())
-                answer = self._with_common_headers(self._plans.written(about, result, show))
+                answer = self._plans.written(about, result, show)
                 if caller.cache and caller.cache.is_fresh_hit and not options.index:
                     plan = CachedPlan(caller.requests, outcome.query, caller.token, result, answer)
                     plan.stats = incoming.stats
                     self._plans.put(self._key(incoming), plan)
-                return answer
-            return self._with_common_headers(show(result))
+            else:
+                answer = show(result)
+            return answer if isinstance(answer, Reply) else await answer()
+        except Exception as error:
+            return self._with_common_headers(_error_reply(endpoint, error, reading=True))
+
+    def _show(
+        self, endpoint: Endpoint, outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError
+    ) -> Shown:
+        """Return the reply to a read, or its `Rendering` if the budget does not allow that now."""
+        if isinstance(result, ReadResult):
+            size = result_size(result.value)
+            if size > SLICE_BYTES or not self._requests.budget.try_acquire(size):
+                convert = partial(_convert, outcome, request, keep, result)
+                return Rendering(partial(self._render_later, endpoint, convert, request, result, size), size, request)
+        return self._with_common_headers(_render_read(endpoint, outcome, request, keep, result))
+
+    async def _render_later(
+        self, endpoint: Endpoint, convert: Convert, request: Request, result: ReadResult, size: int
+    ) -> Reply:
+        try:
+            return self._with_common_headers(await rendering.within_budget(convert, request, result.value, size))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error, reading=True))
 
@@ -391,15 +425,11 @@ class Application:
         outcome: Read,
         request: Request,
         incoming: Incoming,
-        keep: Callable[[Json], Json] | None = None,
+        keep: Keep | None = None,
     ) -> PendingReply:
         caller = request.cluster
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
-
-        def show(result: ReadResult | CoorddError) -> Reply:
-            return self._with_common_headers(_render_read(endpoint, outcome, request, keep, result))
-
-        plan = Plan(caller.requests, body, caller.token, show)
+        plan = Plan(caller.requests, body, caller.token, partial(self._show, endpoint, outcome, request, keep))
         plan.stats = incoming.stats
         self._plans.put(self._key(incoming), plan)
         return plan.answer()
@@ -458,29 +488,41 @@ def _with_cache_headers(answer: Answer, request: Request) -> Answer:
 
 
 def _render_read(
-    endpoint: Endpoint,
-    outcome: Read,
-    request: Request,
-    keep: Callable[[Json], Json] | None,
-    result: ReadResult | CoorddError,
+    endpoint: Endpoint, outcome: Read, request: Request, keep: Keep | None, result: ReadResult | CoorddError
 ) -> Reply:
-    options = request.cluster.options
     try:
-        result = unwrap(result)
-        about = {
-            **replies.query_meta_headers(result, options.consistency, request.token),
-            **request.cluster.cache_headers(),
-        }
-        if not outcome.waits:
-            about[replies.INDEX] = "1"
-        if outcome.streamed and (options.index or options.cache):
-            about["X-Consul-Query-Backend"] = "streaming"
-        shown = outcome.show(result.value)
-        if isinstance(shown, Answer):
-            return _packed(shown, about if shown.has_query_meta else {}, request)
-        return _packed(Answer(shown if keep is None else keep(shown)), about, request)
+        return rendering.at_once(partial(_convert, outcome, request, keep, unwrap(result)), request)
     except Exception as error:
         return _error_reply(endpoint, error, reading=True)
+
+
+def _convert(
+    outcome: Read, request: Request, keep: Keep | None, result: ReadResult
+) -> tuple[Answer, Mapping[str, str], Keep | None]:
+    """Implement `rendering.Convert` for a read."""
+    options = request.cluster.options
+    about = {
+        **replies.query_meta_headers(result, options.consistency, request.token),
+        **request.cluster.cache_headers(),
+    }
+    if not outcome.waits:
+        about[replies.INDEX] = "1"
+    if outcome.streamed and (options.index or options.cache):
+        about["X-Consul-Query-Backend"] = "streaming"
+    shown = outcome.show(result.value)
+    if isinstance(shown, Answer):
+        return shown, about if shown.has_query_meta else {}, None
+    return Answer(shown), about, keep
+
+
+def _decoding_size(endpoint: Endpoint, request: Request) -> int:
+    body = request.body
+    return len(body) if endpoint.takes is None else len(body) + _VALUE_BYTES * body.count(b",")
+
+
+async def _run_within_budget(endpoint: Endpoint, request: Request) -> Outcome:
+    await request.cluster.budget.acquire(_decoding_size(endpoint, request), request.token)
+    return await _outcome(endpoint, request)
 
 
 async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
@@ -493,7 +535,7 @@ async def _run_if_allowed(endpoint: Endpoint, request: Request) -> Outcome:
             raise
         return answer
     endpoint.access.require(authorizer, request)
-    return await _outcome(endpoint, request)
+    return await (_run_within_budget if request.body else _outcome)(endpoint, request)
 
 
 async def _outcome(endpoint: Endpoint, request: Request) -> Outcome:
@@ -512,11 +554,6 @@ async def _read_with_inputs(endpoint: Endpoint, outcome: Read, request: Request)
     if again.query != outcome.query:
         result = msgspec.structs.replace(await caller.read(again.query), index=result.index)
     return again, result
-
-
-def _packed(answer: Answer, about: Mapping[str, str], request: Request) -> Reply:
-    takes_gzip = bool(_GZIP.search(request.headers.get("accept-encoding", "")))
-    return replies.from_answer(answer, about, pretty=request.has("pretty"), gzip=takes_gzip)
 
 
 def _error_reply(endpoint: Endpoint, error: Exception, *, reading: bool = False) -> Reply:

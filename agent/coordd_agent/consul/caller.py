@@ -17,6 +17,7 @@ from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import ListCoordinates, Query
 from coordd.types import Index
+from coordd_agent.access.budget import LoopBudget
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.cache import CachedReads, Fetch
@@ -44,6 +45,7 @@ class Caller:
         "cache",
         "inputs",
         "judged",
+        "may_have_written",
         "options",
         "requests",
         "shown",
@@ -62,6 +64,8 @@ class Caller:
         self.token = shown or default
         self.judged = False
         """Whether the servers or the agent have been asked to authorize the request."""
+        self.may_have_written = False
+        """If set, the response must not be refused for lack of memory."""
         self.inputs: dict[Query, Index] = {}
         """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ
@@ -76,6 +80,10 @@ class Caller:
     def indexed_inputs(self) -> dict[Query, Index]:
         """The inputs without coordinates, which only sort and change all the time. Consul ignores them too."""
         return {query: index for query, index in self.inputs.items() if not isinstance(query, ListCoordinates)}
+
+    @property
+    def budget(self) -> LoopBudget:
+        return self._local.budget
 
     def at(self, there: Datacenter) -> "Caller":
         """Return the client for another datacenter, where the agent's default token means nothing."""
@@ -179,7 +187,7 @@ class Caller:
 
     async def send(self, command: Command) -> ReplyBody:
         """Send a command, and return its answer as it is. Raises: CoorddError."""
-        self.judged = True
+        self.judged = self.may_have_written = True
         body = request_types.write_body(command)
         return await self.requests.write(body, self.token, time_left(self._deadline))
 
@@ -193,6 +201,7 @@ class Caller:
         """Send a request. `server` is the client address of the server that must answer, or "" for
         any."""
         self.judged = True
+        self.may_have_written |= type(body) is not Read
         return await self.requests.ask(body, self.token, time_left(self._deadline), server)
 
     def allow(self, seconds: float) -> None:

@@ -12,7 +12,8 @@ The function gets the request and returns what is to be done:
 - `Answer(…)`: reply at once.
 
 `show` turns the cluster's result into the JSON document (lists, maps, text, numbers) or into an
-`Answer`. It must depend on nothing but the result.
+`Answer`. It must depend on nothing but the result. In place of a list that can be long, it returns an
+iterator, whose items are then converted in slices (`rendering.py`).
 
 An endpoint that needs several steps is a coroutine. It asks the cluster through `request.cluster`
 and the agent through `request.agent`, and returns one of the three at the end. If it reads the cluster
@@ -27,7 +28,7 @@ The function's return type declares the form of the JSON, as in `Read[list[Sessi
 the OpenAPI document (`openapi.py`).
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
 import msgspec
@@ -70,6 +71,8 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
     """The item type of the body if `filter=` applies, as in `Read`."""
     has_query_meta: bool = True
     """Whether the reply carries the query metadata headers, such as `X-Consul-Index`."""
+    size: int = 0
+    """The approximate bytes of a JSON body that can be large, so that it is rendered in slices."""
 
 
 ABSENT = Answer(status=404, content_type="", has_query_meta=False)
@@ -81,7 +84,7 @@ class Read(msgspec.Struct, Generic[T], frozen=True):
     none."""
 
     query: Query
-    show: Callable[[Any], T | Answer]
+    show: Callable[[Any], T | Iterator[Json] | Answer]
     filter: str = ""
     streamed: bool = False
     """Whether Consul uses its streaming backend when `index` or `cached` is set. A header reports

@@ -6,7 +6,7 @@ Long expressions and regular expressions can be slow for each item. They run in 
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import UnionType
 from typing import Any, NamedTuple, ParamSpec, TypeVar, Union, get_args, get_origin, get_type_hints
@@ -90,7 +90,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
 
         if isinstance(items, dict):
             return {name: item for name, item in items.items() if fits(item)}
-        return [item for item in items if fits(item)] if isinstance(items, list) else items
+        return [item for item in items if fits(item)] if isinstance(items, list | Iterator) else items
 
     return keep
 

@@ -10,6 +10,7 @@ from coordd.messages.client import (
     Info,
     InfoRequest,
     Keepalive,
+    ReadResult,
     Reply,
     ReplyBody,
     Subscribe,
@@ -19,6 +20,7 @@ from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd_agent.cluster.relay import error_reply
+from coordd_agent.cluster.result_size import result_size
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
 from coordd_agent.consul.host.access import READ
 from coordd_agent.httpserver.errors import HttpError
@@ -41,6 +43,8 @@ async def _request(request: Request) -> Answer:
         raise HttpError(400, f"{type(payload.body).__name__} is not available over HTTP")
     try:
         reply = await _reply(request, payload)
+        if type(reply) is ReadResult:
+            await request.cluster.budget.acquire_for(reply.value, result_size(reply.value), request.token)
     except CoorddError as error:
         reply = error_reply(error)
     return Answer(encode_reply(Reply(payload.id, reply)), content_type="application/octet-stream")

@@ -1,12 +1,12 @@
 """Builds HTTP replies with Consul's headers."""
 
 import gzip as gzip_module
+import re
 from collections.abc import AsyncIterable, Mapping
-
-import msgspec
 
 from coordd.messages.client import Consistency, ReadResult
 from coordd_agent.consul.endpoint import Answer
+from coordd_agent.httpserver import slices
 from coordd_agent.httpserver.reply import Reply
 
 MIN_GZIP_BYTES = 1400
@@ -16,14 +16,18 @@ FAILED_READ_HEADERS = {INDEX: "1", "X-Consul-KnownLeader": "false", "X-Consul-La
 """Headers of a read that has failed."""
 LEVELS: dict[Consistency, str] = {"default": "leader", "consistent": "consistent", "stale": "stale"}
 """Consul's name of each consistency level."""
+_GZIP = re.compile(r"\bgzip\b(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
+"""Finds `gzip` in `Accept-Encoding`, unless `q=0` rules it out."""
+
+
+def takes_gzip(headers: Mapping[str, str]) -> bool:
+    return bool(_GZIP.search(headers.get("accept-encoding", "")))
 
 
 def from_answer(answer: Answer, extra_headers: Mapping[str, str], *, pretty: bool = False, gzip: bool = False) -> Reply:
     body = answer.body
     if not isinstance(body, bytes | AsyncIterable):
-        body = msgspec.json.encode(body)
-        if pretty:
-            body = msgspec.json.format(body, indent=4) + b"\n"
+        body = slices.encode(body, pretty=pretty)
     headers = {**extra_headers, **answer.headers}
     if answer.content_type and (body or answer.content_type != "application/json"):
         headers["Content-Type"] = answer.content_type

@@ -56,12 +56,12 @@ from coordd.messages.query import Query
 from coordd.quotas import AcceptedTokens, Held, Quota
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
+from coordd_agent.access.budget import LoopBudget
 from coordd_agent.access.quotas import memory_caller
 from coordd_agent.catalog.etcd_endpoint import EtcdEndpoint
 from coordd_agent.cluster_client import send_with_downgrade, suppress_transient, unwrap
 from coordd_agent.etcd import audit as audited
 from coordd_agent.etcd.connection import wire
-from coordd_agent.etcd.connection.decode_budget import DecodeBudget
 from coordd_agent.etcd.endpoints import Endpoints
 from coordd_agent.etcd.errors import NO_USER, TOO_MANY_REQUESTS, EtcdError, status_of
 from coordd_agent.etcd.event_buffers import EventBuffers
@@ -117,6 +117,7 @@ class Backend:
         token_of: Callable[[str], str] = lambda user: "",
         progress_s: float = 600.0,
         replicas: Replicas | None = None,
+        budget: LoopBudget | None = None,
     ) -> None:
         """Create the backend from the agent's components.
 
@@ -141,7 +142,7 @@ class Backend:
         self.keepalive_memory: Quota = LoggedQuota(
             "etcd_keepalive_memory", MAX_HELD_BYTES, "bytes of keepalives", authorizers.is_management
         )
-        self.decode_budget = DecodeBudget()
+        self.budget = budget or LoopBudget()
         self.prepared = asyncio.Event()
         """Requests wait for this after the agent's start (`history.py`)."""
         self.prepared.set()

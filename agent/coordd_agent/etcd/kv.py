@@ -37,6 +37,8 @@ from coordd.messages.keyspace import (
     ReadRange,
     TxnResult,
 )
+from coordd_agent.access.budget import SLICE_BYTES
+from coordd_agent.cluster.result_size import operation_size
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection import wire
@@ -46,8 +48,8 @@ from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
 from coordd_agent.etcd.method import FastCall, Method
 from coordd_agent.etcd.protocol import value_of
 from coordd_agent.etcd.ranges import Cursor, Order, collect, open_range
-from coordd_agent.etcd.replica_reads import encode_range, find_replica
-from coordd_agent.etcd.responses import encode_body
+from coordd_agent.etcd.replica_reads import encode_range, find_replica, range_size
+from coordd_agent.etcd.responses import PLAIN_RESULTS, encode_body, encode_body_in_slices
 from coordd_agent.keys.replicas import Replica
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
@@ -80,6 +82,8 @@ async def _range(caller: Caller, request: Message) -> Message | bytes | Chunk:
     if (replica := find_replica(caller, request)) is not None:
         if not caller.cluster.is_fresh:
             await caller.cluster.refresh()
+        # The budget comes first, because a replica is valid only right after a sync.
+        await caller.cluster.budget.acquire(range_size(replica, request), caller.token)
         if await replica.sync() and (response := encode_range(caller, replica, request)) is not None:
             return response
     return await _range_from_servers(caller, request)
@@ -121,7 +125,7 @@ async def _first_chunk(caller: Caller, request: Message) -> Chunk:
             return wire.RangeResponse(kvs=kvs)
         return wire.RangeResponse(header=header, kvs=kvs, more=page.more, count=count)
 
-    return cursor.chunk(first, convert)
+    return await cursor.chunk(first, convert, "kvs")
 
 
 async def _put(caller: Caller, request: Message) -> bytes:
@@ -149,7 +153,7 @@ async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
             return wire.DeleteRangeResponse(prev_kvs=previous)
         return wire.DeleteRangeResponse(header=header, deleted=count, prev_kvs=previous)
 
-    return cursor.chunk(first, convert)
+    return await cursor.chunk(first, convert, "prev_kvs")
 
 
 async def _txn(caller: Caller, request: Message) -> bytes:
@@ -160,7 +164,7 @@ async def _txn(caller: Caller, request: Message) -> bytes:
 
 async def _read_txn(choice: Choice, caller: Caller, request: Message) -> bytes:
     outcome = await caller.read_kv(choice, _consistency(request))
-    return await _response(caller, outcome, await _complete_results(caller, request, choice, outcome))
+    return await _response(caller, outcome, await _complete_results(caller, request, choice, outcome), is_read=True)
 
 
 async def _change(
@@ -179,8 +183,13 @@ def _is_complete(result: OperationResult) -> bool:
     return type(result) is not TxnResult or _RESULTS_OF_WRITES.issuperset(map(type, result.results))
 
 
-async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult) -> bytes:
-    return await caller.encoded_header(outcome.revision) + encode_body(outcome, result)
+async def _response(caller: Caller, outcome: KvOutcome, result: OperationResult, *, is_read: bool = False) -> bytes:
+    header, size = await caller.encoded_header(outcome.revision), operation_size(result)
+    if size > SLICE_BYTES:
+        async with caller.cluster.budget.rendering(result if is_read else None, size, caller.token):
+            return header + await encode_body_in_slices(caller, outcome, result)
+    await caller.cluster.budget.acquire(size, caller.token)
+    return header + encode_body(outcome, result)
 
 
 async def _compact(caller: Caller, request: Message) -> Message:
@@ -210,8 +219,10 @@ def _is_compacted_by_client(history: HistoryInfo) -> bool:
 def _start_range(call: FastCall, caller: Caller, request: Message) -> None:
     if (replica := find_replica(caller, request)) is None:
         call.continue_in_task(_range_from_servers)
-    else:
+    elif caller.cluster.budget.try_acquire(range_size(replica, request)):
         replica.sync().then(call.callback(partial(_on_synced, replica)))
+    else:
+        call.continue_in_task(_range)
 
 
 def _on_synced(replica: Replica, call: FastCall, caller: Caller, request: Message, succeeded: bool) -> None:
@@ -255,11 +266,16 @@ def _on_written(
 
 def _on_delivered(outcome: KvOutcome, call: FastCall, caller: Caller, request: Message, _: None) -> None:
     cluster = caller.cluster
-    if cluster.pages.awaited:
+    if cluster.pages.awaited or not (outcome.result in PLAIN_RESULTS or _may_encode_now(caller, outcome.result)):
         call.continue_in_task(partial(_respond_after_pages, outcome))
     else:
         cluster.observe_revision(outcome.revision)
         call.respond(cluster.encoded_header(outcome.revision) + encode_body(outcome, outcome.result))
+
+
+def _may_encode_now(caller: Caller, result: OperationResult) -> bool:
+    size = operation_size(result)
+    return size <= SLICE_BYTES and caller.cluster.budget.try_acquire(size)
 
 
 async def _respond_after_pages(outcome: KvOutcome, caller: Caller, request: Message) -> bytes:

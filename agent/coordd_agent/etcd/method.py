@@ -87,7 +87,7 @@ class Method(NamedTuple):
             except Exception as error:
                 raise await self.failure(caller, error) from None
         if parse is not None:
-            await caller.cluster.decode_budget.acquire(len(request))
+            await caller.cluster.budget.acquire(len(request), caller.token)
             request = parse(self.request, request)
         try:
             response = await (rest or self.run)(caller, request)

@@ -14,10 +14,13 @@ from coordd.client.request_types import expect
 from coordd.messages.client import Consistency
 from coordd.messages.keyspace import Attribute, KvPair, Range, ReadRange
 from coordd.types import Index
+from coordd_agent.access.budget import SLICE_BYTES
+from coordd_agent.cluster.result_size import pairs_size
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk
 from coordd_agent.etcd.connection.wire import Message
 from coordd_agent.etcd.keys import rest_of
+from coordd_agent.etcd.responses import add_keys
 
 _FIELDS = {"create": "create_index", "modify": "modify_index"}
 _PAIR_BYTES = 200
@@ -72,12 +75,23 @@ class Cursor(NamedTuple):
             page = await cursor.page()
             yield page
 
-    def chunk(self, page: Range, convert: Callable[[Range], Message]) -> Chunk:
-        """Return `page`, which was read at this position, and the following pages as chunks."""
-        return Chunk(convert(page), partial(self.after(page)._read_chunk, convert) if page.cut else None)
+    async def chunk(self, page: Range, convert: Callable[[Range], Message], field: str) -> Chunk:
+        """Return `page`, which was read at this position, and the following pages as chunks.
+        `convert` puts a page's keys into `field`. Raises: BusyError."""
+        caller, size = self.caller, pairs_size(page.pairs)
+        budget = caller.cluster.budget
+        if size <= SLICE_BYTES:
+            await budget.acquire_for(page, size, caller.token)
+            message = convert(page)
+        else:
+            # The keys of a deletion report a write.
+            async with budget.rendering(page if field == "kvs" else None, size, caller.token):
+                message = convert(replace(page, pairs=()))
+                await add_keys(caller, [(getattr(message, field), page.pairs)])
+        return Chunk(message, partial(self.after(page)._read_chunk, convert, field) if page.cut else None)
 
-    async def _read_chunk(self, convert: Callable[[Range], Message]) -> Chunk:
-        return self.chunk(await self.page(), convert)
+    async def _read_chunk(self, convert: Callable[[Range], Message], field: str) -> Chunk:
+        return await self.chunk(await self.page(), convert, field)
 
 
 async def open_range(

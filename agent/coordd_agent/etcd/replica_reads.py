@@ -8,6 +8,7 @@ from bisect import bisect_left
 from functools import lru_cache
 
 from coordd.messages.keyspace import KvPair
+from coordd_agent.access.budget import COPY_DIVISOR
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
@@ -59,6 +60,16 @@ def encode_range(caller: Caller, replica: Replica, request: Message) -> bytes | 
     cluster.observe_revision(state.revision)
     trailer = _trailer(count, returned < count and not count_only)
     return b"".join((cluster.encoded_header(state.revision), *fields, trailer))
+
+
+def range_size(replica: Replica, request: Message) -> int:
+    """Return about what `encode_range` costs, in the bytes of `LoopBudget`."""
+    keys, key, end = replica.keys, request.key, request.range_end
+    if not end:
+        return len(pair.value) // COPY_DIVISOR if (pair := replica.pairs.get(key)) else 0
+    count = (len(keys) if end == ALL else bisect_left(keys, end)) - bisect_left(keys, key)
+    count = 0 if request.count_only else min(count, request.limit if request.limit > 0 else MAX_KEYS)
+    return min(MAX_BYTES, count * replica.size // max(1, len(keys))) // COPY_DIVISOR
 
 
 def _encode(pair: KvPair) -> bytes:

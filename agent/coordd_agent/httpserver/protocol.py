@@ -32,7 +32,7 @@ from coordd_agent.eager_task import EagerTask
 from coordd_agent.future import Future
 from coordd_agent.httpserver.paths import path_of, with_ascii_line
 from coordd_agent.httpserver.rate_limit import other_host
-from coordd_agent.httpserver.reply import PendingReply, Reply, plain
+from coordd_agent.httpserver.reply import LazyReply, PendingReply, Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import LoggedQuota
@@ -397,11 +397,19 @@ class Connection(asyncio.Protocol):
                     self._task.resume()
         self._update_flow_control()
 
-    def _answered(self, reply: Reply) -> None:
-        if self._answering is not None:
-            self._write(reply, self._answering)
+    def _answered(self, reply: Reply | LazyReply) -> None:
+        if (incoming := self._answering) is None:
+            return
+        if type(reply) is Reply:
+            self._write(reply, incoming)
             self._done()
             self._answer_next()
+        elif self._transport is None:
+            incoming.record(CLIENT_CLOSED, time.monotonic() - self._answering_since)
+            self._done()
+        else:
+            self._task = EagerTask(self._wait_for(reply(), incoming), asyncio.get_running_loop())
+            self._task.resume()
 
     def _done(self) -> None:
         if self._writable is None or self._transport is None:

@@ -2,11 +2,11 @@
 
 import re
 import time
-from collections.abc import AsyncIterable, Coroutine, Mapping
+from collections.abc import AsyncIterable, Callable, Coroutine, Mapping
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TypeAlias
+from typing import TypeAlias, final
 
 import msgspec
 
@@ -20,6 +20,7 @@ _LINE_BREAKS = re.compile(r"[\r\n]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
+@final
 class Reply(msgspec.Struct):
     status: int
     body: bytes | AsyncIterable[bytes] = b""
@@ -74,10 +75,13 @@ def error_response(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
     return Reply(error.status, error.text.encode(errors="replace"), headers)
 
 
-PendingReply: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply]
+LazyReply: TypeAlias = Callable[[], Coroutine[None, None, Reply]]
+"""Produces a reply that takes long. A request calls it in a task that ends if the client leaves."""
+PendingReply: TypeAlias = Reply | Coroutine[None, None, Reply] | Future[Reply] | Future[Reply | LazyReply]
 """A reply, or a coroutine or future that produces one."""
 
 
 async def await_reply(answer: PendingReply) -> Reply:
     """Wait for a handler's reply."""
-    return answer if isinstance(answer, Reply) else await answer
+    reply = answer if isinstance(answer, Reply) else await answer
+    return reply if isinstance(reply, Reply) else await reply()

@@ -27,6 +27,7 @@ from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
 from coordd.transport.clients import ClientSocket, Context, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, forwarding_timeout
+from coordd_agent.cluster.result_size import result_size
 from coordd_agent.future import StartTask
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.requests.dispatch import AnyBody, Requests
@@ -157,6 +158,8 @@ class LocalSocket:
         reply: ReplyBody
         try:
             reply = await self._requests.ask_as_user(body, request.token, budget_s)
+            if type(reply) is ReadResult:
+                await self._requests.budget.acquire_for(reply.value, result_size(reply.value), request.token)
         except Exception as error:
             reply = error_reply(to_client_error(error))
         self._send(connection, request.id, reply)

@@ -170,6 +170,8 @@ def _normalize(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
     """Normalize a value's names and numbers to what msgspec expects for this type."""
     if depth > _MAX_DEPTH:
         raise JsonError("json: exceeded max depth")
+    if shape is str and type(value) is str:  # most values of a large document, which is decoded in one step
+        return _unicode(value)
     if value is None and (zero := _zero_value(get_origin(shape) or shape)) is not None:
         return zero
     if isinstance(value, str):

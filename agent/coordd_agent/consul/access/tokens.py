@@ -89,7 +89,7 @@ async def _tokens(request: Request) -> Read[list[AclToken]]:
         )
 
     def show(result: Tokens) -> Json:
-        return [token_document(token, vault.secret_of(token)) for token in _with_anonymous(result) if wanted(token)]
+        return (token_document(token, vault.secret_of(token)) for token in _with_anonymous(result) if wanted(token))
 
     return Read(ListTokens(), show)
 

@@ -17,6 +17,7 @@ from coordd.types import server_name
 from coordd.version import version
 from coordd_agent.access.local_permissions import may_see_node, require_change
 from coordd_agent.access.tokens import Use
+from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import FILTERED, READ, change_if_allowed, while_allowed
 from coordd_agent.consul.host.checks import ENDPOINTS as OF_CHECKS
@@ -187,6 +188,7 @@ async def _members(request: Request) -> Answer[list[Member]]:
             raise HttpError(400, "Cannot provide a segment with wan=true")
         raise HttpError(500, "Network segments are not supported in this version of Consul")
     nodes, hidden = ({}, False) if wan else await _nodes(request)
+    await request.cluster.budget.acquire_for(nodes, size := ROW_BYTES * len(nodes), request.token)
     members = [
         _member(request, name, node.address, state, servers.pop(name, None)) for name, (node, state) in nodes.items()
     ]
@@ -196,7 +198,7 @@ async def _members(request: Request) -> Answer[list[Member]]:
             members.append(_member(request, shown, split_host_port(server.raft_address)[0], _ALIVE, server))
         else:
             hidden = True
-    return Answer(members, filter="member", headers=acl_filter_headers(hidden, request.token))
+    return Answer(members, filter="member", headers=acl_filter_headers(hidden, request.token), size=size)
 
 
 async def _join(request: Request) -> Answer:

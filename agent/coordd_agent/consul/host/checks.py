@@ -16,6 +16,7 @@ from coordd_agent.access.local_permissions import (
     require_check,
     require_check_ids,
 )
+from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request
 from coordd_agent.consul.host.access import (
     BY_SERVICE,
@@ -47,9 +48,13 @@ class _Update(msgspec.Struct, frozen=True, rename="pascal"):
 
 async def _list(request: Request) -> Answer[dict[str, Check]]:
     authorizer = await request.cluster.authorizer()
+    size = ROW_BYTES * len(request.agent.local.registered.checks)
+    await request.cluster.budget.acquire(size, request.token)
     checks = request.agent.local.checks()
     visible = {check.check.id: documents.check(check) for check in checks if may_see_check(authorizer, check)}
-    return Answer(visible, filter="check", headers=acl_filter_headers(len(visible) < len(checks), request.token))
+    return Answer(
+        visible, filter="check", headers=acl_filter_headers(len(visible) < len(checks), request.token), size=size
+    )
 
 
 async def _register(request: Request) -> Answer:

@@ -14,6 +14,7 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.definition import worst_of
 from coordd.messages.results import status_of
 from coordd_agent.access.local_permissions import authorized, may_see_service, require_change, require_registration
+from coordd_agent.cluster.result_size import ROW_BYTES
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.host.access import BY_SERVICE, FILTERED, change_if_allowed, definition, require_takes
 from coordd_agent.consul.parameters import waiting
@@ -110,13 +111,17 @@ def _shown(request: Request, service: LocalService) -> Json:
 
 async def _list(request: Request) -> Answer[dict[str, AgentService]]:
     authorizer = await request.cluster.authorizer()
+    size = ROW_BYTES * len(request.agent.local.registered.services)
+    await request.cluster.budget.acquire(size, request.token)
     services = request.agent.local.registered.services
     shown = {
         key: _shown(request, service)
         for key, service in services.items()
         if may_see_service(authorizer, service.definition.name)
     }
-    return Answer(shown, filter="service", headers=acl_filter_headers(len(shown) < len(services), request.token))
+    return Answer(
+        shown, filter="service", headers=acl_filter_headers(len(shown) < len(services), request.token), size=size
+    )
 
 
 async def _get_service(request: Request) -> Answer[AgentService]:

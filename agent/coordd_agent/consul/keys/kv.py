@@ -100,11 +100,11 @@ def _get(request: Request) -> Read[Sequence[Key | str]]:
 
 
 def _pairs(result: KvPairs) -> Json:
-    return [pair(each_pair) for each_pair in result.pairs] or _ABSENT
+    return map(pair, result.pairs) if result.pairs else _ABSENT
 
 
 def _keys(result: Keys, prefix: str) -> Json:
-    return [shown(key) for key in result.keys] or ([] if not prefix else _ABSENT)
+    return map(shown, result.keys) if result.keys or not prefix else _ABSENT
 
 
 def _raw(result: KvPairs) -> Answer:
@@ -220,7 +220,7 @@ async def _names(request: Request) -> Answer:
         page = (await request.cluster.read(msgspec.structs.replace(query, after=after))).value
     keys = list(names)  # names with invalid UTF-8 are left unchanged, because the web UI requests keys by these names
     shown = {"Keys": keys[:limit], "More": len(keys) > limit} | ({"Unsearched": unsearched} if text else {})
-    return Answer(shown, headers={INDEX: str(max(1, result.index))})
+    return Answer(shown, headers={INDEX: str(max(1, result.index))}, size=sum(map(len, keys[:limit])))
 
 
 async def _count(request: Request) -> Answer:

@@ -12,6 +12,7 @@ from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
+from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
 from coordd_agent.consul.keys import kv, txn_recovery
@@ -43,7 +44,8 @@ async def _txn(request: Request) -> Answer:
         done = await _write(request, steps)
     else:
         done = request_types.expect((await request.cluster.read(ReadTransaction(steps))).value, Transacted)
-    return Answer(*_document(request, operations, done), headers=_reason(done))
+    await request.cluster.budget.acquire(size := result_size(done), request.token)
+    return Answer(*_document(request, operations, done), headers=_reason(done), size=size)
 
 
 async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
@@ -99,6 +101,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
     body = Read(ReadTransaction(steps), options.consistency, options.max_stale_ms)
     response = request_types.expect(await request.cluster.request(body), ReadResult)
     result = Transacted(0) if faults or not isinstance(response.value, Transacted) else response.value
+    await request.cluster.budget.acquire_for(result, size := result_size(result), request.token)
     document, status = (_failed(faults), 409) if faults else _document(request, operations, result)
     about = {
         "Index": 0,
@@ -112,7 +115,7 @@ async def _read(request: Request, operations: list[Operation], steps: tuple[Step
         "X-Consul-KnownLeader": "true" if response.known_leader else "false",
         "X-Consul-LastContact": str(response.age_ms),
     }
-    return Answer({**document, **about}, status, headers=headers | _reason(result))
+    return Answer({**document, **about}, status, headers=headers | _reason(result), size=size)
 
 
 def _reason(result: Transacted) -> dict[str, str]:

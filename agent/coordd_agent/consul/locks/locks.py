@@ -27,7 +27,7 @@ def _list(request: Request) -> Read:
 
 
 def _shown(result: Locks) -> Json:
-    return [_lock(lock) for lock in result.locks]
+    return map(_lock, result.locks)
 
 
 def _lock(lock: LockInfo) -> Json:

@@ -2,6 +2,7 @@
 
 import re
 import uuid
+from collections.abc import Iterator
 
 import msgspec
 
@@ -137,8 +138,8 @@ def _seconds(ttl_ms: int) -> str:
     return f"{ttl_ms}ms" if ttl_ms % 1000 else f"{ttl_ms // 1000}s"
 
 
-def _sessions(result: Sessions) -> list[Session]:
-    return [_session(session) for session in result.sessions]
+def _sessions(result: Sessions) -> Iterator[Session]:
+    return map(_session, result.sessions)
 
 
 def _id(request: Request) -> str:

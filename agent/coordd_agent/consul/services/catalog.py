@@ -127,9 +127,8 @@ async def _nodes(request: Request) -> Read[list[Node]]:
     ordered = await in_order(request)
 
     def show(result: Nodes) -> Json:
-        nodes = unless_peer(request, result.nodes)
-        shown = [documents.node(node, request.agent.datacenter) for node in nodes if has_meta(node.meta, wanted)]
-        return ordered(shown, lambda node: node["Node"])
+        nodes = [node for node in unless_peer(request, result.nodes) if has_meta(node.meta, wanted)]
+        return (documents.node(node, request.agent.datacenter) for node in ordered(nodes, lambda node: node.node))
 
     return Read(ListNodes(), show, filter="node")
 
@@ -158,12 +157,12 @@ async def _services_that_fit(request: Request, wanted: dict[str, str], expressio
     by_name = await instances_of(request.cluster, unless_peer(request, names))
     if SERVERS not in by_name:
         by_name[SERVERS] = tuple(unless_peer(request, await entries(request, SERVERS)))
-    instances = [
+    instances = (
         documents.catalog_service(entry.node, entry.service, request.agent.datacenter)
         for name, entries in sorted(by_name.items())
         for entry in entries
         if entry.service.service.name == name and has_meta(entry.node.meta, wanted)
-    ]
+    )
     tags: dict[str, set[str]] = {}
     for instance in await asyncio.to_thread(keep, instances):
         tags.setdefault(instance["ServiceName"], set()).update(instance["ServiceTags"])
@@ -182,11 +181,12 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[Catal
     def show(health: Health) -> Json:
         known = mesh_instances(health.entries, service) if mesh else health.entries or servers
         shown = [
-            documents.catalog_service(entry.node, entry.service, datacenter)
+            entry
             for entry in by_id(unless_peer(request, known))
             if has_meta(entry.node.meta, wanted) and has_tags(entry.service.service, request)
         ]
-        return ordered(shown, lambda instance: instance["Node"])
+        entries = ordered(shown, lambda entry: entry.node.node)
+        return (documents.catalog_service(entry.node, entry.service, datacenter) for entry in entries)
 
     return Read(ServiceHealth(service, mesh), show, filter="catalog service")
 

@@ -74,7 +74,7 @@ async def _instances(request: Request, *, mesh: bool = False) -> Read[list[schem
         )
         if not near:
             fitting = sorted(fitting, key=lambda entry: distance(request.agent.here, entry.service.later))
-        return [documents.health_entry(entry, request.agent.datacenter) for entry in fitting]
+        return (documents.health_entry(entry, request.agent.datacenter) for entry in fitting)
 
     near = bool(request.first("near"))
     return Read(
@@ -104,9 +104,7 @@ def _if_passing(request: Request, show: Callable[[Health, bool], Json]) -> Calla
 
 async def _of_node(request: Request) -> Read[list[Check]]:
     query = ListChecks(node=named(request, "node", "Missing node name"))
-    return Read(
-        query, lambda result: [check(check_info) for check_info in unless_peer(request, result.checks)], filter="check"
-    )
+    return Read(query, lambda result: map(check, unless_peer(request, result.checks)), filter="check")
 
 
 async def _of_service(request: Request) -> Read[list[Check]]:
@@ -127,12 +125,8 @@ async def _checks(request: Request, query: ListChecks) -> Read[list[Check]]:
     ordered = await in_order(request)
 
     def show(result: Checks) -> Json:
-        shown = [
-            check(check_info)
-            for check_info in unless_peer(request, result.checks)
-            if not wanted or check_info.node in nodes
-        ]
-        return ordered(shown, lambda document: document["Node"])
+        shown = [info for info in unless_peer(request, result.checks) if not wanted or info.node in nodes]
+        return map(check, ordered(shown, lambda info: info.node))
 
     return Read(query, show, filter="check")
 
@@ -151,11 +145,11 @@ def _times(request: Request) -> Read:
         return shown(result.checks)
 
     def shown(checks: Iterable[CheckInfo]) -> Json:
-        return [
+        return (
             _with_time(info)
             for info in checks
             if status in ("", info.check.status) and node.lower() in ("", info.node.lower())
-        ]
+        )
 
     if service:
         return Read(ServiceHealth(service, times=True), of_service)

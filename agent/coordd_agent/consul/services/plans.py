@@ -9,19 +9,24 @@ Three things are cached for about a second:
   and up to date.
 - The replies to blocking queries and to reads with `?cached` (`Plans.written`). Each request gets
   its result on its own, and requests with equal results share one reply.
+
+A reply that is not rendered at once is kept as its `Rendering` (`rendering.py`).
 """
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Coroutine, Hashable
 from functools import partial
+from typing import TypeAlias
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import Query
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.filtering import SerialWorker
+from coordd_agent.consul.rendering import Rendering
 from coordd_agent.future import Future
-from coordd_agent.httpserver.reply import Reply
+from coordd_agent.httpserver.reply import LazyReply, Reply
 from coordd_agent.metrics.api_requests import RouteStats
 from coordd_agent.requests.dispatch import Cached, Requests
 
@@ -31,6 +36,8 @@ MAX_BYTES, _SMALL_BYTES = 32 * 1024 * 1024, 16 * 1024
 """Memory limit for large cached replies. Callers can vary a request to create many copies of one
 reply."""
 
+Shown: TypeAlias = Reply | Rendering
+
 
 class Plan:
     """A prepared read. `show` turns the result or error into the reply, and must depend on nothing
@@ -39,24 +46,24 @@ class Plan:
     __slots__ = ("_body", "_flight", "_last", "_requests", "_shared", "_show", "_shown", "_token", "on_reply", "stats")
 
     def __init__(
-        self, requests: Requests, body: Read, token: str, show: Callable[[ReadResult | CoorddError], Reply]
+        self, requests: Requests, body: Read, token: str, show: Callable[[ReadResult | CoorddError], Shown]
     ) -> None:
         self._requests = requests
         self._body = body
         self._token = token
         self._show = show
         self._flight: Future[ReadResult | CoorddError] | None = None
-        self._shared: Future[Reply] = Future()
+        self._shared: Future[Reply | LazyReply] = Future()
         """The reply to the read `_flight`."""
         self._last: ReadResult | CoorddError | None = None
-        self._shown: Reply | None = None
+        self._shown: Shown | None = None
         """The reply rendered from `_last`."""
-        self.on_reply: Callable[[Reply], None] = lambda reply: None
+        self.on_reply: Callable[[Shown], None] = lambda reply: None
         """Called with each new reply that the plan keeps."""
         self.stats: RouteStats | None = None
         """The metrics of the route."""
 
-    def answer(self) -> Future[Reply]:
+    def answer(self) -> Future[Reply | LazyReply]:
         """Return the future reply, which other requests may share. Raises: BusyError."""
         flight = self._requests.join(self._body, self._token, REQUEST_S)
         if flight is not self._flight:
@@ -64,7 +71,7 @@ class Plan:
             flight.then(partial(self._finish, self._shared))
         return self._shared
 
-    def _finish(self, shared: Future[Reply], result: ReadResult | CoorddError) -> None:
+    def _finish(self, shared: Future[Reply | LazyReply], result: ReadResult | CoorddError) -> None:
         if self._shown is None or result != self._last:
             self._last, self._shown = result, self._show(result)
             self.on_reply(self._shown)
@@ -76,7 +83,7 @@ class CachedPlan:
 
     __slots__ = ("_cached", "_query", "_requests", "_token", "reply", "stats")
 
-    def __init__(self, requests: Requests, query: Query, token: str, result: ReadResult, reply: Reply) -> None:
+    def __init__(self, requests: Requests, query: Query, token: str, result: ReadResult, reply: Shown) -> None:
         self._requests = requests
         self._query = query
         self._token = token
@@ -84,9 +91,11 @@ class CachedPlan:
         self.reply = reply
         self.stats: RouteStats | None = None
 
-    def answer(self) -> Reply | None:
+    def answer(self) -> Reply | Coroutine[None, None, Reply] | None:
         """Return the reply, or None if the view has changed, aged or ended. Raises: BusyError."""
-        return self.reply if self._requests.peek_cached(self._query, self._token) == self._cached else None
+        if self._requests.peek_cached(self._query, self._token) != self._cached:
+            return None
+        return self.reply if type(self.reply) is Reply else self.reply()
 
 
 class Plans:
@@ -95,7 +104,11 @@ class Plans:
 
     def __init__(self) -> None:
         self._plans: dict[Hashable, Plan | CachedPlan] = {}
-        self._written: dict[Hashable, tuple[ReadResult, Reply]] = {}
+        self._written: dict[Hashable, tuple[ReadResult, Shown]] = {}
+        self._awaited: WeakValueDictionary[tuple[Hashable, int], Rendering] = WeakValueDictionary()
+        """The renderings that requests still refer to, by key and `id` of the result's value. They
+        are shared even if `_written` is full."""
+        self._results: WeakKeyDictionary[Rendering, ReadResult] = WeakKeyDictionary()
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
         self._bytes = 0
         self.aside = SerialWorker()
@@ -113,13 +126,13 @@ class Plans:
                 self._count(key, plan.reply)
             asyncio.get_running_loop().call_later(KEPT_S, self._plans.pop, key, None)
 
-    def _count(self, key: Hashable, reply: Reply) -> None:
+    def _count(self, key: Hashable, reply: Shown) -> None:
         if not self._reserve(reply):
             self._plans.pop(key, None)
 
-    def _reserve(self, reply: Reply) -> bool:
+    def _reserve(self, reply: Shown) -> bool:
         """Count a reply's memory for as long as it can be kept. Return False if there is no room."""
-        size = len(reply.body) if isinstance(reply.body, bytes) else 0
+        size = reply.size if isinstance(reply, Rendering) else len(reply.body) if isinstance(reply.body, bytes) else 0
         if size <= _SMALL_BYTES:
             return True
         if self._bytes >= MAX_BYTES:
@@ -143,12 +156,16 @@ class Plans:
         if self._slow[key][1] is task:
             del self._slow[key]
 
-    def written(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
+    def written(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Shown]) -> Shown:
         """Return the reply for a result, and call `write` only if the result differs from the last one."""
         known = self._written.get(key)
         if known is not None and known[0] == result:
             return known[1]
+        if (awaited := self._awaited.get((key, id(result.value)))) is not None and self._results[awaited] == result:
+            return awaited
         reply = write(result)
+        if isinstance(reply, Rendering):
+            self._awaited[key, id(result.value)], self._results[reply] = reply, result
         if known is not None or (len(self._written) < MAX_PLANS and self._reserve(reply)):
             self._written[key] = result, reply
         if known is None:

@@ -4,6 +4,7 @@ import random
 import re
 import uuid
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -277,12 +278,13 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
         known, datacenter = select_instances(query, Health(health.entries or servers)), request.agent.datacenter
         if not known and remote is not None:
             known, datacenter = remote.instances, remote.datacenter or datacenter
-        shown = [health_entry(entry, datacenter) for entry in known]
+        shown = list(known)
         random.shuffle(shown)
-        ordered = nearest(shown, lambda entry: entry["Node"]["Node"])
+        ordered = nearest(shown, lambda entry: entry.node.node)
+        nodes: Any = (health_entry(entry, datacenter) for entry in (ordered[:limit] if limit > 0 else ordered))
         return {
             "Service": query.service,
-            "Nodes": ordered[:limit] if limit > 0 else ordered,
+            "Nodes": nodes,
             "DNS": schemas.QueryDns(query.ttl),
             "Datacenter": datacenter,
             "Failovers": remote.attempts if remote is not None else 0,

@@ -3,11 +3,12 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Mapping
 from contextlib import aclosing
+from functools import partial
 from http import HTTPStatus
 
 import msgspec
 
-from coordd.quotas import Held
+from coordd_agent.access.budget import ORDINARY_BYTES
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection.grpc import MAX_MESSAGE_BYTES, too_large
@@ -17,6 +18,7 @@ from coordd_agent.etcd.errors import INVALID, UNKNOWN, EtcdError, http_status
 from coordd_agent.etcd.members import CLUSTER_VERSION, VERSION
 from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.protocol import fields_of
+from coordd_agent.httpserver import slices
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
 from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
@@ -70,8 +72,8 @@ class JsonGateway:
         try:
             response = await method.answer(caller, incoming.body, _parse)
             if isinstance(response, Chunk):
-                return Reply(200, _chunked(response, caller.held), dict(_JSON))
-            return _json_reply(await to_json_async(method.decoded(response)))
+                return Reply(200, _chunked(response, caller), dict(_JSON))
+            return Reply(200, await _encoded(caller, method.decoded(response)), dict(_JSON))
         except JsonFormError as error:
             return _error_reply(EtcdError(INVALID, str(error)))
         except Exception as error:
@@ -83,7 +85,7 @@ class JsonGateway:
         responses = method.run(caller, _iter_requests(read_all(method.request, incoming.body), method.burst))
         try:
             await caller.require_admission()
-            await self._cluster.decode_budget.acquire(len(incoming.body))
+            await self._cluster.budget.acquire(len(incoming.body), caller.token)
             first = await anext(responses, None)
         except Exception as error:
             return _error_reply(await method.failure(caller, error))
@@ -98,14 +100,26 @@ def _parse(kind: str, body: bytes) -> Message:
     return request
 
 
-async def _chunked(first: Chunk, held: Held) -> AsyncGenerator[bytes]:
+async def _encoded(caller: Caller, message: Message) -> bytes:
+    """Return a message as JSON, within the loop's budget. Raises: BusyError."""
+    budget, size = caller.cluster.budget, message.ByteSize()
+    if size <= ORDINARY_BYTES:
+        await budget.acquire(size, caller.token)
+        return slices.encode(to_json(message))
+    pause = partial(budget.next_slice, caller.token)
+    refusable = message if message.DESCRIPTOR.name == "RangeResponse" else None
+    async with budget.rendering(refusable, size, caller.token):
+        return b"".join(await slices.encode_in_slices(await to_json_async(message, pause), pause))
+
+
+async def _chunked(first: Chunk, caller: Caller) -> AsyncGenerator[bytes]:
     """Yield the JSON object of a chunked response, with its list of keys first. After an error the
     body stays incomplete."""
     name = next(field.name for field in fields_of(first.message.DESCRIPTOR.name) if field.is_list)
     yield b'{"%s":[' % name.encode()
-    separator, fields = b"", dict[str, Json]()
+    separator, fields, held = b"", dict[str, Json](), caller.held
     async for message in messages(first):
-        fields = await to_json_async(message)
+        fields = await to_json_async(message, partial(caller.cluster.budget.next_slice, caller.token))
         if pairs := fields.pop(name, None):
             pairs = separator + msgspec.json.encode(pairs)[1:-1]
             separator = b","
@@ -134,9 +148,9 @@ async def _lines(
     async with aclosing(responses):
         try:
             if first is not None:
-                yield _line({"result": to_json(method.decoded(first))})
+                yield b'{"result":%b}\n' % await _encoded(caller, method.decoded(first))
                 async for response in responses:
-                    yield _line({"result": to_json(method.decoded(response))})
+                    yield b'{"result":%b}\n' % await _encoded(caller, method.decoded(response))
         except Exception as error:
             yield _line({"error": _stream_error(await method.failure(caller, error))})
 

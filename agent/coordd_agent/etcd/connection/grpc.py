@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 
 from coordd.errors import BusyError
 from coordd.quotas import Held
+from coordd_agent.access.budget import COPY_DIVISOR, SLICE_BYTES
 from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, encode
@@ -169,7 +170,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             and self._messages
             and cluster.is_fresh
             and (stream.headers.get("hasleader") != "true" or cluster.health.is_leader_confirmed)
-            and cluster.decode_budget.try_acquire(len(self._messages[0]))
+            and cluster.budget.try_acquire(len(self._messages[0]))
             and (method.request != "RangeRequest" or stream.connection.try_acquire_range_slot(stream))
         ):
             self._start_fast(method.start)
@@ -201,7 +202,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         count = 0
         while True:
             while self._messages:
-                await self._cluster.decode_budget.acquire(len(self._messages[0]))
+                await self._cluster.budget.acquire(len(self._messages[0]), self._token)
                 if not self._messages:  # the call has ended meanwhile
                     return
                 data = self._messages.popleft()
@@ -288,6 +289,8 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             self._held.acquire(STREAM_BYTES)
             async with aclosing(method.run(caller, self._requests(method))) as responses:
                 async for response in responses:
+                    if type(response) is bytes and len(response) > SLICE_BYTES:  # an event that many watches share
+                        await self._cluster.budget.acquire(len(response) // COPY_DIVISOR, self._token)
                     try:
                         await self._send_message(_framed(response))
                     except BusyError as error:  # clients resume a stream after UNAVAILABLE only
@@ -314,7 +317,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         """Send a part of a message as fast as the client reads it. Raises: BusyError."""
         for start in range(0, len(data), _SLICE_BYTES):
             self._send(data[start : start + _SLICE_BYTES])
-            await asyncio.sleep(0)
+            await self._cluster.budget.next_slice(self._token, _SLICE_BYTES // COPY_DIVISOR)
             await self._stream.drain()
 
     def _send(self, data: bytes) -> None:

@@ -5,15 +5,15 @@ value are left out. In requests, field names may also be in camel case, and numb
 numbers.
 """
 
-import asyncio
 import base64
 import binascii
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, TypeAlias
 
+from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.protocol import ENUMS, MESSAGES, Field, fields_of
 
@@ -24,8 +24,8 @@ MAX_ITEMS, MAX_MESSAGES = 4096, 32_768
 operations."""
 MAX_DEPTH = 100
 """Maximum nesting depth. The `protobuf` package allows no more than 100."""
-BATCH_SIZE = 256
-"""Number of flat messages, such as keys, to convert before yielding to the event loop."""
+_ITEM_BYTES = 256
+"""What converting a message costs apart from its size, in the bytes of `LoopBudget`."""
 _BOUNDS = {"int64": (-(1 << 63), 1 << 63), "uint64": (0, 1 << 64), "uint32": (0, 1 << 32)}
 _SPACE = re.compile(r"\s*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -42,22 +42,28 @@ def to_json(message: Message) -> dict[str, Json]:
     return {field.name: encoders[field.name](value) for field, value in message.ListFields()}
 
 
-async def to_json_async(message: Message) -> Json:
-    """Like `to_json`, but yield to the event loop periodically. Thousands of keys take a second."""
-    encoders, converted = _encoders(message.DESCRIPTOR.name), dict[str, Json]()
-    for field, value in message.ListFields():
-        if field.message_type is None:
-            converted[field.name] = encoders[field.name](value)
-        elif not isinstance(value, Sequence):
-            converted[field.name] = await to_json_async(value)
-        elif any(inner.message_type is not None for inner in field.message_type.fields):
-            converted[field.name] = [await to_json_async(item) for item in value]
-        else:
-            converted[field.name] = parts = list[Json]()
-            for begin in range(0, len(value), BATCH_SIZE):
-                parts += map(to_json, value[begin : begin + BATCH_SIZE])
-                await asyncio.sleep(0)
-    return converted
+async def to_json_async(message: Message, pause: Callable[[], Awaitable[None]]) -> Json:
+    """Like `to_json`, but await `pause` before each slice. Thousands of keys take a second."""
+    left = 0
+
+    async def convert(message: Message) -> Json:
+        nonlocal left
+        if left <= 0:
+            await pause()
+            left = SLICE_BYTES
+        left -= _ITEM_BYTES
+        encoders, converted = _encoders(message.DESCRIPTOR.name), dict[str, Json]()
+        for field, value in message.ListFields():
+            if field.message_type is None:
+                converted[field.name] = encoders[field.name](value)
+                left -= len(value) if isinstance(value, bytes) else 0
+            elif isinstance(value, Sequence):
+                converted[field.name] = [await convert(item) for item in value]
+            else:
+                converted[field.name] = await convert(value)
+        return converted
+
+    return await convert(message)
 
 
 def read_one(kind: str, text: bytes) -> Message:

@@ -61,6 +61,7 @@ class Api:
             token_of=tokens.of_certificate,
             progress_s=settings.etcd.progress_s,
             replicas=replicas,
+            budget=requests.budget,
         )
         self._cluster.prepared.clear()
         self._cluster.health.is_starting = True

@@ -98,7 +98,7 @@ def test_too_many_or_too_deeply_nested_messages_are_refused() -> None:
 def test_async_encoding_equals_sync_encoding() -> None:
     pairs = wire.RangeResponse(header=wire.ResponseHeader(revision=5), kvs=[wire.KeyValue(key=b"a")] * 1000, count=1000)
     for response in (pairs, wire.TxnResponse(succeeded=True, responses=[wire.ResponseOp(response_range=pairs)])):
-        assert asyncio.run(to_json_async(response)) == to_json(response)
+        assert asyncio.run(to_json_async(response, lambda: asyncio.sleep(0))) == to_json(response)
 
 
 async def test_rate_limit_applies_before_parsing(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from coordd_agent.access.budget import BYTES_PER_ITERATION, ORDINARY_BYTES, SMALL_BYTES, LoopBudget
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection import wire
-from coordd_agent.etcd.connection.decode_budget import BYTES_PER_ITERATION, ORDINARY_BYTES, SMALL_BYTES, DecodeBudget
 from coordd_agent.etcd.connection.gateway import JsonGateway
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.etcd.method import FastCall, Method
@@ -102,11 +102,12 @@ async def test_disconnect_drops_waiting_requests(method: str) -> None:
     await asyncio.sleep(0)
     await link.disconnect()
     assert 0 < handlers.count < COUNT
-    assert link.backend.decode_budget.try_acquire(SIZE)
+    await asyncio.sleep(0)
+    assert link.backend.budget.try_acquire(SIZE)
 
 
 async def test_smaller_requests_overtake_larger_ones() -> None:
-    budget = DecodeBudget()
+    budget = LoopBudget()
     assert budget.try_acquire(10 * BYTES_PER_ITERATION)
     assert not budget.try_acquire(ORDINARY_BYTES + 1)
     assert all(budget.try_acquire(ORDINARY_BYTES) for _ in range(BYTES_PER_ITERATION // ORDINARY_BYTES))
@@ -115,7 +116,22 @@ async def test_smaller_requests_overtake_larger_ones() -> None:
 
 
 async def test_steady_load_never_waits() -> None:
-    budget = DecodeBudget()
+    budget = LoopBudget()
     for _ in range(COUNT):
         assert all(budget.try_acquire(1000) for _ in range(100))
         await asyncio.sleep(0)
+
+
+async def test_callers_share_bytes_equally() -> None:
+    budget, order = LoopBudget({"large", "small"}), list[str]()
+
+    async def work(token: str, size: int) -> None:
+        await budget.next_slice(token, size)
+        order.append(token)
+
+    invented = [work(f"invented-{number}", 4 * SIZE) for number in range(20)]
+    await asyncio.gather(
+        *invented, *(work("large", 4 * SIZE) for _ in range(20)), *(work("small", SIZE) for _ in range(20))
+    )
+    first = order[:30]  # a third of the bytes for each, with all invented tokens as one caller
+    assert (first.count("large"), first.count("small")) == (5, 20)

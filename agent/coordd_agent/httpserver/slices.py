@@ -1,0 +1,83 @@
+"""Encodes and compresses a large body in slices, so that the event loop can run in between.
+
+In a document, an iterator stands for a list. Its items are converted only when they are encoded.
+"""
+
+import zlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Any, TypeAlias
+
+import msgspec
+
+from coordd_agent.access.budget import SLICE_BYTES
+
+Pause: TypeAlias = Callable[[], Awaitable[None]]
+"""Waits until the next slice may be rendered."""
+
+OMITTED = object()
+"""An item that a filter has rejected. It costs time, but is left out of its list."""
+_OMITTED_BYTES = 1024
+_MAX_FIELDS = 16
+"""A map with more entries is a collection. Lists are looked for only in smaller ones."""
+_INDENT = b"    "
+_GZIP_WINDOW_BITS = 16 + zlib.MAX_WBITS
+_encode = msgspec.json.Encoder(enc_hook=list).encode
+
+
+def encode(document: Any, *, pretty: bool = False) -> bytes:
+    """Return a document as JSON, in one step."""
+    return msgspec.json.format(_encode(document), indent=4) + b"\n" if pretty else _encode(document)
+
+
+async def encode_in_slices(document: Any, pause: Pause, *, pretty: bool = False) -> list[bytes]:
+    """Return the parts of what `encode` returns."""
+    parts, pieces, size = list[bytes](), list[bytes](), 0
+    for piece in _pieces(document, b"\n" if pretty else b""):
+        pieces.append(piece)
+        size += len(piece) or _OMITTED_BYTES
+        if size >= SLICE_BYTES:
+            parts.append(b"".join(pieces))
+            pieces, size = [], 0
+            await pause()
+    return [*parts, b"".join(pieces) + (b"\n" if pretty else b"")]
+
+
+async def gzip_in_slices(parts: Iterable[bytes], pause: Pause) -> list[bytes]:
+    compressor, compressed = zlib.compressobj(1, wbits=_GZIP_WINDOW_BITS), list[bytes]()
+    for part in parts:
+        count = max(1, len(part) // SLICE_BYTES)
+        for number in range(count):
+            await pause()
+            compressed.append(
+                compressor.compress(part[len(part) * number // count : len(part) * (number + 1) // count])
+            )
+    return [*compressed, compressor.flush()]
+
+
+def _pieces(document: Any, newline: bytes) -> Iterator[bytes]:
+    """Yield a document's JSON, with an empty piece for each omitted item. `newline` starts a line at
+    the document's depth, and is empty for compact JSON."""
+    inner = newline and newline + _INDENT
+    if isinstance(document, list | Iterator):
+        separator = b"["
+        for item in document:
+            if item is OMITTED:
+                yield b""
+            else:
+                yield separator + inner + _whole(item, inner)
+                separator = b","
+        yield b"[]" if separator == b"[" else newline + b"]"
+    elif isinstance(document, dict) and document:
+        separator, colon = b"{", b": " if newline else b":"
+        for name, value in document.items():
+            yield separator + inner + _encode(name) + colon
+            yield from _pieces(value, inner) if len(document) <= _MAX_FIELDS else (_whole(value, inner),)
+            separator = b","
+        yield newline + b"}"
+    else:
+        yield _whole(document, newline)
+
+
+def _whole(document: Any, newline: bytes) -> bytes:
+    encoded = _encode(document)
+    return msgspec.json.format(encoded, indent=4).replace(b"\n", newline) if newline else encoded
