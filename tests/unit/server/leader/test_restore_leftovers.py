@@ -16,7 +16,8 @@ def server(make_server: MakeServer) -> RequestHarness:
     server = make_server(1)
     run_until(server, lambda: server.node.machine.feature_level >= 2)
     server.request(write(KvPut("a", b"1")))
-    saved = expect(StateChunk, server.request(SaveRequest()))
+    opened = expect(StateChunk, server.request(SaveRequest()))
+    saved = expect(StateChunk, server.request(SaveRequest(opened.save, 1)))
     server.request(write(BeginRestore("r", saved.info)))
     server.request(write(RestoreRows("r", 0, saved.data)))
     return server
