@@ -446,12 +446,14 @@ class Api:
 
     def _save(self, request: wire.Request, body: SaveRequest, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         if body.save:
-            return self.saving.next_chunk(body, now)
+            if not body.stale and body.save not in self.saving:
+                self._require_leader()  # a hedged request must not fail the leader's stream
+            return self.saving.next_chunk(body, waiter.connection, now)
         if body.stale:
-            return self.saving.begin(now, whole=body.whole, stale=True)
+            return self.saving.begin(body, request.token, now)
         self._require_leader()
         lag = self._duties.clock_lag(now, self._wall())
-        begin = partial(self.saving.begin, lag=lag, whole=body.whole)
+        begin = partial(self.saving.begin, body, request.token, lag=lag)
         if self._authority.delegated_acl is None:
             return self._barrier.confirm(waiter, begin, now)
         # The root cluster may have committed an intent of this group, so the archive must have its writes.
