@@ -15,6 +15,7 @@ import msgspec
 from coordd.client.settings import seconds
 from coordd.errors import ConflictError, InvalidError, TransportError, request_error
 from coordd.messages import codec
+from coordd.messages.archive import RESTORE_ROWS_TAG, FollowLog, SaveRequest
 from coordd.messages.client import (
     Body,
     Consistency,
@@ -54,6 +55,8 @@ from coordd.types import Index
 
 T = TypeVar("T")
 
+TRANSFER_S = 8.0
+"""About how long 1 MiB takes at 1 Mbit/s."""
 _LEAVE_S = 0.2
 _encoder = msgspec.msgpack.Encoder()
 _reads = msgspec.msgpack.Decoder(Read)
@@ -68,7 +71,8 @@ class ClientRequest(Generic[T]):
     """Turns the reply into the result of the call. May raise a RequestError."""
     numbered: bool = False
     wait: float = 0.0
-    """Seconds, added to the timeout, for which the server may hold back its answer."""
+    """Seconds for which the server may hold back its answer, or that a large transfer may take. They
+    are added to the timeout, and to the time after which the request is hedged."""
     timeout: float | None = None
     """Seconds, or None for the client's own setting."""
     server: str = ""
@@ -111,7 +115,21 @@ def relay(body: Body, token: str, budget: float, server: str = "") -> ClientRequ
     """Forward another client's request, with that client's token and the time that is left for it."""
     inner = codec.unwrap_forwarded(body) if isinstance(body, Elsewhere) else body
     wait = inner.wait_ms / 1000 if isinstance(inner, Read) else 0.0
-    return ClientRequest(body, _identity, timeout=budget, token=token, wait=wait, server=server)
+    ask = ClientRequest(body, _identity, timeout=budget, token=token, wait=wait, server=server)
+    return as_transfer(ask, budget) if _carries_chunk(inner) else ask
+
+
+def _carries_chunk(body: Body | None) -> bool:
+    if type(body) is Write:
+        return memoryview(body.command)[1:4] == RESTORE_ROWS_TAG
+    return type(body) is SaveRequest or type(body) is FollowLog
+
+
+def as_transfer(ask: ClientRequest[T], timeout: float) -> ClientRequest[T]:
+    """Return the request with this total timeout, and hedged late. A chunk of a backup or of the log
+    may take seconds on a slow link, and a copy would only compete with it."""
+    wait = min(TRANSFER_S, 0.8 * timeout)
+    return replace(ask, wait=wait, timeout=timeout - wait)
 
 
 def write(command: Command, *, numbered: bool = True, timeout: float | None = None) -> ClientRequest[Done | LockGrant]:
