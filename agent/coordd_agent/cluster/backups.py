@@ -58,7 +58,7 @@ async def _run(send: Send, work: Callable[[with_groups.Ask], T]) -> T:
         if is_abandoned.is_set() and not isinstance(request.body, Write):
             raise CoorddError("the client has disconnected")
         routed = request if group is None else request_types.forward_to_datacenter(group.name, request)
-        timeout = request.timeout or _STEP_S
+        timeout = request.total_timeout(_STEP_S)
         return request.result(asyncio.run_coroutine_threadsafe(send(routed.body, timeout), loop).result(2 * _STEP_S))
 
     try:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from coordd.backups.archive_file import meta_of
 from coordd.backups.log_file import BackupLog, Start, log_of
+from coordd.client import archives
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NotFoundError
-from coordd.messages.archive import FollowLog, LogPiece
 from coordd.messages.groups import GroupInfo
 from coordd.processes.file_access import exists
 from coordd.types import Index
@@ -55,10 +55,10 @@ class LogFollower:
     def run_once(self) -> bool:
         """Write new log entries. Returns False if there are no more. Raises: DeniedError,
         InvalidError, OSError."""
-        log, asked_at = self._log, time.time_ns()
+        log, client, asked_at = self._log, self._link.client, time.time_ns()
         log.mark_complete(0)
         try:
-            piece = self._link.request(FollowLog(log.index, log.term), LogPiece)
+            piece = client.ask(archives.log_request(log.index, log.term, client.timeout))
         except (NotFoundError, ConflictError) as error:
             return self._skip(str(error))
         except (DeniedError, InvalidError):

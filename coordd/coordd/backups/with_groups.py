@@ -16,7 +16,6 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import replace as replace_field
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -215,7 +214,7 @@ class _Download:
     def __init__(self, ask: Ask, group: GroupInfo | None, request: SaveRequest, spool: IO[bytes]) -> None:
         self._ask, self._group, self._stale = ask, group, request.stale
         self._number = 0
-        self._chunk: StateChunk = ask(replace_field(archives.chunk_request(request), timeout=_STEP_S), group)
+        self._chunk: StateChunk = ask(archives.open_request(request, _STEP_S), group)
         self.info = self._chunk.info
         self.writer = ArchiveWriter(spool)
         self.writer.cluster_id = self._chunk.cluster_id
@@ -224,10 +223,9 @@ class _Download:
         """Store one chunk and fetch the next. Return False at the end."""
         if not self._chunk.data:
             return False
-        self.writer.add(self._chunk.data, other=self._chunk.other)
         self._number += 1
-        request = SaveRequest(self._chunk.save, self._number, self._stale)
-        self._chunk = self._ask(archives.chunk_request(request), self._group)
+        steps = archives.advance(self.writer, self._chunk, self._number, stale=self._stale)
+        self._chunk = _follow(self._ask, self._group, steps)
         return True
 
 

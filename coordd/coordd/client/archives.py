@@ -10,20 +10,25 @@
 import uuid
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import request_types
 from coordd.client.steps import Steps
-from coordd.errors import CoorddError
+from coordd.errors import BusyError, CoorddError, NotFoundError
 from coordd.messages.archive import (
+    EMPTY_PORTION,
     ArchiveInfo,
     BeginRestore,
     ClearRestore,
     FinishRestore,
+    FollowLog,
+    LogPiece,
     RestoreRows,
     SaveRequest,
     StateChunk,
 )
-from coordd.types import Index
+from coordd.types import Index, Term
 
 CHUNK_S = 30.0
 
@@ -32,18 +37,41 @@ def save(writer: ArchiveWriter, *, stale: bool = False, whole: bool = False) -> 
     """Stream the current state to `writer` in chunks. With `stale`, any server may answer. With
     `whole`, the archive includes everything needed to replay log entries on it. Raises:
     RequestError; NotFoundError if the leader changed in the meantime."""
-    chunk: StateChunk = yield chunk_request(SaveRequest(stale=stale, whole=whole))
+    chunk: StateChunk = yield open_request(SaveRequest(stale=stale, whole=whole))
     writer.cluster_id = chunk.cluster_id
     number = 0
     while chunk.data:
-        writer.add(chunk.data, other=chunk.other)
         number += 1
-        chunk = yield chunk_request(SaveRequest(chunk.save, number, stale))
+        chunk = yield from advance(writer, chunk, number, stale=stale)
     return chunk.info
 
 
-def chunk_request(body: SaveRequest) -> request_types.ClientRequest[StateChunk]:
-    return request_types.ClientRequest(body, lambda reply: request_types.expect(reply, StateChunk), timeout=CHUNK_S)
+def open_request(body: SaveRequest, timeout: float = CHUNK_S) -> request_types.ClientRequest[StateChunk]:
+    """Return the first request of a new save, with an id of its own."""
+    return chunk_request(replace(body, id=uuid.uuid4().hex), timeout)
+
+
+def advance(writer: ArchiveWriter, chunk: StateChunk, number: int, *, stale: bool) -> Steps[StateChunk]:
+    """Store `chunk`, and fetch the next one, which has this number. Raises: RequestError;
+    NotFoundError if the save must start over."""
+    if chunk.data != EMPTY_PORTION:
+        writer.add(chunk.data, other=chunk.other)
+    try:
+        following: StateChunk = yield chunk_request(SaveRequest(chunk.save, number, stale))
+    except BusyError as error:
+        raise NotFoundError("the server that streams this backup does not respond: restart the backup") from error
+    return following
+
+
+def chunk_request(body: SaveRequest, timeout: float = CHUNK_S) -> request_types.ClientRequest[StateChunk]:
+    ask = request_types.ClientRequest(body, lambda reply: request_types.expect(reply, StateChunk))
+    return request_types.as_transfer(ask, timeout)
+
+
+def log_request(after: Index, term: Term, timeout: float) -> request_types.ClientRequest[LogPiece]:
+    """Return a request for the log entries after this one."""
+    ask = request_types.ClientRequest(FollowLog(after, term), lambda reply: request_types.expect(reply, LogPiece))
+    return request_types.as_transfer(ask, timeout)
 
 
 def restore(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[Index]:
@@ -68,7 +96,7 @@ def stage(info: ArchiveInfo, portions: Iterable[bytes]) -> Steps[FinishRestore]:
     number = 0
     try:
         for number, data in enumerate(portions, start=1):
-            yield request_types.write(RestoreRows(name, number - 1, data), timeout=CHUNK_S)
+            yield request_types.as_transfer(request_types.write(RestoreRows(name, number - 1, data)), CHUNK_S)
     except CoorddError:
         yield from clear_if_possible()
         raise

@@ -97,6 +97,7 @@ def test_all_snapshots_are_opened_during_one_pause_of_commits() -> None:
         ("root ResumeCommits", Done(9, ok=False)),
         ("root renew", Done(9, ok=False)),
         ("b download", NotFoundError("gone")),
+        ("root download", BusyError("another server has this backup stream")),
     ],
 )
 def test_save_starts_over_if_the_pause_lapses_or_a_leader_changes(step: str, outcome: Done | CoorddError) -> None:
