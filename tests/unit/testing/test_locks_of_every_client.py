@@ -180,13 +180,28 @@ async def report_holder(lock):
     lock.check()
     print((await client.kv_get(f"{name}/.lock")).session == lock.session, flush=True)
 """
+RUN_ASYNC = """
+async def run():
+    try:
+        await main()
+    except SystemExit as ended:
+        if sys.version_info >= (3, 15):
+            os._exit(ended.code)
+        raise
+
+asyncio.run(run())
+"""
+"""Python 3.15 can't finish a task in a forked child: it loses the SystemExit and hangs, even without coordd. So the
+child exits there as soon as `main` has left its `with` blocks."""
 
 
 def run_program(kind: str, agent: LocalAgent, name: str, main: str) -> list[str]:
     """Run a program that is written for `AsyncClient` with any client, and return its output."""
-    source = f"{PRELUDE}\n{inspect.cleandoc(main)}\nasyncio.run(main())"
-    if "Async" not in kind:
-        source = re.sub(r"asyncio\.run|async |await |Async", "", source)
+    source = f"{PRELUDE}\n{inspect.cleandoc(main)}\n"
+    if "Async" in kind:
+        source += RUN_ASYNC
+    else:
+        source = re.sub(r"asyncio\.run|async |await |Async", "", source) + "main()"
     address = agent.http if "Http" in kind else str(agent.socket)
     command = [sys.executable, "-W", "ignore", "-c", source, kind, address, name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
