@@ -3,12 +3,18 @@
 `LIMITS` has a row for each row of the manual's tables, with the numbers that the manual gives.
 """
 
+import base64
+import gzip
+import http.client
+import json
+import os
 import resource
 import socket
 import struct
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from itertools import takewhile
 from typing import Any, NamedTuple
@@ -33,7 +39,11 @@ RULES = {
     "key_prefix": {"noisy/": "write", "noisy0": "write"},
     "key_range": {"noisy/\0noisy1": "read"},
     "session_prefix": {"": "write"},
+    "node_prefix": {"noisy": "write"},
+    "service_prefix": {"noisy": "write"},
 }
+READERS = tuple(f"reader-{number}" for number in range(80))
+"""Further tokens with the same rules."""
 _LARGE = MIB - KIB
 """A value that is just under 1 MiB together with its key and metadata."""
 
@@ -42,6 +52,7 @@ class Neighbour(NamedTuple):
     etcd: EtcdClient
     library: Client
     address: str
+    http_address: str
     token: str
     stack: ExitStack
     """Closed only after the quiet client was checked."""
@@ -331,6 +342,67 @@ def delete_large_prefix(neighbour: Neighbour) -> None:
     assert neighbour.etcd.count(KEYS) == 0
 
 
+# --- Consul's API -----------------------------------------------------------------------------------------------------------
+
+
+def _consul(neighbour: Neighbour, target: str, document: object = None, token: str = "") -> tuple[Any, str]:
+    """Send a GET, or a PUT of a document. Return the response's document and index."""
+    headers = {"X-Consul-Token": token or neighbour.token, "Accept-Encoding": "gzip"}
+    with closing(http.client.HTTPConnection(neighbour.http_address, timeout=DEADLINE_S)) as connection:
+        connection.request("PUT" if document else "GET", target, json.dumps(document) if document else None, headers)
+        response = connection.getresponse()
+        body = gzip.decompress(response.read()) if response.getheader("Content-Encoding") else response.read()
+        assert response.status == 200, body
+        return json.loads(body), response.getheader("X-Consul-Index", "")
+
+
+def _fill_with_random_values(neighbour: Neighbour) -> None:
+    """Random values are the slowest to compress."""
+    for first in range(0, 5000, 250):
+        puts = (KvPut(f"noisy/{first + number}", os.urandom(300)) for number in range(250))
+        neighbour.library.transact(tuple(Step(change=put) for put in puts))
+
+
+def wake_readers_with_own_tokens(neighbour: Neighbour) -> None:
+    _fill_with_random_values(neighbour)
+    target = f"/v1/kv/noisy/?recurse&index={_consul(neighbour, '/v1/kv/noisy/?keys')[1]}"
+    with ThreadPoolExecutor(len(READERS)) as pool:
+        counts = pool.map(lambda token: len(_consul(neighbour, target, token=token)[0]), READERS)
+        wait_for(lambda: neighbour.library.info().figures["waiting_reads"] >= len(READERS), "all readers to wait")
+        neighbour.library.kv_put("noisy/new", b"")
+        assert set(counts) == {5001}
+
+
+def read_prefix_with_unused_parameters(neighbour: Neighbour) -> None:
+    _fill_with_random_values(neighbour)
+    targets = [f"/v1/kv/noisy/?recurse&unused={number}" for number in range(80)]
+    with ThreadPoolExecutor(len(targets)) as pool:
+        assert set(pool.map(lambda target: len(_consul(neighbour, target)[0]), targets)) == {5000}
+
+
+def _run_consul_transactions(neighbour: Neighbour, count: int, operation: Callable[[str], Fields]) -> None:
+    transactions = [[operation(f"{number}-{step}") for step in range(128)] for number in range(count)]
+    with ThreadPoolExecutor(count) as pool:
+        sizes = pool.map(lambda steps: len(_consul(neighbour, "/v1/txn", steps)[0]["Results"]), transactions)
+        assert set(sizes) == {128}
+
+
+def set_keys_in_consul_transactions(neighbour: Neighbour) -> None:
+    value = base64.b64encode(bytes(2 * KIB)).decode()
+    _run_consul_transactions(
+        neighbour, 40, lambda name: {"KV": {"Verb": "set", "Key": f"noisy/{name}", "Value": value}}
+    )
+
+
+def set_services_in_consul_transactions(neighbour: Neighbour) -> None:
+    _consul(neighbour, "/v1/catalog/register", {"Node": "noisy", "Address": "192.0.2.1"})
+    _run_consul_transactions(
+        neighbour,
+        12,
+        lambda name: {"Service": {"Verb": "set", "Node": "noisy", "Service": {"ID": name, "Service": "noisy"}}},
+    )
+
+
 Operation = Callable[[Neighbour], None]
 
 
@@ -386,8 +458,15 @@ LIMITS = {
 ETCD_DEFAULTS = put_largest_requests, read_largest_range
 """The limits that coordd shares with etcd are in no table. Other operations use its 128 operations
 in a transaction, and its longest TTL."""
+CONSUL_BURSTS = (
+    wake_readers_with_own_tokens,
+    read_prefix_with_unused_parameters,
+    set_keys_in_consul_transactions,
+    set_services_in_consul_transactions,
+)
 
 OPERATIONS = (
     *dict.fromkeys(operation for page in LIMITS.values() for limit in page.values() for operation in limit.operations),
     *ETCD_DEFAULTS,
+    *CONSUL_BURSTS,
 )

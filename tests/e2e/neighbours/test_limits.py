@@ -29,13 +29,15 @@ def cluster(tmp_path: Path) -> Iterator[ServerCluster]:
 
 
 def enable_access_control(cluster: ServerCluster) -> None:
-    """Create the tokens `management`, `quiet` and `noisy`."""
+    """Create the tokens `management`, `quiet` and `noisy`, and those of `noise.READERS`."""
     with cluster.client() as client:
         client.write(AclBootstrap("root", hashlib.sha256(b"management").digest()))
     with cluster.client(token="management") as client:
         for name, rules in (("quiet", quiet.RULES), ("noisy", noise.RULES)):
             client.write(AclPutPolicy(name, json.dumps(rules)))
             client.write(AclPutToken(f"{name}-accessor", hashlib.sha256(name.encode()).digest(), (name,)))
+        for name in noise.READERS:
+            client.write(AclPutToken(f"{name}-accessor", hashlib.sha256(name.encode()).digest(), ("noisy",)))
 
 
 @pytest.mark.timeout(1800)
@@ -52,5 +54,5 @@ def test_quiet_client_loses_nothing(cluster: ServerCluster, operation: noise.Ope
         quiet_client = quiet.QuietClient(stack, agent, address, "quiet")
         etcd = stack.enter_context(closing(EtcdClient(address, "noisy")))
         library = stack.enter_context(Client(agent=f"ipc://{agent.socket}", token="noisy", timeout=DEADLINE_S))
-        operation(noise.Neighbour(etcd, library, address, "noisy", stack))
+        operation(noise.Neighbour(etcd, library, address, agent.http.removeprefix("http://"), "noisy", stack))
         quiet_client.assert_nothing_lost()
