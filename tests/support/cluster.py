@@ -286,18 +286,15 @@ class ServerCluster:
 
         return wait_for(attempt, f"{body} to take effect")
 
-    def _listed(self, token: str) -> Sequence[ServerInfo]:
-        with self.client(token=token) as client:
+    def _listed(self, token: str = "", only: ServerProcess | None = None) -> Sequence[ServerInfo]:
+        with self.client(only, token=token) as client:
             reply = client.request(ServersRequest())
         assert isinstance(reply, Servers)
         return reply.servers
 
     def members(self) -> dict[str, ServerInfo]:
         """Return the leader's list of members, by name."""
-        with self.client(only=self.leader()) as client:
-            reply = client.request(ServersRequest())
-        assert isinstance(reply, Servers)
-        return {member.id.partition("#")[0]: member for member in reply.servers}
+        return {member.id.partition("#")[0]: member for member in self._listed(only=self.leader())}
 
     def is_voter(self, server: ServerProcess) -> bool:
         member = self.members().get(server.name)

@@ -1,5 +1,6 @@
 """The changed observations and the refusals that are accepted, because the docs describe them."""
 
+from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -79,18 +80,24 @@ REFUSALS = tuple(
 """The same for events that must be refused, with a pattern for the message. Any other refusal is a failure."""
 
 
+def _matching(rows: Iterable[tuple[str, str, str, Page]], feature: str, event: str) -> list[tuple[str, Page]]:
+    """Return the pattern and the quotation of each row for this feature and event."""
+    return [
+        (pattern, quotation)
+        for features, events, pattern, quotation in rows
+        if event in events.split() and fnmatchcase(feature, features)
+    ]
+
+
 def expected_refusal(feature: str, event: str) -> str:
     """Return the pattern for the message with which this event must be refused, or ""."""
-    rows = (
-        text for features, events, text, _ in REFUSALS if event in events.split() and fnmatchcase(feature, features)
-    )
-    return next(rows, "")
+    return next((pattern for pattern, _ in _matching(REFUSALS, feature, event)), "")
 
 
 def page(feature: str, event: str, seen: str) -> str:
     """Return the quotation that documents this observation, or ""."""
     seen = " ".join(seen.split())
-    for features, events, text, quotation in ACCEPTED:
-        if event in events.split() and fnmatchcase(feature, features) and fnmatchcase(seen, text):
+    for pattern, quotation in _matching(ACCEPTED, feature, event):
+        if fnmatchcase(seen, pattern):
             return f"docs/{quotation.name}: {quotation.words}"
     return ""

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from coordd.backups.archive_file import read_meta
-from coordd.backups.log_file import cluster_in, read_entries
+from coordd.backups.log_file import cluster_in, log_of, read_entries
 from coordd.messages.archive import FollowLog
 from coordd.messages.client import Error
 from coordd.messages.command import KvPut
+from coordd_cli.backups.files import kept_in
 from tests.support.waiting import wait_for
 from tests.unit.cli.small_cluster import SmallCluster, small_cluster
 from tests.unit.cli.support import COORDCTL, Cli
@@ -25,8 +26,7 @@ Environment = dict[str, str]
 
 def logged(directory: Path, cluster: str = "c1") -> int:
     """Return the last index in the cluster's newest archived log."""
-    logs = [log for log in directory.glob("state-*.log") if cluster_in(log) == cluster]
-    logs.sort(key=lambda log: (log.stem.split("-")[1], int(log.stem.split("-")[2])))  # by second, then by index
+    logs = [log for log in map(log_of, kept_in(directory)) if cluster_in(log) == cluster]
     return max((entry.index for entry in read_entries(logs[-1])), default=0) if logs else 0
 
 
