@@ -120,6 +120,9 @@ class Heartbeat(Message, frozen=True, tag="hb"):
     clock_ahead: float | None = None
     """How many seconds the follower's clock is ahead of those of the other servers, or 0. None if
     that is unknown (`server/consensus/clock_skew.py`)."""
+    saturated: bool = False
+    """Whether the leader's own appends may delay its heartbeats, as they did a predecessor's (rule
+    115)."""
 
 
 class HeartbeatResponse(Message, frozen=True, tag="hr"):
@@ -132,11 +135,13 @@ class HeartbeatResponse(Message, frozen=True, tag="hr"):
     """For how many seconds after this answer the follower votes for no other server, even after a
     restart. Leases depend on this (rule 59)."""
     priority: int = 0
-    """The follower's setting, or -1 while its disk is full."""
+    """The follower's setting; -1 while its disk is full, or -2 while its link is in doubt (rule 114)."""
     stateless: bool = False
     """The follower has lost its state. It counts for commits, but can't lead without one."""
     wall: float = 0.0
     """The follower's wall clock in Unix seconds; 0 if not reported."""
+    backing_off: bool = False
+    """Whether the follower's link has recently cost it the leadership (rule 114)."""
 
 
 class InstallSnapshot(Message, frozen=True, tag="is"):
@@ -148,6 +153,27 @@ class InstallSnapshot(Message, frozen=True, tag="is"):
 
 class TimeoutNow(Message, frozen=True, tag="tn"):
     """Leader to its chosen successor: campaign at once (thesis 3.10)."""
+
+
+class LeaderPoll(Message, frozen=True, tag="lp"):
+    """Follower to the other followers: is the leader late for you too (rule 113)? Only those that
+    agree respond. An older server drops this message and the next two."""
+
+    sent_at: float
+    """The sender's monotonic clock."""
+
+
+class LeaderPollResponse(Message, frozen=True, tag="lr"):
+    """Follower to follower: the leader is late here too."""
+
+    sent_at: float
+    """Copied from the poll."""
+
+
+class ReplaceLeader(Message, frozen=True, tag="rl"):
+    """Follower to the other followers: a quorum has agreed, so ignore this leader and elect another."""
+
+    leader: ServerId
 
 
 class ReadIndexRequest(Message, frozen=True, tag="rr"):
@@ -174,6 +200,9 @@ RaftMessage: TypeAlias = (
     | VoteResponse
     | InstallSnapshot
     | TimeoutNow
+    | LeaderPoll
+    | LeaderPollResponse
+    | ReplaceLeader
     | ReadIndexRequest
     | ReadIndexResponse
 )

@@ -27,14 +27,17 @@ from coordd.messages.peer import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    LeaderPoll,
+    LeaderPollResponse,
     RaftMessage,
     ReadIndexRequest,
     ReadIndexResponse,
+    ReplaceLeader,
     RequestVote,
     TimeoutNow,
     VoteResponse,
 )
-from coordd.raft import election, events, leadership, membership, reads, replication, snapshots
+from coordd.raft import election, events, leadership, membership, reads, replacement, replication, snapshots
 from coordd.raft.log import RaftLog
 from coordd.raft.output import Output, Role
 from coordd.raft.progress import ProgressState
@@ -85,6 +88,9 @@ class Raft:
             VoteResponse: partial(election.handle_response, self.replica),
             InstallSnapshot: partial(snapshots.handle_install, self.replica),
             TimeoutNow: partial(election.handle_timeout_now, self.replica),
+            LeaderPoll: partial(replacement.handle_poll, self.replica),
+            LeaderPollResponse: partial(replacement.handle_poll_response, self.replica),
+            ReplaceLeader: partial(replacement.handle_replace, self.replica),
             ReadIndexRequest: partial(reads.handle_request, self.replica),
             ReadIndexResponse: partial(reads.handle_response, self.replica),
         }
@@ -109,8 +115,10 @@ class Raft:
         r.report_committed()
         if r.leading is not None:
             out.next_deadline = min(r.leading.heartbeat_due, r.leading.housekeeping_due, r.leading.commit_notice_due)
+        elif r.leader is not None:
+            out.next_deadline = min(r.election_due, r.leader_probe_due, r.lateness.due)
         else:
-            out.next_deadline = r.election_due if r.leader is None else min(r.election_due, r.leader_probe_due)
+            out.next_deadline = r.election_due
         if r.forwarded:
             _, oldest = next(iter(r.forwarded.values()))
             out.next_deadline = min(out.next_deadline, oldest + r.election_timeout)
@@ -168,10 +176,12 @@ class Raft:
             leadership.tick(r, r.leading, now)
         else:
             reads.expire_forwarded(r, now)
-            election.tick(r, now, leader_gone=event.leader_gone)
+            replacement.tick(r, now)
+            is_ignored = now < r.ignore_leader_until and r.leader == r.ignored_leader
+            election.tick(r, now, leader_gone=event.leader_gone or is_ignored)
 
     def _proposed(self, event: events.Proposed, now: float) -> None:
-        self.replica.out.proposal = leadership.propose(self.replica, event)
+        self.replica.out.proposal = leadership.propose(self.replica, event, now)
 
     def _persisted(self, event: events.Persisted, now: float) -> None:
         r = self.replica
@@ -227,6 +237,8 @@ class Raft:
         r = self.replica
         message = event.message
         if message.receiver != r.me:
+            return
+        if now < r.ignore_leader_until and message.sender == r.ignored_leader:
             return
         if message.term > r.term and not self._handle_newer_term(message, now):
             return

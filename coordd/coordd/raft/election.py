@@ -14,12 +14,15 @@ With an election timeout of 300 ms and servers s1, s2 and s3, where the leader s
 If s1 accepts no connections, its process has probably exited, and s2 and s3 campaign sooner: see
 `_probe_leader`. In a leadership transfer the leader sends `TimeoutNow`, and its successor skips the
 pre-vote.
+
+A server whose link has cost it the leadership sits out elections during its backoff (rule 114). It
+still votes, and it campaigns if the others fail to elect a leader.
 """
 
 from coordd.messages.peer import RequestVote, TimeoutNow, VoteResponse
 from coordd.raft import leadership
 from coordd.raft.output import Role
-from coordd.raft.quorum import VoteResult, count_votes
+from coordd.raft.quorum import VoteResult, count_votes, has_quorum
 from coordd.raft.replica import Replica
 from coordd.types import Term
 
@@ -41,7 +44,7 @@ def tick(r: Replica, now: float, *, leader_gone: bool = False) -> None:
     r.timeouts_without_leader += 1
     if r.role is Role.CANDIDATE and r.persisted < r.sequence:
         return  # no request is out yet: the vote is not durable, and a newer term would only queue after it
-    if _promotable(r):
+    if _promotable(r) and now >= r.sit_out_until:
         _ask_for_pre_votes(r, now)
         _schedule_quick_retry(r, now)
 
@@ -65,7 +68,9 @@ def _schedule_quick_retry(r: Replica, now: float) -> None:
     """Set a short random timer after a failed campaign to replace a dead leader. Stickiness has
     expired everywhere, so the timer only has to avoid split votes."""
     if r.leader_gone and r.role in (Role.PRE_CANDIDATE, Role.FOLLOWER):
-        r.election_due = now + r.election_timeout * max(_SLOT_FRACTION, r.rng.random())
+        # A late leader has announced a timeout that fits only its own link.
+        timeout = r.settings.election_timeout if now < r.ignore_leader_until else r.election_timeout
+        r.election_due = now + timeout * max(_SLOT_FRACTION, r.rng.random())
 
 
 def _promotable(r: Replica) -> bool:
@@ -165,11 +170,19 @@ def handle_request(r: Replica, message: RequestVote, now: float) -> None:
     granted = eligible and _may_vote(r, message) and _up_to_date(r, message)
     if not granted:
         reject(r, message)
+        if eligible and now < r.sit_out_until and _blocks(r, message):
+            r.sit_out_until = r.election_due = now
         return
     if not message.pre:
         r.vote = message.sender
         r.reset_election(now)
     r.send_after_persist(VoteResponse(message.term, r.me, message.sender, True, message.pre, r.absent))
+
+
+def _blocks(r: Replica, message: RequestVote) -> bool:
+    """Return whether the candidate needs this server's vote, and its log is too short to get it."""
+    others_suffice = has_quorum(r.voter_sets, lambda server: server != r.me and server not in r.down)
+    return not others_suffice and not _up_to_date(r, message)
 
 
 def _may_vote(r: Replica, message: RequestVote) -> bool:

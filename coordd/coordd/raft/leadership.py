@@ -15,7 +15,7 @@ from collections import defaultdict
 
 from coordd.messages.entry import NOOP_ENTRY
 from coordd.messages.peer import TimeoutNow
-from coordd.raft import membership, reads, replication
+from coordd.raft import membership, reads, replication, saturation
 from coordd.raft.events import Proposed, TransferRequested
 from coordd.raft.output import Accepted, ProposalAnswer, Refusal, Role
 from coordd.raft.quorum import agreed, has_quorum
@@ -33,13 +33,15 @@ def become_leader(r: Replica, now: float) -> None:
     leading.uncommitted_bytes = r.log.size_between(r.log.commit + 1, r.log.last)
     r.leading = leading
     r.timing.became_leader()
+    saturation.became_leader(r, leading, now)
+    r.ignore_leader_until = r.sit_out_until = now
     replication.track_members(r, leading, now)
     replication.track_departed(r, leading, now)
     replication.append(r, leading, [NOOP_ENTRY])
     replication.heartbeat(r, leading, now)
 
 
-def propose(r: Replica, event: Proposed) -> ProposalAnswer:
+def propose(r: Replica, event: Proposed, now: float) -> ProposalAnswer:
     """Append clients' commands, all or none."""
     leading = r.leading
     if leading is None:
@@ -51,6 +53,9 @@ def propose(r: Replica, event: Proposed) -> ProposalAnswer:
     if leading.uncommitted_bytes and leading.uncommitted_bytes + size > r.settings.max_uncommitted_bytes:
         return Refusal.BUSY
     first = replication.append(r, leading, event.entries)
+    becomes_saturated = not leading.is_saturated and leading.uncommitted_bytes > saturation.BULK_BYTES
+    if leading.is_cautious and becomes_saturated and not r.stalled:
+        replication.heartbeat(r, leading, now)  # the longer timeout must not queue behind the entries
     return Accepted(first, len(event.entries), r.term)
 
 

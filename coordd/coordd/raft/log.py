@@ -44,6 +44,8 @@ class RaftLog:
         self.last: Index = tail.last
         """Index of the newest entry."""
         self.memory_bytes = sum(map(len, self._entries))
+        self.appended_bytes = 0
+        """The size of all entries that were appended since the start."""
         # Runs cover the whole log, entries that are not in memory included: one pair per term, the first one at the base.
         self._runs: list[TermRun] = [(base_index, base_term)]
         self._extend_runs(earlier_runs)
@@ -185,6 +187,7 @@ class RaftLog:
         self._entries += piece.entries
         self.last += len(piece.entries)
         self.memory_bytes += self._newest_bytes
+        self.appended_bytes += self._newest_bytes
         if piece.runs[-1][1] != self._runs[-1][1]:
             self._extend_runs(piece.runs)
         if self.unsaved is None:

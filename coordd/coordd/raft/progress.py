@@ -16,6 +16,8 @@ from coordd.types import End, Index, ServerId
 
 FULL = -1
 """The priority of a server whose disk is full, below any setting."""
+BAD_LINK = -2
+"""The priority of a server whose link is in doubt (`priority.py`)."""
 
 
 class ProgressState(StrEnum):
@@ -56,6 +58,8 @@ class Progress:
     server."""
     priority: int = 0
     """The priority that the follower reported. Until then the leader's own, which is neutral."""
+    is_backing_off: bool = False
+    """Whether its link has recently cost it the leadership (rule 114)."""
     end: End = (0, 0)
     """The follower's acked (term, index) as of the last heartbeat, under this leader or an earlier
     one."""

@@ -11,9 +11,10 @@ from typing import Protocol
 from coordd.errors import invariant
 from coordd.messages.peer import Absent, RaftMessage
 from coordd.raft.freshness import Freshness
+from coordd.raft.lateness import Lateness
 from coordd.raft.log import RaftLog
 from coordd.raft.output import LogEvent, Output, ReadReady, Role
-from coordd.raft.progress import Progress
+from coordd.raft.progress import BAD_LINK, Progress
 from coordd.raft.quorum import VoterSets, voter_sets_of
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
@@ -22,6 +23,12 @@ from coordd.types import Configuration, End, HardState, Index, LogSlice, LogWrit
 _MAX_RANKS = 2
 _LAST_RESORT_TIMEOUTS = 8
 """Election timeouts without a leader after which a server without a state may lead."""
+_UNANSWERED_ROUNDS = 3
+"""A leader that is replaced with this many unconfirmed heartbeats has a bad link. One that was
+suspended, or whose disk stalled, has sent fewer."""
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 600.0, 4 * 3600.0
+_SIT_OUT_TIMEOUTS = 10
+"""In minimum election timeouts: enough for the others to find a leader late, and to elect another."""
 
 
 class Rng(Protocol):
@@ -87,6 +94,11 @@ class Leadership:
     campaign at once, so there is no safe lease in this term any more (rule 58)."""
     uncommitted_bytes: int = 0
     transfer: Transfer | None = None
+    predecessor_due: float = 0.0
+    """Until then a silent predecessor may still report that its link failed (`saturation.py`)."""
+    is_cautious: bool = False
+    is_saturated: bool = False
+    saturated_until: float = 0.0
 
 
 class Replica:
@@ -158,6 +170,17 @@ class Replica:
         """Election timeouts since a leader was last heard from."""
         self.campaign_began = float("inf")
         """When this server last requested real votes in this boot."""
+        self.lateness = Lateness(self.settings.election_timeout, self.settings.heartbeat_interval)
+        self.ignored_leader: ServerId | None = None
+        self.ignore_leader_until = float("-inf")
+        """Until then the messages of `ignored_leader` are dropped, so that it is replaced (rule 113)."""
+        self.backoff_s = 0.0
+        self.backoff_until = float("-inf")
+        """Until then this server avoids leading, because its link failed while it led (rule 114)."""
+        self.sit_out_until = float("-inf")
+        """Until then this server leaves an election to the others."""
+        self.down: tuple[ServerId, ...] = ()
+        """The servers that are not expected to vote in that election."""
         self.votes: dict[ServerId, bool] = {}
         self.transfer_campaign = False
         """Whether this campaign is part of a leadership transfer, which overrides leader stickiness
@@ -182,6 +205,8 @@ class Replica:
         self.stalled = False
         """Whether the disk is stalled. If so, a leader must stop sending (rule 99)."""
         self.leading: Leadership | None = None
+        self.append_bytes = self.settings.max_append_bytes
+        """The maximum size of this leader's appends. A larger entry is sent alone."""
         self.sessions = 0
         """Number of the last replication session."""
         self.forwarded: dict[int, tuple[int, float]] = {}
@@ -282,9 +307,12 @@ class Replica:
         ]
 
     def best_successor(self, candidates: list[Progress]) -> ServerId | None:
-        """Return the best successor, or None (rule 90). Prefer a server with all committed entries,
-        then the higher priority, then the longer log."""
-        order = [(p.match >= self.log.commit, p.priority, p.match, p.peer) for p in candidates]
+        """Return the best successor, or None (rule 90). Prefer a server with free space, then one
+        with a good link, all committed entries, a higher priority and a longer log, in this order."""
+        order = [
+            (not p.full, p.priority != BAD_LINK, p.match >= self.log.commit, p.priority, p.match, p.peer)
+            for p in candidates
+        ]
         return max(order)[-1] if order else None
 
     def configuration_at(self, index: Index) -> tuple[Index, Configuration | None]:
@@ -322,6 +350,8 @@ class Replica:
             self.term, self.vote = term, None
         if self.role is not Role.FOLLOWER:
             self.reset_election(now)
+        if self.leading is not None:
+            self._back_off_if_unanswered(self.leading, now)
         self._drop_leadership()
         if leader != self.leader:
             self.rank = 0
@@ -353,6 +383,26 @@ class Replica:
         self._drop_forwarded_reads()
         self.out.leadership_changed = True
         self.log_event(role.value)
+
+    def sit_out(self, down: list[ServerId], now: float) -> None:
+        """Don't campaign until the other servers have had time to elect one of themselves."""
+        self.sit_out_until = now + _SIT_OUT_TIMEOUTS * self.settings.election_timeout + self.election_timeout
+        self.down = tuple(sorted(down))
+
+    def _back_off_if_unanswered(self, leading: Leadership, now: float) -> None:
+        """Start a backoff if this leader is stepping down because its heartbeats went unanswered
+        (rule 114). An idle follower's link may look fine, so only leading again can test it. The
+        backoff doubles if that test fails."""
+        if len(leading.round_sent) < _UNANSWERED_ROUNDS or (leading.transfer and leading.transfer.timeout_now_sent):
+            return
+        if now >= self.backoff_until + self.backoff_s:
+            self.backoff_s = _MIN_BACKOFF_S
+        elif now >= self.backoff_until:
+            self.backoff_s = min(2 * self.backoff_s, _MAX_BACKOFF_S)
+        self.backoff_until = now + self.backoff_s
+        silent_since = leading.confirmed_at - self.election_timeout
+        self.sit_out([peer for peer, progress in leading.peers.items() if progress.contact < silent_since], now)
+        self.log_event("backing off from leadership", seconds=round(self.backoff_s))
 
     def _drop_leadership(self) -> None:
         """Discard the leader-only state. Pending reads must be retried (rule 57)."""

@@ -23,7 +23,7 @@ import math
 from coordd.errors import invariant
 from coordd.messages.entry import CONFIGURATION, decode_configuration
 from coordd.messages.peer import Absent, AppendEntries, AppendResponse, Heartbeat, HeartbeatResponse
-from coordd.raft import priority, reads, snapshots
+from coordd.raft import priority, reads, saturation, snapshots
 from coordd.raft.events import EntriesRead
 from coordd.raft.flow_control import Window
 from coordd.raft.output import ReadEntries
@@ -144,7 +144,7 @@ def _send_append(r: Replica, progress: Progress, now: float) -> bool:
     if progress.next < log.first or previous_term is None:
         _fetch(r, progress)
         return False
-    piece = log.slice(progress.next, r.settings.max_append_entries, r.settings.max_append_bytes)
+    piece = log.slice(progress.next, r.settings.max_append_entries, r.append_bytes)
     _send_slice(r, progress, previous_term, piece, now)
     return True
 
@@ -172,9 +172,7 @@ def _fetch(r: Replica, progress: Progress) -> None:
             snapshots.send(r, progress)
     elif not progress.reading:
         progress.reading = True
-        r.out.read_entries.append(
-            ReadEntries(progress.peer, progress.session, progress.next, r.settings.max_append_bytes)
-        )
+        r.out.read_entries.append(ReadEntries(progress.peer, progress.session, progress.next, r.append_bytes))
 
 
 def entries_read(r: Replica, event: EntriesRead, now: float) -> None:
@@ -261,7 +259,8 @@ def heartbeat(r: Replica, leading: Leadership, now: float) -> None:
     leading.round_sent[leading.round] = now
     leading.heartbeat_due = now + r.settings.heartbeat_interval
     leader_commit, vouched_at = reads.vouched(r, now)
-    election_timeout = r.timing.announce(now)
+    saturation.update(r, leading, now)
+    election_timeout = r.timing.announce(now, is_saturated=leading.is_saturated)
     ranks = priority.ranks(r, leading, now)
     absent = _absent(r, leading, now)
     for progress in leading.peers.values():
@@ -283,6 +282,7 @@ def heartbeat(r: Replica, leading: Leadership, now: float) -> None:
                 progress.boot,
                 progress.acked_before_restart,
                 absent,
+                saturated=leading.is_saturated,
             )
         )
     reads.round_begun(r, leading, now)
@@ -312,6 +312,7 @@ def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float
     if message.round > progress.acked_round:
         progress.acked_round, progress.promise = message.round, message.promise
         progress.priority, progress.stateless = message.priority, message.stateless
+        progress.is_backing_off = message.backing_off
         reads.round_answered(r, leading, now)
     if r.stalled or progress.state is ProgressState.SNAPSHOT:
         return
@@ -422,7 +423,14 @@ def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
     r.timing.heard_leader(message.election_timeout)
     r.hear_leader(message.sender, now, message.rank)
     r.freshness.heard(message, r.boot, now)
+    r.lateness.heard(r.term, r.freshness.echoed_at, r.timing.late_after, now)
+    if message.saturated:
+        r.lateness.extend_probation(now)
     r.absent = message.absent
+    if now < r.backoff_until and message.rank:
+        r.sit_out([message.sender, *(record.server for record in message.absent)], now)
+    else:
+        r.sit_out_until = now
     if not r.installing:
         r.note_acked_before_restart(message.owed)
     # After a disk rollback, entries acked in an earlier boot may be gone and overwritten ones back
@@ -438,7 +446,8 @@ def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
             r.boot,
             message.round,
             r.promise,
-            r.settings.priority,
+            priority.reported(r, now),
             r.stateless,
+            backing_off=now < r.backoff_until,
         )
     )

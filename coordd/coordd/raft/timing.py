@@ -11,6 +11,9 @@ slows failover in a rack. So the timeout is measured, between a configured floor
 - A vote that arrives too late shows a candidate that its timer was too short. It waits longer until
   it hears from a leader.
 
+A leader with a bad link announces a long timeout too, so the followers also judge it by a limit of
+their own (`replacement.py`).
+
 Safety depends on none of this. Leases use only the floor, and leader stickiness lasts for the
 announced timeout, never less than the floor (rules 25, 59). A slow local disk lengthens only the
 local timer, because the other servers don't know about it (rule 16).
@@ -51,8 +54,11 @@ class Timing:
         """The present election timeout."""
         self.ignore_votes_for = floor
         """The duration of leader stickiness."""
+        self.late_after = floor + 2 * interval
+        """The age at which the leader's echo is late (`lateness.py`). No leader influences it."""
         self._announced = floor
         """The timeout last announced by a leader. A new leader starts from this value."""
+        self._is_saturated = False
         self._lower_since: float | None = None
         self._lower_peak = floor
         """The highest target timeout since the target fell below `_announced`."""
@@ -85,6 +91,8 @@ class Timing:
         self._write_count += 1
         if self._write_count % _UPDATE_EVERY == 0 and len(self._writes) >= _MIN_WRITES:
             self._disk_timeout = _SYNCS * _quantile(self._writes, 0.99)
+            # A leader pauses while its disk is stalled (rule 99), and its disk may be as slow as this one.
+            self.late_after = max(self._floor, min(self._ceiling, self._disk_timeout) / 2) + 2 * self._interval
             self._decide()
 
     # --- the network --------------------------------------------------------------------------------------------------
@@ -100,8 +108,15 @@ class Timing:
             self._trip_due = now + self._interval / 2
             self._trips.append(trip)
 
-    def announce(self, now: float) -> float:
-        """Return the timeout to announce in the next heartbeat."""
+    @property
+    def is_raised(self) -> bool:
+        """Return whether recent measurements call for more than the floor."""
+        return self._announced > self._floor
+
+    def announce(self, now: float, *, is_saturated: bool = False) -> float:
+        """Return the timeout to announce in the next heartbeat. A saturated leader needs the ceiling
+        (`saturation.py`)."""
+        self._is_saturated = is_saturated
         wanted = self._disk_timeout
         if len(self._trips) >= _MIN_TRIPS:
             self._late_vote_timeout = 0.0
@@ -116,11 +131,11 @@ class Timing:
             if now - self._lower_since >= _FALL_AFTER:
                 self._announced, self._lower_since = self._lower_peak, None
         self._decide()
-        return self._announced
+        return self.ignore_votes_for
 
     def heard_leader(self, announced: float) -> None:
         """Adopt the timeout that the leader announced; 0 means none."""
-        self._late_vote_timeout = 0.0
+        self._late_vote_timeout, self._is_saturated = 0.0, False
         if announced:
             self._announced = self._round_and_clamp(announced)
         self._decide()
@@ -133,8 +148,8 @@ class Timing:
     # --- --- resulting timeouts -------------------------------------------------------------------------------------------
 
     def _decide(self) -> None:
-        self.ignore_votes_for = self._announced
-        self.election_timeout = self._round_and_clamp(max(self._announced, self._disk_timeout, self._late_vote_timeout))
+        self.ignore_votes_for = announced = self._ceiling if self._is_saturated else self._announced
+        self.election_timeout = self._round_and_clamp(max(announced, self._disk_timeout, self._late_vote_timeout))
 
     def _round_and_clamp(self, wanted: float) -> float:
         step = self._floor / _STEPS

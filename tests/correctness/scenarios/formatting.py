@@ -67,6 +67,8 @@ def _words(message: RaftMessage) -> str:
             return "read index request"
         case ReadIndexResponse():
             return f"read index {message.index}"
+        case _:
+            return f"{type(message).__name__}, term {message.term}"
 
 
 def describe_slice(entries: LogSlice) -> str:

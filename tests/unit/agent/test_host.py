@@ -1,8 +1,10 @@
 """The node that an agent registers: its metadata, address, network coordinate and reporting rate."""
 
+import asyncio
 import math
 import random
 from collections.abc import Mapping
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -231,3 +233,14 @@ async def test_coordinate_writes_of_a_fleet_are_rate_limited(cluster: UnitCluste
         position.coordinate = Coordinate((2.0 ** (second / 50),) * 8)
         await position.report(5.0, agents)
     assert len(cluster.proxy.commands) == writes
+
+
+async def test_heartbeat_is_repeated_if_a_server_disconnects_after_acknowledging_it() -> None:
+    """The server may have exited before it forwarded the heartbeat."""
+    client = Mock(connected=frozenset(LISTED), request=AsyncMock(return_value=HeartbeatAck(60_000)))
+    callbacks = {"on_accepted": Mock(), "on_unknown": Mock(), "on_denied": Mock(), "on_conflict": Mock()}
+    async with running(Heartbeats(AgentBeat("h1"), client, **callbacks).run()):
+        await asyncio.sleep(0)
+        assert client.request.await_count == 1
+        client.connected = frozenset(LISTED[1:])
+        await eventually(lambda: client.request.await_count == 2)

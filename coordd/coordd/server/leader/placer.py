@@ -63,7 +63,7 @@ class StatusSampler:
         if elapsed > 0:
             self._rate += ((self._commit - earlier_commit) / elapsed - self._rate) * min(1.0, elapsed / _RATE_S)
         priorities = {status.leader: replica.settings.priority}
-        if leading.transfer is None and replica.configuration_index <= replica.log.commit:
+        if leading.transfer is None and not leading.is_saturated and replica.configuration_index <= replica.log.commit:
             # Under load no follower has every entry, so the entries of the last sample suffice.
             priorities |= {
                 server_name(peer.peer): peer.priority

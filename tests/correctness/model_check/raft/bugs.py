@@ -89,6 +89,16 @@ BUGS = {
         _edit("election:ignores_vote_requests", "r.last_leader != message.sender and", "False and"),
         "has a lease",
     ),
+    "lease grant dropped with the leader": Bug(
+        "bad_link",
+        {"wait": 0, "tick": 1, "replace_leader": 2},
+        _edit(
+            "replacement:ignore_leader",
+            "r.lateness.replaced(r.term, now)",
+            "r.leader_contact, r.election_due = -math.inf, now",
+        ),
+        "has a lease",
+    ),
     "whole log committed with a new state": Bug(
         "state",
         {"lose_state": 1, "restore_state": 1, "tick": 1},

@@ -24,6 +24,7 @@ from coordd.messages.entry import decode_configuration, encode_configuration
 from coordd.raft.core import Raft
 from coordd.raft.flow_control import Window
 from coordd.raft.freshness import Freshness
+from coordd.raft.lateness import Lateness
 from coordd.raft.log import RaftLog
 from coordd.raft.output import Output
 from coordd.raft.quorum import voter_sets_of
@@ -43,6 +44,9 @@ DUE = (
     "leader_probe_due",
     "election_due",
     "ignore_votes_until",
+    "ignore_leader_until",
+    "backoff_until",
+    "sit_out_until",
     "heartbeat_due",
     "housekeeping_due",
     "commit_notice_due",
@@ -50,8 +54,9 @@ DUE = (
     "deadline",
 )
 """Fields with a deadline, where it only matters whether the deadline has passed."""
-TRANSIENT = {"settings", "rng", "out", "timing", "freshness"}
-"""Fields that safety does not depend on. They are reset in every step."""
+TRANSIENT = {"settings", "rng", "out", "timing", "freshness", "lateness"}
+"""Fields that safety does not depend on. They are reset in every step. So no follower finds its leader late, and
+the event `replace_leader` stands for every outcome of that measurement."""
 
 
 def freeze(server: RaftServer, elapsed: float | None, left: float, kinds: Mapping[str, int]) -> bytes:
@@ -78,7 +83,8 @@ def thaw(frozen: bytes, core: Raft, names: Mapping[str, str] | None = None) -> R
     vars(server).update(own, raft=core)
     settings = core.replica.settings
     timing = Timing(settings.election_timeout, settings.max_election_timeout, settings.heartbeat_interval)
-    vars(core.replica).update(replica, out=Output(), timing=timing, freshness=Freshness())
+    lateness = Lateness(settings.election_timeout, settings.heartbeat_interval)
+    vars(core.replica).update(replica, out=Output(), timing=timing, freshness=Freshness(), lateness=lateness)
     if names and core.replica.configuration:
         core.replica.voter_sets = voter_sets_of(core.replica.configuration)  # sorted by name
     return server
@@ -154,7 +160,11 @@ def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
     r.timeouts_without_leader = 7 if r.stateless else 0
     if r.leader_contact < NOW - r.settings.election_timeout and not r.leader_gone:
         r.last_leader = r.leader  # its lease grant has ended
-    if "leader_gone" not in kinds:
+    r.backoff_s = 0.0  # any backoff outlasts the search
+    if r.ignore_leader_until <= NOW:
+        r.ignored_leader = None
+    r.down = tuple(sorted(r.down)) if r.sit_out_until > NOW else ()
+    if not {"leader_gone", "replace_leader"} & kinds.keys():
         r.leader_probe_due = NOW
     if not numbers_sessions(kinds):
         r.sessions = 0
@@ -174,6 +184,7 @@ def _leave_out(server: RaftServer, kinds: Mapping[str, int]) -> None:
     if leading is None:
         return
     leading.confirmed_at = r.election_due = NOW  # a leader that steps down draws a new timer
+    leading.predecessor_due, leading.is_cautious = 0.0, False  # no scope has enough bytes to saturate a leader
     for progress in leading.peers.values():
         if not numbers_sessions(kinds):
             progress.session = 1

@@ -23,6 +23,7 @@ from coordd.messages.peer import (
     RaftMessage,
     ReadIndexRequest,
     ReadIndexResponse,
+    ReplaceLeader,
     VoteResponse,
 )
 from coordd.raft import events
@@ -63,6 +64,22 @@ class _ScratchCluster(RaftCluster):
         """If the server has no state, restore one that is applied up to `index`."""
         if self[name].replica.stateless:
             self.step(name, events.StateRestored(index))
+
+    def replace_leader(self, name: str) -> None:
+        """Make a follower ignore its leader, whether or not that is late and other followers agree."""
+        r = self[name].replica
+        if r.leader is not None and r.leading is None:
+            self.step(name, events.Received(ReplaceLeader(r.term, r.me, r.me, r.leader)))
+
+    def back_off(self, name: str) -> None:
+        """Let a leader step down as if its last heartbeats had been lost. Its clock does not move."""
+        r = self[name].replica
+        if r.leading is not None:
+            r.leading.round_sent |= dict.fromkeys(range(r.leading.round + 1, r.leading.round + 4), self.now)
+            for progress in r.leading.peers.values():
+                progress.contact = float("-inf")
+            r.leading.housekeeping_due = self.now
+            self.tick(name)
 
 
 class Move(NamedTuple):

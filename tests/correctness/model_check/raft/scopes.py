@@ -34,6 +34,7 @@ def _remove(names: str) -> Action:
 
 ACTIONS: dict[str, list[Action]] = {
     "add": [("step", events.ChangeRequested(events.AddServer(member("d", promote=True)), force=True))],
+    "back_off": [("back_off",)],
     "compact": [("compact", 2)],
     "forget": [("lose_entries", 1)],
     "lose_state": [("step", events.StateLost())],
@@ -43,6 +44,7 @@ ACTIONS: dict[str, list[Action]] = {
     "read": [("read", 1), ("read", 2), ("read", 3)],
     "remove": [_remove("c"), _remove("a"), _remove("bc")],
     "replace": [("step", events.ChangeRequested(events.ReplaceVoter(sid("c"), sid("d")), force=True))],
+    "replace_leader": [("replace_leader",)],
     "restart": [("restart",)],
     "restore_state": [("restore_state", index) for index in (1, 2, 3)],
     "tick": [("tick",)],
@@ -115,6 +117,15 @@ def _one_behind(cluster: RaftCluster) -> None:
     cluster.isolate("c")
     cluster.propose("a", "x")
     cluster.settle()
+    cluster.heal()
+
+
+def _behind_and_due(cluster: RaftCluster) -> None:
+    """Commit an entry that c lacks, and withhold heartbeats from c until its election timer is due."""
+    _one_behind(cluster)
+    cluster.isolate("c")
+    for _ in range(6):
+        cluster.heartbeat_round("a")
     cluster.heal()
 
 
@@ -219,6 +230,19 @@ SCOPES = {
     # Transfer to a server of higher priority.
     "priorities": Scope(
         {"wait": 1, "tick": 0, "transfer": 1}, {"wait": 3, "tick": 1, "transfer": 1}, priorities={"b": 1}
+    ),
+    # Followers ignore their leader during its lease.
+    "bad_link": Scope(
+        {"wait": 2, "tick": 1, "replace_leader": 1},
+        {"wait": 3, "tick": 2, "replace_leader": 2},
+        symmetric="bc",
+    ),
+    # A leader backs off, and refuses a candidate with a shorter log.
+    "backoff": Scope(
+        {"back_off": 1, "wait": 0, "tick": 2},
+        {"back_off": 1, "wait": 2, "tick": 3},
+        _behind_and_due,
+        HEARTBEATS,
     ),
     # Concurrent reads.
     "several": Scope({"tick": 0, "propose": 0, "read": 2}, {"tick": 1, "propose": 1, "read": 2}, _unannounced_commit),

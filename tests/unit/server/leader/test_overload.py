@@ -135,7 +135,7 @@ def test_follower_gives_the_interval_of_the_fleet(server: RequestHarness, monkey
     upgrade(server)
     server.write(c.Register("n1", "10.1.1.1"))
     monkeypatch.setattr(Machine, "agent_count", 10_000)
-    server.depose()
+    server.receive_heartbeats(0)
     server.clients.tick(server.now)
     assert expect(HeartbeatAck, server.request(AgentBeat("n1"))).interval_ms == 5_000
     server.relay.run_once()

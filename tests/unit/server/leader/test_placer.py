@@ -44,6 +44,14 @@ def test_lagging_voter_cannot_take_over(server: RequestHarness) -> None:
     assert sorted(status(server).priorities) == ["s1", "s2"]
 
 
+def test_no_voter_can_take_over_from_a_saturated_leader(server: RequestHarness) -> None:
+    server.advance(0.2)
+    leading = server.node.raft.replica.leading
+    assert leading is not None
+    leading.is_saturated = True
+    assert list(status(server).priorities) == ["s1"]
+
+
 def test_no_voter_can_take_over_during_a_membership_change(server: RequestHarness) -> None:
     server.advance(0.2)
     server.node.change(ChangeRequested(RemoveServers((sid("s3"),))), server.now)

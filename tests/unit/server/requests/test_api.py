@@ -380,6 +380,7 @@ def test_replaced_unconfirmed_subscription_is_not_authorized(lagging: RequestHar
 
 
 def test_lagging_server_does_not_deny_a_heartbeat_with_a_new_token(lagging: RequestHarness) -> None:
+    lagging.receive_heartbeats(0)
     number = lagging.enqueue(AgentBeat("n1"), token=NEW)
     catch_up(lagging, new_token())
     assert lagging.codes(number) == ["HeartbeatAck"]
