@@ -255,6 +255,7 @@ class Raft:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
                 r.follow(message.term, message.sender, now)
             case RequestVote():
+                election.stop_sitting_out_if_needed(r, message, now)
                 if election.ignores_vote_requests(r, message, now):
                     return False
                 if not message.pre:

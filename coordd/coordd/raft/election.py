@@ -153,8 +153,12 @@ def ignores_vote_requests(r: Replica, message: RequestVote, now: float) -> bool:
         return False
     if now < r.ignore_votes_until or r.role is Role.LEADER:
         return True
+    return r.last_leader != message.sender and now < _sticky_until(r)
+
+
+def _sticky_until(r: Replica) -> float:
     ignore_votes_for = r.promise if r.leader_gone else r.timing.ignore_votes_for
-    return r.last_leader != message.sender and now < r.leader_contact + ignore_votes_for
+    return r.leader_contact + ignore_votes_for
 
 
 def handle_request(r: Replica, message: RequestVote, now: float) -> None:
@@ -170,8 +174,6 @@ def handle_request(r: Replica, message: RequestVote, now: float) -> None:
     granted = eligible and _may_vote(r, message) and _up_to_date(r, message)
     if not granted:
         reject(r, message)
-        if eligible and now < r.sit_out_until and _blocks(r, message):
-            r.sit_out_until = r.election_due = now
         return
     if not message.pre:
         r.vote = message.sender
@@ -179,10 +181,13 @@ def handle_request(r: Replica, message: RequestVote, now: float) -> None:
     r.send_after_persist(VoteResponse(message.term, r.me, message.sender, True, message.pre, r.absent))
 
 
-def _blocks(r: Replica, message: RequestVote) -> bool:
-    """Return whether the candidate needs this server's vote, and its log is too short to get it."""
+def stop_sitting_out_if_needed(r: Replica, message: RequestVote, now: float) -> None:
+    """Campaign as soon as leader stickiness ends, if the candidate needs this server's vote and its
+    log is too short to get it. The leader's next heartbeat cancels that."""
     others_suffice = has_quorum(r.voter_sets, lambda server: server != r.me and server not in r.down)
-    return not others_suffice and not _up_to_date(r, message)
+    if now < r.sit_out_until and not others_suffice and not _up_to_date(r, message):
+        r.sit_out_until = now
+        r.election_due = min(r.election_due, max(now, _sticky_until(r)))
 
 
 def _may_vote(r: Replica, message: RequestVote) -> bool:
