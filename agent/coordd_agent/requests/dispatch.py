@@ -181,14 +181,10 @@ class Requests:
         return shared
 
     def post(self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]) -> None:
-        """Like `ask` for a write, but call `then` with the reply or error. Raises: BusyError, or
-        TransportError once the agent stops, in which case `then` is not called."""
-        size = len(body.command)
-        held = self._open.try_acquire(token, size)
-        if held is None and self._open.needs_lookup(token, size):
+        """Like `write`, but call `then` with the reply or error, without a task if a slot is free.
+        Raises: BusyError, or TransportError once the agent stops, in which case `then` is not called."""
+        if not self.try_post(body, token, budget_s, then):
             self._start_task(_report(self.write(body, token, budget_s), then))
-        else:
-            self._post(held or self._open.acquire(token, size), body, token, budget_s, then)
 
     def try_post(
         self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
@@ -201,8 +197,7 @@ class Requests:
 
     async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
         """Like `ask` for a write. The write continues if the caller is cancelled."""
-        if (held := self._open.try_acquire(token, len(body.command))) is None:
-            held, budget_s = await self._admit(body, token, budget_s)
+        held, budget_s = await self._admit(body, token, budget_s)
         answer: Future[ReplyBody | CoorddError] = Future()
         self._post(held, body, token, budget_s, answer.set_result)
         return unwrap(await answer)

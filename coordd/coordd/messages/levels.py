@@ -22,10 +22,11 @@ To add a kind of command, a field, a limit, or anything else that decides what a
 4. Record the log of the new level: `python -m tests.unit.state.recording`.
 """
 
+from functools import cache
 from typing import Self, get_args
 
 from coordd.messages.command import Command
-from coordd.messages.versioned_fields import fields_level
+from coordd.messages.versioned_fields import fields_level, highest_field_level
 
 FIRST = 1
 SUPPORTED = 14
@@ -120,6 +121,12 @@ NAMES = int(HOST_NAMES)
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}
 """The level of each kind of command, taken from its base class (`shapes.py`)."""
+
+
+@cache
+def fully_known(level: int) -> frozenset[type]:
+    """Return the kinds of commands that a cluster of this level accepts with any of their fields."""
+    return frozenset(kind for kind, since in INTRODUCED.items() if max(since, highest_field_level(kind)) <= level)
 
 
 def level_of(command: Command) -> int:

@@ -75,6 +75,12 @@ def fields_level(value: Any) -> int:
     return 0
 
 
+@cache
+def highest_field_level(kind: type[msgspec.Struct]) -> int:
+    """Return the highest level among the later fields of a struct and of those inside it, or 0."""
+    return max((field.level for held in _held(kind, set()) for field in _later(held)), default=0)
+
+
 def _shortened(value: Any) -> Any:
     if isinstance(value, msgspec.Struct) and not _has_later(type(value)):
         return value

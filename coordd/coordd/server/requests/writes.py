@@ -5,10 +5,11 @@ time. An ordinary write, such as a key put, is logged with the client's bytes un
 require a ready leader.
 """
 
+import math
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -76,7 +77,7 @@ from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
-"""Commands that only need authorization, once the cluster is at this version's feature level."""
+"""Commands that only need authorization, once all servers know all of their fields."""
 _MAX_NUMBER = (1 << 63) - 1
 _MAX_ADDED_BYTES = 64 * 1024
 """Bytes that the leader may add to a client's command without exceeding the size limit."""
@@ -136,12 +137,7 @@ class Writes:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}") from error
-        known = self._node.machine.feature_level >= features.SUPPORTED
-        is_ordinary = known and type(command) in _ORDINARY
-        if is_ordinary and self._node.machine.has_shard_map:
-            is_ordinary = not (self._barrier.intents.blocks(command) or self.coordinator.spans(command))
-        if is_ordinary and not self._node.lacks_space():
-            self._authority.require(token, command)
+        if self._admit_ordinary(token, (command,)):
             self._add(body, raw, waiter, now)
             return None
         if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
@@ -151,18 +147,34 @@ class Writes:
     def count_ordinary(self, batch: WriteBatch, until: float) -> int:
         """Return how many of a batch's first writes `take` would propose unchanged, or fewer if the
         clock reaches `until`. The other writes must go to `take`, which reports their errors."""
-        node, count = self._node, 0
-        if node.machine.feature_level < features.SUPPORTED or node.machine.has_shard_map or node.lacks_space():
-            return 0
         if not (0 < batch.client <= _MAX_NUMBER and 0 <= batch.lowest <= _MAX_NUMBER):
             return 0
+        commands = []
         with suppress(Exception):  # `take` raises the same error again, for that write alone
             for write in batch.writes[: max(0, self._proposals.limit - len(self._proposals))]:
-                command = command_decoder.decode(write.command)
-                if type(command) not in _ORDINARY or not 0 <= write.number <= _MAX_NUMBER or self._clock() >= until:
+                if not 0 <= write.number <= _MAX_NUMBER:
                     break
-                self._authority.require(batch.token, command)
+                commands.append(command_decoder.decode(write.command))
+        return self._admit_ordinary(batch.token, commands, until)
+
+    def _admit_ordinary(self, token: str, commands: Iterable[Command], until: float = math.inf) -> int:
+        """Return how many of the first commands are allowed, and can be logged as they are. Single
+        and batched writes pass this one step, in a held upgrade too. `_handle_special` takes the
+        others, and reports their errors."""
+        machine, count = self._node.machine, 0
+        if self._node.lacks_space():
+            return 0
+        kinds, is_sharded = _ordinary_at(machine.feature_level), machine.has_shard_map
+        try:
+            for command in commands:
+                if type(command) not in kinds or (count and self._clock() >= until):
+                    break
+                if is_sharded and (self._barrier.intents.blocks(command) or self.coordinator.spans(command)):
+                    break
+                self._authority.require(token, command)
                 count += 1
+        except Exception:  # noqa: S110  `_handle_special` raises it again, for that write alone
+            pass
         return count
 
     def take_ordinary(self, batch: WriteBatch, waiters: list[Waiter], now: float) -> None:
@@ -180,7 +192,7 @@ class Writes:
         self, token: str, body: wire.Write, command: Command, waiter: Waiter, now: float, *, confirmed: bool = False
     ) -> wire.ReplyBody | None:
         machine = self._node.machine
-        if machine.feature_level < features.SUPPORTED:
+        if type(command) not in features.fully_known(machine.feature_level):
             command = without_dispensable(command, machine.feature_level)
         _require_few_parts(command)
         requested = command  # clients route by this, hidden reads included
@@ -457,6 +469,11 @@ _SPECIAL: dict[type, _Special] = {
     RegisterClient: _Special(allows_client=False),
     Transaction: _Special(filters_result=True),
 }
+
+
+@cache
+def _ordinary_at(level: int) -> frozenset[type]:
+    return _ORDINARY & features.fully_known(level)
 
 
 def _entry_without_client(state_time: int, command: bytes) -> bytes:
