@@ -15,10 +15,9 @@ from dataclasses import replace
 import msgspec
 
 from coordd.access.host_proofs import proofs_of_host
-from coordd.backoff import Backoff
 from coordd.client.aio import AsyncClient
 from coordd.errors import CoorddError, InUseError
-from coordd.messages.client import AgentBeat, ServerInfo, Servers, ServersRequest
+from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
 from coordd.processes.audit_file import open_audit
@@ -73,7 +72,6 @@ from coordd_agent.settings_file import SettingsFile
 
 log = logging.getLogger(__name__)
 
-_LIST_SERVERS_S = 30.0
 _FALLBACK_DELAY_S = 10.0
 _SWEEP_S = 30.0
 _FIRST_HEARTBEAT_S = 2.0
@@ -95,7 +93,6 @@ class Agent:
         self._settings = settings
         self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
-        self._servers: tuple[ServerInfo, ...] = ()
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
         self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
@@ -130,6 +127,7 @@ class Agent:
             describe=self._describe_host,
         )
         self._overlay = LocalOverlay(self._registry, self._anti_entropy, self._client, self._own_state_changed)
+        self._anti_entropy.can_number_writes = lambda: self._client.is_registered
         self._anti_entropy.on_stall_change = self._overlay.stall_changed
         self._authorizers = Authorizers(self._client)
         self._open_cache()
@@ -151,6 +149,7 @@ class Agent:
             token=self._tokens.agent,
             name=f"agent {self._host.node.name}",
             on_servers=self._servers_learned,
+            on_members=self._members_changed,
             other_keys={
                 **remembered,
                 **self._fallback_servers,
@@ -279,7 +278,6 @@ class Agent:
             self._registrar.run(),
             self._critical.run(),
             self._try_fallback_servers(),
-            self._list_servers(),
             Invalidator(self._client, self._authorizers, self._permissions, self._permissions_changed).run(),
             self._sweep(),
             self._join(),
@@ -397,7 +395,7 @@ class Agent:
             self._local_requests,
             self._control,
             self._heartbeats,
-            lambda: self._servers,
+            lambda: self._client.cluster_members,
             self._metrics,
             here=self._here,
             ui_enabled=settings.ui,
@@ -480,26 +478,14 @@ class Agent:
             log.warning("no configured server responds; trying previously discovered servers")
             self._client.also_ask(self._fallback_servers)
 
-    async def _list_servers(self) -> None:
-        backoff = Backoff(0.5, _LIST_SERVERS_S)
-        while True:
-            try:
-                await self._fetch_server_list()
-            except CoorddError:
-                await asyncio.sleep(backoff.next_with_jitter())
-                continue
-            backoff.reset()
-            await self._publish_servers()
-            await asyncio.sleep(_LIST_SERVERS_S * self._heartbeats.slowdown)
-
-    async def _fetch_server_list(self) -> None:
-        reply = await self._client.request(ServersRequest())
-        if isinstance(reply, Servers):
-            self._servers = reply.servers
-            members = tuple(msgspec.structs.replace(server, leader=False) for server in reply.servers)
-            if members and members != self._saved_members:
-                self._saved_members = members
-                self._start(self._persistence.save_members(members))
+    def _members_changed(self, servers: tuple[ServerInfo, ...]) -> None:
+        members = tuple(msgspec.structs.replace(server, leader=False) for server in servers)
+        if self._tasks is None:
+            return
+        self._start(self._publish_servers())
+        if members != self._saved_members:
+            self._saved_members = members
+            self._start(self._persistence.save_members(members))
 
     async def _permissions_changed(self) -> None:
         self._last_known.changed()
@@ -513,7 +499,8 @@ class Agent:
             authorizer = await self._authorizers.of(self._dns_token)
         except CoorddError:
             return
-        visible = tuple(server for server in self._servers if may_see_server(authorizer, server_name(server.id)))
+        servers = self._client.cluster_members
+        visible = tuple(server for server in servers if may_see_server(authorizer, server_name(server.id)))
         if visible != self._cache.server_list:
             self._cache.server_list = visible
             self._resolver.clear_packet_cache()
@@ -533,6 +520,7 @@ class Agent:
         while True:
             await asyncio.sleep(_SWEEP_S)
             self._cache.sweep(self._resolver.used_queries())
+            await self._publish_servers()  # the DNS token may have been replaced, or not been resolved before
 
     def _registry_changed(self, checks: frozenset[str]) -> None:
         self._anti_entropy.changed()
@@ -551,17 +539,18 @@ class Agent:
         self._heartbeats.heartbeat_now()
 
     async def _describe_host(self) -> LocalNode:
-        if not self._servers:
-            await self._fetch_server_list()
+        if not self._client.cluster_members:
+            await self._client.request(ServersRequest())  # answered after the client's own request for the list
         self._follow_address()
         return self._host.node
 
     def _follow_address(self) -> bool:
-        return self._host.update_address(self._client.connected, [server.client_address for server in self._servers])
+        addresses = [server.client_address for server in self._client.cluster_members]
+        return self._host.update_address(self._client.connected, addresses)
 
     def _heartbeat_accepted(self, at: float) -> None:
         self._anti_entropy.slowdown = self._permissions.slowdown = self._heartbeats.slowdown
-        if self._servers and self._follow_address():
+        if self._client.cluster_members and self._follow_address():
             self._anti_entropy.changed()
 
     def _view_changed(self, query: AnyQuery) -> None:

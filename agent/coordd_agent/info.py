@@ -66,6 +66,14 @@ class Metrics:
         """Return why the cluster does not admit this agent, or ""."""
         return self.enrolment.problem if self.enrolment is not None else ""
 
+    @property
+    def _detour(self) -> str:
+        """Return a message if followers must forward this agent's requests, or ""."""
+        leaders = ", ".join(self.client.unreachable_leaders)
+        return (
+            leaders and f"the leader at {leaders} can't be reached, so followers forward: check the firewall and route"
+        )
+
     def info(self) -> Info:
         now = time.monotonic()
         ages = self.cache.ages()
@@ -76,6 +84,8 @@ class Metrics:
             "datacenter": self.dns.datacenter,
             "servers_connected": bool(self.client.connected),
             "servers_contact_ms": _since(self.heartbeats.accepted_at, now),
+            "leader_unreachable": bool(self.client.unreachable_leaders),
+            "requests_forwarded": self.client.forwarded_requests,
             "token": self._token_state(),
             **self._registry_metrics(now),
             "cache_entries": len(self.cache),
@@ -113,7 +123,7 @@ class Metrics:
             "checks_critical": statuses.count("critical"),
             "unsynced": self.anti_entropy.unsynced,
             "last_sync_ms": _since(self.anti_entropy.synced_at, now),
-            "problem": self._enrolment_problem or self.anti_entropy.problem or self.cache.problem,
+            "problem": self._enrolment_problem or self.anti_entropy.problem or self.cache.problem or self._detour,
         }
 
     def _dns_metrics(self) -> dict[str, str | int]:

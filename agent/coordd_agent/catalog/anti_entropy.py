@@ -104,6 +104,7 @@ class AntiEntropy:
         self.was_claimed_before = False
         """Whether an earlier run owned the node. This only counts while the cluster can't decide."""
         self.denied = False
+        self.can_number_writes: Callable[[], bool] = lambda: False
         self.is_stalled = False
         """Whether the last round failed, or the current one is overdue."""
         self.on_stall_change: Callable[[], None] = lambda: None
@@ -437,13 +438,17 @@ class AntiEntropy:
             )
 
     async def _write(self, command: SyncCommand, token: str = "") -> Done | LockGrant:
-        """Write a command without a sequence number, since it is idempotent. An empty `token` means
-        the agent's own. Raises: CoorddError."""
+        """Write a command. An empty `token` means the agent's own. Raises: CoorddError.
+
+        The command is idempotent, so a fleet need not register clients for it. But if this one is
+        registered anyway, a sequence number lets the write leave a silent leader at once.
+        """
+        numbered = self.can_number_writes()
 
         async def send(attempt: SyncCommand) -> Done | LockGrant:
             if not token:
-                return await self._cluster.write(attempt, numbered=False, timeout=_CALL_S)
-            request = request_types.write(attempt, numbered=False, timeout=_CALL_S)
+                return await self._cluster.write(attempt, numbered=numbered, timeout=_CALL_S)
+            request = request_types.write(attempt, numbered=numbered, timeout=_CALL_S)
             return await self._cluster.ask(dataclasses.replace(request, token=token))
 
         run = self._run if isinstance(command, Register) else self._run.id

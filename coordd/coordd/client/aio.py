@@ -27,7 +27,7 @@ from coordd.client.links import AllLinks, Connector
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, TransportError
-from coordd.messages.client import Body, Keepalive, Read, ReplyBody, View, Write
+from coordd.messages.client import Body, Keepalive, Read, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query
 from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, Context, close_context, open_context
@@ -44,6 +44,7 @@ class AsyncClient(AsyncRequests):
     - `agent`: the socket path of the local agent, instead of `servers`.
     - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
     - `on_servers`: called with the known servers whenever they change.
+    - `on_members`: called with `cluster_members` whenever they or their leader change.
     - `other_keys`: fallback public keys by numeric address, tried if a server rejects the key in
       `servers`.
     - `connector`: opens the connections; for simulations.
@@ -61,6 +62,7 @@ class AsyncClient(AsyncRequests):
         name: str = "",
         datacenter: str = "",
         on_servers: Callable[[Mapping[str, str]], None] | None = None,
+        on_members: Callable[[tuple[ServerInfo, ...]], None] | None = None,
         other_keys: Mapping[str, str] = MappingProxyType({}),
         connector: Connector = Connection,
     ) -> None:
@@ -78,6 +80,8 @@ class AsyncClient(AsyncRequests):
         self.agent = agent
         self._datacenter = datacenter
         self._on_servers = on_servers
+        self._on_members = on_members
+        self._members: tuple[ServerInfo, ...] = ()
         self._connector = connector
         self._known: Mapping[str, str] = {}
         self._context: Context | None = None
@@ -126,6 +130,27 @@ class AsyncClient(AsyncRequests):
     def connected(self) -> frozenset[str]:
         """Addresses of the connected servers."""
         return frozenset(self._core.root.servers.up)
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the servers know this client, so that a deduplicated write needs no registration first."""
+        return bool(self._core.root.registration)
+
+    @property
+    def cluster_members(self) -> tuple[ServerInfo, ...]:
+        """The cluster's servers, as they were last announced. Empty at first, and behind an agent."""
+        return self._core.root.servers.members
+
+    @property
+    def unreachable_leaders(self) -> list[str]:
+        """Addresses of the leaders, of the cluster or its Raft groups, that this client reaches only
+        through followers."""
+        return self._core.detoured_leaders
+
+    @property
+    def forwarded_requests(self) -> int:
+        """Count the requests that a follower has answered on behalf of its leader."""
+        return self._core.forwarded_requests
 
     @property
     def has_used_groups(self) -> bool:
@@ -233,12 +258,7 @@ class AsyncClient(AsyncRequests):
         self._submit(body, then, token, timeout)
 
     def _submit(self, body: Body, context: object, token: str, timeout: float) -> None:
-        now, numbered = settings.clock(), False
-        if type(body) is Write and not body.client:
-            numbered = True
-            if self._core.try_start_write(body, now, timeout, token, context):
-                self._run_soon()
-                return
+        now, numbered = settings.clock(), type(body) is Write and not body.client
         call = self._core.root.new_call(
             body, now, timeout=timeout, numbered=numbered, or_once=True, token=token, context=context
         )
@@ -389,10 +409,14 @@ class AsyncClient(AsyncRequests):
         self._run_once()
 
     def _report_servers(self) -> None:
-        known = self._core.root.servers.known
-        if self._on_servers is not None and known != self._known:
-            self._known = dict(known)
+        servers = self._core.root.servers
+        if self._on_servers is not None and servers.known != self._known:
+            self._known = dict(servers.known)
             self._on_servers(self._known)
+        if self._on_members is not None and servers.members is not self._members:
+            earlier, self._members = self._members, servers.members
+            if self._members != earlier:
+                self._on_members(self._members)
 
     def _deliver(self, context: object, result: ReplyBody | CoorddError) -> None:
         if isinstance(context, asyncio.Future):

@@ -7,6 +7,7 @@ completes it.
 """
 
 import enum
+import math
 import random
 
 import msgspec
@@ -108,7 +109,8 @@ class Call(msgspec.Struct, eq=False):
     token: str
     deadline: float
     patience: float
-    """Seconds without an answer after which another server is tried as well. Doubles each time."""
+    """Seconds without an answer after which the server is checked, and another one may be tried as
+    well. Doubles with each such hedge."""
     server: str = ""
     """The only server to ask, or "" for any."""
     datacenter: str = ""
@@ -135,6 +137,16 @@ class Call(msgspec.Struct, eq=False):
     finished: bool = False
     or_once: bool = False
     """Whether to send the write once, without a number, if no registration is granted."""
+    forwarders: tuple[str, ...] = ()
+    """The followers that have said that they answer an open attempt on behalf of the leader."""
+    late_at: float = math.inf
+    """When the patience for the last attempt ends."""
+
+    @property
+    def size(self) -> int:
+        """Return the bytes of a write, or of a request for another datacenter. Other requests count as 0."""
+        body = self.body
+        return len(body.command) if type(body) is Write else len(body.body) if type(body) is Elsewhere else 0
 
     @property
     def any_server(self) -> bool:

@@ -17,9 +17,10 @@ called at `next_deadline`.
 
 - It registers the client before the first deduplicated write (`sequencing.py`).
 - It renews that registration every 10 s.
-- It refreshes the server list every 30 s, and sooner if a server names an unknown leader.
+- It asks each server for the list, and to send it again when it changes. Older servers don't, so
+  it also refreshes the list every 30 s, and sooner if the leader is unknown or silent.
 - In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
-- It asks a server whether it reads write batches, once it has several writes for that server.
+- It opens a second connection, on which renewals and heartbeats overtake bulk data (`lanes.py`).
 - It moves subscriptions to another server when theirs is lost (`placement.py`).
 - It probes the servers at which subscriptions and blocking reads wait (`probes.py`).
 """
@@ -37,16 +38,20 @@ from coordd.backoff import doubled
 from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.fleet import Fleet
+from coordd.client.lanes import Lanes
 from coordd.client.placement import Placement
 from coordd.client.probes import Prober
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
+from coordd.client.uploads import BULK_BYTES
 from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
 from coordd.messages.client import (
+    PUSHED,
     AgentBeat,
     BatchResults,
     Body,
+    Forwarding,
     HeartbeatAck,
     Keepalive,
     Read,
@@ -86,6 +91,7 @@ _LIST_RETRY_S = 0.5
 _LIST_LEADERLESS_S = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
+_DETOUR_LOG_S = 60.0
 
 Result = ReplyBody | RequestError
 
@@ -121,6 +127,10 @@ class ClientCore:
         self._subscriptions = self._placement.subscriptions
         self._prober = Prober(self.servers, self._exchange, self._placement, self.start, self.warnings.append)
         self.watchdog = self._prober.watchdog
+        self.lanes = Lanes(self.servers, self._exchange, self.fleet, self.warnings.append)
+        self.forwarded_requests = 0
+        """How many requests a follower has answered on behalf of the leader."""
+        self._log_detour_at = now
         self._registering = False
         self._unregistered_until = now
         """After a rejected registration, calls with `or_once` are sent without deduplication until
@@ -198,22 +208,11 @@ class ClientCore:
         self._exchange.admit(call)
         if type(call.body) is AgentBeat:
             self._heartbeat_at = now
-        if call.may_block:
+        elif call.policy is Policy.REPEAT and call.may_block:
             self._prober.expect_wait(now)
-        if call.policy is Policy.NUMBER:
-            self._numbering.waiting[call] = None
+        self._exchange.dispatch(call, now)
+        if self._numbering.waiting:
             self._assign_numbers(now)
-        else:
-            self._exchange.dispatch(call, now)
-
-    def try_start_write(self, body: Write, now: float, timeout: float, token: str, context: object) -> bool:
-        """Do what `new_call` with `numbered` and `or_once`, and `start` do, in fewer steps. Return False,
-        having done nothing, unless the write can go to the leader at once."""
-        if self.datacenter or now < self._unregistered_until or self._exchange.open >= MAX_CALLS - OWN_CALLS:
-            return False
-        call = Call(body, Policy.NUMBER, token, now + timeout, ATTEMPT_TIMEOUT_S, "", "", context)
-        call.or_once = True
-        return self._exchange.try_start_write(call, now)
 
     def cancel(self, call: Call) -> bool:
         """Cancel a call, whose request may still take effect. Return False if it has already
@@ -273,9 +272,9 @@ class ClientCore:
     # --- events ----- ------------------------------------------------------------------------------------------------
 
     def connected(self, server: str, now: float) -> None:
-        if not self.servers.up and not self.servers.agent:
-            self._list_at = now
         self.servers.connected(server)
+        if not self.servers.agent:
+            self._watch_list(server, now)
         if self.servers.reaches_listed:
             self._list_backoff = _LIST_RETRY_S
         self._exchange.connected(now)
@@ -290,7 +289,8 @@ class ClientCore:
     def lost(self, server: str, now: float) -> None:
         """Report a lost connection. Its calls and its subscriptions move to other servers."""
         self.servers.lost(server)
-        self._prober.lost(server)
+        self.lanes.lost(server, now)
+        self._prober.lost()
         self._exchange.lost(server, now)
         self._placement.leave(server, now)
         self._deliver_results(now)
@@ -300,22 +300,38 @@ class ClientCore:
         if not self._exchange.not_sent(request, now):
             self._placement.not_sent(request, now)
 
-    def received(self, server: str, frame: bytes, now: float) -> None:
-        """Process a frame. One that is unreadable, or that answers no open request, is ignored."""
+    def receiving(self, server: str, at: float) -> None:
+        """Report when data last arrived from a server, even if it was only a part of a frame."""
+        self.servers.heard(server, at)
+
+    def received(self, server: str, frame: bytes, now: float, *, is_urgent: bool = False) -> None:
+        """Process a frame from a server's main connection, or from its urgent one. A frame that is
+        unreadable, or that answers no open request, is ignored."""
         try:
             reply = decode_reply(frame)
         except TransportError:
             return
-        self._prober.heard_at[server] = now
-        if type(reply.body) is BatchResults:
-            self._exchange.batch_answered(server, reply.body, now)
-            self._deliver_results(now)
-        elif self._exchange.answered(server, reply.id, reply.body, now):
-            if type(reply.body) is HeartbeatAck:
-                self._heartbeat_answered(server, reply.body, now)
-            self._deliver_results(now)
+        body, was_uploading = reply.body, False
+        if is_urgent:
+            self.lanes.heard(server, now)
         else:
-            self._placement.received(server, reply.id, reply.body, now)
+            request = body.replies[-1][0] if type(body) is BatchResults and body.replies else reply.id
+            was_uploading = self.servers.heard(server, now, request)
+            if len(frame) >= BULK_BYTES:
+                self.lanes.bulk_received(server, now)
+        if type(body) is BatchResults:
+            self._exchange.batch_answered(server, body, now)
+        elif reply.id == PUSHED and type(body) is Servers:
+            self._on_list(body, now)
+        elif not self._exchange.answered(server, reply.id, body, now):
+            self._placement.received(server, reply.id, body, now)
+        elif type(body) is HeartbeatAck:
+            self._heartbeat_answered(server, body, now, is_urgent=is_urgent)
+        elif type(body) is Forwarding:
+            self._forwarding(server, now)
+        if was_uploading:
+            self._exchange.release_held(now)
+        self._deliver_results(now)
 
     def tick(self, now: float) -> None:
         """Do everything that is due. Must be called at `next_deadline`, and may be called earlier."""
@@ -330,13 +346,15 @@ class ClientCore:
             if self._keepalive_at <= now:
                 self._keep_alive(now)
         self._prober.tick(now)
+        if self.lanes.next_deadline <= now:
+            self.lanes.tick(now)
         self._deliver_results(now)
 
     @property
     def next_deadline(self) -> float | None:
         """The time at which `tick` must be called, or None if nothing is planned."""
         first = self._exchange.next_deadline
-        deadline = min(math.inf if first is None else first, self._prober.next_deadline)
+        deadline = min(math.inf if first is None else first, self._prober.next_deadline, self.lanes.next_deadline)
         if self.servers.up:
             deadline = min(deadline, self._list_at, self._keepalive_at, self._placement.next_deadline)
         return None if deadline == math.inf else deadline
@@ -360,8 +378,6 @@ class ClientCore:
     def take_sends(self, now: float) -> list[Send]:
         if self._numbering.waiting:
             self._assign_numbers(now)
-        if self._exchange.batches_wanted:
-            self._ask_about_batches(now)
         self._placement.sending()
         return self._exchange.take_sends(now)
 
@@ -460,27 +476,26 @@ class ClientCore:
                 "and are not retried if the leader fails"
             )
 
-    def _ask_about_batches(self, now: float) -> None:
-        """Ask a server whether it reads write batches. An agent would relay the question, and does
-        not read them."""
-        server, self._exchange.batches_wanted = self._exchange.batches_wanted, ""
-        known = self._exchange.reads_batches
-        if server not in self.servers.up:
-            return
-        known[server] = False
+    def _watch_list(self, server: str, now: float) -> None:
+        """Ask a server for its list, which also says whether it reads write batches. After a
+        reconnect it may run an older version."""
+        link = self.servers.peers[server].link
+        link.reads_batches = False
 
         def answered(result: Result, now: float) -> None:
-            if isinstance(result, Servers) and server in known:
-                known[server] = result.write_batches
-            else:
-                known.pop(server, None)
+            link.reads_batches = result.write_batches if isinstance(result, Servers) else None
+            self._on_list(result, now)
 
-        if not self.servers.agent:
-            self._start_internal(ServersRequest(), now, answered, timeout=_LIST_S, server=server)
+        if len(self.servers.up) == 1:
+            self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown
+        self._start_internal(ServersRequest(watch=True), now, answered, timeout=_LIST_S / 2, server=server)
 
     def _request_list(self, now: float) -> None:
         self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown
         self._start_internal(ServersRequest(), now, self._on_list, timeout=_LIST_S / 2)
+        for server, link in self.servers.links():
+            if link.reads_batches is None:
+                self._watch_list(server, now)
 
     def _on_list(self, result: Result, now: float) -> None:
         if isinstance(result, Servers) and self.servers.is_foreign(result):
@@ -495,16 +510,13 @@ class ClientCore:
         if isinstance(result, Servers):
             self._switch.close()
             self.servers.ask_all = False
-            dropped = self.servers.targets.keys() - {server.client_address for server in result.servers}
-            if self._exchange.awaits_once(dropped):  # a leader that removes itself must still answer that
-                self._list_at = now + _LIST_RETRY_S
-                return
             self.servers.follow(result)
+            self._exchange.follow_leader(now)
         if not self.servers.reaches_listed:
             # All servers have moved and the list is outdated, or the cluster is not bootstrapped
             # yet.
             self._list_at = min(self._list_at, now + self._list_backoff)
-            maximum = _LIST_S if self.servers.named else _LIST_LEADERLESS_S
+            maximum = _LIST_S if any(member.leader for member in self.servers.members) else _LIST_LEADERLESS_S
             self._list_backoff = doubled(self._list_backoff, maximum)
 
     def _on_foreign_list(self, server: str, result: Result, now: float) -> None:
@@ -540,8 +552,16 @@ class ClientCore:
             # If the registration has expired, the next write finds out.
             self._start_internal(Keepalive(client), now, lambda *_: None, timeout=_KEEPALIVE_S)
 
-    def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float) -> None:
+    def _forwarding(self, follower: str, now: float) -> None:
+        self.forwarded_requests += 1
+        if (leader := self.servers.detoured_leader) and now >= self._log_detour_at:
+            self._log_detour_at = now + _DETOUR_LOG_S
+            self.warnings.append(f"the leader at {leader} can't be reached: {follower} forwards requests to it")
+
+    def _heartbeat_answered(self, server: str, reply: HeartbeatAck, now: float, *, is_urgent: bool) -> None:
         self.fleet.observe(reply)
+        if is_urgent:  # the report is about that connection, which has no subscriptions
+            reply = msgspec.structs.replace(reply, progress=None)
         self._prober.heartbeat_answered(server, reply, self._heartbeat_at, now)
         if server == self.servers.preferred and self.fleet.is_rebalance_due(now):
             if self.fleet.should_leave(reply.local_agents, len(self.servers.up)):

@@ -7,8 +7,9 @@ may have taken effect. Each attempt has one of four outcomes:
   its other attempts at responsive servers, because they determine whether it took effect.
 - **Rejected without effect** (`not-leader`, `no-leader`, `busy`, `timed-out`): retry with a backoff
   of 20 to 250 ms, or immediately if the reply names a leader that was not tried yet.
-- **No reply** after `Call.patience` seconds: hedge to another server, and accept the first reply. A
-  write without a sequence number is never hedged.
+- **No reply** after `Call.patience` seconds: if the server is silent, hedge to another one, and
+  accept the first reply. While data arrives from the server the call waits (`lateness.py`). A write
+  without a sequence number is never hedged.
 - **Connection lost**: retry on another server. A write without a sequence number fails with
   OutcomeUnknownError instead, because it may have taken effect.
 
@@ -17,94 +18,48 @@ apply them once. The servers may report that the client's registration has expir
 sent only once then had no effect, and is retried under a new registration. Otherwise an earlier
 attempt may have taken effect, and the call fails with OutcomeUnknownError.
 
-**Write batches** (`messages/write_batch.py`) only change how attempts are encoded. Each write remains
-a call with its own attempts, so a retry can go to a server that does not read batches.
+**A detour.** If the leader is silent or can't be connected, attempts go to a follower and ask it to
+forward them (`Request.forward_to`). They go to the leader again once it shows a sign of life.
+
+**A new leader** gets the calls that are pending elsewhere, because the old one may be stalled.
+
+**Large writes** wait here until their server has room for them (`uploads.py`).
 """
 
 import heapq
 import itertools
 import random
-from collections.abc import Set
+from collections import OrderedDict
+from collections.abc import Callable, Set
 
-import msgspec
-
+from coordd.client.call_errors import deadline_error, more_informative, unknown_outcome
 from coordd.client.calls import Call, Policy, retry_delay
+from coordd.client.lateness import QUIET_S, RENEWAL_CHECK_S, Action, check
+from coordd.client.outbox import Outbox, Outgoing, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
-from coordd.errors import (
-    BusyError,
-    NoAnswerError,
-    NoLeaderError,
-    NotLeaderError,
-    OutcomeUnknownError,
-    RequestError,
-    TimedOutError,
-    request_error,
-)
-from coordd.messages import write_batch
+from coordd.client.uploads import MEDIUM_BYTES, size_class
+from coordd.errors import NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError, request_error
 from coordd.messages.client import (
-    PROTOCOL_VERSION,
     AgentBeat,
     BatchResults,
     Body,
     Error,
-    Read,
+    Forwarding,
+    RenewSession,
     ReplyBody,
-    Request,
     Write,
     Written,
+    is_urgent,
 )
-from coordd.messages.codec import encode_request, wrap_for_forwarding
 from coordd.messages.command import Failure
 from coordd.messages.join import NOT_A_CLIENT_PORT
-from coordd.messages.write_batch import BatchedWrite, WriteBatch, encode_batch
 
-_MAYBE_APPLIED = "; the write may or may not have taken effect"
+__all__ = ["Exchange", "Send"]
+
+_HELD = "the deadline passed before the write was sent: earlier large writes fill the link to the server"
+_DEPOSED = "the leader did not respond, and has been replaced"
 _LOST = "the connection was lost before the response arrived"
-
-
-class Send(msgspec.Struct, frozen=True):
-    """A frame for a server. If the shell can't send it, it calls `not_sent(request)`."""
-
-    server: str
-    request: int
-    frame: bytes
-
-
-class _Outgoing(msgspec.Struct, frozen=True):
-    server: str
-    request: int
-    body: Body
-    token: str
-    deadline: float
-    call: Call | None
-
-
-def _group_writes(outgoing: list[_Outgoing]) -> list[list[_Outgoing]]:
-    """Group the deduplicated writes that can share a batch. Any other message is a group of its own,
-    and the attempts of finished calls are left out. The order stays, except that a write may
-    overtake reads."""
-    groups: list[list[_Outgoing]] = []
-    batch: list[_Outgoing] = []
-    shared, room = None, 0
-    for item in outgoing:
-        body, call = item.body, item.call
-        if call is not None and call.finished:
-            continue
-        if call is None or not call.number or call.datacenter or type(body) is not Write:
-            groups.append([item])
-            if type(body) is not Read:
-                shared = None
-            continue
-        size = len(body.command) + write_batch.WRITE_HEADER_BYTES
-        key = item.server, item.token, call.client
-        if key != shared or size > room or len(batch) == write_batch.MAX_WRITES:
-            batch, shared = [], key
-            room = write_batch.MAX_FRAME_BYTES - write_batch.HEADER_BYTES - len(item.token.encode())
-            groups.append(batch)
-        batch.append(item)
-        room -= size
-    return groups
 
 
 class Exchange:
@@ -123,22 +78,24 @@ class Exchange:
         deadline, or is in `_untimed`. Most calls only ever need the timer of their first attempt."""
         self._untimed: dict[Call, None] = {}
         self._timer_order = itertools.count()
-        self._outgoing: list[_Outgoing] = []
+        self._held: tuple[OrderedDict[Call, None], ...] = OrderedDict(), OrderedDict()
+        """Medium and large writes that wait for room, in order."""
+        self._outbox = Outbox(servers, numbering)
         self._completed: list[tuple[Call, ReplyBody | RequestError]] = []
         self.open = 0
         """Number of calls that have not ended."""
         self._last_refusal: RequestError | None = None
-        self._last_leader = ""
-        """The server that last answered a request that only a leader answers."""
         self.list_wanted = False
-        """Whether to refresh the server list, because a leader's address or key is unknown."""
-        self.reads_batches: dict[str, bool] = {}
-        """Whether a server reads write batches, for those that were asked on their present
-        connection. After a reconnect, the server may run an older version."""
-        self.batches_wanted = ""
-        """A server that would have got a write batch, if it were known to read them."""
-        self._batched: dict[int, list[_Outgoing]] = {}
-        """The attempts in each batch of the last `take_sends`, by `Send.request`."""
+        """Whether to refresh the server list, because the leader is unknown or silent."""
+        self._epoch = servers.epoch
+        """The epoch of the leader that has got the pending calls."""
+        self.on_upload: Callable[[float], None] = lambda now: None
+        """Called when a medium or large write is sent."""
+        self.on_congested: Callable[[str, float], None] = lambda server, now: None
+        """Called when an urgent request is late while other data fills the connection."""
+        self.on_quiet: Callable[[str, float], None] = lambda server, now: None
+        """Called when a server that owes a reply should be asked for a sign of life."""
+        self.on_silent: Callable[[str, float], None] = lambda server, now: None
 
     def next_request(self) -> int:
         return next(self._requests)
@@ -148,35 +105,42 @@ class Exchange:
         self.open += 1
         self._untimed[call] = None
 
-    def try_start_write(self, call: Call, now: float) -> bool:
-        """Do what `admit` and `dispatch` do for a new deduplicated write, in fewer steps. Return False,
-        having done nothing, unless it can go to the leader at once."""
-        server = self._servers.leader
-        if server not in self._servers.up or not self._numbering.try_assign(call):
-            return False
-        request = next(self._requests)
-        self.open += 1
-        call.attempts[request], call.tries = server, 1
-        self._attempts[request] = call
-        self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
-        self._at(min(now + call.patience, call.deadline), call, request)
-        return True
-
-    def send_message(self, server: str, body: Body, token: str, request: int, deadline: float) -> None:
+    def send_message(
+        self, server: str, body: Body, token: str, request: int, deadline: float, *, is_urgent: bool = False
+    ) -> None:
         """Send a message that is not a call, such as a subscription. The caller handles the
         reply."""
-        self._outgoing.append(_Outgoing(server, request, body, token, deadline, None))
+        self._outbox.queued.append(Outgoing(server, request, body, token, deadline, None, is_urgent=is_urgent))
 
     def connected(self, now: float) -> None:
         parked, self._parked = self._parked, {}
         for call in parked:
             call.waiting = False
             self.dispatch(call, now)
+        self.follow_leader(now)
+
+    def follow_leader(self, now: float) -> None:
+        """Send the pending calls to a new leader, once it is connected."""
+        leader = self._servers.leader
+        if self._epoch == self._servers.epoch or leader not in self._servers.up:
+            return
+        self._epoch = self._servers.epoch
+        for call in dict.fromkeys(self._attempts.values()):
+            movable = call.policy is not Policy.ONCE and not call.server and not call.any_server
+            if movable and not call.awaits(leader):
+                call.avoid = ""
+                self.dispatch(call, now)
+        self.release_held(now)
+
+    def resend_urgent(self, server: str, now: float) -> None:
+        """Repeat the urgent requests at a server, because its urgent connection came up or was lost."""
+        for call in dict.fromkeys(self._attempts.values()):
+            if is_urgent(call.body) and server in call.attempts.values() and not call.datacenter:
+                call.overdue.update(request for request, address in call.attempts.items() if address == server)
+                self.dispatch(call, now, server)
 
     def lost(self, server: str, now: float) -> None:
         """Close all attempts on a disconnected server, and retry their calls on other servers."""
-        self.reads_batches.pop(server, None)
-        self._forget_leader(server)
         if not self._servers.up:
             self._last_refusal = None
         for request, call in [
@@ -186,6 +150,7 @@ class Exchange:
             call.doubt = OutcomeUnknownError(_LOST)
             call.avoid = server
             self._after_loss(call, now)
+        self.release_held(now)
 
     def blocking_servers(self) -> set[str]:
         """Return the servers at which blocking reads wait."""
@@ -195,7 +160,8 @@ class Exchange:
         """Send the blocking reads that wait at an unresponsive server to another one too."""
         for request, call in self._blocking_attempts():
             if call.attempts[request] == server:
-                self._unanswered(call, request, now)
+                self._mark_silent(server, now)
+                self._hedge(call, request, now)
 
     def _blocking_attempts(self) -> list[tuple[int, Call]]:
         return [
@@ -212,22 +178,26 @@ class Exchange:
 
     def not_sent(self, request: int, now: float) -> bool:
         """Try again after a frame was dropped. Returns False if the request belonged to no call."""
-        for item in self._batched.pop(request, ())[1:]:
-            self.not_sent(item.request, now)
-        call = self._close_attempt(request)
-        if call is None:
-            return False
-        call.tries -= 1
-        self._retry(call, now)
-        return True
+        is_known = request in self._attempts
+        for each in self._outbox.requests_in(request):
+            if (call := self._attempts.get(each)) is not None:
+                self._servers.peers[call.attempts[each]].link.uploads.discard(each)
+                self._close_attempt(each)
+                call.tries -= 1
+                self._retry(call, now)
+        return is_known
 
     def answered(self, server: str, request: int, body: ReplyBody, now: float) -> bool:
         """Process an answer to an open attempt. Returns False if the request belonged to no call."""
         call = self._attempts.get(request)
         if call is None:
             return False
-        self._servers.silent.discard(server)
-        if call.attempts[request] == server:
+        if call.attempts[request] != server:
+            return True
+        if type(body) is Forwarding:
+            call.forwarders = (*call.forwarders, server)
+            self._servers.forwarded(body.leader, now)
+        else:
             self._close_attempt(request)
             self._handle_reply(call, body, server, now)
         return True
@@ -254,14 +224,22 @@ class Exchange:
             if call.finished:
                 continue
             if now >= call.deadline:
-                self.complete(call, self._deadline_error(call))
+                self._expire(call, now)
             elif request == 0:
                 call.waiting = False
                 self.dispatch(call, now)
             else:
-                self._at(call.deadline, call)
-                if request in call.attempts and request not in call.overdue:
-                    self._unanswered(call, request, now)
+                is_open = request in call.attempts and request not in call.overdue
+                if not (is_open and self._check_late(call, request, now)):
+                    self._at(call.deadline, call)
+        if self._held[0] or self._held[1]:
+            self.release_held(now)
+
+    def _expire(self, call: Call, now: float) -> None:
+        if call in self._held[size_class(call.size)] and not call.may_have_taken_effect:
+            self.complete(call, TimedOutError(_HELD))
+        else:
+            self.complete(call, deadline_error(call, self._servers, self._last_refusal, now))
 
     def _time_deadlines(self) -> None:
         for call in self._untimed:
@@ -285,78 +263,88 @@ class Exchange:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._outgoing)
+        return bool(self._outbox.queued)
 
     def take_sends(self, now: float) -> list[Send]:
-        """Return the frames to send now, in order. Each carries its remaining time budget; a
-        deduplicated write also carries the lowest outstanding sequence number."""
-        outgoing, self._outgoing, self._batched = self._outgoing, [], {}
-        if len(outgoing) < 2:
-            return self._encode_each(outgoing, now) if outgoing else []
-        sends = []
-        for group in _group_writes(outgoing):
-            server = group[0].server
-            if len(group) > 1 and self.reads_batches.get(server):
-                sends.append(self._encode_batch(group, now))
-                continue
-            if len(group) > 1 and server not in self.reads_batches:
-                self.batches_wanted = server
-            sends += self._encode_each(group, now)
-        return sends
-
-    def _encode_each(self, outgoing: list[_Outgoing], now: float) -> list[Send]:
-        sends = []
-        for item in outgoing:
-            body, call = item.body, item.call
-            if call is not None:
-                if call.finished:
-                    continue
-                if call.number and type(body) is Write:
-                    body = Write(body.command, call.client, call.number, self._numbering.lowest)
-                if call.datacenter:
-                    body = wrap_for_forwarding(call.datacenter, body)
-            budget = max(1, int((item.deadline - now) * 1000))
-            frame = encode_request(Request(PROTOCOL_VERSION, item.request, item.token, budget, body))
-            sends.append(Send(item.server, item.request, frame))
-        return sends
-
-    def _encode_batch(self, group: list[_Outgoing], now: float) -> Send:
-        first, client, writes = group[0], 0, []
-        for item in group:
-            body, call = item.body, item.call
-            assert call is not None
-            assert type(body) is Write
-            client, budget = call.client, max(1, int((item.deadline - now) * 1000))
-            writes.append(BatchedWrite(item.request, budget, call.number, bytes(body.command)))
-        self._batched[first.request] = group
-        batch = WriteBatch(PROTOCOL_VERSION, first.token, client, self._numbering.lowest, tuple(writes))
-        return Send(first.server, first.request, encode_batch(batch))
+        return self._outbox.take_sends(now)
 
     def take_completed(self) -> list[tuple[Call, ReplyBody | RequestError]]:
         completed, self._completed = self._completed, []
         return completed
 
-    def dispatch(self, call: Call, now: float) -> None:
+    def dispatch(self, call: Call, now: float, server: str = "", *, is_next: bool = False) -> None:
+        """Make an attempt, at `server` if that is given. `is_next` lets a held write pass the others."""
         if call.finished or call.waiting:
             return
-        if call.policy is Policy.NUMBER and not call.number:
+        if call.policy is Policy.NUMBER and not call.number and not self._numbering.try_assign(call):
             self._numbering.waiting.setdefault(call)  # `dispatch` is called again once it has a number
             return
-        server: str | None = call.server
+        servers, body, forward_to = self._servers, call.body, ""
+        is_write = type(body) is Write
+        server = server or call.server
         if not server:
-            server = self._servers.choose(now, leading=not call.any_server, avoid=call.avoid, refusals=call.refusals)
-        if server is None or server not in self._servers.up:
+            leading = not call.datacenter if is_write else not call.any_server
+            if not (leading and (server := servers.confirmed) and server != call.avoid):
+                server = servers.choose(now, leading=leading, avoid=call.avoid, refusals=call.refusals) or ""
+                forward_to = self._forward_to(call, server, now) if leading else ""
+        if server not in servers.up:
             call.waiting = True
             self._parked[call] = None
             return
         request = next(self._requests)
+        size = len(body.command) if type(body) is Write else call.size
+        if size >= MEDIUM_BYTES and not self._start_upload(call, server, request, now, is_next=is_next):
+            return
         call.attempts[request] = server
         call.tries += 1
         self._attempts[request] = call
-        self._outgoing.append(_Outgoing(server, request, call.body, call.token, call.deadline, call))
-        if call.policy is not Policy.ONCE:
-            self._at(min(now + call.patience, call.deadline), call, request)
+        urgent = not is_write and servers.peers[server].link.is_urgent_up and is_urgent(body) and not call.datacenter
+        self._outbox.queued.append(Outgoing(server, request, body, call.token, call.deadline, call, forward_to, urgent))
+        if call.policy is not Policy.ONCE or is_write:
+            late_at = call.late_at = now + call.patience
+            check_at = now + RENEWAL_CHECK_S if type(body) is RenewSession else late_at - QUIET_S
+            due = min(late_at if call.server or check_at <= now else check_at, late_at, call.deadline)
+            heapq.heappush(self._timers, (due, next(self._timer_order), call, request))
             self._untimed.pop(call, None)
+
+    def _forward_to(self, call: Call, server: str, now: float) -> str:
+        """Return the leader to which `server` should forward the call, or ""."""
+        leader = self._servers.leader_to_forward_to(now, call.attempts.values())
+        return "" if leader == server else leader
+
+    def _start_upload(self, call: Call, server: str, request: int, now: float, *, is_next: bool) -> bool:
+        """Count a write against its server's window, or hold it and return False."""
+        if self._servers.agent:
+            return True
+        size, uploads = call.size, self._servers.peers[server].link.uploads
+        held = self._held[size_class(size)]
+        if uploads.has_room(size) and (is_next or not held):
+            uploads.add(request, size, now)
+            self.on_upload(now)
+            return True
+        if not call.tries and call.doubt is None:
+            self._numbering.release(call)  # or its number would hold up the small writes
+        call.waiting = True
+        held[call] = None
+        held.move_to_end(call, last=not (is_next or call.tries))
+        return False
+
+    def release_held(self, now: float) -> None:
+        """Send the held writes for which there is room now."""
+        for held in self._held:
+            while held and self._has_room(call := next(iter(held))):
+                del held[call]
+                call.waiting = False
+                self.dispatch(call, now, is_next=True)
+                if call in held:
+                    break
+
+    def _has_room(self, call: Call) -> bool:
+        """Return False if the window of the server that a call would get is known to be full."""
+        server = call.server or (self._servers.preferred if call.any_server else self._servers.leader)
+        if server not in self._servers.up or server == call.avoid:
+            return True
+        return self._servers.peers[server].link.uploads.has_room(call.size)
 
     def send_once(self, call: Call, now: float) -> None:
         self._numbering.finish(call)
@@ -372,30 +360,14 @@ class Exchange:
         else:
             self._last_refusal = None
             self.complete(call, body)
-            is_known = server == self._last_leader == self._servers.leader
-            if not is_known and not call.any_server and not call.server:
-                self._led_by(server, now)
-
-    def _led_by(self, server: str, now: float) -> None:
-        """Record that a server replied as leader. Resend to a new leader the requests that are
-        pending on the old one, which may be stalled or partitioned."""
-        self._servers.leader = server
-        if server == self._last_leader:
-            return
-        self._last_leader = server
-        for call in dict.fromkeys(self._attempts.values()):
-            movable = call.policy is not Policy.ONCE and not call.server and not call.any_server
-            if movable and not call.awaits(server):
-                call.avoid = ""
-                self.dispatch(call, now)
-
-    def _forget_leader(self, server: str) -> None:
-        """Let a server count as a new leader if it is elected again."""
-        if self._last_leader == server:
-            self._last_leader = ""
+            is_leader = server == self._servers.confirmed
+            if not (is_leader or call.any_server or call.server or server in call.forwarders):
+                self._servers.led_by(server)
+                self.follow_leader(now)
 
     def _refused(self, call: Call, error: RequestError, server: str, now: float) -> None:
         code = error.code
+        call.forwarders = tuple(forwarder for forwarder in call.forwarders if forwarder != server)
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         elif error.retryable and not error.may_have_taken_effect:
@@ -404,9 +376,9 @@ class Exchange:
                 error = call.refusal
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
             if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
-                call.refusal = _more_informative(call.refusal, error)
+                call.refusal = more_informative(call.refusal, error)
                 if type(call.body) is not AgentBeat:  # its error would mislead the callers of other requests
-                    self._last_refusal = _more_informative(self._last_refusal, error)
+                    self._last_refusal = more_informative(self._last_refusal, error)
             call.refusals += 1
             if code == "busy" and call.policy is Policy.NUMBER and not call.attempts and call.doubt is None:
                 self._numbering.release(call)
@@ -425,12 +397,12 @@ class Exchange:
             call.refusal = error
         else:
             # This attempt had no effect, but another one may have had.
-            self.complete(call, _unknown(call, error, "a server has not responded"))
+            self.complete(call, unknown_outcome(call, error, "a server has not responded"))
 
     def _expects_outcome(self, call: Call) -> bool:
         """Return whether an open attempt is likely to settle a write's outcome. Waiting for a silent
         server would hold the write's sequence number, and so stall later writes."""
-        return call.doubt is None and not self._servers.silent.issuperset(call.attempts.values())
+        return call.doubt is None and not self._servers.silent >= set(call.attempts.values())
 
     def _registration_expired(self, call: Call) -> None:
         """Handle a server's report that this client's registration is unknown. If an earlier
@@ -447,31 +419,61 @@ class Exchange:
     def _redirected(self, call: Call, hint: str, server: str, now: float) -> None:
         """Handle a follower's redirect. Try a newly named leader immediately. Otherwise back off,
         since two servers may redirect to each other."""
-        if self._servers.leader == server:
-            self._servers.leader = ""
-        self._forget_leader(server)
+        self._servers.redirected(server, hint, now)
         call.avoid = server
         if hint and hint != server:
-            self._servers.named = hint
-            if hint not in self._servers.targets or hint in self._servers.rejecting:
-                self.list_wanted = True
-            elif hint in self._servers.up:
-                self._servers.leader = hint
-                if call.awaits(hint):
-                    return
-                if hint not in call.followed:
-                    call.followed.add(hint)
-                    call.refusals = 1  # the election is over, so pauses begin short again
-                    self.dispatch(call, now)
-                    return
+            self.list_wanted |= self._servers.needs_list(hint)
+            if call.awaits(hint) or self._keep_waiting_at(hint, call, now):
+                return
+            if hint in self._servers.up and hint not in call.followed:
+                call.followed.add(hint)
+                call.refusals = 1  # the election is over, so pauses begin short again
+                self.dispatch(call, now, hint)
+                return
         self._retry(call, now)
 
-    def _unanswered(self, call: Call, request: int, now: float) -> None:
-        """Try another server after an attempt took too long. The attempt stays open, since a late
-        answer still counts."""
+    def _keep_waiting_at(self, server: str, call: Call, now: float) -> bool:
+        """Wait for an overdue attempt again if a copy on the same connection would gain nothing."""
+        request = max((request for request, address in call.attempts.items() if address == server), default=0)
+        if not request or not (self._servers.peers[server].is_silent or call.size >= MEDIUM_BYTES):
+            return False
+        call.overdue.discard(request)
+        call.late_at = now + call.patience
+        self._at(min(call.late_at, call.deadline), call, request)
+        return True
+
+    def _check_late(self, call: Call, request: int, now: float) -> bool:
+        """Act on an attempt that is still unanswered. Return True if it is checked again later."""
         server = call.attempts[request]
-        self._servers.silent.add(server)
-        self._servers.suspect(server, now)
+        verdict = check(call, request, self._servers.peers[server].link, now)
+        if verdict.is_congested:
+            self.on_congested(server, now)
+        if verdict.action is Action.FAIL_OVER:
+            self._mark_silent(server, now)
+        elif verdict.needs_ping:
+            self.on_quiet(server, now)
+        if call.policy is not Policy.ONCE and verdict.action is not Action.WAIT:
+            self._hedge(call, request, now)
+            return False
+        if verdict.action is Action.FAIL_OVER and self._is_deposed(server, call):
+            self.complete(call, unknown_outcome(call, None, _DEPOSED))
+            return False
+        self._at(min(verdict.check_at, call.deadline), call, request)
+        return True
+
+    def _is_deposed(self, server: str, call: Call) -> bool:
+        """Return whether a call is at the wrong server, because another one has taken the lead."""
+        return self._servers.leader not in ("", server) and not (call.server or call.any_server)
+
+    def _mark_silent(self, server: str, now: float) -> None:
+        if not self._servers.peers[server].is_silent:
+            self.list_wanted |= server == self._servers.named  # older servers don't announce a new leader
+            self.on_silent(server, now)
+        self._servers.overdue(server, now)
+
+    def _hedge(self, call: Call, request: int, now: float) -> None:
+        """Try another server too. The attempt stays open, since a late answer still counts."""
+        server = call.attempts[request]
         if call.server:
             self.complete(call, NoAnswerError(f"server {server} did not answer"))
             return
@@ -500,36 +502,6 @@ class Exchange:
             del call.attempts[request]
         return call
 
-    def _deadline_error(self, call: Call) -> RequestError:
-        # A follower has named the leader, which got the request and is still working on it.
-        is_at_leader = isinstance(call.refusal, NotLeaderError) and call.refusal.hint in call.attempts.values()
-        if call.may_have_taken_effect:
-            return _unknown(call, None if is_at_leader else call.refusal, "no response before the deadline")
-        if is_at_leader:
-            return NoAnswerError("no response from the leader before the deadline")
-        # A write that never got a number was not sent. Its error is that of the registration.
-        refusal = call.refusal if call.tries else self._last_refusal
-        if isinstance(refusal, BusyError | NoLeaderError | TimedOutError):
-            return refusal
-        if refusal is not None and self._servers.up:
-            return NoLeaderError("no leader was elected before the deadline")
-        wrong = ", ".join(self._servers.rejecting)
-        key_hint = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
-        if call.server and call.server not in self._servers.up:
-            return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{key_hint}")
-        if not self._servers.up and self._servers.agent and self._servers.fault:
-            return NoAnswerError(
-                f"no agent can be reached at {', '.join(self._servers.targets)}: {self._servers.fault}"
-            )
-        if not self._servers.up:
-            targets = ", ".join(self._servers.targets) or self._servers.fault or ", ".join(self._servers.names)
-            return NoAnswerError(f"no server could be reached before the deadline: {targets}{key_hint}")
-        if self._servers.agent:
-            return NoAnswerError(
-                "no response from the agent before the deadline; restart it if it is older than this program"
-            )
-        return NoAnswerError("no response before the deadline")
-
     def complete(self, call: Call, result: ReplyBody | RequestError) -> None:
         if not call.finished:
             self.finish(call)
@@ -539,7 +511,9 @@ class Exchange:
         if call.finished:
             return
         call.finished = True
-        self._parked.pop(call, None)
+        if call.waiting:
+            for queue in (self._parked, *self._held):
+                queue.pop(call, None)
         self.open -= 1
         for request in call.attempts:
             del self._attempts[request]
@@ -548,18 +522,3 @@ class Exchange:
 
     def _at(self, when: float, call: Call, request: int = 0) -> None:
         heapq.heappush(self._timers, (when, next(self._timer_order), call, request))
-
-
-def _unknown(call: Call, refusal: RequestError | None, unanswered: str) -> OutcomeUnknownError:
-    """Return the error of a call that may have taken effect. `refusal` answered another attempt, and
-    `unanswered` is the reason to report if only open attempts are in doubt."""
-    uncertainty = call.doubt.text if call.doubt else unanswered
-    if _MAYBE_APPLIED in uncertainty:  # an agent's error, which this function has built there
-        return OutcomeUnknownError(uncertainty)
-    another = f"; another attempt was refused: {refusal.text}" if refusal else ""
-    return OutcomeUnknownError(f"{uncertainty}{_MAYBE_APPLIED}{another}")
-
-
-def _more_informative(known: RequestError | None, new: RequestError) -> RequestError:
-    """Return the more informative error: "busy" says more than a follower's redirect."""
-    return known if isinstance(known, BusyError) and isinstance(new, NotLeaderError) and new.hint else new

@@ -113,6 +113,14 @@ class CoreWithGroups:
     def watchdog_restarts(self) -> int:
         return sum(core.watchdog.restarts for core in (self.root, *self.group_cores))
 
+    @property
+    def forwarded_requests(self) -> int:
+        return sum(core.forwarded_requests for core in (self.root, *self.group_cores))
+
+    @property
+    def detoured_leaders(self) -> list[str]:
+        return [leader for core in (self.root, *self.group_cores) if (leader := core.servers.detoured_leader)]
+
     def unregister_requests(self) -> list[ClientRequest[ReplyBody]]:
         """Return the requests that release the client's registrations before it closes."""
         at_root = [request_types.leave(self.root.registration)] if self.root.registration else []
@@ -150,10 +158,6 @@ class CoreWithGroups:
             self._wait(call, now)
         else:
             self._send(call, routed, route, now)
-
-    def try_start_write(self, body: Write, now: float, timeout: float, token: str, context: object) -> bool:
-        """Like `ClientCore.try_start_write`. Return False if the write would have to be routed."""
-        return not self._router.groups and self.root.try_start_write(body, now, timeout, token, context)
 
     def cancel(self, call: Call) -> bool:
         if (routed := self._routed.pop(call, None)) is None:

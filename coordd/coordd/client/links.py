@@ -10,7 +10,7 @@ import logging
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -28,6 +28,8 @@ _log = logging.getLogger(__name__)
 
 _SLICE = 256
 _ROUNDS = 64
+_BYTES_PER_RUN = 512 * 1024
+"""`run_once` returns after it has decoded this much, so that the shell's other work can run."""
 _REOPEN_S = 0.1
 _UNUSABLE_S = 30.0
 _RESOLVE_S = 0.02
@@ -51,8 +53,10 @@ class Connector(Protocol):
 
 
 class _Link:
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, address: str, *, is_urgent: bool) -> None:
         self.connection = connection
+        self.address = address
+        self.is_urgent = is_urgent
         self.up = False
         self.quiet = False
         """Whether to skip it until its descriptor reports something. That saves system calls."""
@@ -77,11 +81,14 @@ class Links:
         self._watch = watch
         self._unwatch = unwatch
         self._connector = connector
-        self._links: dict[str, _Link] = {}
+        self._links: dict[tuple[str, bool], _Link] = {}
+        """The connections by address, and by whether they are urgent (`lanes.py`)."""
+        self._urgent: frozenset[str] = frozenset()
         self._keys: dict[str, str] = {}
         """The public key that each link's server must have."""
         self._reopen_at: dict[str, float] = {}
-        self._poll_all_at = 0.0
+        self._poll_all_at = self._tick_at = 0.0
+        self._received_bytes = 0
         core.servers.resolve(lambda address: not is_numeric(address))
         self._resolver = Resolver()
         self._resolve_at: float | None = None
@@ -96,32 +103,37 @@ class Links:
         for link in self._links.values():
             link.quiet = link.quiet and not every and link.connection not in woken
         self._note_rejections()
+        self._received_bytes = 0
         for _ in range(_ROUNDS):  # process answers before deadlines: an answer that has arrived counts
-            if not self._receive(now):
+            if not self._receive(now) or self._received_bytes >= _BYTES_PER_RUN:
                 break
         self._resolve(now)
         if not self._core.servers.up and self._core.servers.agent:
             self._note_socket_error()
+        if now >= self._tick_at:
+            self._note_partial_frames(now)
         self._core.tick(now)
         while self._core.warnings:
             _log.warning("%s", self._core.warnings.popleft())
         for _ in range(_ROUNDS):
             self._sync_connections(now)
-            more = self._receive(now)
+            more = self._received_bytes >= _BYTES_PER_RUN or self._receive(now)
             if sends := self._core.take_sends(now):
                 self._send(sends, now)
             elif not more:
                 return False
+            if self._received_bytes >= _BYTES_PER_RUN:
+                break
         return True
 
     def _send(self, sends: list[Send], now: float) -> None:
         """Pass each server's requests to its connection together, so that they can share a frame."""
-        by_server: defaultdict[str, list[Send]] = defaultdict(list)
+        by_link: defaultdict[tuple[str, bool], list[Send]] = defaultdict(list)
         for send in sends:
-            by_server[send.server].append(send)
-        for server, batch in by_server.items():
+            by_link[send.server, send.is_urgent].append(send)
+        for name, batch in by_link.items():
             refused = batch
-            if (link := self._links.get(server)) is not None:
+            if (link := self._links.get(name)) is not None:
                 link.quiet = False
                 positions = link.connection.send_all([send.frame for send in batch])
                 refused = [batch[position] for position in positions]
@@ -134,12 +146,13 @@ class Links:
         if self._resolve_at is not None:
             times.append(self._resolve_at)
         if (core := self._core.next_deadline) is not None:
+            self._tick_at = core
             times.append(core)
         return min(times, default=None)
 
     def close(self) -> None:
-        for address in list(self._links):
-            self._drop(address)
+        for link in list(self._links.values()):
+            self._close(link)
 
     def _resolve(self, now: float) -> None:
         """Resolve the servers' host names while none is connected, or while `ask_all` is set.
@@ -168,57 +181,78 @@ class Links:
 
     def _note_rejections(self) -> None:
         """Report failed handshakes, so that the error of a call at its deadline can name them."""
-        for address, link in self._links.items():
-            if link.up:
+        for link in self._links.values():
+            if link.up or link.is_urgent:
                 continue
             if link.connection.up:
                 link.quiet = False  # reading `up` may have consumed the descriptor's event
             elif link.connection.rejected:
-                self._core.rejected(address)
+                self._core.rejected(link.address)
+
+    def _note_partial_frames(self, now: float) -> None:
+        """Report when data last arrived, before a timer judges a server. A large frame may take seconds."""
+        for link in self._links.values():
+            if link.up and not link.is_urgent:
+                self._core.receiving(link.address, now - link.connection.silence_s())
 
     def _receive(self, now: float) -> bool:
         """Process what has arrived on all connections. Returns whether anything happened."""
         more = False
-        for address, link in list(self._links.items()):
+        for link in list(self._links.values()):
             if not link.quiet:
-                more = self._poll_link(address, link, now) or more
+                more = self._poll_link(link, now) or more
         return more
 
-    def _poll_link(self, address: str, link: _Link, now: float) -> bool:
+    def _poll_link(self, link: _Link, now: float) -> bool:
         """Process what has arrived on one connection, and notice if it came up or was lost. Returns
         whether anything happened."""
-        frames = link.connection.receive(_SLICE)
-        link.quiet = len(frames) < _SLICE
+        frames = link.connection.receive(_SLICE, _BYTES_PER_RUN)
+        size = sum(map(len, frames)) if frames else 0
+        self._received_bytes += size
+        link.quiet = len(frames) < _SLICE and size < _BYTES_PER_RUN
         for frame in frames:
-            self._core.received(address, frame, now)
+            self._core.received(link.address, frame, now, is_urgent=link.is_urgent)
         up = link.connection.up
         if link.connection.lost:
-            self._drop(address)
-            self._reopen_at[address] = now + _REOPEN_S + self._core.fleet.reconnect_delay()
-            self._core.lost(address, now)
+            self._drop(link, now)
+            if not link.is_urgent:
+                self._reopen_at[link.address] = now + _REOPEN_S + self._core.fleet.reconnect_delay()
             return True
         if up and not link.up:
             link.up, link.quiet = True, False
-            self._core.connected(address, now)
+            (self._core.lanes if link.is_urgent else self._core).connected(link.address, now)
             return True
         return bool(frames)
 
     def _sync_connections(self, now: float) -> None:
+        lanes = self._core.lanes
+        while lanes.stuck:
+            if (link := self._links.get((lanes.stuck.pop(), False))) is not None:
+                self._drop(link, now)
         targets = self._core.targets
-        if targets == self._keys and not self._reopen_at:
-            return
+        if targets != self._keys or self._reopen_at:
+            self._sync_main(targets, now)
+        if lanes.wanted != self._urgent:
+            for address in sorted(self._urgent - lanes.wanted):
+                self._drop(self._links[address, True], now)
+            for address in sorted(lanes.wanted - self._urgent):
+                if not self._open(address, self._keys[address], is_urgent=True):
+                    lanes.lost(address, now)
+
+    def _sync_main(self, targets: Mapping[str, str], now: float) -> None:
         for address in [known for known, key in self._keys.items() if targets.get(known) != key]:
-            self._drop(address)
-            self._core.lost(address, now)
+            self._drop(self._links[address, False], now)
         # A client stays with the first server that it reaches, which must not be the same for all.
         for address, key in self._core.rng.sample(list(targets.items()), len(targets)):
-            if address not in self._links and self._reopen_at.get(address, now) <= now:
-                self._open(address, key, now)
+            if address not in self._keys and self._reopen_at.get(address, now) <= now:
+                self._reopen_at.pop(address, None)
+                if not self._open(address, key, is_urgent=False):
+                    # One unusable address in the list of servers must not keep the client from using the others.
+                    self._reopen_at[address] = now + _UNUSABLE_S
         for address in [known for known in self._reopen_at if known not in targets]:
             del self._reopen_at[address]
 
-    def _open(self, address: str, key: str, now: float) -> None:
-        self._reopen_at.pop(address, None)
+    def _open(self, address: str, key: str, *, is_urgent: bool) -> bool:
         try:
             if address.startswith(IPC):
                 connection = self._connector.to_path(self._context, Path(address.removeprefix(IPC)))
@@ -227,17 +261,31 @@ class Links:
                     self._context, address, key, self._pair, self._core.fleet.reconnect_window
                 )
         except CoorddError:
-            # One unusable address in the list of servers must not keep the client from using the others.
-            self._reopen_at[address] = now + _UNUSABLE_S
-            return
-        self._links[address], self._keys[address] = _Link(connection), key
+            return False
+        self._links[address, is_urgent] = _Link(connection, address, is_urgent=is_urgent)
+        if is_urgent:
+            self._urgent |= {address}
+        else:
+            self._keys[address] = key
         self._watch(connection)
+        return True
 
-    def _drop(self, address: str) -> None:
-        connection = self._links.pop(address).connection
-        del self._keys[address]
-        self._unwatch(connection)
-        connection.close()
+    def _drop(self, link: _Link, now: float) -> None:
+        """Close a connection, and report its loss. An urgent connection is closed with the main one."""
+        if not link.is_urgent and (urgent := self._links.get((link.address, True))) is not None:
+            self._close(urgent)
+        self._close(link)
+        (self._core.lanes if link.is_urgent else self._core).lost(link.address, now)
+
+    def _close(self, link: _Link) -> None:
+        del self._links[link.address, link.is_urgent]
+        link.quiet = True  # `_receive` may still have it in its list
+        if link.is_urgent:
+            self._urgent -= {link.address}
+        else:
+            del self._keys[link.address]
+        self._unwatch(link.connection)
+        link.connection.close()
 
 
 def _socket_error(path: str) -> str:

@@ -15,6 +15,7 @@ from functools import partial
 
 from coordd.client.calls import Call, Policy
 from coordd.client.exchange import Exchange
+from coordd.client.peers import Link
 from coordd.client.placement import Placement
 from coordd.client.progress import SLACK_S, WARN_S, Report, StaleWarning, Watchdog, confirm
 from coordd.client.servers import ServerList
@@ -45,23 +46,14 @@ class Prober:
         log: Callable[[str], None],
     ) -> None:
         self.watchdog = Watchdog()
-        self.heard_at: dict[str, float] = {}
-        """When each connected server last sent a frame."""
         self._servers = servers
         self._exchange = exchange
         self._placement = placement
         self._subscriptions = placement.subscriptions
         self._start = start
         self._log = log
-        self._probing: set[str] = set()
         self._probe_at = math.inf
         self._interval = INTERVAL_S
-        self._reports: dict[str, Report] = {}
-        """The last progress report of each connected server."""
-        self._foreign_reports: dict[str, Report] = {}
-        """The same for servers of another cluster, such as the client's own after a new bootstrap."""
-        self._polled_at: dict[str, float] = {}
-        """When each connected server was last asked for a report."""
         self._legacy_move_at = -math.inf
         self._stale_warning = StaleWarning()
         placement.on_placed, placement.on_first_view = self._placed, self._first_view
@@ -70,24 +62,20 @@ class Prober:
         """Note that something begins to wait at a server."""
         self._schedule(now + self._interval)
 
-    def lost(self, server: str) -> None:
-        for known in (self.heard_at, self._reports, self._foreign_reports, self._polled_at):
-            known.pop(server, None)
-        self._probing.discard(server)
+    def lost(self) -> None:
         for subscription in () if self._servers.up else self._subscriptions:
             subscription.freshness.lapse()
 
     def switch_cluster(self) -> None:
-        self._reports.clear()
-        self._foreign_reports.clear()
-        self._polled_at.clear()
+        for _, link in self._servers.links():
+            link.report, link.is_foreign, link.polled_at = None, False, -math.inf
 
     def heartbeat_answered(self, server: str, reply: HeartbeatAck, sent_at: float, now: float) -> None:
         # Large clusters slow heartbeats down, and probes must not undo that.
         interval = reply.interval_ms / 1000
         self._interval = min(max(INTERVAL_S, interval + SLACK_S), MAX_INTERVAL_S)
-        if reply.progress is not None:
-            self._polled_at[server] = sent_at
+        if reply.progress is not None and server in self._servers.up:
+            self._link(server).polled_at = sent_at
             report = Report.of(reply.progress, sent_at, min(max(interval, SLACK_S), self._interval))
             self._reported(server, reply.progress, report, now)
 
@@ -108,14 +96,22 @@ class Prober:
 
     def _first_view(self, subscription: Subscription, now: float) -> None:
         self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
-        server = subscription.server
-        if not self._servers.agent and (report := self._foreign_reports.get(server)) is not None:
+        link = self._link(subscription.server)
+        report = None if self._servers.agent else link.report
+        if report is not None and link.is_foreign:
             subscription.backdate(report.current_at)
-        elif not self._servers.agent and (report := self._reports.get(server)) is not None:
+        elif report is not None:
             subscription.confirm(report.current_at, report.grace_s)  # a first view is as new as the state
         else:  # ask for its age: an agent may have had it for long, and a legacy server reports only to subscribers
-            self._polled_at.pop(server, None)
+            link.polled_at = -math.inf
             self._schedule(now)
+
+    def _link(self, server: str) -> Link:
+        return self._servers.peers[server].link
+
+    def _reports(self) -> dict[str, Report]:
+        """Return the last report of each connected server of the client's cluster."""
+        return {server: link.report for server, link in self._servers.links() if link.report and not link.is_foreign}
 
     def _schedule(self, at: float) -> None:
         self._probe_at = min(self._probe_at, at)
@@ -125,8 +121,8 @@ class Prober:
         self._probe_at = math.inf
         last = {}
         if len(self._servers.up) > 1:
-            last = {server: self.heard_at.get(server, -math.inf) for server in self._exchange.blocking_servers()}
-        last |= {each.server: self._polled_at.get(each.server, -math.inf) for each in self._subscriptions.placed()}
+            last = {server: self._link(server).heard_at for server in self._exchange.blocking_servers()}
+        last |= {each.server: self._link(each.server).polled_at for each in self._subscriptions.placed()}
         if last or self._exchange.open:  # a blocking read may be between two attempts
             self._schedule(now + self._interval)
         for server, at in sorted(last.items()):
@@ -136,23 +132,22 @@ class Prober:
                 self._probe(server, now)
 
     def _probe_if_due(self, server: str, now: float) -> None:
-        if self._polled_at.get(server, -math.inf) + self._interval <= now:
+        if self._link(server).polled_at + self._interval <= now:
             self._probe(server, now)
 
     def _probe(self, server: str, now: float) -> None:
-        if server not in self._probing:
-            self._probing.add(server)
-            self._polled_at[server] = now
-            done = partial(self._probed, server, now)
+        if not (link := self._link(server)).is_probed:
+            link.is_probed, link.polled_at = True, now
+            done = partial(self._probed, server, link, now)
             self._start(
                 Call(Keepalive(progress=True), Policy.REPEAT, "", now + TIMEOUT_S, TIMEOUT_S, server), now, done
             )
 
-    def _probed(self, server: str, sent_at: float, result: Result, now: float) -> None:
-        self._probing.discard(server)
-        if server not in self._servers.up:
+    def _probed(self, server: str, link: Link, sent_at: float, result: Result, now: float) -> None:
+        link.is_probed = False
+        if server not in self._servers.up or link is not self._link(server):
             return
-        if server not in self._polled_at:
+        if link.polled_at == -math.inf:
             self._schedule(now)
         if isinstance(result, Ok):
             progress = result.progress or Progress(self._servers.cluster_id, 0, 1)  # a legacy server confirms all
@@ -160,7 +155,7 @@ class Prober:
             self._reported(server, progress, report, now, is_exact=result.progress is not None)
         elif isinstance(result, NoAnswerError):
             # Resubscribing would only add to the load of a server that is slow.
-            if self.heard_at.get(server, -math.inf) < sent_at and len(self._servers.up) > 1:
+            if link.heard_at < sent_at and len(self._servers.up) > 1:
                 self._exchange.move_blocking(server, now)
                 self._abandon_server(server, now)
         elif isinstance(result, NotFoundError):
@@ -171,12 +166,14 @@ class Prober:
     def _on_legacy_not_found(self, server: str, now: float) -> None:
         """Subscribe again if the server has dropped them. Otherwise try it in place of a stale server."""
         if dropped := self._subscriptions.at(server):
-            self._reports.pop(server, None)  # too old to date the next first view
+            self._link(server).report = None  # too old to date the next first view
             for subscription in dropped:
                 if subscription.has_view:
                     self._placement.place_at(server, subscription, now)
             return
-        stale = [other for other, report in self._reports.items() if report.is_stale and self._subscriptions.at(other)]
+        stale = [
+            other for other, report in self._reports().items() if report.is_stale and self._subscriptions.at(other)
+        ]
         if stale and self._try_legacy_move(now):
             self._replace_servers(stale, server, now)
 
@@ -188,12 +185,11 @@ class Prober:
 
     def _reported(self, server: str, progress: Progress, report: Report, now: float, *, is_exact: bool = True) -> None:
         """Confirm the subscriptions at a server, and move those that another server would serve better."""
-        if self._servers.cluster_id not in ("", progress.cluster_id):
+        link = self._link(server)
+        link.report, link.is_foreign = report, self._servers.cluster_id not in ("", progress.cluster_id)
+        if link.is_foreign:
             self._exchange.list_wanted = True
-            self._foreign_reports[server] = report
             return
-        self._foreign_reports.pop(server, None)
-        self._reports[server] = report
         margin_s = 0.0 if is_exact else _LEGACY_LAG_S
         for subscription, accepts_any_index in confirm(self._subscriptions.at(server), progress, report, margin_s):
             self._placement.place_at(server, subscription, now)
@@ -201,7 +197,7 @@ class Prober:
                 subscription.trusted_request = subscription.request
         if self._servers.agent:  # the agent fails over, and has no substitute
             return
-        stale = [other for other, theirs in self._reports.items() if report.is_ahead_of(theirs)]
+        stale = [other for other, theirs in self._reports().items() if report.is_ahead_of(theirs)]
         self._replace_servers(stale, server, now)
         if not report.is_stale:
             self._restart_stalled(report, now)
@@ -211,8 +207,8 @@ class Prober:
 
     def _replace_servers(self, stale: list[str], server: str, now: float) -> None:
         for other in sorted(stale):
-            del self._reports[other]
-            self._polled_at.pop(other, None)
+            link = self._link(other)
+            link.report, link.polled_at = None, -math.inf
             self._servers.suspect(other, now)
             for subscription in self._subscriptions.at(other):
                 self._placement.move(subscription, server, now)

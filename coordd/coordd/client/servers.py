@@ -21,18 +21,26 @@ It switches only if, for five seconds:
 
 **Key rotation.** A server may have its old or its new key. If it rejects one, the client tries the
 other.
+
+**State.** Each address has one `Peer`, and there is one `Leader` (`peers.py`). Only the events below
+change which server is connected, silent or leading. `targets`, `up` and `leader` are derived from the
+records after each such event, because every request reads them.
 """
 
+import math
 import random
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from types import MappingProxyType
 
+from coordd.client.peers import Leader, Link, Origin, Peer
 from coordd.messages.client import ServerInfo, Servers
 
 MAX_SERVERS = 32
 """More than a cluster ever has, including some servers that were replaced."""
 
 _SUSPICION_S = 5.0
+_CONNECT_S = 0.5
+"""How long the connection to a named leader may take. Replacing a killed leader takes less."""
 _REFUSALS_BEFORE_SILENT = 3
 """A search for the leader leaves out silent servers at first. A blocking read would wait seconds at a frozen one."""
 
@@ -45,186 +53,343 @@ class ServerList:
     def __init__(
         self, seeds: Mapping[str, str], rng: random.Random, other_keys: Mapping[str, str] = MappingProxyType({})
     ) -> None:
+        self.agent = "" in seeds.values()
+        """Whether the client is connected to an agent instead of servers. An agent has no key."""
         self.names: dict[str, str] = {}
         """Seeds with a host name, which must be resolved first, with their public keys."""
-        self._resolved: dict[str, str] = {}
         self.fault = ""
         """Why none of the names could be resolved, or why the agent's socket can't be opened."""
-        self._seeds = dict(seeds)
-        self._remembered: dict[str, str] = {}
-        self._listed: dict[str, str] = {}
+        self.cluster_id = ""
         self.members: tuple[ServerInfo, ...] = ()
         """The cluster's servers, from the last list."""
-        self.ask_all = False
-        """Whether to connect to all known addresses, because the cluster may have been bootstrapped
-        again."""
-        self._other_keys = dict(other_keys)
+        self.peers = {address: Peer({Origin.SEED: key}) for address, key in seeds.items()}
+        for address, key in other_keys.items():
+            self._peer(address).other_key = key
+        self._leader = Leader()
         self._list_index = -1
-        self._rng = rng
-        self.up: set[str] = set()
-        """Connected servers. Other modules only read it."""
-        self.silent: set[str] = set()
-        """Servers whose last answer did not come in time. The connection may still be up, for
-        example to a port forwarder that has lost the server."""
-        self._suspect: dict[str, float] = {}
-        self._rejecting: set[str] = set()
+        self._ask_all = False
         self._sticky = ""
-        self.cluster_id = ""
-        self.leader = ""
-        """Address of the server that is believed to lead, or ""."""
-        self.named = ""
-        """Address of the leader according to the servers, or "". It may be unreachable from here."""
+        self._rng = rng
+        self.targets: Mapping[str, str] = {}
+        """The servers to connect to, as address → public key."""
+        self.known: Mapping[str, str] = {}
+        """Servers that are worth storing for the next start."""
+        self.up: Set[str] = frozenset()
+        """Connected servers."""
+        self.confirmed = ""
+        """The same as `leader` once that server has answered as leader, or else ""."""
+        self._trusted = ""
+        self._derive()
 
-    def remember(self, servers: Mapping[str, str]) -> None:
-        """Add servers from an earlier list, which are used like seeds. Seeds keep their keys."""
-        self._remembered = {**servers, **self._remembered}
+    # --- views --------------------------------------------------------------------------------------------------------
 
     @property
-    def _initial(self) -> dict[str, str]:
-        return {**self._resolved, **self._remembered, **self._seeds}
+    def leader(self) -> str:
+        """Address of the server that is believed to lead and to respond, or ""."""
+        return self._trusted
+
+    @leader.setter
+    def leader(self, address: str) -> None:
+        self._leader = Leader(address, term=self._leader.term, epoch=self._leader.epoch)
+        self._derive()
+
+    @property
+    def named(self) -> str:
+        """Address of the leader according to the servers, or "". It may be unreachable from here."""
+        return self._leader.address
+
+    @property
+    def epoch(self) -> int:
+        """A number that rises with each new leader."""
+        return self._leader.epoch
+
+    @property
+    def detoured_leader(self) -> str:
+        """The leader's address while followers forward this client's requests to it, or ""."""
+        return self._leader.address if self._leader.is_detoured else ""
+
+    @property
+    def silent(self) -> Set[str]:
+        """Connected servers that have sent nothing since a reply was overdue."""
+        return {address for address, peer in self.peers.items() if peer.is_silent}
+
+    @property
+    def ask_all(self) -> bool:
+        """Whether to connect to all known addresses, because the cluster may have been bootstrapped
+        again."""
+        return self._ask_all
+
+    @ask_all.setter
+    def ask_all(self, ask_all: bool) -> None:
+        self._ask_all = ask_all
+        self._derive()
 
     @property
     def given(self) -> tuple[Set[str], int]:
         """The seed addresses, and their count including unresolved names."""
-        return {*self._resolved, *self._seeds}, len(self._seeds) + max(len(self._resolved), len(self.names))
-
-    def resolve(self, is_name: Callable[[str], bool]) -> None:
-        """Move the seeds whose address has a host name to `names`."""
-        self.names |= {address: key for address, key in self._seeds.items() if key and is_name(address)}
-        self._seeds = {address: key for address, key in self._seeds.items() if address not in self.names}
-
-    def resolved(self, seeds: Mapping[str, str], fault: str) -> None:
-        """Replace the addresses that were resolved from names. Each address has the key that was
-        given with the name. If several servers share a name, only the one with that key accepts the
-        client."""
-        self._resolved, self.fault = dict(seeds), fault
-
-    @property
-    def agent(self) -> bool:
-        """Whether the client is connected to an agent instead of servers. An agent has no key."""
-        return "" in self._seeds.values()
-
-    @property
-    def targets(self) -> Mapping[str, str]:
-        if not self._listed:
-            return self._initial if self._resolved or self._remembered else self._seeds
-        answering = self.up - self.silent
-        enough = answering & self._listed.keys() and self.named in ("", *answering) and not self.ask_all
-        return self._listed if enough else {**self._initial, **self._listed}
+        seeds, resolved = self._keys(Origin.SEED), self._keys(Origin.RESOLVED)
+        return {*resolved, *seeds}, len(seeds) + max(len(resolved), len(self.names))
 
     @property
     def leaving(self) -> Mapping[str, str]:
         """Connected servers that are no longer targets, such as seeds once listed servers
         respond."""
-        gone = self.up - self.targets.keys()
-        return {address: key for address, key in self._initial.items() if address in gone}
+        return {address: self.peers[address].key_in_use for address in sorted(self.up - self.targets.keys())}
 
     @property
     def reaches_listed(self) -> bool:
         """Whether a listed server is connected. If not, the servers may have moved."""
-        return not self.up.isdisjoint(self._listed)
-
-    @property
-    def known(self) -> Mapping[str, str]:
-        """Servers that are worth storing for the next start."""
-        return self._listed or self._initial
-
-    def connected(self, address: str) -> None:
-        self.up.add(address)
-        self._suspect.pop(address, None)
-        self._rejecting.discard(address)
-
-    def lost(self, address: str) -> None:
-        self.up.discard(address)
-        self.silent.discard(address)
-        self._forget(address)
-
-    def rejected(self, address: str) -> None:
-        """Note a failed handshake. If the server may have a second key, that is tried next."""
-        self._rejecting.add(address)
-        if (other := self._other_keys.get(address)) is None or address not in self.targets:
-            return
-        self._other_keys[address] = self.targets[address]
-        for known in (self._seeds, self._remembered):
-            if address in known:
-                known[address] = other
-        if address in self._listed:
-            self._listed = {**self._listed, address: other}
+        return any(self.peers[address].is_listed for address in self.up)
 
     @property
     def rejecting(self) -> list[str]:
         """Targets whose handshake failed, so that the key known for them may be wrong."""
-        return [address for address, key in self.targets.items() if key and address in self._rejecting]
-
-    def suspect(self, address: str, now: float) -> None:
-        """Prefer other servers for 5 s: this one did not answer in time, or refused a request."""
-        self._suspect[address] = now + _SUSPICION_S
-        self._forget(address)
-
-    def is_foreign(self, servers: Servers) -> bool:
-        """Return whether a list is from another cluster, or from a server without one."""
-        return self.cluster_id not in ("", servers.cluster_id)
-
-    def move_to(self, servers: Servers) -> None:
-        """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
-        self.cluster_id, self._list_index = "", -1
-        self.leader = self.named = self._sticky = ""
-        self.follow(servers)
-
-    def follow(self, servers: Servers) -> None:
-        """Replace the list, unless the new one is empty, older, or from another cluster."""
-        if self.cluster_id and servers.cluster_id != self.cluster_id:
-            return
-        if not servers.servers or servers.index < self._list_index:
-            return
-        self.cluster_id, self._list_index, self.members = servers.cluster_id, servers.index, servers.servers
-        used, self._listed, self._other_keys = self.targets, {}, {}
-        for server in servers.servers[:MAX_SERVERS]:
-            address, key, other = server.client_address, server.public_key, server.next_key
-            if other and used.get(address) == other:
-                key, other = other, key  # the connection has shown that the server uses the other key
-            self._listed[address] = key
-            if other:
-                self._other_keys[address] = other
-        self.named = next((server.client_address for server in servers.servers if server.leader), "")
-        self.up &= self.targets.keys()
-        self.leader = self.leader or self.named
-        for gone in {self.leader, self._sticky} - self.targets.keys():
-            self._forget(gone)
-
-    def choose(self, now: float, *, leading: bool, avoid: str = "", refusals: int = 0) -> str | None:
-        """Return a connected server, or None. With `leading`, that is the leader if it is known,
-        and any server if not. Without `leading`, the same server is chosen each time while it
-        works. `avoid` is chosen only if there is no other. `refusals` counts those that the request has had."""
-        if leading and self.leader in self.up and self.leader != avoid:
-            return self.leader
-        if leading:
-            return self._pick(now, avoid, self.silent if refusals < _REFUSALS_BEFORE_SILENT else ())
-        if self._sticky not in self.up or self._sticky == avoid:
-            self._sticky = self._pick(now, avoid) or ""
-        return self._sticky or None
+        return [address for address, key in self.targets.items() if key and self.peers[address].is_rejecting]
 
     @property
     def preferred(self) -> str:
         """Return the server for requests that any server can answer, or "" if none is chosen."""
         return self._sticky
 
+    def links(self) -> Iterator[tuple[str, Link]]:
+        """Yield the connected servers in a fixed order."""
+        return ((address, self.peers[address].link) for address in sorted(self.up))
+
+    def is_foreign(self, servers: Servers) -> bool:
+        """Return whether a list is from another cluster, or from a server without one."""
+        return self.cluster_id not in ("", servers.cluster_id)
+
+    def needs_list(self, leader: str) -> bool:
+        """Return whether the list lacks a named leader, or may have an old key for it."""
+        peer = self.peers.get(leader)
+        return peer is None or not peer.is_listed or peer.is_rejecting
+
+    def leader_to_forward_to(self, now: float, tried: Collection[str]) -> str:
+        """Return the leader's address if a follower should forward a request to it, or "". `tried`
+        are the servers that have the request already, and have not answered in time."""
+        address = self._leader.reached_at
+        is_unreachable = address and (address in tried or self.peers[address].overdue_since <= now)
+        return self._leader.address if is_unreachable else ""
+
+    # --- addresses and keys -------------------------------------------------------------------------------------------
+
+    def remember(self, servers: Mapping[str, str]) -> None:
+        """Add servers from an earlier list, which are used like seeds. Seeds keep their keys."""
+        self._set_keys(Origin.REMEMBERED, {**servers, **self._keys(Origin.REMEMBERED)})
+
+    def resolve(self, is_name: Callable[[str], bool]) -> None:
+        """Move the seeds whose address has a host name to `names`."""
+        seeds = self._keys(Origin.SEED)
+        self.names |= {address: key for address, key in seeds.items() if key and is_name(address)}
+        self._set_keys(Origin.SEED, {address: key for address, key in seeds.items() if address not in self.names})
+
+    def resolved(self, seeds: Mapping[str, str], fault: str) -> None:
+        """Replace the addresses that were resolved from names. Each address has the key that was
+        given with the name. If several servers share a name, only the one with that key accepts the
+        client."""
+        self.fault = fault
+        self._set_keys(Origin.RESOLVED, seeds)
+
+    def move_to(self, servers: Servers) -> None:
+        """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
+        self.cluster_id, self._list_index, self._sticky = "", -1, ""
+        self._leader = Leader(epoch=self._leader.epoch)
+        self.follow(servers)
+
+    def follow(self, servers: Servers) -> None:
+        """Replace the list, unless the new one is empty, older, or from another cluster."""
+        if self.is_foreign(servers) or not servers.servers or servers.index < self._list_index:
+            return
+        self.cluster_id, self._list_index = servers.cluster_id, servers.index
+        for peer in self.peers.values():
+            peer.other_key = None
+        listed = {}
+        for server in servers.servers[:MAX_SERVERS]:
+            address, key, other = server.client_address, server.public_key, server.next_key
+            if other and self.targets.get(address) == other:
+                key, other = other, key  # the connection has shown that the server uses the other key
+            listed[address], self._peer(address).other_key = key, other or None
+        named = next((server.client_address for server in servers.servers if server.leader), "")
+        is_outdated = 0 < servers.term < self._leader.term
+        if not is_outdated or {server.id for server in self.members} != {server.id for server in servers.servers}:
+            self.members = servers.servers
+        self._leader = self._leader if is_outdated else _after_list(self._leader, named, servers.term, listed)
+        self._set_keys(Origin.LISTED, listed)
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def connected(self, address: str) -> None:
+        peer = self._peer(address)
+        peer.link.is_up, peer.is_rejecting, peer.suspect_until = True, False, -math.inf
+        self._responsive(address, peer)
+
+    def lost(self, address: str) -> None:
+        """Record a closed connection. If the server was silent, it stays overdue."""
+        self._peer(address).link = Link()
+        if address == self._leader.reached_at:
+            self._leader = self._leader._replace(seed="", confirmed=False)
+        self._doubt(address)
+
+    def rejected(self, address: str) -> None:
+        """Note a failed handshake. If the server may have a second key, that is tried next."""
+        if address not in self.targets:
+            return
+        peer = self.peers[address]
+        peer.is_rejecting = True
+        if (other := peer.other_key) is not None:
+            peer.other_key = self.targets[address]
+            peer.keys = {origin: key if origin is Origin.RESOLVED else other for origin, key in peer.keys.items()}
+            self._derive()
+
+    def heard(self, address: str, at: float, request: int = 0) -> bool:
+        """Record data on the main connection: the reply to `request`, or a part of a frame. Return
+        whether that may have made room for large writes."""
+        if (peer := self.peers.get(address)) is None:
+            return False
+        link = peer.link
+        if at > link.heard_at:
+            link.heard_at = at
+        if peer.overdue_since <= at:
+            self._responsive(address, peer)
+        if request > link.acknowledged:
+            link.acknowledged = request
+            if link.uploads.sent:
+                link.uploads.acknowledge(request)
+                return True
+        return False
+
+    def overdue(self, address: str, now: float) -> None:
+        """Record that a server has sent nothing for too long, although it owes a reply."""
+        peer = self._peer(address)
+        peer.overdue_since = min(peer.overdue_since, now)
+        self.suspect(address, now)
+
+    def suspect(self, address: str, now: float) -> None:
+        """Prefer other servers for 5 s: this one did not answer in time, or refused a request."""
+        self._peer(address).suspect_until = now + _SUSPICION_S
+        self._doubt(address)
+
+    def led_by(self, address: str) -> None:
+        """Record that a server has answered a request that only a leader answers."""
+        leader = self._leader
+        is_new = not (leader.confirmed and leader.reached_at == address)
+        is_seed = bool(leader.address) and address != leader.address and not self._peer(address).is_listed
+        named, seed = (leader.address, address) if is_seed else (address, "")
+        self._leader = Leader(named, seed, confirmed=True, term=leader.term, epoch=leader.epoch + is_new)
+        self._derive()
+
+    def redirected(self, address: str, leader: str, now: float) -> None:
+        """Record that a server does not lead, and names `leader`, or "" if it knows none."""
+        known = self._leader
+        if address == known.reached_at:
+            known = Leader(known.address if known.seed else "", term=known.term, epoch=known.epoch)
+        if leader and leader != address:
+            if leader != known.address:
+                known = Leader(leader, term=known.term, epoch=known.epoch)
+            peer = self._peer(known.reached_at)
+            if not peer.link.is_up:
+                peer.overdue_since = min(peer.overdue_since, now + _CONNECT_S)
+            known = known._replace(doubted=peer.is_silent)
+        self._leader = known
+        self._derive()
+
+    def forwarded(self, leader: str, now: float) -> None:
+        """Record that a follower forwards a request to this leader."""
+        known = self._leader
+        if not known.is_detoured and leader == self.leader_to_forward_to(now, ()):
+            self._leader = known._replace(is_detoured=True)
+
+    # --- choice of a server -------------------------------------------------------------------------------------------
+
+    def choose(self, now: float, *, leading: bool, avoid: str = "", refusals: int = 0) -> str | None:
+        """Return a connected server, or None. With `leading`, that is the leader if it is known,
+        and any server if not. Without `leading`, the same server is chosen each time while it
+        works. `avoid` is chosen only if there is no other. `refusals` counts those that the request has had."""
+        if leading and self._trusted in self.up and self._trusted != avoid:
+            return self._trusted
+        if leading:
+            return self._pick(now, avoid, avoid_silent=refusals < _REFUSALS_BEFORE_SILENT)
+        if self._sticky not in self.up or self._sticky == avoid:
+            self._sticky = self._pick(now, avoid) or ""
+        return self._sticky or None
+
     def switch(self, now: float) -> None:
         """Prefer another connected server, if there is one."""
         self._sticky = self._pick(now, self._sticky) or ""
 
-    def _pick(self, now: float, avoid: str, silent: Collection[str] = ()) -> str | None:
-        usable = sorted(self.up & self.targets.keys())
-        trusted = [address for address in usable if address != avoid and self._suspect.get(address, 0.0) <= now]
-        others = [address for address in usable if address != avoid]
-        candidates = [address for address in trusted if address not in silent] or trusted or others or usable
-        return self._rng.choice(candidates) if candidates else None
+    def _pick(self, now: float, avoid: str, *, avoid_silent: bool = True) -> str | None:
+        """Return one of the best connected targets, at random."""
+        ranks = {
+            address: (address == avoid, avoid_silent and peer.is_silent, peer.suspect_until > now)
+            for address, peer in sorted(self.peers.items())
+            if peer.link.is_up and address in self.targets
+        }
+        best = min(ranks.values(), default=None)
+        return self._rng.choice([address for address, rank in ranks.items() if rank == best]) if ranks else None
 
-    def _forget(self, address: str) -> None:
-        if self.leader == address:
-            self.leader = ""
+    # --- the records --------------------------------------------------------------------------------------------------
+
+    def _peer(self, address: str) -> Peer:
+        if address not in self.peers:
+            self.peers[address] = Peer()
+        return self.peers[address]
+
+    def _keys(self, origin: Origin) -> dict[str, str]:
+        return {address: peer.keys[origin] for address, peer in self.peers.items() if origin in peer.keys}
+
+    def _set_keys(self, origin: Origin, keys: Mapping[str, str]) -> None:
+        for peer in self.peers.values():
+            peer.keys.pop(origin, None)
+        for address, key in keys.items():
+            self._peer(address).keys[origin] = key
+        self._derive()
+
+    def _responsive(self, address: str, peer: Peer) -> None:
+        peer.overdue_since = peer.link.stuck_since = math.inf
+        if address == self._leader.reached_at:
+            self._leader = self._leader._replace(doubted=False, is_detoured=False)
+        self._derive()
+
+    def _doubt(self, address: str) -> None:
         if self._sticky == address:
             self._sticky = ""
+        if self._leader.reached_at == address:
+            self._leader = self._leader._replace(doubted=True)
+        self._derive()
+
+    def _derive(self) -> None:
+        """Compute the views from the records, and drop the records that nothing refers to."""
+        leader = self._leader
+        for address in filter(None, (leader.address, leader.seed)):
+            self._peer(address)
+        self.up = frozenset(address for address, peer in self.peers.items() if peer.link.is_up)
+        listed = self._keys(Origin.LISTED)
+        every = {address: peer.keys[max(peer.keys)] for address, peer in self.peers.items() if peer.keys}
+        answering = (self.up - self.silent) & listed.keys()
+        is_enough = answering and leader.address in ("", *answering) and not self._ask_all
+        self.targets, self.known = listed if is_enough else every, listed or every
+        for address, peer in list(self.peers.items()):
+            peer.key_in_use = self.targets.get(address, peer.key_in_use)
+            if not (peer.keys or peer.other_key or peer.link.is_up or address in (leader.address, leader.seed)):
+                del self.peers[address]
+        if leader.seed and leader.seed not in self.targets:
+            self._leader = leader = leader._replace(seed="", confirmed=False, doubted=False)
+        if self._sticky not in self.targets:
+            self._sticky = ""
+        self._trusted = leader.reached_at if leader.reached_at in self.targets and not leader.doubted else ""
+        self.confirmed = self._trusted if leader.confirmed else ""
+
+
+def _after_list(known: Leader, named: str, term: int, listed: Collection[str]) -> Leader:
+    """Return the leader after a list that names `named`, or "". Older servers send no term, so their
+    list does not overrule a leader that works."""
+    if not named:
+        return known if known.address in listed or known.seed else Leader(term=known.term, epoch=known.epoch)
+    if named == known.address:
+        return known._replace(term=max(term, known.term))
+    if term > known.term or known.doubted or not known.confirmed or known.address not in listed:
+        return Leader(named, term=max(term, known.term), epoch=known.epoch + bool(known.address or known.term))
+    return known
 
 
 ASK_S = 1.0

@@ -29,6 +29,8 @@ from coordd.messages.stream import Checkpoint, Delta
 from coordd.types import Index, ServerId, Term
 
 PROTOCOL_VERSION = 1
+PUSHED = 0
+"""The id of a reply that belongs to no single request."""
 
 Consistency: TypeAlias = Literal["default", "consistent", "stale"]
 
@@ -144,6 +146,9 @@ class ServersRequest(Wire, frozen=True, tag="sv"):
 
     state: bool = False
     """Fill in `Servers.state` too."""
+    watch: bool = False
+    """Send the list again whenever the members or the leader change, as a reply with the id
+    `PUSHED`. Older servers ignore this."""
 
 
 class InfoRequest(Wire, frozen=True, tag="if"):
@@ -256,7 +261,15 @@ Body: TypeAlias = (
 )
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+def is_urgent(body: Body) -> bool:
+    """Return whether a failure detector waits for this request, so that it may overtake others. A
+    keepalive for subscriptions must not overtake them, nor a client's farewell its writes."""
+    if type(body) is Keepalive:
+        return body.client != 0 and not body.leaving
+    return type(body) is RenewSession or type(body) is AgentBeat
+
+
+class Request(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     version: int
     id: int
     """Chosen by the client, and unique on its connection."""
@@ -264,6 +277,9 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     """Secret of an ACL token; "" for the anonymous token."""
     budget_ms: int
     body: Body
+    forward_to: str = ""
+    """The client address of a leader that the client can't reach. A follower of that leader sends
+    `Forwarding`, and later the answer. Any other server ignores this, as older ones do."""
 
 
 # --- replies ----------------------------------------------------------------------------------------------------------
@@ -301,6 +317,12 @@ class Ok(Wire, frozen=True, tag="ok"):
     progress: Progress | None = None
     warnings: tuple[str, ...] = ()
     """What a reload ignored or could not apply."""
+
+
+class Forwarding(Wire, frozen=True, tag="fo"):
+    """The next reply with this id is given on behalf of the leader (`Request.forward_to`)."""
+
+    leader: str
 
 
 class Written(Wire, frozen=True, tag="wd"):
@@ -405,6 +427,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     """The state of the server that answers, if it was asked for."""
     write_batches: bool = False
     """Whether the server that answers reads write batches (`write_batch.py`)."""
+    term: Term = 0
+    """The term of the server that is marked as leader; 0 if none is, and from older servers."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
@@ -527,6 +551,7 @@ ReplyBody: TypeAlias = (
     | Delta
     | Error
     | Ok
+    | Forwarding
     | Renewed
     | HeartbeatAck
     | Servers

@@ -11,6 +11,7 @@ page to look for changes afterwards.
 """
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import TypeVar
 
 import msgspec
@@ -58,7 +59,7 @@ def joined(pages: Sequence[QueryResult]) -> QueryResult:
         return first
     match first:
         case KvPairs():
-            return KvPairs(tuple(pair for page in pages if isinstance(page, KvPairs) for pair in page.pairs))
+            return KvPairs(tuple(chain(*(page.pairs for page in pages if isinstance(page, KvPairs)))))
         case Keys():  # keys that a separator combines may continue on the next page
             return Keys(tuple(dict.fromkeys(key for page in pages if isinstance(page, Keys) for key in page.keys)))
         case Checks():

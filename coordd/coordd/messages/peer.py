@@ -236,6 +236,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="he"):
     """Whether the sender keeps the feature level from rising."""
     bootstraps_alone: bool = False
     """Whether the sender would bootstrap a cluster by itself if its data directory were empty."""
+    accepts_forwarded: bool = False
+    """Whether the sender reads `ForwardedRequest`. An older server would drop it silently."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
@@ -278,6 +280,28 @@ class AgentHeartbeats(msgspec.Struct, frozen=True, array_like=True, tag="be"):
     """Whether the sender has a backlog of requests, in which more heartbeats may be waiting."""
 
 
+class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, tag="qf"):
+    """Follower to leader: the encoded request of a client that can't reach you."""
+
+    sender: ServerId
+    receiver: ServerId
+    connection: bytes
+    """The follower's id of the client's connection."""
+    source: str
+    """The client's host."""
+    frame: bytes
+
+
+class ForwardedReply(msgspec.Struct, frozen=True, array_like=True, tag="rf"):
+    """Leader to follower: the encoded reply to a `ForwardedRequest`."""
+
+    sender: ServerId
+    receiver: ServerId
+    connection: bytes
+    request: int
+    frame: bytes
+
+
 class StateWanted(msgspec.Struct, frozen=True, array_like=True, tag="sw"):
     """Follower to leader: my state is damaged, but my log is complete. Send me a snapshot. This is
     repeated until one arrives."""
@@ -303,6 +327,8 @@ PeerMessage: TypeAlias = (
     RaftMessage
     | AgentHeartbeats
     | BootstrapEnvelope
+    | ForwardedReply
+    | ForwardedRequest
     | Hello
     | ServerReport
     | SnapshotChunk

@@ -10,6 +10,8 @@ from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.peer import (
     AgentHeartbeats,
     AppendEntries,
+    ForwardedReply,
+    ForwardedRequest,
     Heartbeat,
     Hello,
     InstallSnapshot,
@@ -47,6 +49,7 @@ class PeerHandler:
         self._snapshots = parts.snapshots
         self._maintenance = parts.maintenance
         self._heartbeats = parts.heartbeats
+        self._api = parts.clients.api
         self._reports = parts.operator.reports
         self._observed = deps.server_metrics
         self._store = store
@@ -55,7 +58,7 @@ class PeerHandler:
         self._logged_foreign: set[str] = set()
         """Keys that sent messages for another cluster or incarnation, each logged once. Only
         servers with accepted keys get this far."""
-        self._logged_removal = False
+        self._is_removed = self._logged_removal = False
 
     def receive(self, clock: Callable[[], float]) -> None:
         """Handle received messages.
@@ -94,6 +97,10 @@ class PeerHandler:
                 self._snapshots.credited(message, now)
             case AgentHeartbeats():
                 self._heartbeats.taken(message, now)
+            case ForwardedRequest():
+                self._api.take_forwarded(message, now)
+            case ForwardedReply():
+                self._api.forwarder.replied(message)
             case StateWanted():
                 self._node.resync.wanted(message, now)
             case StateDigest():
@@ -131,6 +138,14 @@ class PeerHandler:
         self._node.check_links(self._links.connected(others), now)
         self._node.resync.run_once(now)
         self._heartbeats.run_once()
+        self._log_removal(now)
+
+    def _log_removal(self, now: float) -> None:
+        """Advise stopping a removed server, once its clients know the remaining ones."""
+        if self._is_removed and not self._logged_removal and self._api.list_watchers.are_informed(now):
+            self._logged_removal = True
+            when = " once `coordctl group list` no longer shows it" if self._node.machine.has_groups else ""
+            self._log.warning("removed", cluster=self._links.cluster_id, advice=f"stop this server{when}")
 
     def configuration_changed(self) -> None:
         """Connect to the members of a new configuration, and accept only them. The node calls this
@@ -144,9 +159,6 @@ class PeerHandler:
         if configurations:
             self._links.cluster_id = configurations[-1].cluster_id
             self._store.join(self._links.cluster_id)
-            removed = was_removed(self._me, [known for at, known in replica.configurations if at <= committed])
-            if removed and not self._logged_removal:
-                when = " once `coordctl group list` no longer shows it" if self._node.machine.has_groups else ""
-                self._log.warning("removed", cluster=self._links.cluster_id, advice=f"stop this server{when}")
-            self._logged_removal = removed
+            self._is_removed = was_removed(self._me, [known for at, known in replica.configurations if at <= committed])
+            self._logged_removal &= self._is_removed
         self._links.follow_roster()

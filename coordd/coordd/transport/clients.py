@@ -22,6 +22,7 @@ import errno
 import os
 import socket as network
 import stat
+import struct
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from functools import cache
@@ -32,7 +33,7 @@ import zmq
 
 from coordd.errors import ConfigError, InUseError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_FRAME_BYTES
-from coordd.transport import batches
+from coordd.transport import batches, tcp
 from coordd.transport.guard import Listener, Port
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.security import Gate, KeyPair, secure_client
@@ -84,6 +85,8 @@ would all give up and start over."""
 _LISTEN_BACKLOG = 4096
 """With the default of 100, a reconnecting fleet waits seconds for TCP's retransmissions."""
 _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
+_EVENT = struct.Struct("=HI")
+"""A monitor's event, and its descriptor."""
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
 _MAX_UNREAD_BYTES = 16 * 1024 * 1024
@@ -367,10 +370,12 @@ class Connection:
     def __init__(self, dealer: Socket, target: str) -> None:
         self._dealer = dealer
         try:
-            self._ended = dealer.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+            self._ended = dealer.get_monitor_socket(zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED)
         except zmq.ZMQError as error:
             dealer.close()
             raise TransportError(f"no socket can be opened: {error.strerror}") from error
+        self._fd = -1
+        """The descriptor of the TCP connection, which libzmq owns."""
         self._was_up = False
         self._offered = self._accepted = False
         """Whether batches were offered to the other side, and whether it has accepted them."""
@@ -427,6 +432,11 @@ class Connection:
             self._was_up = writable(self._dealer)
         return self._was_up and not self.lost
 
+    def silence_s(self) -> float:
+        """Return the seconds since the last byte arrived, even of an incomplete frame, or infinity if
+        that is unknown."""
+        return tcp.seconds_since_data(self._fd)
+
     def send(self, frame: bytes) -> bool:
         """Send a message. Returns False if the connection is not up or its queue is full. The
         message is never sent then."""
@@ -453,19 +463,21 @@ class Connection:
             first += len(batch)
         return refused
 
-    def receive(self, max_messages: int) -> list[bytes]:
-        """Return up to `max_messages` waiting messages, plus the rest of the last batch. Multipart
-        messages and malformed batches are dropped."""
+    def receive(self, max_messages: int, max_bytes: int = MAX_FRAME_BYTES * _QUEUE) -> list[bytes]:
+        """Return up to `max_messages` waiting messages, plus the rest of the last batch. Stop after
+        `max_bytes`. Multipart messages and malformed batches are dropped."""
         received: list[bytes] = []
-        while len(received) < max_messages and readable(self._dealer):
+        while len(received) < max_messages and max_bytes > 0 and readable(self._dealer):
             frame = self._dealer.recv(zmq.NOBLOCK, copy=False)
             if not frame.more:
                 data = frame.bytes
                 if data[:1] != batches.MARK:
                     received.append(data)
+                    max_bytes -= len(data)
                 elif (messages := batches.unpack(data)) is not None:
                     self._accepted = True
                     received += messages
+                    max_bytes -= sum(map(len, messages))
             while frame.more:
                 frame = self._dealer.recv(zmq.NOBLOCK, copy=False)
         return received
@@ -480,8 +492,9 @@ class Connection:
         automatically, so only its monitor shows this."""
         ended = False
         while readable(self._ended):
-            self._ended.recv_multipart(zmq.NOBLOCK)
-            ended = True
+            event, value = _EVENT.unpack(self._ended.recv_multipart(zmq.NOBLOCK)[0])
+            self._fd = value if event == zmq.EVENT_CONNECTED else -1
+            ended = ended or event == zmq.EVENT_DISCONNECTED
         return ended
 
 

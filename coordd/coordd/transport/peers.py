@@ -1,13 +1,14 @@
 """Messages between servers: bytes with an authenticated sender. A message that can't be delivered
 at once is dropped.
 
-A server has one ROUTER, which receives everything. For each peer it has two DEALERs to send:
+A server has one ROUTER, which receives everything. For each peer it has a DEALER for each `Lane`:
 
-    s1 --DEALER (Raft)------> s2's ROUTER
-    s1 --DEALER (snapshot)--> s2's ROUTER
-    s1's ROUTER <--(Raft)---- s2's DEALER
+    s1 --DEALER (Raft)--> s2's ROUTER
+    s1 --DEALER (bulk)--> s2's ROUTER
+    …
+    s1's ROUTER <--(Raft)-- s2's DEALER
 
-Snapshot chunks have their own connection, so that they never delay a heartbeat. Nothing is sent
+So neither snapshot chunks nor the requests of clients can delay a heartbeat. Nothing is sent
 back over an incoming connection, so its routing id, which the sender may choose, has no meaning.
 The key from the handshake identifies the sender.
 
@@ -20,6 +21,7 @@ notices a closed connection at once, and one that acknowledges nothing after 3 s
 asks ZeroMQ each time, so this module keeps no such state.
 """
 
+import enum
 from collections.abc import Mapping
 from typing import TypeAlias
 
@@ -43,8 +45,21 @@ from coordd.types import ServerId
 Peer: TypeAlias = tuple[str, str]
 """The numeric raft address and the public key of a peer."""
 
-_QUEUE = 64
-_BULK_QUEUE = 8
+
+class Lane(enum.IntEnum):
+    """The connections to one peer."""
+
+    RAFT = 0
+    BULK = 1
+    """Snapshots, and large forwarded requests and replies."""
+    SMALL = 2
+    """Forwarded messages that fit one packet. They still arrive if larger packets are dropped."""
+    MEDIUM = 3
+    """The other forwarded messages."""
+
+
+QUEUES = {Lane.RAFT: 64, Lane.BULK: 8, Lane.SMALL: 1024, Lane.MEDIUM: 256}
+"""Queue lengths, in messages."""
 _SMALL_BYTES = 1024
 _FAILED_HANDSHAKE = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -61,7 +76,8 @@ class PeerSockets:
         self._gate = gate
         self._peers: dict[ServerId, Peer] = {}
         self._out: dict[ServerId, Socket] = {}
-        self._bulk: dict[ServerId, Socket] = {}
+        """Raft's connections."""
+        self._lanes: dict[ServerId, list[Socket]] = {}
         self._handshakes: dict[ServerId, Socket] = {}
         """Monitors of `_out`, which report failed handshakes."""
         self._last_frames: dict[str, zmq.Frame] = {}
@@ -72,7 +88,7 @@ class PeerSockets:
         self.dropped = 0
         """Number of incoming messages that were malformed, or had no authenticated and accepted
         sender."""
-        self._router = open_socket(context, zmq.ROUTER, queue=_QUEUE)
+        self._router = open_socket(context, zmq.ROUTER, queue=QUEUES[Lane.RAFT])
         self._incoming = Incoming(self._router)
         set_io_thread(self._router, context, servers=True)
         gate.secure_server(self._router, "raft", pair)
@@ -96,13 +112,12 @@ class PeerSockets:
         missing = {server: peer for server, peer in peers.items() if server not in self._peers}
         return {server: error for server, peer in missing.items() if (error := self._connect(server, peer))}
 
-    def send(self, server: ServerId, frame: bytes, bulk: bool = False) -> bool:
+    def send(self, server: ServerId, frame: bytes, lane: Lane = Lane.RAFT) -> bool:
         """Send a message. Returns False if the peer is unknown, not connected or too slow."""
-        socket = (self._bulk if bulk else self._out).get(server)
-        if socket is None:
+        if server not in self._lanes:
             return False
         try:
-            socket.send(frame, zmq.NOBLOCK)
+            self._lanes[server][lane].send(frame, zmq.NOBLOCK)
         except zmq.Again:
             return False
         return True
@@ -156,7 +171,7 @@ class PeerSockets:
         address, key = peer
         opened: list[Socket] = []
         try:
-            for queue in (_QUEUE, _BULK_QUEUE):
+            for queue in QUEUES.values():
                 socket = open_socket(self._context, zmq.DEALER, queue=queue)
                 opened.append(socket)
                 set_io_thread(socket, self._context, servers=True)
@@ -167,17 +182,17 @@ class PeerSockets:
             for socket in opened:
                 socket.close()
             return str(error)
-        self._out[server], self._bulk[server] = opened
+        self._out[server], self._lanes[server] = opened[Lane.RAFT], opened
         self._handshakes[server] = monitor
         self._peers[server] = peer
         return ""
 
     def _disconnect(self, server: ServerId) -> None:
         del self._peers[server]
-        self._out[server].disable_monitor()
+        self._out.pop(server).disable_monitor()
         self._handshakes.pop(server).close()
-        self._out.pop(server).close()
-        self._bulk.pop(server).close()
+        for socket in self._lanes.pop(server):
+            socket.close()
 
 
 def _drain(monitor: Socket) -> bool:

@@ -8,6 +8,7 @@ database by then.
 
 import contextlib
 import fcntl
+import math
 import os
 import socket
 import struct
@@ -21,6 +22,8 @@ T = TypeVar("T")
 _SO_COOKIE = 57
 _TCP_INFO = struct.Struct("=120xQQ")
 """`tcpi_bytes_acked` and `tcpi_bytes_received` in `struct tcp_info`."""
+_LAST_DATA_RECEIVED = struct.Struct("=52xI")
+"""`tcpi_last_data_recv`, in milliseconds."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -46,6 +49,13 @@ def byte_counts(fd: int) -> tuple[int, int]:
     info = _borrow(fd, lambda borrowed: borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size), b"")
     acknowledged, received = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
     return acknowledged, received
+
+
+def seconds_since_data(fd: int) -> float:
+    """Return how long ago data last arrived in order, or infinity if this is no TCP connection."""
+    size = _LAST_DATA_RECEIVED.size
+    info = _borrow(fd, lambda tcp: tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size), b"") if fd >= 0 else b""
+    return float(_LAST_DATA_RECEIVED.unpack(info)[0]) / 1000 if len(info) == size else math.inf
 
 
 def unread_bytes(fd: int) -> int:

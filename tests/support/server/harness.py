@@ -38,6 +38,7 @@ from coordd.messages.peer import (
     AgentHeartbeats,
     AppendEntries,
     AppendResponse,
+    ForwardedRequest,
     Heartbeat,
     HeartbeatResponse,
     Hello,
@@ -173,6 +174,7 @@ class FakeLinks:
         self.wanted: list[StateWanted] = []
         self.heartbeats: list[AgentHeartbeats] = []
         self.reports: list[ServerReport] = []
+        self.forwarded: list[ForwardedRequest] = []
         self.unreachable: set[ServerId] = set()
 
     def send(self, message: PeerMessage) -> bool:
@@ -187,6 +189,8 @@ class FakeLinks:
             return False
         if isinstance(message, StateWanted):
             self.wanted.append(message)
+        elif isinstance(message, ForwardedRequest):
+            self.forwarded.append(message)
         else:
             self.sent.append(message)
         return True
@@ -488,7 +492,15 @@ class FakeInbox:
     def __init__(self) -> None:
         self.frames: list[tuple[bytes, bytes]] = []
         self.lost: set[bytes] = set()
+        self.full: set[bytes] = set()
+        self.sent: list[tuple[bytes, bytes]] = []
+        """The frames that were sent past `Replies`, with their connections."""
         self.decongested_connections: list[bytes] = []
+
+    def send(self, connection: bytes, frame: bytes) -> bool:
+        if is_sent := connection not in self.lost | self.full:
+            self.sent.append((connection, frame))
+        return is_sent
 
     def iter_messages(self, max_messages: int, max_bytes: int) -> Iterator[tuple[bytes, bytes]]:
         for _ in self.frames[:max_messages]:
@@ -523,10 +535,12 @@ class RequestHarness(NodeHarness):
         self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.heartbeats
         self.log_reader, self.operator, self.clients = parts.log_reader, parts.operator, parts.clients
 
-    def enqueue(self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c") -> int:
+    def enqueue(
+        self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c", forward_to: str = ""
+    ) -> int:
         """Put a request into the inbox without running the server, and return its id."""
         self._last_id += 1
-        frame = encode_request(Request(PROTOCOL_VERSION, self._last_id, token, budget_ms, body))
+        frame = encode_request(Request(PROTOCOL_VERSION, self._last_id, token, budget_ms, body, forward_to))
         self.inbox.frames.append((connection, frame))
         return self._last_id
 

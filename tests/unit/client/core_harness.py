@@ -26,7 +26,7 @@ from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.command import Done, KvPut, RegisterClient, command_decoder, encode
 from coordd.messages.query import KvGet, KvPairs
 
-PROBE = Keepalive(progress=True)
+PROBE, PING = Keepalive(progress=True), Keepalive()
 
 
 class CoreHarness:
@@ -40,6 +40,9 @@ class CoreHarness:
         self.core = ClientCore(keys, self.now, rng=random.Random(seed), datacenter=datacenter)
         self.sent: list[tuple[str, Request]] = []
         self.probes: list[tuple[str, Request]] = []
+        self.pings: list[Send] = []
+        self.watches: dict[str, Send] = {}
+        """The request for the list that each server got when it was last connected."""
         self.done: dict[Call, ReplyBody | RequestError] = {}
         if connect:
             for server in servers:
@@ -47,12 +50,16 @@ class CoreHarness:
         self.fetch()
 
     def fetch(self) -> list[tuple[str, Request]]:
-        """Return what the core sends now, except probes and requests for the server list."""
+        """Return what the core sends now, except probes, pings and requests for the server list."""
         fresh = []
         for send in self.core.take_sends(self.now):
             request = decode_request(send.frame)
             if request.body == PROBE:
                 self.probes.append((send.server, request))
+            elif request.body == PING:
+                self.pings.append(send)
+            elif request.body == ServersRequest(watch=True):
+                self.watches[send.server] = send
             elif not isinstance(request.body, ServersRequest):
                 fresh.append((send.server, request))
         self.sent += fresh
@@ -95,7 +102,9 @@ class CoreHarness:
 
     def list_requests(self) -> list[Send]:
         """Take everything that the core sends now, and return the requests for the server list."""
-        return [send for send in self.core.take_sends(self.now) if decode_request(send.frame).body == ServersRequest()]
+        return [
+            send for send in self.core.take_sends(self.now) if type(decode_request(send.frame).body) is ServersRequest
+        ]
 
     def reply_to(self, send: Send, body: ReplyBody) -> None:
         self.core.received(send.server, encode_reply(Reply(send.request, body)), self.now)

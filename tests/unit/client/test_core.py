@@ -609,6 +609,7 @@ def with_two_attempts_at_a_slow_leader() -> tuple[CoreHarness, Call, list[tuple[
     harness.registered()
     leader, first = harness.fetch_one()
     harness.advance(1.0)
+    harness.reply_to(harness.pings[-1], Ok())
     harness.reply(*harness.sent[-1], Error("not-leader", "", leader))
     attempts = [(leader, first), harness.fetch_one()]
     assert list(call.attempts.values()) == [leader, leader]
@@ -800,7 +801,7 @@ def test_server_list_without_reachable_servers_is_refreshed_soon() -> None:
     assert lists_in(120, "old", leader=True) < 12, "the leader may be unreachable only for this client"
     lists_in(30, "new", leader=True)
     harness.core.connected("new", harness.now)
-    assert lists_in(25, "new", leader=True) <= 1
+    assert lists_in(25, "new", leader=True) <= 2, "one on the new connection, and the periodic one"
 
 
 def test_old_empty_or_foreign_server_list_is_ignored() -> None:
@@ -820,7 +821,7 @@ def test_connection_to_a_leader_that_removes_itself_stays_until_its_reply() -> N
     harness = CoreHarness("a", "b", connect=False)
     for address in ("a", "b"):
         harness.core.connected(address, harness.now)
-    (first,) = harness.list_requests()
+    first, _ = harness.list_requests()
     call = harness.submit(RemoveServersRequest(("its name",)))
     leader, request = harness.fetch_one()
     other = "b" if leader == "a" else "a"
@@ -829,9 +830,8 @@ def test_connection_to_a_leader_that_removes_itself_stays_until_its_reply() -> N
     assert leader in harness.core.targets
     harness.reply(leader, request, Ok())
     assert harness.done[call] == Ok()
-    harness.tick(1)
-    (second,) = harness.list_requests()
-    harness.reply_to(second, without_leader)
+    led_by_other = Servers("c1", "", (row(other, f"key-{other}", leader=True),), 5, term=2)
+    harness.core.received(other, encode_reply(Reply(0, led_by_other)), harness.now)
     assert set(harness.core.targets) == {other}
 
 

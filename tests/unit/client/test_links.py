@@ -68,6 +68,29 @@ def test_connection_that_comes_up_between_poll_and_iteration_is_used(core: Clien
     assert core.servers.up
 
 
+def test_one_run_decodes_a_bounded_number_of_bytes(
+    server: ClientSocket, core: ClientCore, links: Links, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin_heartbeat(core)
+    links.run_once(NOW)
+    [(connection, _)] = wait_for(lambda: server.receive(1, 1000))
+    for _ in range(20):
+        assert server.send(connection, bytes(300_000))
+    per_run: list[int] = []
+
+    def count(*arguments: object, **options: object) -> None:
+        per_run[-1] += 1
+
+    def has_received_all() -> bool:
+        per_run.append(0)
+        links.run_once(NOW + len(per_run))
+        return sum(per_run) == 20
+
+    monkeypatch.setattr(core, "received", count)
+    wait_for(has_received_all)
+    assert max(per_run) <= 3
+
+
 class ResolvingLinks:
     """`Links` to a server that is given by its host name, with fake DNS and no network."""
 
@@ -76,7 +99,7 @@ class ResolvingLinks:
         self.now = NOW
         resolver = Resolver(look_up=self._look_up, clock=lambda: self.now, start=lambda work: work())
         monkeypatch.setattr(links_module, "Resolver", lambda: resolver)
-        monkeypatch.setattr(Links, "_open", lambda links, address, key, now: None)
+        monkeypatch.setattr(Links, "_open", lambda links, address, key, is_urgent: True)
         self.core = ClientCore({name: "KEY"}, NOW, rng=random.Random(1))
         self.links = Links(self.core, cast(Any, None), cast(Any, None), lambda _: None, lambda _: None)
 

@@ -22,11 +22,12 @@ from coordd.messages.codec import decode_request, wrap_for_forwarding
 from coordd.messages.command import Done
 from coordd.messages.query import KvGet
 from coordd.types import ServerId
-from tests.unit.client.core_harness import EMPTY_RESULT, PROBE, CoreHarness, put, subscribe
+from tests.unit.client.core_harness import EMPTY_RESULT, PING, PROBE, CoreHarness, put, subscribe
 
 READ = Read(KvGet("k"))
 BLOCKING_READ = Read(KvGet("k"), index=5, wait_ms=30_000)
 NOT_LEADER = Error("not-leader", "this server does not lead")
+INTERNAL = PROBE, PING, ServersRequest(), ServersRequest(watch=True)
 DENIED = Error("denied", "ACL token not found")
 
 
@@ -96,9 +97,10 @@ class Probed(CoreHarness):
         for server, request in fresh:
             if request.body == PROBE:
                 self.probes.append((server, request))
-            if request.body in (PROBE, ServersRequest()) and server != self.silent:
-                self.reply(server, request, Ok() if request.body == PROBE else Servers("id", "dc1", self.listed(), 1))
-        fresh = [(server, request) for server, request in fresh if request.body not in (PROBE, ServersRequest())]
+            if request.body in INTERNAL and server != self.silent:
+                is_list = isinstance(request.body, ServersRequest)
+                self.reply(server, request, Servers("id", "dc1", self.listed(), 1) if is_list else Ok())
+        fresh = [(server, request) for server, request in fresh if request.body not in INTERNAL]
         self.sent += fresh
         return fresh
 
@@ -181,7 +183,7 @@ def test_blocking_read_returns_to_a_leader_that_was_elected_again(restarts: bool
 @pytest.mark.parametrize("seed", range(8))
 def test_search_for_the_leader_tries_a_silent_server_last(seed: int) -> None:
     harness = CoreHarness("a", "b", "c", seed=seed)
-    harness.core.servers.silent.add("c")
+    harness.core.servers.overdue("c", harness.now - 10)
     harness.submit(BLOCKING_READ, timeout=70, patience=31)
     harness.fetch()
     while harness.sent[-1][0] != "c":

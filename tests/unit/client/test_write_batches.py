@@ -1,6 +1,5 @@
 """A client sends write batches only to servers that read them, and retries each write on its own."""
 
-import random
 from typing import Any
 
 import msgspec
@@ -64,12 +63,11 @@ class Batcher(CoreHarness):
         return sends
 
     def negotiate(self, *, reads_batches: bool = True) -> None:
-        """Complete two writes, and answer the question that they cause."""
-        self.write(2)
-        for server, request in self.fetch():
-            self.reply(server, request, Written(Done(1)))
-        [question] = self.list_requests()
-        self.reply_to(question, Servers("", "", (), write_batches=reads_batches))
+        """Answer the first server's request for the list, and complete two writes."""
+        self.reply_to(self.watches["a"], Servers("", "", (), write_batches=reads_batches))
+        for _ in range(2):
+            self.write()
+            self.reply(*self.fetch_one(), Written(Done(1)))
 
 
 @pytest.fixture
@@ -80,15 +78,14 @@ def client() -> Batcher:
     return client
 
 
-def test_lone_writes_cause_neither_batches_nor_questions() -> None:
-    client = Batcher("a")
+def test_lone_writes_are_not_batched(client: Batcher) -> None:
     for _ in range(3):
         client.write()
         client.submit(Read(KvGet("k")))
         assert [type(decode_request(send.frame).body) for send in client.sends()] == [Write, Read]
 
 
-def test_older_server_is_asked_once_and_gets_single_writes() -> None:
+def test_older_server_gets_single_writes() -> None:
     client = Batcher("a")
     client.negotiate(reads_batches=False)
     for _ in range(2):
@@ -98,23 +95,22 @@ def test_older_server_is_asked_once_and_gets_single_writes() -> None:
 
 def test_failed_question_is_asked_again() -> None:
     client = Batcher("a")
-    client.write(2)
-    client.sends()
-    [question] = client.list_requests()
-    client.reply_to(question, Error("invalid", "no"))
+    client.reply_to(client.watches.pop("a"), Error("invalid", "no"))
+    client.advance(1)
     client.negotiate()
     client.write(2)
-    assert numbers(client.sends()) == [[6, 7]]
+    assert numbers(client.sends()) == [[4, 5]]
 
 
 @pytest.mark.parametrize("options", [{"agent": True}, {"datacenter": "dc2"}], ids=["agent", "datacenter"])
 def test_relayed_and_forwarded_writes_are_never_batched(options: dict[str, Any]) -> None:
     client = CoreHarness("a", **options)
+    for question in client.watches.values():
+        client.reply_to(question, Servers("", "", (), write_batches=True))
     for _ in range(3):
         client.submit(put(), numbered=True)
     client.reply(*client.fetch_one(), Written(Done(CLIENT)))
     assert len(client.fetch()) == 3
-    assert (client.list_requests(), any(client.core._exchange.reads_batches.values())) == ([], False)
 
 
 def test_each_write_keeps_its_number_deadline_and_result(client: Batcher) -> None:
@@ -167,7 +163,7 @@ def test_failover_to_an_older_leader_sends_single_writes_with_the_same_numbers(c
     else:
         for request in requests_in(send):
             client.reply("a", request, Error("not-leader", "no", "b"))
-    sends = client.sends()
+    sends = [send for send in client.sends() if numbers([send])]
     assert ({send.server for send in sends}, numbers(sends)) == ({"b"}, [[4], [5], [6]])
 
 
@@ -179,8 +175,8 @@ def test_reconnected_server_is_asked_again() -> None:
     assert numbers(client.sends()) == [[4, 5]]
     client.core.lost("a", client.now)
     client.core.connected("a", client.now)
-    assert numbers(client.sends()) == [[4], [5]]
-    assert [decode_request(send.frame).body for send in client.sends()] == [ServersRequest()]
+    question, *writes = client.sends()
+    assert (decode_request(question.frame).body, numbers(writes)) == (ServersRequest(watch=True), [[4], [5]])
 
 
 def test_unsent_batch_leaves_no_write_in_doubt(client: Batcher) -> None:
@@ -212,37 +208,6 @@ def test_expired_registration_is_renewed_for_all_writes_of_a_batch(client: Batch
     assert [request.body for request in requests_in(send)] == [Write(put().command, 78, number, 1) for number in (1, 2)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
-def test_try_start_write_sends_the_same_frames_as_start(seed: int) -> None:
-    rng = random.Random(seed)
-    short, general = clients = Batcher("a", "b"), Batcher("a", "b")
-    for client in clients:
-        client.negotiate()
-    started = set()
-    for _ in range(150):
-        for _ in range(rng.choice([1, 2, 2, 100])):
-            timeout, token = rng.choice([0.3, 10.0]), rng.choice(["t"] * 9 + [""])
-            started.add(is_started := short.core.try_start_write(put(), short.now, timeout, token, None))
-            for client in clients[is_started:]:
-                client.write(timeout=timeout, token=token, or_once=True)
-        sends = short.sends()
-        assert sends == general.sends()
-        expired = Written(Failure(5, "unknown-client", "expired"))
-        reply = rng.choice([*[Written(Done(CLIENT))] * 9, expired, Error("busy", "no"), Error("not-leader", "no", "b")])
-        is_answered, is_lost, seconds = rng.random() < 0.8, rng.random() < 0.05, rng.choice([0.0, 0.2])
-        for client in clients:
-            for send in sends if is_answered else ():
-                for request in requests_in(send):
-                    client.reply(send.server, request, reply)
-            if is_lost:
-                client.core.lost("a", client.now)
-                client.core.connected("a", client.now)
-            client.tick(seconds)
-    assert list(map(repr, short.done.values())) == list(map(repr, general.done.values()))
-    assert started == {True, False}
-
-
-def test_try_start_write_stays_within_the_window(client: Batcher) -> None:
-    started = [client.core.try_start_write(put(), client.now, 1.0, "", None) for _ in range(MAX_WINDOW + 1)]
-    assert started == [True] * MAX_WINDOW + [False]
+def test_writes_stay_within_the_window_of_sequence_numbers(client: Batcher) -> None:
+    client.write(MAX_WINDOW + 1)
+    assert sum(map(len, numbers(client.sends()))) == MAX_WINDOW

@@ -8,7 +8,7 @@ import zmq
 
 from coordd.errors import ConfigError, InUseError
 from coordd.transport import peers as peers_module
-from coordd.transport.peers import PeerSockets
+from coordd.transport.peers import Lane, PeerSockets
 from coordd.transport.security import Gate, KeyPair, generate, secure_client
 from coordd.transport.sockets import close_context, endpoint, open_context, open_socket, writable
 from coordd.types import ServerId
@@ -86,9 +86,9 @@ def test_another_key_at_a_peers_address_is_reported(servers: list[PeerEndpoint])
 
 def test_bulk_traffic_uses_its_own_connection(servers: list[PeerEndpoint]) -> None:
     first, second = servers
-    wait_for(lambda: first.peers.send(TWO, b"x" * 300_000, bulk=True))
+    wait_for(lambda: first.peers.send(TWO, b"x" * 300_000, Lane.BULK))
     # The receiver does not read, so the bulk connection fills up. Other messages still pass.
-    wait_for(lambda: not all(first.peers.send(TWO, b"x" * 300_000, bulk=True) for _ in range(100)))
+    wait_for(lambda: not all(first.peers.send(TWO, b"x" * 300_000, Lane.BULK) for _ in range(100)))
     assert first.peers.send(TWO, b"heartbeat")
 
     def heard() -> bool:

@@ -26,7 +26,7 @@ from coordd.server.members.bootstrap_advice import has_other_data
 from coordd.server.members.upgrade_hold import UpgradeHold
 from coordd.server.peers.key_rotation import keys_of
 from coordd.settings.formats import ADDRESS
-from coordd.types import Member, Term, server_name
+from coordd.types import Member, ServerId, Term, server_name
 
 _HELLO_TIMEOUT_S = 5.0
 """How long a member may be silent before its unknown level is an error. A new leader knows no levels yet."""
@@ -43,7 +43,7 @@ def next_level(active: int, supported: Sequence[int | None]) -> int | None:
 
 
 class Levels:
-    """The feature levels that servers have advertised to this one. Used only while it is leader."""
+    """The feature levels that servers have advertised to this one."""
 
     def __init__(self, node: Node, me: Hello | None = None, hold: UpgradeHold | None = None) -> None:
         """`me` is this server's own hello."""
@@ -54,6 +54,8 @@ class Levels:
         self._me = me
         self._hellos: dict[str, Hello] = {}
         """The last hello under each key. Only servers with accepted keys can send one."""
+        self._heard_in: dict[ServerId, tuple[Term, Hello]] = {}
+        """The last hello of each member, with this server's term when it arrived."""
         self._reached_at: dict[str, tuple[Term, str]] = {}
         """By peer key: the term of the report, and the address at which that peer reaches this
         server."""
@@ -63,6 +65,9 @@ class Levels:
         self._hellos[key] = hello
         configuration = self._node.configuration
         is_member = configuration is not None and configuration.member(hello.sender) is not None
+        if configuration is not None and is_member:
+            kept = {server: heard for server, heard in self._heard_in.items() if configuration.member(server)}
+            self._heard_in = kept | {hello.sender: (self._node.raft.replica.term, hello)}
         if hello.holds_upgrade and is_member and self.hold is not None and self.root_level is None:
             with suppress(StorageError):  # the holder repeats its hello
                 self.hold.adopt(self._node.machine.feature_level)
@@ -71,6 +76,13 @@ class Levels:
 
     def has_heard(self, key: str) -> bool:
         return key in self._hellos
+
+    def leader_hello(self) -> Hello | None:
+        """Return the hello that another server has sent since it leads, or None. An earlier one may
+        be from another version."""
+        replica = self._node.raft.replica
+        term, hello = self._heard_in.get(replica.leader or replica.me, (0, None))
+        return hello if term == replica.term else None
 
     # --- raising the level--------------------------------------------------------------------------------------------
 
@@ -123,9 +135,10 @@ class Levels:
 
     def to_ask(self) -> list[str]:
         """Return the keys of members that have not yet reported their level, or the address at
-        which they reach this leader, or whose hold may have ended."""
+        which they reach this leader, or whose hold may have ended. A follower asks its leader."""
         if not self._node.leading:
-            return []
+            leader = self._node.raft.replica.leader if self.leader_hello() is None else None
+            return [key for member in self._node.members if member.id == leader for key in keys_of(member)]
         return [key for member in self._node.members if self._needs_hello(member) for key in keys_of(member)]
 
     def _needs_hello(self, member: Member) -> bool:
@@ -163,8 +176,7 @@ class Levels:
     def require(self, command: Command) -> None:
         """Check that all servers can apply this command. Raises: ConflictError with the names of
         the servers that are too old, BusyError if the level is about to rise."""
-        # At the highest level all servers know every command.
-        if self._node.machine.feature_level < levels.SUPPORTED:
+        if type(command) not in levels.fully_known(self._node.machine.feature_level):
             self.require_level(levels.level_of(command), type(command).__name__)
 
     def require_level(self, needed: int, what: str) -> None:

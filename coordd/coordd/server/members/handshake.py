@@ -11,6 +11,8 @@ them to:
   them the new one (rule 78),
 - members that hold an upgrade, to learn when the hold ends.
 
+A follower greets its leader once in each term, to learn whether that version accepts forwarded requests.
+
 A server whose own hold begins or ends sends a hello to all others. While it holds an upgrade that
 has begun, it does so once a second, and the others adopt the hold.
 """
@@ -46,6 +48,7 @@ def introduction(settings: ServerSettings, me: ServerId, boot: int) -> Hello:
         zone=settings.zone,
         client_address=settings.client_advertised,
         bootstraps_alone=settings.bootstraps_alone,
+        accepts_forwarded=True,
     )
 
 

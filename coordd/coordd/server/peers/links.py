@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from coordd.errors import TransportError
 from coordd.messages.bootstrap import BootstrapEnvelope
 from coordd.messages.codec import decode_peer, encode_peer
-from coordd.messages.peer import Hello, PeerMessage, SnapshotChunk, SnapshotCredit
+from coordd.messages.peer import ForwardedReply, ForwardedRequest, Hello, PeerMessage, SnapshotChunk, SnapshotCredit
 from coordd.processes.log_output import Log
 from coordd.resolver.hosts import Resolver
 from coordd.server.peers.addresses import PeerAddresses
@@ -16,13 +16,23 @@ from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.settings import ServerSettings
 from coordd.settings.formats import split_address, split_seed
 from coordd.settings.host_address import readvertise_address
-from coordd.transport.peers import PeerSockets
+from coordd.transport.peers import Lane, PeerSockets
 from coordd.transport.security import Gate
 from coordd.types import Member, ServerId
 
-_BULK = (SnapshotChunk, SnapshotCredit)
+_NOT_RAFT = frozenset((SnapshotChunk, SnapshotCredit, ForwardedRequest, ForwardedReply))
+_MAX_SMALL_BYTES, _MAX_MEDIUM_BYTES = 1024, 64 * 1024
 _REFRESH_S = 5.0
 _BEFORE_CLUSTER = (Hello, BootstrapEnvelope)
+
+
+def lane_of(message: PeerMessage, size: int) -> Lane:
+    """Return the connection for a message of this encoded size."""
+    if type(message) not in _NOT_RAFT:
+        return Lane.RAFT
+    if isinstance(message, SnapshotChunk | SnapshotCredit) or size > _MAX_MEDIUM_BYTES:
+        return Lane.BULK
+    return Lane.SMALL if size <= _MAX_SMALL_BYTES else Lane.MEDIUM
 
 
 def seeds_in(settings: ServerSettings) -> list[tuple[str, str]]:
@@ -148,11 +158,11 @@ class PeerLinks:
         """Send a message. Returns False if it was dropped; Raft repeats the messages that matter."""
         if isinstance(message, _BEFORE_CLUSTER):
             return False
-        frame, bulk = encode_peer(self.cluster_id, message), isinstance(message, _BULK)
-        sent = False
+        frame = encode_peer(self.cluster_id, message)
+        lane, sent = lane_of(message, len(frame)), False
         # While a server changes its key pair it has two keys, and a connection under one of them.
         for key in self._roster.keys_of(message.receiver):
-            sent = sent or self._sockets.send(ServerId(key), frame, bulk)
+            sent = sent or self._sockets.send(ServerId(key), frame, lane)
         return sent
 
     def send_to_key(self, key: str, message: Hello | BootstrapEnvelope) -> bool:

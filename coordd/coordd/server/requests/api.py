@@ -4,11 +4,14 @@
 2. `_handle` authorizes the token against the applied state, and calls the handler from `_handlers`.
 3. If the token is denied, `_answer` retries `_handle` once the state is known to be up to date.
 
+A request for a leader that its client can't reach leaves after the first step (`server/forwarding.py`).
+
 Of a write batch, the leading ordinary writes are proposed together. Each other write takes these
 steps as a request of its own.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, get_args
 
@@ -33,15 +36,18 @@ from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.codec import decode_request, request_id, unwrap_forwarded
 from coordd.messages.datacenter import Datacenters, DatacentersRequest, Elsewhere
 from coordd.messages.footprint import ALL_KEYS, Footprint
+from coordd.messages.peer import ForwardedRequest
 from coordd.messages.prepared_query import PreparedQuery
 from coordd.messages.query import KvList, ReadTransaction, ServiceHealth, TokenRules
 from coordd.messages.summary import MEMBER_CHANGES
 from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.forwarding import Forwarder, needs_leader
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay, Position
+from coordd.server.members.list_watchers import ListWatchers
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
 from coordd.server.requests.barrier import REAUTHORIZE_TIMEOUT_S, ReadBarrier
@@ -54,12 +60,14 @@ from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
 from coordd.server.rpc.quotas import check_lengths, is_short, memory_of
-from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.rpc.replies import ForwardedConnection, Waiter, error_body
 from coordd.server.runtime.time_slices import SLICE_S
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
+from coordd.types import server_name
 
 _MAX_BUDGET_MS = 3_600_000
 _TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
+_INBOX_FULL = BusyError("the leader has too many requests to handle: try again")
 _MAX_HELD_REQUEST_BYTES = 16 * 1024
 """Maximum size in bytes of a request that is held until an election ends."""
 _CUT_OFF_S = 5.0
@@ -79,6 +87,11 @@ them."""
 _FOR_OPERATORS = (*MEMBER_CHANGES, wire.LogRequest, wire.HealthRequest, FollowLog)
 
 
+def _via(waiter: Waiter) -> str:
+    """Return the name of the follower that has forwarded a request, or ""."""
+    return server_name(waiter.connection.follower) if type(waiter.connection) is ForwardedConnection else ""
+
+
 class Api:
     """Dispatches client requests. Not thread-safe."""
 
@@ -94,6 +107,7 @@ class Api:
         operator: Operator,
         heartbeats: HeartbeatRelay,
         gateway: GatewayProcess,
+        forwarder: Forwarder,
     ) -> None:
         self._node = node
         self._authority = barrier.authority
@@ -111,6 +125,8 @@ class Api:
         self._timer = RequestTimer(deps.clock)
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
         self.inbox = Inbox(deps.requests)
+        self.forwarder = forwarder
+        self.list_watchers = ListWatchers(node, deps.requests, operator.overview.servers)
         self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
         self._position = Position(deps.me)
@@ -154,6 +170,13 @@ class Api:
         self._admit(connection, request, size, now)
         return 1
 
+    def take_forwarded(self, message: ForwardedRequest, now: float) -> None:
+        """Queue a request that a follower has forwarded, or refuse it."""
+        connection = self.forwarder.connection_of(message)
+        if not self.inbox.try_add(connection, message.frame, message.source, now):
+            with suppress(TransportError):
+                self._replies.send_to(Waiter(connection, request_id(message.frame), now), error_body(_INBOX_FULL))
+
     def _handle_batch(self, connection: bytes, batch: write_batch.WriteBatch, now: float) -> None:
         """Handle writes in order for one time slice, and return the rest to the inbox."""
         end, count = now + SLICE_S, 0
@@ -194,10 +217,33 @@ class Api:
         except InvalidError as error:
             self._replies.send_to(self._with_audit(waiter, request, source), error_body(error))
             return
+        if request.forward_to and self._is_follower_of(request.forward_to, connection):
+            if (local := self._detour(request, waiter, now)) is None:
+                return
+            request = local
         if self._authority.delegated_acl is not None and type(request.body) in _AUTHORIZED:
             self._await_permissions(self._authority.delegated_acl, request, waiter, size, source)
         else:
             self._begin(request, waiter, size, source, now)
+
+    def _is_follower_of(self, leader: str, connection: bytes) -> bool:
+        return type(connection) is not ForwardedConnection and leader == self._operator.overview.leader_address()
+
+    def _detour(self, request: wire.Request, waiter: Waiter, now: float) -> wire.Request | None:
+        """Serve a client that can't reach the leader. Return the request that is left to handle here."""
+        body, notice = request.body, wire.Forwarding(request.forward_to)
+        try:
+            if type(body) is wire.Read and not self._spans_groups(body):
+                self._replies.send_to(waiter, notice)
+                by_read_index = msgspec.structs.replace(body, consistency="consistent")
+                return msgspec.structs.replace(request, body=by_read_index if body.consistency == "default" else body)
+            is_for_leader = type(body) is wire.Read or needs_leader(body)
+            if not (is_for_leader and self.forwarder.forward(request, waiter, self.inbox.sender(), now)):
+                return request
+            self._replies.send_to(waiter, notice)
+        except Exception as error:
+            self._replies.send_to(waiter, error_body(self._node.to_request_error(error)))
+        return None
 
     def _await_permissions(
         self, delegated: DelegatedAcl, request: wire.Request, waiter: Waiter, size: int, source: str
@@ -240,9 +286,8 @@ class Api:
     def _with_audit(self, waiter: Waiter, request: wire.Request, source: str) -> Waiter:
         if self._audit is None:
             return waiter
-        return waiter._replace(
-            audit=self._audit.reply_logger(request, self._accessor(request.token), source), source=source
-        )
+        logger = self._audit.reply_logger(request, self._accessor(request.token), source, _via(waiter))
+        return waiter._replace(audit=logger, source=source)
 
     def _accessor(self, token: str) -> str:
         try:
@@ -305,12 +350,17 @@ class Api:
         if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
         query, coordinator = body.query, self._writes.coordinator
-        if isinstance(query, ReadTransaction | KvList) and not body.index and coordinator.spans(query):
+        if isinstance(query, ReadTransaction | KvList) and self._spans_groups(body):
             self._require_leader()
             must_be_snapshot = body.consistency == "consistent" or not isinstance(query, KvList)
             authorizer = self._authority.require(request.token, query)[1]
             return coordinator.read(query, waiter, authorizer, must_be_snapshot=must_be_snapshot)
         return self._reads.handle_read(waiter, request.token, body, now)
+
+    def _spans_groups(self, read: wire.Read) -> bool:
+        """Return whether the leader must coordinate a read with Raft groups."""
+        query = read.query
+        return isinstance(query, ReadTransaction | KvList) and not read.index and self._writes.coordinator.spans(query)
 
     def _subscribe(self, request: wire.Request, body: wire.Subscribe, waiter: Waiter, now: float) -> None:
         """Start a subscription. A stale state is acceptable, but an empty one is not: the client
@@ -403,7 +453,7 @@ class Api:
         """Log a denied part of a batch as a request of its own."""
         if self._audit is not None:
             request = wire.Request(wire.PROTOCOL_VERSION, waiter.request, token, 0, wire.RenewSession(session))
-            self._audit.reply_logger(request, self._accessor(token), waiter.source)(error_body(error))
+            self._audit.reply_logger(request, self._accessor(token), waiter.source, _via(waiter))(error_body(error))
 
     def _agent_heartbeat(
         self, request: wire.Request, body: wire.AgentBeat, waiter: Waiter, now: float
@@ -433,6 +483,8 @@ class Api:
 
     def _servers(self, request: wire.Request, body: wire.ServersRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
         servers = msgspec.structs.replace(self._operator.overview.servers(), write_batches=True)
+        if body.watch:
+            self.list_watchers.add(waiter.connection)
         if not body.state:
             return servers
         metrics = self._operator.overview.info(now).figures

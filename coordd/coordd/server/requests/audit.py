@@ -6,7 +6,7 @@ read.
 
 `messages/summary.py` lists the outcomes. A request that only the leader can handle is logged there
 alone. `source` is the host that has asked the server: for the HTTP API that of the agent, whose own
-audit log says more. No line contains a secret or a value.
+audit log says more. `via` names the follower that forwarded a request, if one did. No line contains a secret or a value.
 """
 
 from collections.abc import Callable
@@ -32,14 +32,16 @@ class Audit:
         self._write = write
         self._reads = reads
 
-    def reply_logger(self, request: wire.Request, accessor: str, source: str) -> Callable[[wire.ReplyBody], None]:
+    def reply_logger(
+        self, request: wire.Request, accessor: str, source: str, via: str = ""
+    ) -> Callable[[wire.ReplyBody], None]:
         """Return a callback that logs each reply to this request."""
 
         def answered(body: wire.ReplyBody) -> None:
             result = outcome(body)
             if result["outcome"] == "denied" or self._is_wanted(request, body):
                 kind, about = described_request(request.body)
-                who = {"accessor": accessor, "source": source}
+                who = {"accessor": accessor, "source": source} | ({"via": via} if via else {})
                 self._write(json_line(who | {"request": kind, "about": about} | result))
 
         return answered

@@ -19,6 +19,7 @@ from coordd.messages.stream import Delta
 from coordd.raft.output import ReadReady, Refusal
 from coordd.server.consensus.node import Node
 from coordd.server.deps import AppliedBatch, Deps
+from coordd.server.forwarding import Forwarder
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay
@@ -32,7 +33,7 @@ from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.answer_cache import AnswerCache
-from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.rpc.replies import ForwardedConnection, Waiter, error_body
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_S
 from coordd.server.settings import LimitSettings
@@ -86,6 +87,8 @@ class SocketReplies:
         if len(frame) > MAX_FRAME_BYTES:
             text = f"the response has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}: request less data"
             frame = encode_reply(Reply(waiter.request, error_body(InvalidError(text))))
+        if type(waiter.connection) is ForwardedConnection:
+            return waiter.connection.send(waiter.request, frame)
         # A client repeats a request whose reply is lost. The sender of a pushed message must know.
         send = self._socket.send_soon if type(body) in _REPEATABLE else self._socket.send
         if send(waiter.connection, frame):
@@ -144,7 +147,17 @@ class ClientHandler:
         )
         self.writes = Writes(node, deps, self.proposals, self.barrier, duties, levels, self.gateway, self.coordinator)
         self.api = Api(
-            node, deps, self.writes, self.barrier, self.reads, self.watches, duties, operator, heartbeats, self.gateway
+            node,
+            deps,
+            self.writes,
+            self.barrier,
+            self.reads,
+            self.watches,
+            duties,
+            operator,
+            heartbeats,
+            self.gateway,
+            Forwarder(node, deps, self.barrier.authority.admit, levels),
         )
         self.inbox, self._renewals = self.api.inbox, self.api.renewals
         node.on_reads = self.reads_ready
@@ -284,6 +297,8 @@ class ClientHandler:
         self.reads.expire(now)
         self.watches.tick(now)
         self.api.saving.tick(now)
+        self.api.forwarder.tick(now)
+        self.api.list_watchers.tick(now)
         self._drop_disconnected(now)
         for connection in self._socket.decongested():
             self.watches.resend_views(connection)
@@ -295,7 +310,7 @@ class ClientHandler:
             self._unchecked = [*self.watches.suspect_connections(now).union(self.gateway.waiting.connections)]
         looked_for, self._unchecked = self._unchecked[:_CHECKS_PER_TICK], self._unchecked[_CHECKS_PER_TICK:]
         for connection in looked_for:
-            if not self._socket.is_connected(connection):
+            if type(connection) is not ForwardedConnection and not self._socket.is_connected(connection):
                 self.watches.gone(connection)
                 self.gateway.gone(connection)
 

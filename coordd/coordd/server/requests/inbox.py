@@ -1,14 +1,14 @@
 """Reads ahead in the client socket, so that renewals and heartbeats overtake a backlog.
 
-A connection is FIFO, and an agent sends everything over one connection. Without a backlog, requests
+A connection is FIFO, and an agent usually sends everything over one connection. Without a backlog, requests
 are handled straight from the socket. With one, or under backpressure, they move into two queues:
 
     socket ──► urgent:   session renewals, agent heartbeats, keepalives of registered clients
            └─► ordinary: everything else
 
 Both serve connections round-robin, as the socket does, and keep each connection's order. The inbox
-is bounded. Once it is full, requests wait in the socket, and the failure detectors slow down
-(`leader/detection.py`).
+is bounded, and also takes the requests that followers forward. Once it is full, requests wait in
+the socket, and the failure detectors slow down (`leader/detection.py`).
 """
 
 import math
@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.errors import TransportError
+from coordd.messages import client as wire
 from coordd.messages.client import AgentBeat, Keepalive, RenewSession
 from coordd.messages.codec import decode_request
 from coordd.messages.entry import UNREADABLE
@@ -49,16 +50,14 @@ _decode_head = msgspec.msgpack.Decoder(_RequestHead).decode
 
 
 def is_urgent(frame: bytes) -> bool:
-    """Return whether a failure detector waits for this request. A keepalive for subscriptions must
-    not overtake them, nor a client's farewell its writes."""
+    """Return whether an encoded request is urgent, without decoding a large one."""
     try:
         tag = _decode_head(frame).body.tag
         if tag != _KEEPALIVE_TAG:
             return tag in _URGENT_TAGS
-        body = decode_request(frame).body
+        return wire.is_urgent(decode_request(frame).body)
     except (*UNREADABLE, TransportError):
         return False
-    return isinstance(body, Keepalive) and body.client != 0 and not body.leaving
 
 
 class _Message(NamedTuple):
@@ -104,6 +103,17 @@ class Inbox:
             self.count += 1
             self._bytes += len(frame)
         return self._socket.drained
+
+    def try_add(self, connection: bytes, frame: bytes, sender: str, now: float) -> bool:
+        """Queue a forwarded request, or return False. Ordinary ones may fill only half of the inbox,
+        which must keep reading the socket. Urgent ones may exceed its limits by as much."""
+        queues, share = (self.urgent, 1.5) if is_urgent(frame) else (self.ordinary, 0.5)
+        if self.count >= share * MAX_MESSAGES or self._bytes >= share * MAX_BYTES:
+            return False
+        queues.setdefault(connection, deque()).append(_Message(frame, sender, now))
+        self.count += 1
+        self._bytes += len(frame)
+        return True
 
     def put_back(self, connection: bytes, frame: bytes, now: float) -> None:
         """Make the rest of the write batch that is being handled its connection's next request."""

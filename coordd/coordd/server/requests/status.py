@@ -135,7 +135,8 @@ class Overview:
             for m in known
         )
         if configuration is not None:
-            return wire.Servers(cluster_id, cluster_name, members, replica.configuration_index)
+            term = replica.term if any(member.leader for member in members) else 0
+            return wire.Servers(cluster_id, cluster_name, members, replica.configuration_index, term=term)
         listed = tuple(
             wire.ServerInfo(
                 ServerId(c.name),

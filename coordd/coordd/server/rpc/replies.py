@@ -1,16 +1,32 @@
 """Waiting clients, and the interface for replying to them."""
 
 from collections.abc import Callable, Collection, Iterator
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
 from coordd.messages.client import Error, ReplyBody
+from coordd.types import ServerId
 
 T = TypeVar("T")
 
+_MAX_ROUTING_ID = 255
 _MAX_TEXT = 4096
 """Maximum length of an error message in characters, since it may quote a long request."""
+
+
+class ForwardedConnection(bytes):
+    """The id of a client's connection to a follower that forwards its requests (`server/forwarding.py`). It is
+    longer than any id that a client could choose for a connection of its own."""
+
+    follower: ServerId
+    send: Callable[[int, bytes], bool]
+    """Sends the encoded reply to a request."""
+
+    def __new__(cls, follower: ServerId, connection: bytes, send: Callable[[int, bytes], bool]) -> Self:
+        self = super().__new__(cls, follower.encode().ljust(_MAX_ROUTING_ID + 1, b"\0") + connection)
+        self.follower, self.send = follower, send
+        return self
 
 
 class Waiter(NamedTuple):
@@ -48,8 +64,11 @@ class Waits(Generic[T]):
         for of_client in self._of.values():
             yield from of_client.values()
 
+    def get(self, connection: bytes, request: int) -> T | None:
+        return self._of.get(connection, {}).get(request)
+
     def holds(self, waiter: Waiter, entry: T) -> bool:
-        return self._of.get(waiter.connection, {}).get(waiter.request) is entry
+        return self.get(waiter.connection, waiter.request) is entry
 
     @property
     def connections(self) -> Collection[bytes]:

@@ -45,6 +45,8 @@ class ServerMetrics:
     reads_stale: int = 0
     requests_refused: int = 0
     """Requests rejected because of overload. The clients were asked to retry."""
+    requests_forwarded: int = 0
+    """Requests that this follower sent to the leader, because their clients could not reach it."""
     requests_failed: int = 0
     """Requests that failed with an unexpected exception. The log reports each kind once."""
     tick_late_ms_max: float = 0.0

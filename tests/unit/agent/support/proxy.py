@@ -11,6 +11,7 @@ The proxy forwards each write of a batch as a request of its own.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -236,9 +237,14 @@ class _ProxiedConnection:
         self._injected.append(_encode(request, reply))
         self._loop.notify(cast(int, self._connection.poll_target))
 
-    def receive(self, max_messages: int) -> list[bytes]:
+    def silence_s(self) -> float:
+        return math.inf  # a reply that the proxy drops must not count as a sign of life
+
+    def receive(self, max_messages: int, max_bytes: float = math.inf) -> list[bytes]:
         frames = [self._injected.popleft() for _ in range(min(max_messages, len(self._injected)))]
-        while len(frames) < max_messages and (received := self._connection.receive(1)):
+        while len(frames) < max_messages and sum(map(len, frames)) < max_bytes:
+            if not (received := self._connection.receive(1)):
+                break
             frames += self._intercept(received[0])
         return frames
 

@@ -23,6 +23,7 @@ from coordd.server.peers.links import PeerLinks, own_hosts_in, seeds_in
 from coordd.server.peers.roster import Contact, Roster
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.storage.identity import Identity
+from coordd.transport.peers import Lane
 from coordd.types import Configuration, Member, ServerId, SnapshotMeta
 from tests.support.server.builders import hello, key, literal, settings, sid
 from tests.support.server.harness import partial_deps
@@ -45,8 +46,8 @@ class FakeSockets:
         self.peers = peers
         return self.refused
 
-    def send(self, server: ServerId, frame: bytes, bulk: bool = False) -> bool:
-        self.sent.append((server, frame, bulk))
+    def send(self, server: ServerId, frame: bytes, lane: Lane = Lane.RAFT) -> bool:
+        self.sent.append((server, frame, lane))
         return not self.full
 
     def receive(self, max_messages: int, max_bytes: int) -> list[tuple[str, bytes]]:
@@ -128,7 +129,7 @@ def test_snapshot_traffic_uses_its_own_connection(fixture: LinksFixture) -> None
     for message in (SnapshotChunk(1, ONE, TWO, 1, META, 0, b"x"), SnapshotCredit(1, ONE, TWO, 1, "d", 0, 1)):
         fixture.links.send(message)
     fixture.links.send(heartbeat(ONE, TWO))
-    assert [bulk for _, _, bulk in fixture.sockets.sent] == [True, True, False]
+    assert [lane for _, _, lane in fixture.sockets.sent] == [Lane.BULK, Lane.BULK, Lane.RAFT]
 
 
 def test_failed_connection_is_logged_once_and_retried(fixture: LinksFixture) -> None:

@@ -1,0 +1,68 @@
+"""The errors of calls that got no result. Each says whether the request may have taken effect."""
+
+from coordd.client.calls import Call
+from coordd.client.servers import ServerList
+from coordd.errors import (
+    BusyError,
+    NoAnswerError,
+    NoLeaderError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+    TimedOutError,
+)
+
+_MAYBE_APPLIED = "; the write may or may not have taken effect"
+
+
+def deadline_error(call: Call, servers: ServerList, last_refusal: RequestError | None, now: float) -> RequestError:
+    """`last_refusal` is the client's last refusal of any call."""
+    # A follower has named the leader, which got the request and is still working on it.
+    is_at_leader = isinstance(call.refusal, NotLeaderError) and call.refusal.hint in call.attempts.values()
+    if call.may_have_taken_effect:
+        return unknown_outcome(call, None if is_at_leader else call.refusal, "no response before the deadline")
+    if is_at_leader:
+        return NoAnswerError("no response from the leader before the deadline")
+    # A write that never got a number was not sent. Its error is that of the registration.
+    refusal = call.refusal if call.tries else last_refusal
+    if isinstance(refusal, BusyError | NoLeaderError | TimedOutError):
+        return refusal
+    if refusal is not None and servers.up and refusal.hint and servers.leader_to_forward_to(now, ()):
+        return NoLeaderError(
+            f"the leader at {servers.named} can't be reached from this host, and no follower has forwarded the request"
+        )
+    if refusal is not None and servers.up:
+        return NoLeaderError("no leader was elected before the deadline")
+    return _no_answer(call, servers)
+
+
+def _no_answer(call: Call, servers: ServerList) -> NoAnswerError:
+    wrong = ", ".join(servers.rejecting)
+    key_hint = f" (the handshake with {wrong} failed: check the configured public key)" if wrong else ""
+    if call.server and call.server not in servers.up:
+        return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{key_hint}")
+    if not servers.up and servers.agent and servers.fault:
+        return NoAnswerError(f"no agent can be reached at {', '.join(servers.targets)}: {servers.fault}")
+    if not servers.up:
+        targets = ", ".join(servers.targets) or servers.fault or ", ".join(servers.names)
+        return NoAnswerError(f"no server could be reached before the deadline: {targets}{key_hint}")
+    if servers.agent:
+        return NoAnswerError(
+            "no response from the agent before the deadline; restart it if it is older than this program"
+        )
+    return NoAnswerError("no response before the deadline")
+
+
+def unknown_outcome(call: Call, refusal: RequestError | None, unanswered: str) -> OutcomeUnknownError:
+    """Return the error of a call that may have taken effect. `refusal` answered another attempt, and
+    `unanswered` is the reason to report if only open attempts are in doubt."""
+    uncertainty = call.doubt.text if call.doubt else unanswered
+    if _MAYBE_APPLIED in uncertainty:  # an agent's error, which this function has built there
+        return OutcomeUnknownError(uncertainty)
+    another = f"; another attempt was refused: {refusal.text}" if refusal else ""
+    return OutcomeUnknownError(f"{uncertainty}{_MAYBE_APPLIED}{another}")
+
+
+def more_informative(known: RequestError | None, new: RequestError) -> RequestError:
+    """Return the more informative error: "busy" says more than a follower's redirect."""
+    return known if isinstance(known, BusyError) and isinstance(new, NotLeaderError) and new.hint else new
