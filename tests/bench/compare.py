@@ -21,7 +21,7 @@ _HERE = Path(__file__).resolve().parents[2]
 
 def main() -> None:
     options = _parse()
-    with _worktree(options.against) as other:
+    with worktree(options.against) as other:
         ratios = []
         for pair in range(options.pairs):
             order = [_HERE, other] if pair % 2 == 0 else [other, _HERE]
@@ -44,7 +44,7 @@ def _parse() -> argparse.Namespace:
 
 
 @contextlib.contextmanager
-def _worktree(commit: str) -> Iterator[Path]:
+def worktree(commit: str) -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory) / "tree"
         git = ["git", "-C", str(_HERE), "worktree"]
