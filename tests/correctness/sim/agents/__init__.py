@@ -8,23 +8,30 @@
 A test that waits costs only the CPU time of the heartbeats in between. `fixtures` shows how to use
 the harness from pytest.
 
-`python -m tests.correctness.sim.agents --seeds 1..20` runs the simulation that is built on it.
-With `--trace FILE` it records every message, fault and value of a run.
+`python -m tests.correctness.sim.agents --seeds 1..20` runs the two simulations that are built on it,
+or one of them with `--only`. With `--trace FILE` it records every message, fault and value of a run.
 
-    simulation     the two phases of a run, and the deadlines that readers must meet
+    simulation     `views`: the two phases of a run, and the deadlines that readers must meet
     views          what readers follow, and the oracle
     readers        DNS, `?cached`, blocking queries, subscribers, etcd's watches and ranges
     workload       writes, and what operators do
-    faults         faults of servers, agents and the network
+    faults         faults of servers, agents and links
+    partial_failures/
+                   `partial-failures`: one bad server, link or neighbour must cost nobody a lock
+    runs           the outcome and the trace of a run
 
     cluster        servers, agents and clients, and the controls for faults
     host           one agent's process, and requests to its four listeners
-    server         a server that reads its requests from a socket, as the daemon does
+    server         a server that reads requests and peer messages from sockets, as the daemon does
     loop           an asyncio event loop for each process, all on one schedule
     system         replaces the process's clocks and sources of randomness
-    connections    ZeroMQ's connections between clients, agents and servers
+    connections    ZeroMQ's connections from clients to agents and servers
+    peers          ZeroMQ's connections between servers, one for each direction and lane
+    tcp            one connection's queue of bytes, retransmissions and timeouts
+    switch         each host's bandwidth, blocked ports and MTU black holes
     sockets        an agent's TCP and UDP sockets
     http, grpc     clients for those sockets
 
-Checks that open sockets or start programs don't work here, and neither does TLS.
+Checks that open sockets or start programs don't work here, and neither does TLS. Servers skip the
+bootstrap protocol, and find each other only through their settings and the configuration.
 """

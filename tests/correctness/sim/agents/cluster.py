@@ -8,19 +8,19 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, TextIO
 
-from zmq.utils import z85
-
 from coordd.client.aio import AsyncClient
 from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.raft.settings import RaftSettings
+from coordd.server.peers.roster import Contact
 from coordd.state.machine import Applied, Machine
 from coordd.types import Configuration, Index, Member, Term
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings, EtcdSettings, HttpSettings, ServerEntry
-from tests.correctness.sim.agents.connections import Switch, VirtualConnector
+from tests.correctness.sim.agents.connections import VirtualConnector
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.loop import running_loop
-from tests.correctness.sim.agents.server import ServerOptions, SocketServer
+from tests.correctness.sim.agents.server import ServerOptions, SocketServer, contact_of
+from tests.correctness.sim.agents.switch import CLIENT_PORT, Switch
 from tests.correctness.sim.agents.system import virtual_system
 from tests.correctness.sim.checkers.invariants import Invariants
 from tests.correctness.sim.checkers.oracle import Oracle
@@ -38,7 +38,6 @@ _STEP_S = 0.02
 MANAGEMENT_TOKEN = "management"
 CLIENT_HOST = "client"
 """The host of `SimulatedCluster.client`, for partitions."""
-_PUBLIC_KEY = z85.encode(bytes(32)).decode()
 
 TUNING = Tuning(
     RaftSettings(heartbeat_interval=0.1, election_timeout=0.3, max_election_timeout=3.0, lease_duration=0.24),
@@ -102,9 +101,10 @@ class SimulatedCluster:
         """Called with a server's state whenever the server has applied entries."""
         self.rng = SeededRandom(f"agents/{seed}")
         self.schedule = running_loop().schedule
-        self.network = Network(self.schedule, self.rng.branch("network"), self._deliver)
+        self.network = Network(self.schedule, self.rng.branch("network"), lambda receiver, message: None)
+        """Has the partitions and the delays. The messages travel through `switch`."""
         self.switch = Switch(self.schedule, self.network, self.rng.branch("switch"))
-        self._addresses = {f"s{number}": f"192.0.2.{number}:8311" for number in range(1, servers + 1)}
+        self._addresses = {f"s{number}": f"192.0.2.{number}:{CLIENT_PORT}" for number in range(1, servers + 1)}
         self._seed = seed
         self._options = options or ServerOptions()
         self._tuning = tuning
@@ -146,7 +146,7 @@ class SimulatedCluster:
         self._discard_servers()
         self.bootstraps += 1
         rng, invariants = self.rng.branch(f"cluster-{self.bootstraps}"), Invariants()
-        env = Environment(
+        self._env = Environment(
             Options(self._seed, servers=len(self._addresses), reports=True),
             self._tuning,
             rng,
@@ -157,14 +157,11 @@ class SimulatedCluster:
             self.trace,
             self.directory / f"cluster-{self.bootstraps}",
         )
-        env.directory.mkdir()
-        members = []
-        for name, address in self._addresses.items():
-            server = self.servers[name] = SocketServer(env, name, rng.branch(name), self.switch, address, self._options)
-            server.is_up = lambda peer: self.servers[peer].up
-            server.on_applied = lambda machine: self.on_applied(machine)
-            server.start()
-            members.append(Member(server.id, address.replace(":8311", ":8310"), address, _PUBLIC_KEY, voter=True))
+        self._env.directory.mkdir()
+        members = [
+            Member(self._start_server(each).id, each.raft_address, each.client_address, each.public_key, voter=True)
+            for each in self._contacts()
+        ]
         configuration = Configuration(f"{rng.getrandbits(128):032x}", "dc1", tuple(members))
         for server in self.servers.values():
             server.bootstrap(configuration)
@@ -172,13 +169,27 @@ class SimulatedCluster:
             while not (self.has_leader and self.leader.machine.feature_level >= self._options.level):  # noqa: ASYNC110
                 await asyncio.sleep(_STEP_S)
 
+    def add_server(self) -> SocketServer:
+        """Start an empty server, which is no member yet. New clients and agents have it in their settings."""
+        number = len(self._addresses) + 1
+        self._addresses[f"s{number}"] = f"192.0.2.{number}:{CLIENT_PORT}"
+        return self._start_server(self._contacts()[-1])
+
+    def _contacts(self) -> list[Contact]:
+        return [contact_of(name, address) for name, address in self._addresses.items()]
+
+    def _start_server(self, contact: Contact) -> SocketServer:
+        rng = self._env.rng.branch(contact.name)
+        server = SocketServer(self._env, contact, rng, self.switch, self._contacts(), self._options)
+        server.on_applied = lambda machine: self.on_applied(machine)
+        server.start()
+        self.servers[contact.name] = server
+        return server
+
     def _discard_servers(self) -> None:
         for server in self.servers.values():
             if server.up:
                 server.discard()
-
-    def _deliver(self, receiver: str, message: object) -> None:
-        self.servers[receiver].deliver(message)
 
     @property
     def has_leader(self) -> bool:
@@ -207,7 +218,7 @@ class SimulatedCluster:
 
     def client(self, token: str | None = None, *, host: str = CLIENT_HOST, **options: Any) -> AsyncClient:
         """Return a client of the servers. It is closed with the cluster."""
-        seeds = [(address, _PUBLIC_KEY) for address in self._addresses.values()]
+        seeds = [(contact.client_address, contact.public_key) for contact in self._contacts()]
         options.setdefault("connector", VirtualConnector(self.switch, host))
         self._clients.append(AsyncClient(seeds, token=self.token if token is None else token, **options))
         return self._clients[-1]
@@ -231,7 +242,9 @@ class SimulatedCluster:
             local_socket=directory / "agent.sock",
             services_dir=None,
             token_file=token_file,
-            servers=tuple(ServerEntry(address=address, public_key=_PUBLIC_KEY) for address in self._addresses.values()),
+            servers=tuple(
+                ServerEntry(address=each.client_address, public_key=each.public_key) for each in self._contacts()
+            ),
             http=HttpSettings(),
             etcd=EtcdSettings(address="127.0.0.1:2379"),
         )

@@ -15,13 +15,74 @@ from collections.abc import Awaitable, Callable
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer
+from tests.correctness.sim.agents.switch import CLIENT_PORT, PEER_PORT, Undo
 from tests.correctness.sim.randomness import SeededRandom
 
 HEALTHY_HOSTS = 2
 """The first hosts are healthy in the second phase. Any others are cut off from the servers."""
 _DURATIONS_S = (0.2, 1.0, 3.5, 8.0)
+CONGESTED_BITS_PER_S, CONGESTED_QUEUE_S = 64_000, 0.4
 
-Undo = Callable[[], object]
+
+class ServerFaults:
+    """The faults of one server or its links. Each returns the function that ends it."""
+
+    def __init__(self, cluster: SimulatedCluster, rng: SeededRandom) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        switch = cluster.switch
+        self.total: dict[str, Callable[[SocketServer], Undo]] = {
+            "crash": self._crash,
+            "power cut": self._cut_power,
+            "freeze": self._freeze,
+            "cut off from its peers": lambda server: self.partition(server.name, list(cluster.servers)),
+            "cut off from everything": lambda server: self.partition(server.name, None),
+            "outgoing peer connections dropped": lambda server: self._block_outgoing(server, self._peers(server)),
+            "incoming peer connections dropped": lambda server: switch.block(server.name, PEER_PORT),
+        }
+        """After these faults the server can't lead."""
+        self.partial: dict[str, Callable[[SocketServer], Undo]] = {
+            "cut off from one peer": lambda server: self.partition(server.name, [rng.choice(self._peers(server))]),
+            "connections to one peer dropped": lambda server: self._block_outgoing(
+                server, [rng.choice(self._peers(server))]
+            ),
+            "client port blocked": lambda server: switch.block(server.name, CLIENT_PORT),
+            "client port blocked for one agent": lambda server: switch.block(
+                server.name, CLIENT_PORT, [rng.choice(list(cluster.hosts))]
+            ),
+            "congested uplink": lambda server: switch.limit(
+                switch.uplinks, server.name, CONGESTED_BITS_PER_S, CONGESTED_QUEUE_S
+            ),
+            "MTU black hole": lambda server: switch.drop_large_packets(server.name),
+        }
+        """After these faults the server may still lead."""
+        self.all = self.total | self.partial
+
+    def partition(self, name: str, others: list[str] | None) -> Undo:
+        links = self._cluster.partition([name], others)
+        return lambda: self._cluster.network.reconnect(links)
+
+    def _peers(self, server: SocketServer) -> list[str]:
+        return [name for name in self._cluster.servers if name != server.name]
+
+    def _crash(self, server: SocketServer) -> Undo:
+        server.crash()
+        return server.start
+
+    def _cut_power(self, server: SocketServer) -> Undo:
+        """Crash without closing the connections."""
+        return _undo_all(self.partition(server.name, None), self._crash(server))
+
+    def _freeze(self, server: SocketServer) -> Undo:
+        server.pause()
+        return server.resume
+
+    def _block_outgoing(self, server: SocketServer, peers: list[str]) -> Undo:
+        return _undo_all(*(self._cluster.switch.block(peer, PEER_PORT, [server.name]) for peer in peers))
+
+
+def _undo_all(*steps: Undo) -> Undo:
+    return lambda: [undo() for undo in steps]
 
 
 class Faults:
@@ -32,12 +93,7 @@ class Faults:
         self._is_over = asyncio.Event()
         self._affected: set[str] = set()
         """Servers and hosts that have a fault. Each has at most one."""
-        self._server_faults: dict[str, Callable[[SocketServer], Undo]] = {
-            "crash": self._crash,
-            "freeze": self._freeze,
-            "cut off from its peers": lambda server: self._partition(server.name, list(cluster.servers)),
-            "cut off from everything": lambda server: self._partition(server.name, None),
-        }
+        self._server_faults = ServerFaults(cluster, rng)
         self._host_faults: dict[str, Callable[[SimulatedHost], Awaitable[None]]] = {
             "pause": self._pause,
             "restart": self._restart,
@@ -61,9 +117,9 @@ class Faults:
         servers, hosts = list(self._cluster.servers.values()), list(self._cluster.hosts.values())
         for server in self._rng.sample(servers, (len(servers) - 1) // 2):
             if self._rng.happens(0.8):
-                kind = self._rng.choice(list(self._server_faults))
+                kind = self._rng.choice(list(self._server_faults.total))
                 self._record(server.name, f"permanent {kind}")
-                self._server_faults[kind](server)
+                self._server_faults.total[kind](server)
         for host in hosts[HEALTHY_HOSTS:]:
             self._record(host.name, "permanent cut off from servers")
             self._cluster.partition([host.name])
@@ -79,25 +135,14 @@ class Faults:
             self._record(name, "connections reset")
             server.socket.disconnect()
         else:
-            kind = self._rng.choice(list(self._server_faults))
+            faults = self._server_faults.total if self._rng.happens(0.7) else self._server_faults.partial
+            kind = self._rng.choice(list(faults))
             self._record(name, kind)
-            undo = self._server_faults[kind](server)
+            undo = faults[kind](server)
             await self._wait_a_while()
             undo()
         self._cluster.record(name, "recovered")
         self._affected.remove(name)
-
-    def _crash(self, server: SocketServer) -> Undo:
-        server.crash()
-        return server.start
-
-    def _freeze(self, server: SocketServer) -> Undo:
-        server.pause()
-        return server.resume
-
-    def _partition(self, name: str, others: list[str] | None) -> Undo:
-        links = self._cluster.partition([name], others)
-        return lambda: self._cluster.network.reconnect(links)
 
     async def _pause(self, host: SimulatedHost) -> None:
         host.pause()
@@ -111,7 +156,8 @@ class Faults:
 
     async def _cut_off(self, host: SimulatedHost) -> None:
         servers = list(self._cluster.servers)
-        undo = self._partition(host.name, self._rng.sample(servers, self._rng.randint(1, len(servers))))
+        unreachable = self._rng.sample(servers, self._rng.randint(1, len(servers)))
+        undo = self._server_faults.partition(host.name, unreachable)
         await self._wait_a_while()
         undo()
 

@@ -17,10 +17,11 @@ from coordd_agent.etcd.connection.server import METHODS
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.settings import AgentSettings
 from tests.correctness.sim.agents import http
-from tests.correctness.sim.agents.connections import Switch, VirtualClientSocket, VirtualConnector
+from tests.correctness.sim.agents.connections import VirtualClientSocket, VirtualConnector
 from tests.correctness.sim.agents.grpc import Call
 from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.sockets import LOOPBACK, DatagramSocket, Listener
+from tests.correctness.sim.agents.switch import Switch
 from tests.correctness.sim.randomness import SeededRandom
 
 DNS_TIMEOUT_S = 5.0

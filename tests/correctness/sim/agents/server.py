@@ -1,17 +1,27 @@
-"""A simulated server whose clients are real: it reads their requests from a socket, and drives
-`ClientHandler` in the same order as `server/daemon.py`."""
+"""A simulated server whose clients are real: it reads requests and peer messages from virtual sockets,
+and drives `ClientHandler` and `PeerHandler` in the same order as `server/daemon.py`."""
 
 import dataclasses
+import hashlib
 import math
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
+
+import msgspec
+from zmq.utils import z85
 
 from coordd.messages import levels
 from coordd.messages.client import ReplyBody
 from coordd.messages.command import Command
-from coordd.messages.peer import AgentHeartbeats, PeerMessage
+from coordd.messages.peer import PeerMessage
+from coordd.processes.log_output import Log
 from coordd.server.deps import Deps
+from coordd.server.members.handshake import Handshake, introduction
+from coordd.server.peer_handler import PeerHandler
+from coordd.server.peers.links import PeerLinks
+from coordd.server.peers.roster import Contact, Roster
 from coordd.server.requests.client_handler import SocketReplies
 from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.tasks import Budget
@@ -20,14 +30,22 @@ from coordd.state.machine import Machine
 from coordd.storage.log_store import LogStore
 from coordd.storage.writer import Completion, LogRead
 from coordd.transport.clients import ClientSocket
-from coordd.types import server_name
-from tests.correctness.sim.agents.connections import Switch, VirtualClientSocket
+from coordd.types import Member
+from tests.correctness.sim.agents.connections import VirtualClientSocket
 from tests.correctness.sim.agents.loop import START
+from tests.correctness.sim.agents.peers import VirtualPeerSockets
+from tests.correctness.sim.agents.switch import CLIENT_PORT, PEER_PORT, Switch
 from tests.correctness.sim.agents.system import EPOCH
 from tests.correctness.sim.randomness import SeededRandom
 from tests.correctness.sim.virtual.clock import Clock
 from tests.correctness.sim.virtual.environment import Environment
 from tests.correctness.sim.virtual.server import VirtualServer
+
+
+def contact_of(name: str, client_address: str) -> Contact:
+    """Return a server's addresses and public key."""
+    raft_address = client_address.removesuffix(CLIENT_PORT) + PEER_PORT
+    return Contact(name, raft_address, client_address, z85.encode(hashlib.sha256(name.encode()).digest()).decode())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,19 +59,67 @@ class ServerOptions:
     """The interval of periodic work, which is most of an idle server's CPU time."""
 
 
+class _WatchedLinks(PeerLinks):
+    """The product's links, whose messages are traced and checked."""
+
+    env: Environment
+    name: str
+
+    def send(self, message: PeerMessage) -> bool:
+        self.env.record(self.name, "send", message)
+        self.env.invariants.sending(message.sender, message)
+        return super().send(message)
+
+    def address_of(self, member: Member, now: float) -> str:
+        return ""  # the product would look at the real host's interfaces
+
+
+class _TracedLog:
+    def __init__(self, server: "SocketServer") -> None:
+        self._server = server
+
+    def info(self, event: str, **values: object) -> None:
+        self._server.logged[event] += 1
+        self._server.env.record(self._server.name, f"log: {event}", values)
+
+    debug = warning = error = info
+
+
+class _Idle:
+    """Replaces the bootstrap protocol and the discovery of servers, which open sockets of their own."""
+
+    def run_once(self, now: float) -> None:
+        pass
+
+
 class SocketServer(VirtualServer):
     """Faults: `crash` and `start`, `pause` and `resume`, and `socket.disconnect`."""
 
     def __init__(
-        self, env: Environment, name: str, rng: SeededRandom, switch: Switch, address: str, options: ServerOptions
+        self,
+        env: Environment,
+        contact: Contact,
+        rng: SeededRandom,
+        switch: Switch,
+        listed: Sequence[Contact],
+        options: ServerOptions,
     ) -> None:
-        super().__init__(env, name, rng)
+        """`listed` are the servers in its configuration file."""
+        super().__init__(env, contact.name, rng)
         self.clock = Clock(env.schedule, START, 1.0, EPOCH + START)
-        self.address = address
+        self.contact = contact
+        self.address = contact.client_address
         self.options = options
         self.socket: VirtualClientSocket
+        self.logged: Counter[str] = Counter()
+        """How often each event was logged."""
         self.on_applied: Callable[[Machine], None] = lambda machine: None
         self._switch = switch
+        self._listed = listed
+
+    @property
+    def cluster_id(self) -> str:  # type: ignore[override]
+        return self._links.cluster_id
 
     @property
     def machine(self) -> Machine:
@@ -72,17 +138,40 @@ class SocketServer(VirtualServer):
         self.writer.log.close()
         self._end()
 
+    def _start(self, store: LogStore) -> None:
+        super()._start(store)
+        self._links.follow_roster()
+
     def _assemble(self, store: LogStore, machine: Machine) -> None:
-        self.cluster_id = store.identity.cluster_id
+        contact, rng = self.contact, self._rng.branch(f"peers-{self.incarnation}")
+        self._identity = store.identity
         self.socket = VirtualClientSocket(self._switch, self.name, self.address, self._wake, lambda: self.paused)
+        self._peer_sockets = VirtualPeerSockets(
+            self._switch, self.name, contact.raft_address, contact.public_key, rng, self._wake, lambda: self.paused
+        )
         super()._assemble(store, machine)
-        self.parts.levels.supported_by = lambda member: self.options.level  # type: ignore[method-assign]
-        self.node.on_configuration = self._configuration_changed
+        parts, deps, idle = self.parts, self._last_deps, cast(Any, _Idle())
+        parts.levels.supported_by = lambda member: self.options.level  # type: ignore[method-assign]
+        self._peers = PeerHandler(parts, deps, store, Handshake(parts.node, deps, parts.levels, idle), idle)
 
     def _deps(self) -> Deps:
-        deps, socket = super()._deps(), cast(ClientSocket, self.socket)
-        answers = SocketReplies(socket, deps.server_metrics, deps.answer_cache)
-        return dataclasses.replace(deps, requests=socket, replies=answers)
+        deps, socket, log = super()._deps(), cast(ClientSocket, self.socket), cast(Log, _TracedLog(self))
+        roster, sockets = Roster(self.contact.public_key, self._listed), cast(Any, self._peer_sockets)
+        self._links = _WatchedLinks(
+            sockets, sockets, roster, deps.resolver, deps.server_metrics, log, cluster_id=self._identity.cluster_id
+        )
+        self._links.env, self._links.name = self.env, self.name
+        hello = introduction(deps.settings, self.id, self._identity.boot)
+        self._last_deps = dataclasses.replace(
+            deps,
+            hello=msgspec.structs.replace(hello, level=self.options.level),
+            links=self._links,
+            roster=roster,
+            log=log,
+            requests=socket,
+            replies=SocketReplies(socket, deps.server_metrics, deps.answer_cache),
+        )
+        return self._last_deps
 
     def _budget(self) -> Budget:
         return dataclasses.replace(self.options.budget)
@@ -91,6 +180,7 @@ class SocketServer(VirtualServer):
         return dataclasses.replace(
             super()._settings(),
             cluster_name="dc1",
+            raft_address=self.contact.raft_address,
             client_address=self.address,
             clients=self.options.clients,
             limits=self.options.limits,
@@ -98,12 +188,9 @@ class SocketServer(VirtualServer):
 
     def _close(self) -> None:
         self.socket.close()
+        self._peer_sockets.close()
         self.parts.clients.api.saving.close()
         super()._close()
-
-    def _configuration_changed(self) -> None:
-        if self.node.configuration is not None:
-            self.cluster_id = self.node.configuration.cluster_id
 
     def _leadership_changed(self) -> None:
         self.parts.clients.leadership_changed()
@@ -114,6 +201,8 @@ class SocketServer(VirtualServer):
 
     def _run_once(self) -> None:
         now, clients, node = self.now(), self.parts.clients, self.node
+        if self._peer_sockets.buffered:
+            self._peers.receive(self.now)
         inbox, self._inbox = self._inbox, []
         for action, arguments in inbox:
             action(*arguments)
@@ -128,13 +217,14 @@ class SocketServer(VirtualServer):
         if clients.awake:
             clients.publish(self.now)
         if self.snapshots.active:
-            self._pass_snapshots(now)
+            self._peers.advance_snapshots(now)
         if now >= self.maintenance.scrubbing.next_at:
             self.maintenance.run_once(now)
         if now >= self._next_tick_at:
             self._tick(now)
         is_behind = node.machine.applied < node.committed and node.behind
-        if clients.awake or is_behind or clients.has_backlog or (self.socket.buffered and clients.accepts_input):
+        has_input = self._peer_sockets.buffered or (self.socket.buffered and clients.accepts_input)
+        if clients.awake or is_behind or clients.has_backlog or has_input:
             self._wake()
         self._set_timer()
 
@@ -148,25 +238,10 @@ class SocketServer(VirtualServer):
     def _tick(self, now: float) -> None:
         self._next_tick_at = now + self.options.tick_s
         self.parts.clients.tick(now)
-        self._pass_snapshots(now)
-        peers = [member.id for member in self.node.members if member.id != self.id]
-        self.node.check_links(frozenset(filter(self.reaches, peers)), now)
-        self.node.resync.run_once(now)
-        self.parts.heartbeats.run_once()
+        self._peers.advance_snapshots(now)
+        self._peers.tick(now)
         self.maintenance.tick(now)
 
     def _completed(self, completion: Completion) -> None:
         if not (isinstance(completion, LogRead) and self.parts.log_reader.taken(completion)):
             super()._completed(completion)
-
-    def _receive(self, message: PeerMessage) -> None:
-        if not isinstance(message, AgentHeartbeats):
-            super()._receive(message)
-        elif message.receiver == self.id:
-            self.parts.heartbeats.taken(message, self.now())
-
-    def send(self, message: PeerMessage) -> bool:
-        if isinstance(message, AgentHeartbeats):
-            receiver = message.receiver
-            return self.reaches(receiver) and self.env.network.send(self.name, server_name(receiver), message)
-        return super().send(message)

@@ -8,19 +8,12 @@ keep up with the oracle. Budgets, pages and rings are tiny, so that a small work
 import asyncio
 import contextlib
 import dataclasses
-import logging
 import time
-import traceback
-from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TextIO
 from unittest import mock
 
 from coordd.errors import CoorddError
-from coordd.messages import write_batch
-from coordd.messages.codec import decode_reply
-from coordd.messages.local import decode_local_request
 from coordd.server.runtime.tasks import Budget
 from coordd.state.stream import catalog, changelog, key_log
 from coordd_agent.keys import replicas
@@ -29,11 +22,10 @@ from tests.correctness.sim.agents import readers, views
 from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, TUNING, SimulatedCluster
 from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults
 from tests.correctness.sim.agents.host import SimulatedHost
-from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.correctness.sim.agents.readers import Reader
+from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.agents.workload import TEAM, Workload
-from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.randomness import SeededRandom
 
 HEALTHY_S, FAILOVER_S, BOOTSTRAP_S = 2.0, 10.0, 20.0
@@ -55,18 +47,6 @@ _READERS: tuple[tuple[type[Reader], tuple[views.Subject, ...]], ...] = (
     (readers.Watcher, (views.ETCD_KEYS,)),
     (readers.RangeReader, (views.ETCD_KEYS,)),
 )
-
-
-@dataclass
-class Outcome:
-    violations: dict[str, str] = field(default_factory=dict)
-    """The first violation of each reader or agent."""
-    counts: Counter[str] = field(default_factory=Counter)
-    cpu_s: float = 0.0
-
-    @property
-    def failure(self) -> str:
-        return "; ".join(f"{subject} {violation}" for subject, violation in self.violations.items())
 
 
 @dataclass(frozen=True)
@@ -100,31 +80,24 @@ class _Plan:
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     """Run a seed. An exception of a server or an agent counts as a violation."""
-    began, outcome, rng = time.process_time(), Outcome(), SeededRandom(f"progress/{seed}")
+    rng = SeededRandom(f"progress/{seed}")
     plan = _Plan.draw(rng.branch("plan"))
 
-    async def simulate() -> None:
+    async def simulate(outcome: Outcome) -> None:
         options = ServerOptions(budget=Budget(query=plan.query_budget, slice=200))
         tuning = _COMPACTING if plan.compacts_often else TUNING
         async with SimulatedCluster(3, seed=seed, options=options, tuning=tuning, trace_file=trace_file) as cluster:
             cluster.record("", str(plan))
-            with _tracing(cluster, frames=trace_file is not None):
+            with tracing(cluster, frames=trace_file is not None):
                 await _Simulation(cluster, plan, rng, outcome).run()
 
     with (
-        gc_disabled(),
         mock.patch.object(catalog, "MAX_ENTRIES", plan.page_entries),
         mock.patch.object(changelog, "MAX_ENTRIES", plan.changelog_entries),
         mock.patch.object(key_log, "MAX_BYTES", plan.key_log_bytes),
         mock.patch.object(replicas, "READS_PER_PAGE", 2),
     ):
-        try:
-            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-                runner.run(simulate())
-        except Exception as error:
-            outcome.violations["the run"] = f"raised {error!r}\n{''.join(traceback.format_exception(error))}"
-    outcome.cpu_s = time.process_time() - began
-    return outcome
+        return run_virtually(simulate)
 
 
 class _Simulation:
@@ -241,36 +214,3 @@ class _Simulation:
         if str(subject) not in self._outcome.violations:
             self._outcome.violations[str(subject)] = f"{violation} (at {self._cluster.schedule.now:.1f} s)"
             self._cluster.record("FAIL", f"{subject} {violation}")
-
-
-class _LogTracer(logging.Handler):
-    def __init__(self, cluster: SimulatedCluster) -> None:
-        super().__init__()
-        self._cluster = cluster
-
-    def emit(self, record: logging.LogRecord) -> None:
-        loop = asyncio._get_running_loop()
-        host = next((name for name, host in self._cluster.hosts.items() if host.up and host.loop is loop), "")
-        self._cluster.record(host, f"log: {record.getMessage()} {getattr(record, 'facts', '')}")
-
-
-@contextlib.contextmanager
-def _tracing(cluster: SimulatedCluster, *, frames: bool) -> Iterator[None]:
-    """Add the agents' logs to the trace, and with `frames` all messages from and to clients."""
-
-    def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
-        if frame[1:4] == write_batch.TAG:
-            cluster.record(sender, f"to {receiver}", write_batch.decode_batch(frame))
-            return
-        message = decode_local_request(frame) if is_request else decode_reply(frame)
-        if type(message.body).__name__ != "Info":  # it has the process's memory usage
-            cluster.record(sender, f"to {receiver}", message)
-
-    if frames:
-        cluster.switch.on_send = on_send
-    handler = _LogTracer(cluster)
-    logging.getLogger().addHandler(handler)
-    try:
-        yield
-    finally:
-        logging.getLogger().removeHandler(handler)

@@ -1,15 +1,19 @@
 """Tests of the harness itself: each listener answers, and each fault has its effect."""
 
 import asyncio
+import math
 import time
 import uuid
 
 import pytest
 
 from coordd.errors import DeniedError, RequestError
+from coordd.messages.client import PROTOCOL_VERSION, Request, ServersRequest
+from coordd.messages.codec import encode_request
 from coordd.messages.command import Register, ServiceDefinition
 from coordd_agent.etcd.connection import wire
 from tests.correctness.sim.agents.cluster import SimulatedCluster
+from tests.correctness.sim.agents.connections import VirtualConnection
 from tests.correctness.sim.agents.grpc import GrpcError
 from tests.support.waiting import eventually
 
@@ -62,6 +66,18 @@ async def test_partitioned_client_loses_its_connection_and_reconnects(cluster: S
     assert not client.connected
     cluster.network.heal()
     assert await client.kv_get("a")
+
+
+async def test_connections_to_one_server_are_independent(cluster: SimulatedCluster) -> None:
+    busy, idle = (VirtualConnection(cluster.switch, "h1", cluster.leader.address, cluster.rng) for _ in range(2))
+    await eventually(lambda: busy.up and idle.up)
+    assert busy.send(encode_request(Request(PROTOCOL_VERSION, 1, "", 1000, ServersRequest())))
+    await eventually(lambda: busy.receive(1))
+    await asyncio.sleep(2)
+    assert (busy.silence_s(), idle.silence_s()) == (pytest.approx(2, abs=0.01), math.inf)
+    busy.close()
+    await eventually(lambda: cluster.leader.socket.clients == ["h1"])
+    assert idle.up
 
 
 async def test_paused_agent_answers_after_it_resumes(cluster: SimulatedCluster) -> None:
