@@ -153,6 +153,13 @@ JOBS = (
     third_party("helm", "the Helm chart on a real Kubernetes", f".ci/with-podman {CLIENTS} helm", packages=ENGINES),
     third_party("kubernetes-day", "a day of Kubernetes' controllers", f"{CLIENTS} kubernetes-day", packages=ENGINES),
     third_party("kubernetes-large", "Kubernetes with much data", f"{CLIENTS} kubernetes-large", packages=ENGINES),
+    third_party(
+        "partial-failures",
+        "a bad server or link costs no lock and no healthy instance, on real networks",
+        f"{BENCH}.faults --products coordd --jobs 3",
+        f"{BENCH}.faults --products etcd consul --faults killed download-20 --seconds 15",
+        packages="nftables",
+    ),
     extended(
         "benchmarks",
         "short runs without thresholds, to check that the benchmarks work",

@@ -33,7 +33,7 @@ from tests.support.packages import LEFT_OUT, LeftOutError
 from tests.support.waiting import TIMEOUT_S
 
 _FORK = multiprocessing.get_context("fork")
-_STAGGER_S, _BURST_STAGGER_S = 1.0, 6.0
+_STAGGER_S, _BURST_STAGGER_S = 1.0, 10.0
 """The time between the faults of a wave. An election or a burst should have the CPU to itself."""
 
 
@@ -42,7 +42,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--products", nargs="+", default=list(PRODUCTS), choices=list(PRODUCTS))
     parser.add_argument("--faults", nargs="+", default=list(FAULTS), choices=list(FAULTS))
     parser.add_argument("--repeats", type=int, default=1, help="trials of each fault; the table shows the worst")
-    parser.add_argument("--jobs", type=int, default=5, help="clusters that run at the same time")
+    parser.add_argument("--jobs", type=int, default=5, help="clusters at the same time; half as many for bursts")
     parser.add_argument(
         "--seconds",
         type=float,

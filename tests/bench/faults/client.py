@@ -53,18 +53,16 @@ def _repeat(interval_s: float, event: str, request: Callable[[], object]) -> Non
 def _watch(service: str) -> None:
     """Report each change of a service's addresses. A query that fails says nothing about them."""
     query, last = DNSRecord.question(f"{service}.service.consul").pack(), None
-    with socket.socket(type=socket.SOCK_DGRAM) as resolver:
-        resolver.connect(("127.0.0.1", DNS_PORT))
-        resolver.settimeout(1.0)
-        while True:
-            with contextlib.suppress(OSError):
-                resolver.send(query)
-                response = DNSRecord.parse(resolver.recv(4096))
-                addresses = sorted(str(record.rdata) for record in response.rr)
-                if response.header.rcode in (RCODE.NOERROR, RCODE.NXDOMAIN) and addresses != last:
-                    _emit("dns", service=service, addresses=addresses)
-                    last = addresses
-            time.sleep(_DNS_INTERVAL_S)
+    while True:
+        with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as resolver:
+            resolver.settimeout(1.0)
+            resolver.sendto(query, ("127.0.0.1", DNS_PORT))
+            response = DNSRecord.parse(resolver.recv(4096))
+            addresses = sorted(str(record.rdata) for record in response.rr)
+            if response.header.rcode in (RCODE.NOERROR, RCODE.NXDOMAIN) and addresses != last:
+                _emit("dns", service=service, addresses=addresses)
+                last = addresses
+        time.sleep(_DNS_INTERVAL_S)
 
 
 def _renew(agent: HttpApi, session: str) -> None:

@@ -79,10 +79,12 @@ FAULTS = {
 
 
 def plan_waves(faults: Sequence[str], jobs: int) -> list[list[str]]:
-    """Divide faults into waves that run at the same time. Bursts load the CPU and the disk, so they stay apart."""
+    """Divide faults into waves that run at the same time. Bursts load the CPU and the disk, so they run apart from
+    the other faults, and only half as many at once.
+    """
     waves = []
-    for has_burst in (False, True):
+    for has_burst, size in ((False, jobs), (True, max(1, jobs // 2))):
         alike = [fault for fault in faults if (FAULTS[fault].burst is not None) == has_burst]
-        count = math.ceil(len(alike) / jobs)
+        count = math.ceil(len(alike) / size)
         waves += [alike[first::count] for first in range(count)]
     return waves

@@ -40,6 +40,8 @@ class Product(ABC):
     peer_port: ClassVar[int]
     client_port: ClassVar[int]
     """The servers' port for agents, or for etcd's clients."""
+    loss_delay_s: ClassVar[float] = 0.0
+    """How long after an outage a lock may still look held, although its holder has stopped renewing it."""
 
     def __init__(self, directory: Path, source: Path) -> None:
         """`source` is the checkout of coordd to run."""
@@ -157,6 +159,7 @@ def _enable_access_control(servers: Sequence[LocalServer]) -> None:
 
 class Consul(ProductWithAgents):
     peer_port = client_port = 8300
+    loss_delay_s = 2 * TTL_S + 2
 
     @staticmethod
     def download() -> Mapping[str, Path]:

@@ -75,7 +75,8 @@ def check_delay(hosts: Mapping[str, Events]) -> float:
     """Return the longest time from a failed check until another host stopped resolving its instance for good."""
     delays = []
     for owner, events in hosts.items():
-        failed_at = next((event["start"] for event in successes(events, "check")), None)
+        # Consul's agent responds only after it has synced the check, so the request may time out and still count.
+        failed_at = next((event["start"] for event in events if event["event"] == "check"), None)
         if failed_at is None:
             return math.inf
         for watcher in hosts.keys() - {owner}:

@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -108,7 +108,7 @@ def _warm_up(product: Product) -> Target:
     """Wait, and return the leader and the follower that the clients have used most meanwhile."""
     before = {server: network.bytes_from_clients(server) for server in SERVERS}
     time.sleep(_WARM_UP_S)
-    traffic: Mapping[Host, int] = {server: network.bytes_from_clients(server) - before[server] for server in SERVERS}
+    traffic = {server: network.bytes_from_clients(server) - before[server] for server in SERVERS}
     leader = wait_for(product.find_leader, "a leader")
     follower = max((server for server in SERVERS if server != leader), key=traffic.__getitem__)
     return Target(leader, follower, product.peer_port, product.client_port)
@@ -133,11 +133,14 @@ def _measure(trial: Trial, product: Product, load: _Load) -> Result:
         repaired = time.monotonic()
     with contextlib.suppress(AssertionError):  # a product that does not recover is a result too
         wait_for(lambda: load.has_recovered(repaired), timeout_s=_RECOVERY_S)
-    end, hosts = time.monotonic(), load.events()
+    end = time.monotonic()
+    outage_s = max(results.longest_outage(events, start, end) for events in load.events().values())
+    time.sleep(max(0.0, start + outage_s + product.loss_delay_s - end))
+    hosts = load.events()
     # The last writes of the fault are left out: those that fail may not have timed out yet.
     last_counted = max(repaired - stores.TIMEOUT_S, start + 1)
     return Result(
-        max(results.longest_outage(events, start, end) for events in hosts.values()),
+        outage_s,
         results.failed_percent(hosts.values(), start, last_counted),
         *load.count_losses(),
         instances_lost=len(results.missing_instances(hosts, start)) if load.has_agents else None,
