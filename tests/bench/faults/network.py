@@ -89,13 +89,13 @@ def signalled(host: Host, number: signal.Signals) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def dropped(*matches: str) -> Iterator[None]:
+def dropped(*matches: str, verdict: str = "drop") -> Iterator[None]:
     """Drop the packets that one of these nftables expressions matches.
 
     The receiver drops them, because a rule at the sender would report an error to its socket.
     """
     chain = "add table ip fault; add chain ip fault incoming { type filter hook input priority 0; }"
-    rules = [f"add rule ip fault incoming iifname eth0 {match} drop" for match in matches]
+    rules = [f"add rule ip fault incoming iifname eth0 {match} {verdict}" for match in matches]
     for host in HOSTS:
         _run(*host.prefix, "nft", "; ".join([chain, *rules]))
     yield

@@ -14,7 +14,7 @@ from coordd.messages.command import AclBootstrap, AclPutPolicy, AclPutToken
 from coordd.processes.children import Daemon, clean_environment, daemon_command, program
 from coordd.testing.programs import LocalAgent, LocalServer
 from coordd.testing.readiness import Metrics
-from tests.bench.faults.network import CLIENTS, SERVERS, Host
+from tests.bench.faults.network import CLIENTS, SERVERS, Host, dropped
 from tests.bench.faults.stores import DNS_PORT, ETCD_PORT, HTTP_PORT, TOKEN, HttpApi
 from tests.bench.faults.workload import FAILING, HEALTHY, HELD, TTL_S, lock_name
 from tests.compat.differential.programs import RELEASE
@@ -168,11 +168,19 @@ class Consul(ProductWithAgents):
     def start(self) -> None:
         for host in SERVERS:
             self._start_agent(host, server=True, bootstrap_expect=len(SERVERS))
-        wait_for(lambda: self._agent(SERVERS[0]).try_call("GET", "/v1/status/leader"), "a leader")
-        for host in CLIENTS:
-            # By default each DNS query goes to a server, which would add to the load on a bad link.
-            self._start_agent(host, dns_config={"use_cache": True})
-        self._wait_for_nodes()
+        leader = wait_for(lambda: self._agent(SERVERS[0]).try_call("GET", "/v1/status/leader"), "a leader")
+        servers = sorted(SERVERS, key=lambda server: not leader.startswith(f"{server.address}:"))
+        # An agent keeps its server for two minutes or more. New agents tend to choose the same one, which a fault
+        # would mostly miss. So they are spread as in a fleet, with the first at the leader.
+        others = [
+            f"ip saddr {host.address} ip daddr != {server.address} tcp dport {self.client_port}"
+            for host, server in zip(CLIENTS, servers, strict=True)
+        ]
+        with dropped(*others, verdict="reject with tcp reset"):
+            for host in CLIENTS:
+                # By default each DNS query goes to a server, which would add to the load on a bad link.
+                self._start_agent(host, dns_config={"use_cache": True})
+            self._wait_for_nodes()
 
     def _start_agent(self, host: Host, **settings: object) -> None:
         config = {
