@@ -11,7 +11,11 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 
+from coordd.messages import write_batch
+from coordd.messages.client import AgentBeat
+from coordd.messages.codec import decode_request
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.server import SocketServer
@@ -21,7 +25,12 @@ from tests.correctness.sim.randomness import SeededRandom
 HEALTHY_HOSTS = 2
 """The first hosts are healthy in the second phase. Any others are cut off from the servers."""
 _DURATIONS_S = (0.2, 1.0, 3.5, 8.0)
-CONGESTED_BITS_PER_S, CONGESTED_QUEUE_S = 64_000, 0.4
+_HEARTBEAT_WAIT_S = 1.5
+_CONGESTED = 64_000, 0.4
+"""Bits per second, and the delay of the full queue."""
+_CONGESTING = (256_000, 0.1), (128_000, 0.1), _CONGESTED
+CONGESTING_S = 3.0
+"""The time from the first of these steps to the last."""
 
 
 class ServerFaults:
@@ -50,9 +59,8 @@ class ServerFaults:
             "client port blocked for one agent": lambda server: switch.block(
                 server.name, CLIENT_PORT, [rng.choice(list(cluster.hosts))]
             ),
-            "congested uplink": lambda server: switch.limit(
-                switch.uplinks, server.name, CONGESTED_BITS_PER_S, CONGESTED_QUEUE_S
-            ),
+            "congested uplink": lambda server: switch.limit(switch.uplinks, server.name, *_CONGESTED),
+            "gradually congested uplink": self._congest_gradually,
             "MTU black hole": lambda server: switch.drop_large_packets(server.name),
         }
         """After these faults the server may still lead."""
@@ -77,8 +85,37 @@ class ServerFaults:
         server.pause()
         return server.resume
 
+    def _congest_gradually(self, server: SocketServer) -> Undo:
+        """Congest the uplink in steps, so that adaptive timeouts can follow it."""
+        switch, loop = self._cluster.switch, asyncio.get_running_loop()
+        limit, step_s = partial(switch.limit, switch.uplinks, server.name), CONGESTING_S / (len(_CONGESTING) - 1)
+        timers = [loop.call_later(number * step_s, limit, *step) for number, step in enumerate(_CONGESTING) if number]
+        return _undo_all(limit(*_CONGESTING[0]), *(timer.cancel for timer in timers))
+
     def _block_outgoing(self, server: SocketServer, peers: list[str]) -> Undo:
         return _undo_all(*(self._cluster.switch.block(peer, PEER_PORT, [server.name]) for peer in peers))
+
+
+async def wait_for_heartbeat(cluster: SimulatedCluster, servers: list[SocketServer]) -> SocketServer | None:
+    """Return the first of these servers to which an agent sends a heartbeat, at that moment, or None.
+
+    A fault that begins then is the worst for the agent's node: its last heartbeat is an interval old.
+    """
+    names, receivers, on_send = {server.name for server in servers}, asyncio.Queue[str](), cluster.switch.on_send
+
+    def watch(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
+        on_send(sender, receiver, frame, is_request)
+        if receiver in names and frame[1:4] != write_batch.TAG and isinstance(decode_request(frame).body, AgentBeat):
+            receivers.put_nowait(receiver)
+
+    cluster.switch.on_send = watch
+    try:
+        async with asyncio.timeout(_HEARTBEAT_WAIT_S):
+            return cluster.servers[await receivers.get()]
+    except TimeoutError:
+        return None
+    finally:
+        cluster.switch.on_send = on_send
 
 
 def _undo_all(*steps: Undo) -> Undo:

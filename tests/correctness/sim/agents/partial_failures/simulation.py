@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from typing import TextIO
 
 from tests.correctness.sim.agents.cluster import SimulatedCluster
-from tests.correctness.sim.agents.faults import ServerFaults
+from tests.correctness.sim.agents.faults import ServerFaults, wait_for_heartbeat
 from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract
 from tests.correctness.sim.agents.partial_failures.neighbours import Burst, exceed_mtu, write_steadily
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
 from tests.correctness.sim.randomness import SeededRandom
 
 _BURST = "bulk neighbour"
-_CONGESTION, _BLACK_HOLE = "congested uplink", "MTU black hole"
+_CONGESTION, _BLACK_HOLE = "gradually congested uplink", "MTU black hole"
 _EXTRA_WEIGHTS = {
     _BURST: 3,
     _CONGESTION: 2,
@@ -32,6 +32,8 @@ _BURST_SIZES = ((128, 100_000), (64, 200_000), (24, 500_000))
 class _Plan:
     fault: str
     hits_leader: bool
+    at_heartbeat: bool
+    """Whether the fault begins just as the server gets an agent's heartbeat."""
     heals_after_s: float | None
     hosts: int
     has_acls: bool
@@ -46,10 +48,11 @@ class _Plan:
         return cls(
             fault=fault,
             hits_leader=rng.happens(0.3 if "dropped" in fault else 0.7),
+            at_heartbeat=rng.happens(0.7),
             heals_after_s=rng.uniform(0.5, 10.0) if rng.happens(0.25) else None,
             hosts=2 if fault == _BURST else rng.choice([2, 3, 3]),
             has_acls=rng.happens(0.5),
-            writes_per_s=rng.choice([20, 20, 0] if fault == _CONGESTION else [0, 0, 0, 5]),
+            writes_per_s=rng.choice([20, 20, 0] if "congested" in fault else [0, 0, 0, 5]),
             above_mtu=rng.choice(["GET", "PUT"]) if fault == _BLACK_HOLE or rng.happens(0.1) else "",
         )
 
@@ -82,7 +85,8 @@ async def _simulate(cluster: SimulatedCluster, rng: SeededRandom, outcome: Outco
             outcome.scenario = f"{burst} on {hosts[0].name}"
             await asyncio.gather(burst.run(cluster, hosts[0], contract), asyncio.sleep(OBSERVE_S))
         else:
-            server = cluster.leader if plan.hits_leader else rng.choice(cluster.followers)
+            servers = [cluster.leader] if plan.hits_leader else cluster.followers
+            server = (await wait_for_heartbeat(cluster, servers) if plan.at_heartbeat else None) or rng.choice(servers)
             outcome.scenario = f"{'leader' if plan.hits_leader else 'follower'} {server.name}: {plan.fault}"
             cluster.record(server.name, f"fault: {plan.fault}")
             undo = faults[plan.fault](server)

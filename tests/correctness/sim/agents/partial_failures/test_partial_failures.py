@@ -1,4 +1,4 @@
-"""One fixed scenario for each way in which a single server, link or neighbour has cost others their
+"""One fixed scenario for each way in which a single server, link or neighbour can cost others their
 locks. Times are virtual."""
 
 import asyncio
@@ -8,12 +8,9 @@ from typing import Any
 import pytest
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.messages import write_batch
-from coordd.messages.client import AgentBeat
-from coordd.messages.codec import decode_request
 from coordd.messages.query import ListChecks
 from tests.correctness.sim.agents.cluster import SimulatedCluster
-from tests.correctness.sim.agents.faults import CONGESTED_BITS_PER_S, ServerFaults
+from tests.correctness.sim.agents.faults import CONGESTING_S, ServerFaults, wait_for_heartbeat
 from tests.correctness.sim.agents.partial_failures.contract import OBSERVE_S, RESUME_S, Contract
 from tests.correctness.sim.agents.partial_failures.neighbours import Burst, exceed_mtu, write_steadily
 from tests.correctness.sim.agents.server import SocketServer
@@ -55,15 +52,11 @@ async def test_burst_of_large_values_is_sent_once_and_costs_no_lock(cluster: Sim
 
 
 async def test_leader_with_a_congested_uplink_is_replaced(cluster: SimulatedCluster) -> None:
-    """The link gets worse in steps, so that no sudden delay exceeds the adaptive election timeout."""
     async with Contract(cluster) as contract:
         contract.spawn(write_steadily(cluster, 20))
         congested = cluster.leader
-        for factor in (4, 2):
-            cluster.switch.limit(cluster.switch.uplinks, congested.name, factor * CONGESTED_BITS_PER_S, 0.1)
-            await asyncio.sleep(1.5)
-        inject(cluster, "congested uplink", congested)
-        await asyncio.sleep(RESUME_S)
+        inject(cluster, "gradually congested uplink", congested)
+        await asyncio.sleep(CONGESTING_S + RESUME_S)
         if not cluster.has_leader or cluster.leader is congested:
             contract.fail("the leader", f"was not replaced within {RESUME_S} s")
         await asyncio.sleep(OBSERVE_S - RESUME_S)
@@ -72,20 +65,13 @@ async def test_leader_with_a_congested_uplink_is_replaced(cluster: SimulatedClus
 
 
 async def test_follower_that_cannot_send_to_the_leader_fails_no_node(cluster: SimulatedCluster) -> None:
-    """The fault begins just as the follower gets a heartbeat, so the leader's last one is an interval old."""
-    relays: asyncio.Queue[SocketServer] = asyncio.Queue()
-
-    def on_send(sender: str, receiver: str, frame: bytes, is_request: bool) -> None:
-        is_to_follower = receiver in cluster.servers and not cluster.servers[receiver].leads
-        if is_to_follower and frame[1:4] != write_batch.TAG and isinstance(decode_request(frame).body, AgentBeat):
-            relays.put_nowait(cluster.servers[receiver])
-
     for name in ("h3", "h4"):
         await cluster.start_agent(name)
     async with Contract(cluster) as contract:
         await asyncio.sleep(2)
-        cluster.switch.on_send = on_send
-        inject(cluster, "outgoing peer connections dropped", await asyncio.wait_for(relays.get(), RESUME_S))
+        follower = await wait_for_heartbeat(cluster, cluster.followers)
+        assert follower is not None, "all agents send their heartbeats to the leader"
+        inject(cluster, "outgoing peer connections dropped", follower)
         await asyncio.sleep(2 * RESUME_S)
     assert contract.violations == {}
 
