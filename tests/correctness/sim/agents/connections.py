@@ -180,8 +180,11 @@ class VirtualConnection:
     def send_all(self, messages: list[bytes]) -> list[int]:
         return [position for position, message in enumerate(messages) if not self.send(message)]
 
-    def receive(self, max_messages: int) -> list[bytes]:
-        frames = [self._received.popleft() for _ in range(min(max_messages, len(self._received)))]
+    def receive(self, max_messages: int, max_bytes: float = math.inf) -> list[bytes]:
+        frames: list[bytes] = []
+        while self._received and len(frames) < max_messages and max_bytes > 0:
+            frames.append(self._received.popleft())
+            max_bytes -= len(frames[-1])
         if self._endpoint is not None:
             for frame in frames:
                 self._endpoint.mark_read(frame)

@@ -5,17 +5,14 @@ A server opens one connection to each peer for each lane, and only sends on it. 
 """
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
-from coordd.transport.peers import Peer
+from coordd.transport.peers import QUEUES, Lane, Peer
 from coordd.types import ServerId
 from tests.correctness.sim.agents.switch import Route, Switch
 from tests.correctness.sim.agents.tcp import MAX_RECONNECT_S, MIN_RECONNECT_S, Endpoint, SocketOptions
 from tests.correctness.sim.randomness import SeededRandom
 
-_RAFT_LANE = False
-_LANES: dict[Hashable, int] = {_RAFT_LANE: 64, True: 8}
-"""The length of each lane's queue, by the last argument of `PeerSockets.send`."""
 _RECEIVE_QUEUE = 64
 
 
@@ -42,7 +39,7 @@ class VirtualPeerSockets:
         self._rng = rng
         self._on_readable = on_readable
         self._peers: dict[ServerId, Peer] = {}
-        self._dealers: dict[ServerId, dict[Hashable, _Dealer]] = {}
+        self._dealers: dict[ServerId, dict[Lane, _Dealer]] = {}
         self._incoming: list[Endpoint] = []
         switch.listeners[address] = self
 
@@ -57,12 +54,12 @@ class VirtualPeerSockets:
             if server not in self._dealers:
                 self._dealers[server] = {
                     lane: _Dealer(self, peer, queue, self._rng.branch(self._rng.getrandbits(64)))
-                    for lane, queue in _LANES.items()
+                    for lane, queue in QUEUES.items()
                 }
         self._peers = dict(peers)
         return {}
 
-    def send(self, server: ServerId, frame: bytes, lane: Hashable = _RAFT_LANE) -> bool:
+    def send(self, server: ServerId, frame: bytes, lane: Lane = Lane.RAFT) -> bool:
         endpoint = self._dealers[server][lane].endpoint if server in self._dealers else None
         return endpoint is not None and endpoint.send(frame)
 
@@ -83,7 +80,7 @@ class VirtualPeerSockets:
         return frozenset()
 
     def connected_peers(self) -> frozenset[ServerId]:
-        endpoints = ((server, dealers[_RAFT_LANE].endpoint) for server, dealers in self._dealers.items())
+        endpoints = ((server, dealers[Lane.RAFT].endpoint) for server, dealers in self._dealers.items())
         return frozenset(server for server, endpoint in endpoints if endpoint is not None and endpoint.is_writable)
 
     def open_endpoint(self, route: Route, key: str, rng: SeededRandom) -> Endpoint:

@@ -86,8 +86,12 @@ async def test_small_requests_pass_an_mtu_black_hole_at_the_leader(cluster: Simu
     assert contract.violations == {}
 
 
-async def test_check_result_is_as_fast_as_a_key_after_the_leader_freezes(cluster: SimulatedCluster) -> None:
+@pytest.mark.parametrize("writer", ["h1", "h2"], ids=["registered agent", "agent without sequence numbers"])
+async def test_check_result_is_as_fast_as_a_key_after_the_leader_freezes(
+    cluster: SimulatedCluster, writer: str
+) -> None:
     host = cluster.hosts["h1"]
+    await cluster.hosts[writer].http("PUT", "/v1/kv/a", b"0")
     await host.http("PUT", "/v1/agent/check/register", {"Name": "disk", "TTL": "1h", "Status": "passing"})
     await asyncio.sleep(1)
     await host.http("PUT", "/v1/agent/check/pass/disk")  # so the agent has cached the token's permissions
@@ -100,7 +104,7 @@ async def test_check_result_is_as_fast_as_a_key_after_the_leader_freezes(cluster
     cluster.leader.pause()
     began = time.monotonic()
     assert (await host.http("PUT", "/v1/agent/check/fail/disk")).status == 200
-    assert (await host.http("PUT", "/v1/kv/a", b"1")).status == 200
+    assert (await cluster.hosts[writer].http("PUT", "/v1/kv/a", b"1")).status == 200
     key_s = time.monotonic() - began
     await eventually(is_critical)
     check_s = time.monotonic() - began
