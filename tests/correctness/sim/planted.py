@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.correctness.sim.agents import simulation
+from tests.correctness.sim.agents.partial_failures import simulation as partial_failures
 from tests.correctness.sim.agents.system import fix_hash_seed
-from tests.correctness.sim.bugs import BUGS, PROGRESS
+from tests.correctness.sim.bugs import BUGS, PARTIAL_FAILURES, PROGRESS
 from tests.correctness.sim.mutation import planted
 from tests.correctness.sim.parallel import map_forked
 from tests.correctness.sim.run import run
@@ -75,6 +76,8 @@ def _failure(bug: str, seed: int) -> str:
     """Run a seed of the simulation that can find this bug, and return its failure or ""."""
     if BUGS[bug].rule == PROGRESS:
         return simulation.run(seed).failure
+    if BUGS[bug].rule == PARTIAL_FAILURES:
+        return partial_failures.run(seed).failure
     return run(Options(seed, SIMULATED_S)).failure
 
 
