@@ -46,6 +46,10 @@ from coordd.raft.replica import Replica, Rng
 from coordd.raft.settings import RaftSettings
 from coordd.types import HardState, Index
 
+_EXIT_S = 1.0
+"""A connection that closes within this time of a response was closed by the peer. A bad link takes
+three seconds to time out."""
+
 
 class Raft:
     """The consensus core of one server.
@@ -220,14 +224,20 @@ class Raft:
         """Fall back to probing the follower: in-flight appends are probably lost."""
         leading = self.replica.leading
         progress = leading.peers.get(event.peer) if leading else None
-        if progress is not None and progress.state is ProgressState.REPLICATE:
+        if progress is None:
+            return
+        progress.has_exited |= now - progress.contact < _EXIT_S
+        if progress.state is ProgressState.REPLICATE:
             progress.probe()
             progress.probe_sent = True
 
     def _peer_connected(self, event: events.PeerConnected, now: float) -> None:
         leading = self.replica.leading
         progress = leading.peers.get(event.peer) if leading else None
-        if progress is not None and progress.state is ProgressState.PROBE:
+        if progress is None:
+            return
+        progress.has_exited = False
+        if progress.state is ProgressState.PROBE:
             progress.probe_sent = False
 
     # --- messages -----------------------------------------------------------------------------------------------------

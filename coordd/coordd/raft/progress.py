@@ -60,6 +60,8 @@ class Progress:
     """The priority that the follower reported. Until then the leader's own, which is neutral."""
     is_backing_off: bool = False
     """Whether its link has recently cost it the leadership (rule 114)."""
+    has_exited: bool = False
+    """Whether its connection closed too soon after a response to have timed out, and is still closed."""
     end: End = (0, 0)
     """The follower's acked (term, index) as of the last heartbeat, under this leader or an earlier
     one."""

@@ -15,7 +15,7 @@ from coordd.raft.lateness import Lateness
 from coordd.raft.log import RaftLog
 from coordd.raft.output import LogEvent, Output, ReadReady, Role
 from coordd.raft.progress import BAD_LINK, Progress
-from coordd.raft.quorum import VoterSets, voter_sets_of
+from coordd.raft.quorum import VoterSets, has_quorum, voter_sets_of
 from coordd.raft.settings import RaftSettings
 from coordd.raft.timing import Timing
 from coordd.types import Configuration, End, HardState, Index, LogSlice, LogWrite, ServerId, Term
@@ -395,6 +395,9 @@ class Replica:
         backoff doubles if that test fails."""
         if len(leading.round_sent) < _UNANSWERED_ROUNDS or (leading.transfer and leading.transfer.timeout_now_sent):
             return
+        exited = {peer for peer, progress in leading.peers.items() if progress.has_exited}
+        if not has_quorum(self.voter_sets, lambda server: server not in exited):
+            return  # no link could have kept the quorum
         if now >= self.backoff_until + self.backoff_s:
             self.backoff_s = _MIN_BACKOFF_S
         elif now >= self.backoff_until:

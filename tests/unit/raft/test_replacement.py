@@ -230,6 +230,48 @@ def test_rule_114_server_campaigns_at_once_if_its_longer_log_blocks_the_election
     assert (leader.role is Role.PRE_CANDIDATE) is is_needed
 
 
+@pytest.mark.parametrize(
+    ("closed", "reconnected", "backs_off"), [("bc", "", False), ("b", "", True), ("bc", "b", True)]
+)
+def test_rule_114_leader_does_not_back_off_if_its_quorum_has_exited(
+    closed: str, reconnected: str, backs_off: bool
+) -> None:
+    cluster, leader = with_leader()
+    cluster.isolate("a")
+    cluster.heartbeat("a")
+    for name in closed:
+        cluster.step("a", events.PeerUnreachable(sid(name)))
+    for name in reconnected:
+        cluster.step("a", events.PeerConnected(sid(name)))
+    cluster.run(2 * T)
+    assert leader.role is not Role.LEADER
+    assert (BACKING_OFF in leader.log_events) is backs_off
+
+
+def test_rule_114_leader_backs_off_if_its_connections_time_out() -> None:
+    cluster, leader = with_leader()
+    leader.replica.timing.heard_leader(3.0)
+    cluster.isolate("a")
+    cluster.run(2.9)
+    for server in (B, C):
+        cluster.step("a", events.PeerUnreachable(server))
+    cluster.run(T)
+    assert BACKING_OFF in leader.log_events
+
+
+def with_a_in_backoff(names: str = "abc") -> RaftCluster:
+    """Return a cluster in which b leads, and a is a follower in its backoff."""
+    cluster, _ = with_leader(names)
+    cluster.isolate("a")
+    while cluster.role("a") is Role.LEADER:
+        cluster.heartbeat("a")
+    cluster.drop()
+    cluster.heal()
+    establish_leader(cluster, "b")
+    cluster.run(0.2)
+    return cluster
+
+
 def test_rule_114_successor_has_space_and_a_good_link() -> None:
     _, leader = with_leader("abcd")
     b, c, d = map(leader.progress, "bcd")
@@ -252,13 +294,8 @@ def propose_bulk(cluster: RaftCluster, name: str) -> list[tuple[str, float]]:
 
 
 def test_rule_115_longer_timeout_precedes_small_appends_while_a_predecessor_backs_off() -> None:
-    cluster, _ = with_leader()
-    cluster.isolate("a")
-    while cluster.role("a") is Role.LEADER:
-        cluster.heartbeat("a")
-    cluster.drop()
-    cluster.heal()
-    leader = establish_leader(cluster, "b")
+    cluster = with_a_in_backoff()
+    leader = cluster["b"]
     assert propose_bulk(cluster, "b") == [("heartbeat", 3.0)] + [("append", 1)] * 4
     cluster.settle()
     cluster.run(6.5)
