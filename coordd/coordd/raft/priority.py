@@ -29,8 +29,9 @@ def reported(r: Replica, now: float) -> int:
 
 def ranks(r: Replica, leading: Leadership, now: float) -> dict[ServerId, int]:
     """Return each follower's rank: the number of distinct higher priorities among the healthy
-    voters."""
-    priorities = {progress.priority for progress in r.healthy_voters(leading, now)}
+    voters. One that has not been sent all committed entries may not campaign (rule 112), so no
+    follower waits for it."""
+    priorities = {progress.priority for progress in r.healthy_voters(leading, now) if progress.next > r.log.commit}
     return {
         peer: sum(priority > progress.priority for priority in priorities) for peer, progress in leading.peers.items()
     }

@@ -272,6 +272,33 @@ def with_a_in_backoff(names: str = "abc") -> RaftCluster:
     return cluster
 
 
+def test_rule_114_server_does_not_sit_out_for_one_that_lacks_committed_entries() -> None:
+    """c may not campaign (rule 112), so no request of c would end the sit-out."""
+    cluster = with_a_in_backoff()
+    cluster.step("b", events.PeerUnreachable(C))
+    cluster.replicate("b", "x")
+    cluster.heartbeat("b")
+    for heartbeat in cluster.sent(Heartbeat):
+        cluster.receive(heartbeat)
+    cluster.drop()
+    cluster.crash("b")
+    assert cluster["c"].replica.log.last < cluster["c"].replica.freshness.commit
+    cluster.run(2 * T)
+    assert cluster.role("a") is Role.LEADER
+
+
+def test_rule_59_114_lease_grant_holds_when_a_sit_out_ends() -> None:
+    cluster = with_a_in_backoff()
+    cluster.heartbeat_round("b")
+    cluster.receive(vote_request(3, "c", "a", pre=True))
+    roles = []
+    for _ in range(2):
+        cluster.advance(0.55 * T)
+        cluster.tick("a")
+        roles.append(cluster.role("a"))
+    assert roles == [Role.FOLLOWER, Role.PRE_CANDIDATE]
+
+
 def test_rule_114_successor_has_space_and_a_good_link() -> None:
     _, leader = with_leader("abcd")
     b, c, d = map(leader.progress, "bcd")
