@@ -26,7 +26,7 @@ _LAST_RESORT_TIMEOUTS = 8
 _UNANSWERED_ROUNDS = 3
 """A leader that is replaced with this many unconfirmed heartbeats has a bad link. One that was
 suspended, or whose disk stalled, has sent fewer."""
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 600.0, 4 * 3600.0
+MIN_BACKOFF_S, _MAX_BACKOFF_S = 600.0, 4 * 3600.0
 _SIT_OUT_TIMEOUTS = 10
 """In minimum election timeouts: enough for the others to find a leader late, and to elect another."""
 
@@ -399,7 +399,7 @@ class Replica:
         if not has_quorum(self.voter_sets, lambda server: server not in exited):
             return  # no link could have kept the quorum
         if now >= self.backoff_until + self.backoff_s:
-            self.backoff_s = _MIN_BACKOFF_S
+            self.backoff_s = MIN_BACKOFF_S
         elif now >= self.backoff_until:
             self.backoff_s = min(2 * self.backoff_s, _MAX_BACKOFF_S)
         self.backoff_until = now + self.backoff_s

@@ -15,7 +15,7 @@ than 32 KiB uncommitted, it counts as *saturated*:
 Other leaders do none of this, because it slows failover after a freeze.
 """
 
-from coordd.raft.replica import Leadership, Replica
+from coordd.raft.replica import MIN_BACKOFF_S, Leadership, Replica
 
 BULK_BYTES = 32 * 1024
 _HOLD_TIMEOUTS = 2
@@ -31,10 +31,11 @@ def became_leader(r: Replica, leading: Leadership, now: float) -> None:
 
 def update(r: Replica, leading: Leadership, now: float) -> None:
     """Decide whether the leader is cautious and saturated. Call this before each heartbeat."""
-    leading.is_cautious = leading.is_saturated and r.timing.is_raised
+    # Caution outlasts its cause only while heartbeats wait long enough to cause an election without it.
+    leading.is_cautious = leading.is_saturated and now - leading.confirmed_at > r.settings.election_timeout
     for peer, progress in leading.peers.items():
         is_awaited = peer == r.last_leader and not progress.acked_round and now < leading.predecessor_due
-        if is_awaited or progress.is_backing_off:
+        if is_awaited or (progress.is_backing_off and now - progress.contact < MIN_BACKOFF_S):
             leading.is_cautious = True
     if leading.is_cautious and leading.uncommitted_bytes > BULK_BYTES:
         leading.saturated_until = now + _HOLD_TIMEOUTS * r.settings.max_election_timeout

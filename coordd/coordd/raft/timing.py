@@ -108,11 +108,6 @@ class Timing:
             self._trip_due = now + self._interval / 2
             self._trips.append(trip)
 
-    @property
-    def is_raised(self) -> bool:
-        """Return whether recent measurements call for more than the floor."""
-        return self._announced > self._floor
-
     def announce(self, now: float, *, is_saturated: bool = False) -> float:
         """Return the timeout to announce in the next heartbeat. A saturated leader needs the ceiling
         (`saturation.py`)."""

@@ -159,6 +159,20 @@ def test_rule_115_writes_that_saturate_equal_links_change_the_leader_once(
     assert longest_pause(cluster, cluster.now - 5.0) < 2.5
 
 
+@seeds
+def test_rule_115_saturation_ends_on_distant_links_with_spare_bandwidth(seed: int) -> None:
+    cluster = LinkedCluster(3, seed)
+    slow_down(cluster, 0.025)
+    cluster.write_bytes, cluster.write_interval = 50_000, 0.5
+    cluster.crash("a")
+    cluster.run(3.0)
+    leader = cluster[cluster.leader]
+    assert leader.leading.is_saturated
+    cluster.run(12.0)
+    assert not leader.leading.is_saturated
+    assert leader.replica.election_timeout < 1.0
+
+
 def build_snapshot_queue(cluster: LinkedCluster) -> None:
     for cluster.snapshot_queue_s in (0.1, 0.2, 0.4, 0.6):
         cluster.run(0.5)

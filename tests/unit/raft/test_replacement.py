@@ -329,6 +329,14 @@ def test_rule_115_longer_timeout_precedes_small_appends_while_a_predecessor_back
     assert leader.replica.election_timeout == cluster["c"].replica.election_timeout == T
 
 
+def test_rule_115_caution_ends_if_the_predecessor_is_shut_down_in_its_backoff() -> None:
+    cluster = with_a_in_backoff()
+    cluster.crash("a")
+    cluster["b"].progress("a").contact -= 600.0
+    cluster.heartbeat_round("b")
+    assert propose_bulk(cluster, "b") == [("append", 4)]
+
+
 def test_rule_115_leader_is_not_cautious_after_a_transfer() -> None:
     cluster, _ = with_leader()
     cluster.step("a", events.TransferRequested(B))
