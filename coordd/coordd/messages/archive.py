@@ -43,7 +43,7 @@ class SaveRequest(Wire, frozen=True, tag="ss"):
     """Return the first chunk of the current state, or a later chunk of the same snapshot.
     Permission: acl:write. Reply: StateChunk, or Error `not-found` if this server has dropped the
     snapshot; start over then. A server that never had it redirects to the leader, or with `stale`
-    replies `busy`."""
+    replies `busy` while it is connected to the server that has it."""
 
     save: str = ""
     """Taken from the first reply; "" to begin."""

@@ -128,7 +128,7 @@ class Api:
         self.forwarder = forwarder
         self.list_watchers = ListWatchers(node, deps.requests, operator.overview.servers)
         self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
-        self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name)
+        self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name, deps.links.reaches)
         self._position = Position(deps.me)
         self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
             wire.Write: self._write,

@@ -10,11 +10,13 @@ harmless and cheap:
 - The first reply has no rows, and a repeated first request finds its save by the client's id.
 - A chunk that was just sent is not sent again on the same connection, where the copy would only
   delay the next chunk.
-- A server that does not have the save rejects the request with a retryable error.
+- A server that does not have the save rejects the request with a retryable error, unless the save's
+  server is down.
 """
 
 import uuid
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from coordd.messages.archive import EMPTY_PORTION, SaveRequest, StateChunk
 from coordd.server.consensus.node import Node
 from coordd.state.backups.export import Export
 from coordd.storage.snapshot_store import SOURCE_WAL_LIMIT_BYTES, wal_bytes
+from coordd.types import ServerId
 
 MOST = 2
 IDLE_S, MAX_IDLE_S = 30.0, 120.0
@@ -57,11 +60,12 @@ class _Save:
 class Saving:
     """The backups that clients are streaming from one server."""
 
-    def __init__(self, node: Node, directory: Path, cluster: str) -> None:
-        """Initialize. `directory` holds the state files."""
+    def __init__(self, node: Node, directory: Path, cluster: str, reaches: Callable[[ServerId], bool]) -> None:
+        """`directory` holds the state files. `reaches` returns whether a peer is connected."""
         self._node = node
         self._directory = directory
         self._cluster = cluster
+        self._reaches = reaches
         self._open: list[_Save] = []
         self._finished: deque[_Save] = deque(maxlen=_MAX_FINISHED)
         """Saves that hold no read and no slot any more, kept to answer late repeats."""
@@ -82,7 +86,8 @@ class Saving:
         path = self._directory / self._node.state_file
         export = Export(path, self._cluster, whole=request.whole)
         export.info = replace(export.info, time=export.info.time + lag)
-        save = _Save(uuid.uuid4().hex + self._name_suffix, token, request, export, path, wal_bytes(path), now)
+        name = f"{uuid.uuid4().hex}@{self._node.raft.replica.me}"
+        save = _Save(name, token, request, export, path, wal_bytes(path), now)
         self._open.append(save)
         return self._chunk(save, EMPTY_PORTION)
 
@@ -90,7 +95,7 @@ class Saving:
         """Return the next chunk, or repeat the last one. Raises: BusyError if another reply answers
         the request, NotFoundError, DamagedError, StorageError."""
         save = self._find(request.save)
-        if save is None and request.stale and not request.save.endswith(self._name_suffix):
+        if save is None and request.stale and self._is_of_live_peer(request.save):
             raise BusyError("another server has this backup stream: try that server")
         if save in self._open and request.number == save.number + 1:
             self._advance(save, now)
@@ -111,10 +116,9 @@ class Saving:
         for save in list(self._open):
             self._close(save)
 
-    @property
-    def _name_suffix(self) -> str:
-        """The end of the names of this server's saves, also of those before a restart."""
-        return f"@{self._node.raft.replica.me}"
+    def _is_of_live_peer(self, name: str) -> bool:
+        owner = ServerId(name.partition("@")[2])
+        return owner != self._node.raft.replica.me and self._reaches(owner)
 
     def _find(self, name: str) -> _Save | None:
         return next((save for save in (*self._open, *self._finished) if save.name == name), None)

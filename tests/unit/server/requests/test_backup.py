@@ -131,6 +131,14 @@ def test_request_for_the_save_of_another_server_is_sent_on(server: RequestHarnes
     chunk(server.request(SaveRequest(own, 1)))
 
 
+def test_stale_save_of_a_dead_server_starts_over_at_once(make_server: MakeServer) -> None:
+    server = make_server(servers=3)
+    request = SaveRequest(f"x@{server.peers[0]}", 1, stale=True)
+    assert code(server.request(request)) == "busy"
+    server.links.unreachable.add(server.peers[0])
+    assert code(server.request(request)) == "not-found"
+
+
 def test_follower_serves_only_stale_saves(make_server: MakeServer) -> None:
     server = make_server()
     server.request(write(KvPut("a", b"")))
