@@ -81,6 +81,8 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
         return keep_items(document)
 
     def keep_items(items: Json) -> Json:
+        if isinstance(items, Iterator):
+            items = list(items)  # converting them is not the filter's time
         end = thread_time_without_gc() + MAX_S
 
         def fits(item: Json) -> bool:
@@ -90,7 +92,7 @@ def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
 
         if isinstance(items, dict):
             return {name: item for name, item in items.items() if fits(item)}
-        return [item for item in items if fits(item)] if isinstance(items, list | Iterator) else items
+        return [item for item in items if fits(item)] if isinstance(items, list) else items
 
     return keep
 

@@ -141,6 +141,17 @@ def test_filter_length_and_run_time_are_limited() -> None:
     assert time.thread_time() - began < 1
 
 
+def test_time_limit_excludes_the_conversion_of_items(monkeypatch: pytest.MonkeyPatch) -> None:
+    converted: list[Json] = []
+
+    def convert(node: Json) -> Json:
+        converted.append(node)
+        return node
+
+    monkeypatch.setattr(filtering, "thread_time_without_gc", lambda: len(converted) * filtering.MAX_S)
+    assert compiled("node", "Node matches web")(map(convert, NODES)) == NODES[:2]
+
+
 @given(st.text('Node=!()not andor"`.[]ab1\\ ', max_size=60))
 def test_any_string_is_compiled_or_refused(expression: str) -> None:
     with contextlib.suppress(HttpError):
