@@ -181,7 +181,7 @@ class Connection(asyncio.Protocol):
         request = self._answering
         if self._task is not None and request is not None and (request.method == "GET" or request.cancel_on_disconnect):
             request.record(CLIENT_CLOSED, time.monotonic() - self._answering_since)
-            self._task.cancel()
+            self._cancel()
         for incoming in (*self._ready, self._incoming, self._unread):
             self._memory.free(incoming)
         self._ready.clear()
@@ -514,10 +514,14 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def abort(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self._cancel()
         if self._transport is not None:
             self._transport.abort()
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._memory.free(self._answering)  # a task that has not started yet never reaches `_done`
 
     def refuse(self, reply: Reply) -> None:
         """Send this reply and close the connection, regardless of the request."""

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,14 +12,15 @@ from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import CheckSpec, RegisterService
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.httpserver import server as server_module
-from coordd_agent.httpserver.protocol import BodyMemory
+from coordd_agent.httpserver.protocol import BodyMemory, Connection
+from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.httpserver.server import for_etcd
 from coordd_agent.limits import REFUSALS
 from coordd_agent.settings import HttpSettings
 from tests.support.ports import own_ports
 from tests.support.waiting import eventually, wait_for
-from tests.unit.agent.httpserver.echo import connect, request, serving, talk
+from tests.unit.agent.httpserver.echo import Echo, connect, request, serving, talk
 from tests.unit.agent.limits.link import GREETING, PING
 from tests.unit.agent.support.processes import HOST, AgentProcess
 
@@ -59,6 +61,17 @@ async def test_pipelined_requests_count_against_the_memory_quota() -> None:
         assert len(echo.seen) < 20
         assert not len(server.memory)
         writer.close()
+
+
+async def test_disconnect_before_a_pipelined_request_starts_releases_its_memory() -> None:
+    memory, echo = BodyMemory(), Echo()
+    connection = Connection(echo, 60, memory=memory)
+    connection.connection_made(Mock(asyncio.Transport, get_extra_info=lambda name: None))
+    connection.data_received(request("/later", close=False) + 2 * request("/stream", close=False))
+    echo.later.set_result(Reply(200))
+    connection.connection_lost(BrokenPipeError())  # the reply could not be written
+    await asyncio.sleep(0)
+    assert not len(memory)
 
 
 def test_unauthenticated_bodies_leave_memory_for_valid_tokens() -> None:
