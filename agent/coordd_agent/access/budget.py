@@ -61,7 +61,7 @@ class LoopBudget:
             await (self._ordinary if size <= ORDINARY_BYTES else self._large).wait(size, self._caller(token))
 
     async def acquire_for(self, result: object, size: int, token: str) -> None:
-        """Like `acquire`, and count the result's memory meanwhile. Raises: BusyError."""
+        """Like `acquire`, and count the result's memory meanwhile, as `rendering` does. Raises: BusyError."""
         if not self.try_acquire(size):
             with self._holding(result, size, token):
                 await self.acquire(size, token)
@@ -78,7 +78,7 @@ class LoopBudget:
         A caller's responses of similar size take turns. That bounds the memory of unfinished ones.
         """
         turn = self._turns.setdefault((self._caller(token), size.bit_length() // 2), asyncio.Lock())
-        with self._holding(result, 0 if result is None else size, token):
+        with self._holding(result, size, token):
             async with turn:
                 yield
 
@@ -87,7 +87,7 @@ class LoopBudget:
         key = id(result)
         if key not in self._held:
             held = Held(self.memory, memory_caller(token, "", self._accepted))
-            if size > ORDINARY_BYTES:
+            if result is not None and size > ORDINARY_BYTES:
                 held.acquire(min(size, self.memory.maximum // 2))  # a result of any size fits eventually
             self._held[key] = held
         self._holders[key] += 1

@@ -67,7 +67,7 @@ async def within_budget(convert: Convert, request: Request, result: object, size
     budget: LoopBudget = request.cluster.budget
     token = request.token
     if size <= SLICE_BYTES:
-        await (budget.acquire(size, token) if result is None else budget.acquire_for(result, size, token))
+        await budget.acquire_for(result, size, token)
         return at_once(convert, request)
     async with budget.rendering(result, size, token):
         await budget.next_slice(token, size)  # an endpoint may select and sort all items first

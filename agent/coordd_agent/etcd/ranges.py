@@ -80,12 +80,12 @@ class Cursor(NamedTuple):
         `convert` puts a page's keys into `field`. Raises: BusyError."""
         caller, size = self.caller, pairs_size(page.pairs)
         budget = caller.cluster.budget
+        refusable = page if field == "kvs" else None  # the keys of a deletion report a write
         if size <= SLICE_BYTES:
-            await budget.acquire_for(page, size, caller.token)
+            await budget.acquire_for(refusable, size, caller.token)
             message = convert(page)
         else:
-            # The keys of a deletion report a write.
-            async with budget.rendering(page if field == "kvs" else None, size, caller.token):
+            async with budget.rendering(refusable, size, caller.token):
                 message = convert(replace(page, pairs=()))
                 await add_keys(caller, [(getattr(message, field), page.pairs)])
         return Chunk(message, partial(self.after(page)._read_chunk, convert, field) if page.cut else None)

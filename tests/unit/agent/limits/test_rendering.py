@@ -4,12 +4,14 @@ import asyncio
 import gzip
 import json
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from coordd.errors import BusyError
 from coordd.messages.command import (
     AclBootstrap,
     AclPutPolicy,
@@ -20,10 +22,15 @@ from coordd.messages.command import (
     Step,
     Transaction,
 )
+from coordd.messages.keyspace import ReadRange
+from coordd_agent.access.budget import BYTES_PER_ITERATION
 from coordd_agent.consul.keys import kv, txn
 from coordd_agent.etcd import kv as etcd_kv
 from coordd_agent.etcd import responses
+from coordd_agent.etcd.caller import Caller
+from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.gateway import JsonGateway
+from coordd_agent.etcd.ranges import open_range
 from coordd_agent.httpserver.reply import await_reply
 from coordd_agent.httpserver.request import Incoming
 from tests.support.waiting import eventually
@@ -120,6 +127,18 @@ async def test_etcd_ranges(etcd: EtcdApi, monkeypatch: pytest.MonkeyPatch, path:
     counts, most = await converted.until_done(count_keys() for _ in range(3))
     assert most <= MAX_KEYS_PER_ITERATION
     assert counts == [KEYS] * 3
+
+
+async def test_keys_of_a_deletion_are_not_refused_for_lack_of_memory(etcd: EtcdApi) -> None:
+    cursor, page, _ = await open_range(Caller(etcd.backend, ""), ReadRange("config/000", "config/010"))
+    budget = etcd.backend.budget
+    budget.memory.maximum = len(page.pairs) * VALUE_BYTES
+    with_keys = partial(cursor.chunk, convert=lambda page: wire.DeleteRangeResponse(deleted=page.count))
+    async with budget.rendering(object(), budget.memory.maximum, ""):
+        assert budget.try_acquire(BYTES_PER_ITERATION)
+        with pytest.raises(BusyError):
+            await with_keys(page, field="kvs")
+        assert (await with_keys(page, field="prev_kvs")).message.deleted == 10
 
 
 async def test_small_requests_overtake_renderings(consul: ConsulApi, pairs: Calls) -> None:
