@@ -1,4 +1,5 @@
-"""etcd's streams on an agent that can't reach a leader. Times are virtual."""
+"""etcd's streams on an agent that can't reach a leader, with followers that don't forward, as in 0.3.
+Times are virtual."""
 
 import asyncio
 import itertools
@@ -6,6 +7,7 @@ import time
 
 import pytest
 
+from coordd.server.requests.api import Api
 from coordd_agent.etcd.connection import wire
 from coordd_agent.keys import feeds
 from tests.correctness.sim.agents.cluster import SimulatedCluster
@@ -18,6 +20,11 @@ FAILOVER_S, HEALTHY_S = 10, 2
 PUT, GRANT = "etcdserverpb.KV/Put", "etcdserverpb.Lease/LeaseGrant"
 KEEPALIVE = wire.WatchRequest(cancel_request={"watch_id": 99}).SerializeToString()
 """A request without effect, because `Call` does not answer PINGs."""
+
+
+@pytest.fixture(autouse=True)
+def no_forwarding(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Api, "_is_follower_of", lambda self, leader, connection: False)
 
 
 async def receive_values(call: Call, count: int, within_s: float) -> list[bytes]:
