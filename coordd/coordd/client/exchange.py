@@ -323,7 +323,7 @@ class Exchange:
             self.on_upload(now)
             return True
         if not call.tries and call.doubt is None:
-            self._numbering.release(call)  # or its number would hold up the small writes
+            self._numbering.withdraw(call)  # or its number would hold up the small writes
         call.waiting = True
         held[call] = None
         held.move_to_end(call, last=not (is_next or call.tries))

@@ -10,6 +10,7 @@ from lowest outstanding to newest within `MAX_WINDOW`.
 """
 
 from collections import OrderedDict
+from collections.abc import Iterator
 
 from coordd.client.calls import Call
 from coordd.errors import invariant
@@ -36,16 +37,15 @@ class Numbering:
         invariant(self.client == 0 and not self._outstanding, "registered twice", client=client)
         self.client, self._last = client, 0
 
-    def admit(self) -> list[Call]:
-        """Give numbers to waiting writes, as far as the window allows, and return those writes."""
-        admitted = []
+    def admit(self) -> Iterator[Call]:
+        """Give numbers to waiting writes, as far as the window allows. Yield each write before the next
+        one gets its number, so that `withdraw` can free the number."""
         while self.waiting and self._last + 1 - self.lowest < MAX_WINDOW:
             call, _ = self.waiting.popitem(last=False)
             self._last += 1
             call.client, call.number = self.client, self._last
             self._outstanding[self._last] = call
-            admitted.append(call)
-        return admitted
+            yield call
 
     def try_assign(self, call: Call) -> bool:
         """Give a new write the next number, or return False if it would have to wait for one."""
@@ -65,6 +65,12 @@ class Numbering:
         """Take the number back from a write without effect, so that the window can move on."""
         self.finish(call)
         call.client = call.number = 0
+
+    def withdraw(self, call: Call) -> None:
+        """Release the number of a write that was never sent. If it is the newest, the next write gets it."""
+        if self._outstanding.get(self._last) is call:
+            self._last -= 1
+        self.release(call)
 
     def expired(self) -> None:
         """Discard the registration. Writes that were never sent wait for the next one. The others

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from coordd.client.calls import Call
+from coordd.client.sequencing import MAX_WINDOW
 from coordd.client.uploads import WINDOW_BYTES
 from coordd.errors import NoLeaderError, OutcomeUnknownError, TimedOutError
 from coordd.messages.client import (
@@ -251,6 +252,19 @@ def test_held_writes_go_to_a_new_leader(client: Client) -> None:
 def test_held_writes_do_not_use_up_the_window_of_sequence_numbers(client: Client) -> None:
     calls = [client.write(large()) for _ in range(IN_WINDOW + 5)]
     assert [bool(call.number) for call in calls] == [True] * IN_WINDOW + [False] * 5
+
+
+@pytest.mark.parametrize("is_registered", [True, False])
+def test_small_write_overtakes_more_held_writes_than_there_are_sequence_numbers(is_registered: bool) -> None:
+    client = Client() if is_registered else CoreHarness("a")
+    medium = large(30_000)
+    for _ in range(2 * MAX_WINDOW):
+        client.submit(medium, numbered=True)
+    small = client.submit(put(), numbered=True)
+    if not is_registered:
+        client.registered()
+    numbers = [request.body.number for _, request in client.fetch()]
+    assert (bool(small.attempts), len(set(numbers))) == (True, len(numbers))
 
 
 # --- the urgent connection --------------------------------------------------------------------------------------------
