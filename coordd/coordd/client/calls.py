@@ -137,8 +137,8 @@ class Call(msgspec.Struct, eq=False):
     finished: bool = False
     or_once: bool = False
     """Whether to send the write once, without a number, if no registration is granted."""
-    forwarders: tuple[str, ...] = ()
-    """The followers that have said that they answer an open attempt on behalf of the leader."""
+    forwarded: tuple[int, ...] = ()
+    """The attempts that a follower answers on behalf of the leader."""
     late_at: float = math.inf
     """When the patience for the last attempt ends."""
 

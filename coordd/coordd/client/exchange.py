@@ -195,11 +195,11 @@ class Exchange:
         if call.attempts[request] != server:
             return True
         if type(body) is Forwarding:
-            call.forwarders = (*call.forwarders, server)
+            call.forwarded = (*call.forwarded, request)
             self._servers.forwarded(body.leader, now)
         else:
             self._close_attempt(request)
-            self._handle_reply(call, body, server, now)
+            self._handle_reply(call, request, body, server, now)
         return True
 
     def batch_answered(self, server: str, results: BatchResults, now: float) -> None:
@@ -287,6 +287,8 @@ class Exchange:
             if not (leading and (server := servers.confirmed) and server != call.avoid):
                 server = servers.choose(now, leading=leading, avoid=call.avoid, refusals=call.refusals) or ""
                 forward_to = self._forward_to(call, server, now) if leading else ""
+        elif not (call.server or call.any_server):
+            forward_to = self._forward_to(call, server, now)
         if server not in servers.up:
             call.waiting = True
             self._parked[call] = None
@@ -351,7 +353,7 @@ class Exchange:
         call.policy = Policy.ONCE
         self.dispatch(call, now)
 
-    def _handle_reply(self, call: Call, body: ReplyBody, server: str, now: float) -> None:
+    def _handle_reply(self, call: Call, request: int, body: ReplyBody, server: str, now: float) -> None:
         result = body.result if type(body) is Written else None
         if type(body) is Error:
             self._refused(call, request_error(body.code, body.text, body.hint), server, now)
@@ -361,13 +363,12 @@ class Exchange:
             self._last_refusal = None
             self.complete(call, body)
             is_leader = server == self._servers.confirmed
-            if not (is_leader or call.any_server or call.server or server in call.forwarders):
+            if not (is_leader or call.any_server or call.server or request in call.forwarded):
                 self._servers.led_by(server)
                 self.follow_leader(now)
 
     def _refused(self, call: Call, error: RequestError, server: str, now: float) -> None:
         code = error.code
-        call.forwarders = tuple(forwarder for forwarder in call.forwarders if forwarder != server)
         if code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         elif error.retryable and not error.may_have_taken_effect:

@@ -140,6 +140,26 @@ def test_follower_that_answers_without_forwarding_is_the_new_leader(client: Clie
     assert (client.core.servers.leader, client.core.servers.detoured_leader) == (server, "")
 
 
+def test_renewal_on_a_followers_urgent_connection_is_forwarded_too(client: Client) -> None:
+    client.submit(RenewSession("s"))
+    client.advance(1)
+    follower, _ = client.sent[-1]
+    client.core.lanes.connected(follower, client.now)
+    server, request = client.fetch_one()
+    assert (server, request.forward_to) == (follower, "a")
+
+
+def test_refusal_of_one_copy_does_not_make_the_forwarder_of_another_the_leader(client: Client) -> None:
+    client.submit(RenewSession("s"))
+    client.advance(1)
+    follower, first = client.sent[-1]
+    client.reply(follower, first, Forwarding("a"))
+    client.core.lanes.connected(follower, client.now)
+    client.reply(*client.fetch_one(), Error("busy", "no"))
+    client.reply(follower, first, Renewed(1000))
+    assert client.core.servers.named == "a"
+
+
 # --- pushed lists -----------------------------------------------------------------------------------------------------
 
 
