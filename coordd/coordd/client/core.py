@@ -313,7 +313,7 @@ class ClientCore:
             return
         body, was_uploading = reply.body, False
         if is_urgent:
-            self.lanes.heard(server, now)
+            self.lanes.heard(server, reply.id, now)
         else:
             request = body.replies[-1][0] if type(body) is BatchResults and body.replies else reply.id
             was_uploading = self.servers.heard(server, now, request)

@@ -10,9 +10,9 @@ connection, and the urgent requests move to an *urgent* one. It is opened when
 
 It closes after a minute without such a reason. Servers need not know which connection is which.
 
-If a server answers there while its main connection stays silent, the main one is stuck, for example
-behind a segment that an MTU black hole drops. The server's kernel would retry that for 30 s, so the
-client reconnects.
+If a server answers a ping there while its main connection stays silent, the main one is stuck, for
+example behind a segment that an MTU black hole drops. The server's kernel would retry that for 30 s, so
+the client reconnects. Replies to urgent requests are no such evidence: an overloaded server sends them first.
 """
 
 import math
@@ -57,14 +57,17 @@ class Lanes:
         if server in self._servers.up:
             link = self._servers.peers[server].link
             was_up, link.is_urgent_up, link.urgent_until = link.is_urgent_up, False, -math.inf
+            link.urgent_ping = 0
             if was_up:
                 self._exchange.resend_urgent(server, now)
 
-    def heard(self, server: str, now: float) -> None:
+    def heard(self, server: str, request: int, now: float) -> None:
         peer = self._servers.peers[server]
         peer.link.urgent_heard_at = now
-        if peer.is_silent:
-            peer.link.stuck_since = min(peer.link.stuck_since, now)
+        if request == peer.link.urgent_ping:
+            peer.link.urgent_ping = 0
+            if peer.is_silent:
+                peer.link.stuck_since = min(peer.link.stuck_since, now)
 
     def bulk_received(self, server: str, now: float) -> None:
         if server in self.wanted:
@@ -99,10 +102,8 @@ class Lanes:
         return peer.link.uploads.since + _TICK_S <= now
 
     def _ping_urgent(self, server: str, link: Link, now: float) -> None:
-        is_answered = link.urgent_heard_at >= link.urgent_pinged_at
-        if link.is_urgent_up and is_answered and max(link.heard_at, link.urgent_pinged_at) + _PING_S <= now:
-            link.urgent_pinged_at = now
-            self._ping(server, now, is_urgent=True)
+        if link.is_urgent_up and not link.urgent_ping and max(link.heard_at, link.urgent_pinged_at) + _PING_S <= now:
+            link.urgent_ping, link.urgent_pinged_at = self._ping(server, now, is_urgent=True), now
 
     def _silent(self, server: str, now: float) -> None:
         self._ping_main(server, now)

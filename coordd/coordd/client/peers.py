@@ -48,8 +48,10 @@ class Link:
     is_urgent_up: bool = False
     urgent_heard_at: float = -math.inf
     urgent_pinged_at: float = -math.inf
+    urgent_ping: int = 0
+    """The request id of the unanswered ping on the urgent connection, or 0."""
     stuck_since: float = math.inf
-    """Since when the server has answered on the urgent connection while the main one was silent."""
+    """Since when the server has answered pings on the urgent connection while the main one was silent."""
 
 
 @dataclass(eq=False, slots=True)

@@ -342,3 +342,25 @@ def test_silent_connection_is_replaced_only_if_its_server_responds(client: Clien
         client.reply_urgently(next(ping.request for ping in client.pings if ping.is_urgent), Ok())
     client.advance(1.3)
     assert client.core.lanes.stuck == (["a"] if responds else [])
+
+
+def test_overloaded_server_that_answers_only_renewals_keeps_its_connection(client: Client) -> None:
+    """A server handles renewals first, so their replies don't show that the main connection is stuck."""
+    client.write()
+    client.advance(2.3)
+    client.core.lanes.connected("a", client.now)
+    client.submit(RenewSession("s"), server="a")
+    client.reply_urgently(client.fetch_one()[1].id, Renewed(1000))
+    client.advance(3)
+    assert client.core.lanes.stuck == []
+
+
+def test_new_urgent_connection_is_pinged_although_the_last_ping_was_lost(client: Client) -> None:
+    client.write()
+    client.advance(2.3)
+    for _ in range(2):
+        client.pings.clear()
+        client.core.lanes.connected("a", client.now)
+        client.advance(0.5)
+        assert any(ping.is_urgent for ping in client.pings)
+        client.core.lanes.lost("a", client.now)
