@@ -29,6 +29,8 @@ from coordd.messages.client import Keepalive
 _TICK_S = 0.2
 _KEEP_S = 60.0
 _PING_S = 0.35
+_LOST_REPLY_S = 5.0
+"""After this long a reply may have been dropped, because the server's queue for the client was full."""
 
 
 class Lanes:
@@ -83,6 +85,8 @@ class Lanes:
                 if self._is_due(peer, now):
                     self._want(server, now)
                     self._ping_urgent(server, link, now)
+            if is_uploading and link.uploads.since + _LOST_REPLY_S <= now:
+                self._ping_main(server, now)  # only a reply on the main connection makes room for held writes
             if link.stuck_since + SILENCE_S <= now and peer.is_silent:
                 self._log(f"replies from {server} are stuck although it responds: reconnecting; check the path's MTU")
                 link.stuck_since = math.inf
@@ -110,10 +114,10 @@ class Lanes:
         self._check_soon(now)
 
     def _ping_main(self, server: str, now: float) -> None:
-        """Ask for a sign of life, unless the last ping is still unanswered."""
+        """Ask for a sign of life, unless the last ping may still be answered."""
         link = self._servers.peers[server].link
-        if link.ping <= link.acknowledged:
-            link.ping = self._ping(server, now, is_urgent=False)
+        if link.ping <= link.acknowledged or link.pinged_at + _LOST_REPLY_S <= now:
+            link.ping, link.pinged_at = self._ping(server, now, is_urgent=False), now
 
     def _ping(self, server: str, now: float, *, is_urgent: bool) -> int:
         """Send a request that servers of any version answer at once, and return its id."""

@@ -31,6 +31,7 @@ class Link:
     """The highest request id that was answered there. The server has received all earlier requests."""
     ping: int = 0
     """The request id of the last ping on the main connection."""
+    pinged_at: float = -math.inf
     uploads: Uploads = field(default_factory=Uploads)
     reads_batches: bool | None = None
     """Whether the server reads write batches; None until it has said so."""

@@ -287,6 +287,19 @@ def test_small_write_overtakes_more_held_writes_than_there_are_sequence_numbers(
     assert (bool(small.attempts), len(set(numbers))) == (True, len(numbers))
 
 
+def test_window_reopens_after_all_replies_were_dropped(client: Client) -> None:
+    """A server drops replies while views fill its queue for the client."""
+    for _ in range(IN_WINDOW):
+        client.write(large(), timeout=2)
+    for _ in range(15):
+        client.core.receiving("a", client.now)
+        client.advance(0.2)
+    client.pings.clear()
+    call = client.write(large())
+    client.run(6, answers_pings=True)
+    assert call.attempts
+
+
 # --- the urgent connection --------------------------------------------------------------------------------------------
 
 
