@@ -93,6 +93,8 @@ class Agent:
         self._settings = settings
         self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
+        self._is_stopping = False
+        """Whether the task group takes no more tasks. The client may still report a pushed list."""
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
         self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
@@ -325,6 +327,7 @@ class Agent:
             self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
             await self._anti_entropy.shut_down()
             self._runner.close()
+        self._is_stopping = True
         raise _StopError
 
     async def _wait_until_alive(self, index: Index) -> None:
@@ -480,7 +483,7 @@ class Agent:
 
     def _members_changed(self, servers: tuple[ServerInfo, ...]) -> None:
         members = tuple(msgspec.structs.replace(server, leader=False) for server in servers)
-        if self._tasks is None:
+        if self._tasks is None or self._is_stopping:
             return
         self._start(self._publish_servers())
         if members != self._saved_members:
@@ -561,7 +564,8 @@ class Agent:
         for address, key in self._configured_servers.items():
             if servers.get(address, key) != key:
                 log.warning("%s has a different key than in [[servers]]; update the configuration", address)
-        if self._tasks is not None and (self._client.connected or not self._fallback_servers):
+        is_running = self._tasks is not None and not self._is_stopping
+        if is_running and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers))
 
 

@@ -419,7 +419,7 @@ class ClientCore:
         if not self._numbering.waiting:
             return
         if self._numbering.client:
-            for call in self._numbering.admit():
+            for call in self._numbering.admit_each():
                 self._exchange.dispatch(call, now)
         elif not self._registering:
             self._registering = True

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from coordd.client.calls import Call
 from coordd.client.peers import Link
-from coordd.client.uploads import BULK_BYTES, MEDIUM_BYTES
+from coordd.client.uploads import BULK_BYTES, LARGE_BYTES, MEDIUM_BYTES
 from coordd.messages.client import AgentBeat, RenewSession, is_urgent
 
 SILENCE_S = 1.0
@@ -25,8 +25,8 @@ QUIET_S = SILENCE_S / 2
 RENEWAL_CHECK_S = 0.25
 """A renewal is checked early, because its TTL may be short."""
 _OVERTAKEN_S = 3.0
-"""How long a small request stays late while later ones are answered. A server drops a reply if its
-queue for the client is full."""
+"""How long a request stays late while later ones are answered. A server drops a reply if its queue
+for the client is full. A large write is not repeated even then."""
 
 
 class Action(enum.Enum):
@@ -53,7 +53,8 @@ def check(call: Call, request: int, link: Link, now: float) -> Verdict:
     silent_at, quiet_at = max(call.late_at, alive_at + SILENCE_S), link.heard_at + QUIET_S
     is_overtaken = link.acknowledged >= request and call.late_at + _OVERTAKEN_S <= now
     is_behind_upload = link.heard_at + SILENCE_S <= now
-    is_copy_useful = urgent or bool(call.server) or (call.size < MEDIUM_BYTES and (is_overtaken or is_behind_upload))
+    is_cheap_and_late = (is_overtaken and call.size < LARGE_BYTES) or (is_behind_upload and call.size < MEDIUM_BYTES)
+    is_copy_useful = urgent or bool(call.server) or is_cheap_and_late
     action = Action.HEDGE if is_copy_useful and call.late_at <= now else Action.WAIT
     is_busy = link.uploads.bytes >= BULK_BYTES or link.heard_at > now - RENEWAL_CHECK_S
     return Verdict(

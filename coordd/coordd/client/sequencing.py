@@ -37,9 +37,13 @@ class Numbering:
         invariant(self.client == 0 and not self._outstanding, "registered twice", client=client)
         self.client, self._last = client, 0
 
-    def admit(self) -> Iterator[Call]:
-        """Give numbers to waiting writes, as far as the window allows. Yield each write before the next
-        one gets its number, so that `withdraw` can free the number."""
+    def admit(self) -> list[Call]:
+        """Give numbers to waiting writes, as far as the window allows, and return those writes."""
+        return list(self.admit_each())
+
+    def admit_each(self) -> Iterator[Call]:
+        """Like `admit`, but yield each write before the next one gets its number, so that `withdraw` can
+        free the number."""
         while self.waiting and self._last + 1 - self.lowest < MAX_WINDOW:
             call, _ = self.waiting.popitem(last=False)
             self._last += 1

@@ -41,6 +41,8 @@ MAX_SERVERS = 32
 _SUSPICION_S = 5.0
 _CONNECT_S = 0.5
 """How long the connection to a named leader may take. Replacing a killed leader takes less."""
+_DETOUR_S = 1.0
+"""How long the leader must be overdue until forwarding counts as a detour. A short stall is none."""
 _REFUSALS_BEFORE_SILENT = 3
 """A search for the leader leaves out silent servers at first. A blocking read would wait seconds at a frozen one."""
 
@@ -296,7 +298,7 @@ class ServerList:
     def forwarded(self, leader: str, now: float) -> None:
         """Record that a follower forwards a request to this leader."""
         known = self._leader
-        if not known.is_detoured and leader == self.leader_to_forward_to(now, ()):
+        if not known.is_detoured and leader == self.leader_to_forward_to(now - _DETOUR_S, ()):
             self._leader = known._replace(is_detoured=True)
 
     # --- choice of a server -------------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ def test_restricted_user_is_served_through_a_follower(tmp_path: Path) -> None:
                 lambda: send(agent, "PUT", "kv/mine/a", b"1") and agent.metrics()["leader_unreachable"], "a detour"
             )
             assert agent.metrics()["requests_forwarded"] > 0
-            assert any(address in event for event in agent.events("warning"))
+            wait_for(lambda: any(address in event for event in agent.events("warning")), "a warning about the detour")
 
         def forwarded_outcomes() -> set[str]:
             records = [json.loads(line) for line in audit.read_text().splitlines()]

@@ -98,6 +98,8 @@ def test_silent_leader_is_reached_through_a_follower_until_it_answers(client: Cl
     client.forward(follower, hedged)
     assert (client.done[first], direct.forward_to, hedged.body.number) == (DONE, "", direct.body.number)
 
+    assert not client.core.warnings, "the leader may only have stalled"
+    client.advance(1)
     client.write()
     client.forward(*client.fetch_one())
     assert (client.core.servers.detoured_leader, client.core.forwarded_requests) == ("a", 2)
@@ -207,8 +209,9 @@ def test_large_write_is_not_repeated_at_a_leader_that_answers_pings(client: Clie
     assert len(client.sent) == 1
 
 
-def test_small_request_is_repeated_if_its_reply_seems_lost(client: Client) -> None:
-    client.submit(Read(KvGet("k")))
+@pytest.mark.parametrize("is_read", [True, False], ids=["read", "medium write"])
+def test_request_is_repeated_if_its_reply_seems_lost(client: Client, is_read: bool) -> None:
+    client.submit(Read(KvGet("k")) if is_read else large(2_000), numbered=not is_read)
     client.run(3.5, answers_pings=True)
     assert len(client.sent) == 1
     client.run(1, answers_pings=True)
