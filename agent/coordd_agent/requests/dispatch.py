@@ -182,7 +182,7 @@ class Requests:
 
     def post(self, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]) -> None:
         """Like `write`, but call `then` with the reply or error, without a task if a slot is free.
-        Raises: BusyError, or TransportError once the agent stops, in which case `then` is not called."""
+        Raises: TransportError once the agent stops, in which case `then` is not called."""
         if not self.try_post(body, token, budget_s, then):
             self._start_task(_report(self.write(body, token, budget_s), then))
 

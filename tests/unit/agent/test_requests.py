@@ -54,11 +54,10 @@ async def test_posted_write_releases_its_quota(cluster: UnitCluster, monkeypatch
     requests, _ = new_requests(cluster)
     body = request_types.write_body(KvPut("k", b"1"))
     answers: list[object] = []
-    requests.post(body, "", 5, answers.append)
-    with pytest.raises(BusyError):
+    for _ in range(2):
         requests.post(body, "", 5, answers.append)
-    await eventually(lambda: bool(answers))
-    assert isinstance(answers[0], Written)
+    await eventually(lambda: len(answers) == 2)
+    assert [isinstance(answers[0], BusyError), isinstance(answers[1], Written)] == [True, True]
     cluster.proxy.error = NoLeaderError("away")
     with pytest.raises(NoLeaderError):
         await requests.write(body, "", 5)

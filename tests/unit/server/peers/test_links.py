@@ -10,6 +10,8 @@ from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapRequested
 from coordd.messages.codec import encode_peer
 from coordd.messages.peer import (
     AgentHeartbeats,
+    ForwardedReply,
+    ForwardedRequest,
     Heartbeat,
     HeartbeatResponse,
     PeerMessage,
@@ -242,12 +244,9 @@ def make_handler(fixture: LinksFixture) -> tuple[PeerHandler, CallRecorder]:
     deps = partial_deps(
         me=ONE, links=fixture.links, roster=fixture.roster, server_metrics=fixture.metrics, log=recorder
     )
-    parts = cast(
-        Any,
-        SimpleNamespace(
-            node=recorder, snapshots=recorder, maintenance=recorder, heartbeats=recorder, operator=recorder
-        ),
-    )
+    api = SimpleNamespace(take_forwarded=recorder.take_forwarded, forwarder=recorder)
+    components = dict.fromkeys(("node", "snapshots", "maintenance", "heartbeats", "operator"), recorder)
+    parts = cast(Any, SimpleNamespace(**components, clients=SimpleNamespace(api=api)))
     return PeerHandler(parts, deps, recorder, recorder, recorder), recorder
 
 
@@ -257,6 +256,8 @@ def test_each_message_is_dispatched_to_its_component(fixture: LinksFixture) -> N
     messages: dict[str, PeerMessage] = {
         "receive": heartbeat(TWO),
         "taken": AgentHeartbeats(TWO, ONE, ("n",)),
+        "take_forwarded": ForwardedRequest(TWO, ONE, b"c", "10.9.9.9", b"request"),
+        "replied": ForwardedReply(TWO, ONE, b"c", 1, b"reply"),
         "chunk": SnapshotChunk(1, TWO, ONE, 1, META, 0, b"x"),
         "credited": SnapshotCredit(1, TWO, ONE, 1, "d", 0, 1),
     }
