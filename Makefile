@@ -43,7 +43,7 @@ check: | .venv/bin/lint-imports
 # Requires full branch coverage of raft/ and state/ by their own tests.
 coverage: | .venv/bin/lint-imports
 	.venv/bin/coverage erase
-	.venv/bin/coverage run -m pytest -q -m coverage tests/unit/raft tests/correctness/scenarios tests/unit/state $(ARGS)
+	.venv/bin/coverage run -m pytest -q -m 'coverage and not extended' tests/unit/raft tests/correctness/scenarios tests/unit/state $(ARGS)
 	.venv/bin/coverage combine -q
 	.venv/bin/coverage report
 

@@ -117,13 +117,14 @@ JOBS = (
     extended(
         "limits", "a client at a documented limit costs others nothing", "pytest -q -m extended tests/e2e/neighbours"
     ),
+    extended("bad-links", "leaders on bad and on saturated links", "pytest -q -n 2 -m extended tests/unit/raft"),
     extended(
         "release",
         "the files of a release, and the Debian package on clean hosts",
         # In a clone, because it refuses uncommitted changes, such as the seeds that `planted-bugs` records.
         "rm -rf build/release; git clone -q . build/release; make -C build/release release;"
         " cd build/release/dist/*/; sha256sum --check SHA256SUMS",
-        "pytest -q -m extended --ignore tests/e2e/neighbours",
+        "pytest -q -m extended --ignore tests/e2e/neighbours --ignore tests/unit/raft",
     ),
     extended("upgrade", "a rolling upgrade from the last release, under load", "python -m tests.e2e.upgrades.rolling"),
     extended("transfers", "transactions across Raft groups, under faults", "python -m tests.e2e.groups.bank"),

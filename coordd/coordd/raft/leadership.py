@@ -53,8 +53,7 @@ def propose(r: Replica, event: Proposed, now: float) -> ProposalAnswer:
     if leading.uncommitted_bytes and leading.uncommitted_bytes + size > r.settings.max_uncommitted_bytes:
         return Refusal.BUSY
     first = replication.append(r, leading, event.entries)
-    becomes_saturated = not leading.is_saturated and leading.uncommitted_bytes > saturation.BULK_BYTES
-    if leading.is_cautious and becomes_saturated and not r.stalled:
+    if leading.is_cautious and not leading.is_saturated and saturation.has_bulk(leading) and not r.stalled:
         replication.heartbeat(r, leading, now)  # the longer timeout must not queue behind the entries
     return Accepted(first, len(event.entries), r.term)
 

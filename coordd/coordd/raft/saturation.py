@@ -5,8 +5,8 @@ Heartbeats queue behind appends. At 10 Mbit/s, 1 MiB for each of two followers t
 followers elect another leader before any round trip is measured. That leader gets the same writes,
 and would fail in the same way.
 
-So a leader is cautious if a link may have cost a predecessor the leadership. While it then has more
-than 32 KiB uncommitted, it counts as *saturated*:
+So a leader is cautious if a link may have cost a predecessor the leadership. While its uncommitted
+entries then exceed 32 KiB for all followers together, it counts as *saturated*:
 
 - It announces the maximum election timeout, ahead of the entries.
 - Its appends are small, so that responses keep arriving.
@@ -29,6 +29,11 @@ def became_leader(r: Replica, leading: Leadership, now: float) -> None:
         leading.predecessor_due = now + _HOLD_TIMEOUTS * r.settings.max_election_timeout
 
 
+def has_bulk(leading: Leadership) -> bool:
+    """Return whether the uncommitted entries may delay heartbeats. The uplink carries a copy for each follower."""
+    return leading.uncommitted_bytes * len(leading.peers) > BULK_BYTES
+
+
 def update(r: Replica, leading: Leadership, now: float) -> None:
     """Decide whether the leader is cautious and saturated. Call this before each heartbeat."""
     # Caution outlasts its cause only while heartbeats wait long enough to cause an election without it.
@@ -37,7 +42,7 @@ def update(r: Replica, leading: Leadership, now: float) -> None:
         is_awaited = peer == r.last_leader and not progress.acked_round and now < leading.predecessor_due
         if is_awaited or (progress.is_backing_off and now - progress.contact < MIN_BACKOFF_S):
             leading.is_cautious = True
-    if leading.is_cautious and leading.uncommitted_bytes > BULK_BYTES:
+    if leading.is_cautious and has_bulk(leading):
         leading.saturated_until = now + _HOLD_TIMEOUTS * r.settings.max_election_timeout
     leading.is_saturated = now < leading.saturated_until
     r.append_bytes = r.settings.max_append_bytes
