@@ -320,7 +320,7 @@ def test_datacenter_announces_new_addresses_after_a_restart(tmp_path: Path) -> N
         run_coordctl(dc1, "datacenter", "join", file)
         dc1.move()
         with dc2.client() as client:
-            (known,) = datacenters(client).joined
+            (known,) = wait_for(lambda: datacenters(client).joined, "the gateway to list the datacenter")
             wait_for(lambda: not datacenters(client).joined[0].up, "the WAN link to fail")
             wait_for(lambda: datacenters(client).joined[0].up, "the new addresses")
             assert datacenters(client).joined[0].cluster_id == known.cluster_id

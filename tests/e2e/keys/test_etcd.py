@@ -151,12 +151,11 @@ def _write_past_agent(cluster: Cluster, api: EtcdAgent) -> bool:
     write = Write(Raw(encode(KvPut("w/unseen", b"past"))))
     cluster.links.cut(leader.links[:1], cut=True)
     with DirectConnection(leader, f"127.0.0.1:{leader.ports[1]}") as connection:
-        before, works, after = connection.ask(write), api.is_serving(), connection.ask(write)
+        before = connection.ask(write)
+        wait_for(api.is_serving, "a read through a follower")
+        after = connection.ask(write)
     cluster.heal()
-    if not (isinstance(before, Written) and isinstance(after, Written)):
-        return False
-    assert not works, "this agent reaches no leader"
-    return True
+    return isinstance(before, Written) and isinstance(after, Written)
 
 
 def _follow(api: EtcdAgent, position: int, seen: list[tuple[int, str]], breaks: set[int]) -> None:

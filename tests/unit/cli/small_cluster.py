@@ -23,7 +23,7 @@ from coordd.messages.local import LocalBody, decode_local_request
 from tests.support import fork_server
 from tests.support.server.one_server import OneServer
 from tests.support.waiting import wait_for
-from tests.unit.client.fake_server import Listening
+from tests.unit.client.fake_server import PING, Listening
 
 TERM = 2
 """The term of a new cluster's first leader."""
@@ -87,7 +87,7 @@ class SmallCluster(Listening):
             return None
         request = decode_local_request(frame)
         body = request.body
-        if not isinstance(body, ServersRequest):
+        if not isinstance(body, ServersRequest) and body != PING:
             self.seen.append(body)
             self.tokens.append(request.token)
         command = command_decoder.decode(body.command) if isinstance(body, Write) else body

@@ -5,7 +5,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from coordd.messages.client import Ok, Reply, ReplyBody, Request, ServerInfo, Servers, ServersRequest, Write, Written
+from coordd.messages.client import (
+    Keepalive,
+    Ok,
+    Reply,
+    ReplyBody,
+    Request,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+    Write,
+    Written,
+)
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.command import CommandResult, Done, RegisterClient, command_decoder
 from coordd.transport.clients import ClientSocket, Poller, Wakeup, close_context, open_context
@@ -15,6 +26,7 @@ from tests.unit.transport.support import own_address
 
 Answer = Callable[[Request], list[ReplyBody] | ReplyBody | None]
 """Returns the replies to a request, or None for no reply."""
+PING = Keepalive()
 
 
 class Listening:
@@ -76,6 +88,8 @@ class FakeServer(Listening):
         self.seen: list[Request] = []
         self.connections: set[bytes] = set()
         self.list_requests = 0
+        self.answers_pings = False
+        """Whether pings count as requests. A client sends them whenever a reply is half a second late."""
         self.list: Servers | None = None
         self.pushes: list[tuple[int, ReplyBody]] = []
         super().__init__(address or own_address(), pair=pair)
@@ -101,6 +115,8 @@ class FakeServer(Listening):
         if isinstance(request.body, ServersRequest):
             self.list_requests += 1
             replies: list[ReplyBody] | ReplyBody | None = self.list or Servers("", "", ())
+        elif request.body == PING and not self.answers_pings:
+            return
         else:
             self.seen.append(request)
             replies = self.answer(request)

@@ -224,6 +224,7 @@ def test_relay_can_check_whether_its_views_are_current() -> None:
                 await client.keepalive(60)
 
     with fake_server(lambda request: replies.pop(0)) as server:
+        server.answers_pings = True
         run(work, False)
         assert {request.body for request in server.seen} == {Keepalive()}
 
