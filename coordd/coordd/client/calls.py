@@ -141,6 +141,8 @@ class Call(msgspec.Struct, eq=False):
     """The attempts that a follower answers on behalf of the leader."""
     late_at: float = math.inf
     """When the patience for the last attempt ends."""
+    late_request: int = 0
+    """A request id that was unused when that attempt was first found late."""
 
     @property
     def size(self) -> int:

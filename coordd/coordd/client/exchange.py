@@ -446,6 +446,8 @@ class Exchange:
     def _check_late(self, call: Call, request: int, now: float) -> bool:
         """Act on an attempt that is still unanswered. Return True if it is checked again later."""
         server = call.attempts[request]
+        if call.late_at <= now and call.late_request < request:
+            call.late_request = next(self._requests)
         verdict = check(call, request, self._servers.peers[server].link, now)
         if verdict.is_congested:
             self.on_congested(server, now)

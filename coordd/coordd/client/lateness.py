@@ -25,8 +25,8 @@ QUIET_S = SILENCE_S / 2
 RENEWAL_CHECK_S = 0.25
 """A renewal is checked early, because its TTL may be short."""
 _OVERTAKEN_S = 3.0
-"""How long a request stays late while later ones are answered. A server drops a reply if its queue
-for the client is full. A large write is not repeated even then."""
+"""How long a request stays late while others are answered that were sent after it became late. A
+server drops a reply if its queue for the client is full. A large write is not repeated even then."""
 
 
 class Action(enum.Enum):
@@ -51,7 +51,7 @@ def check(call: Call, request: int, link: Link, now: float) -> Verdict:
     if urgent or link.uploads.explains_silence(link.heard_at, now):
         alive_at = max(alive_at, link.urgent_heard_at)
     silent_at, quiet_at = max(call.late_at, alive_at + SILENCE_S), link.heard_at + QUIET_S
-    is_overtaken = link.acknowledged >= request and call.late_at + _OVERTAKEN_S <= now
+    is_overtaken = link.acknowledged > call.late_request > request and call.late_at + _OVERTAKEN_S <= now
     is_behind_upload = link.heard_at + SILENCE_S <= now
     is_cheap_and_late = (is_overtaken and call.size < LARGE_BYTES) or (is_behind_upload and call.size < MEDIUM_BYTES)
     is_copy_useful = urgent or bool(call.server) or is_cheap_and_late

@@ -228,6 +228,17 @@ def test_request_is_not_repeated_while_a_frame_arrives(client: Client) -> None:
     assert client.done[call] == EMPTY_RESULT
 
 
+def test_request_is_not_repeated_because_a_sibling_was_answered_first(client: Client) -> None:
+    """A server may queue large replies in any order, and the last ones take seconds to arrive."""
+    for key in "kl":
+        client.submit(Read(KvGet(key)))
+    client.reply(*client.fetch()[1], EMPTY_RESULT)
+    for _ in range(45):
+        client.core.receiving("a", client.now)
+        client.advance(0.2)
+    assert len(client.sent) == 2
+
+
 def test_redirect_to_a_silent_leader_sends_no_third_copy(client: Client) -> None:
     client.write(large(2_000))
     client.advance(1)
