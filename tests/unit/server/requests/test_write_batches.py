@@ -10,7 +10,7 @@ import pytest
 
 from coordd.errors import TransportError
 from coordd.messages import command as c
-from coordd.messages import keyspace, write_batch
+from coordd.messages import keyspace, levels, write_batch
 from coordd.messages import query as q
 from coordd.messages.client import BatchResults, Read, Reply, ReplyBody, Servers, ServersRequest, Written
 from coordd.messages.codec import decode_body, decode_reply, decode_request, encode_reply, encode_request
@@ -25,7 +25,7 @@ from coordd.server.rpc.replies import Waiter
 from coordd.server.runtime.metrics import ServerMetrics
 from coordd.server.runtime.time_slices import SLICE_S
 from tests.support.server.builders import expect, write
-from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, value
+from tests.support.server.harness import MakeServer, RecordingSocket, RequestHarness, code, upgrade, value
 from tests.unit.server.acl_setup import NOBODY, ROOT, USER, secured
 
 CLIENT = 700
@@ -331,3 +331,12 @@ def test_header_sizes_are_upper_bounds() -> None:
     assert len(msgspec.msgpack.encode(item)) - len(text) <= write_batch.WRITE_HEADER_BYTES
     batch = WriteBatch(1, text, largest, largest, cast(Any, (0,) * MAX_WRITES))
     assert len(encode_batch(batch)) - len(text) - MAX_WRITES <= write_batch.HEADER_BYTES
+
+
+@pytest.mark.parametrize("level", [1, levels.SUPPORTED - 1])
+def test_held_upgrade_admits_each_command_by_its_own_level(make_server: MakeServer, level: int) -> None:
+    server = make_server()
+    upgrade(server, level)
+    assert server.node.machine.feature_level == level
+    batch = batch_of([c.KvPut("a", b"1"), c.KvDelete("a"), keyspace.KvChange(keyspace.Put("a", b"1"))], token="")
+    assert server.clients.writes.count_ordinary(batch, server.now + 1) == (2 if level == 1 else 3)
