@@ -126,10 +126,7 @@ INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Comman
 @cache
 def fully_known(level: int) -> frozenset[type]:
     """Return the kinds of commands that a cluster of this level accepts with any of their fields."""
-    known = frozenset(kind for kind, since in INTRODUCED.items() if since <= level)
-    if level >= SUPPORTED:
-        return known  # reading the fields' annotations would delay a new leader's first write
-    return frozenset(kind for kind in known if highest_field_level(kind) <= level)
+    return frozenset(kind for kind, since in INTRODUCED.items() if max(since, highest_field_level(kind)) <= level)
 
 
 def level_of(command: Command) -> int:

@@ -111,6 +111,7 @@ class Writes:
         gateway: GatewayProcess,
         coordinator: Coordinator,
     ) -> None:
+        features.fully_known(features.SUPPORTED)  # the first call takes 20 ms, which must not delay a failover
         self._node = node
         self._directory = deps.settings.data_dir
         self._wall = deps.wall
