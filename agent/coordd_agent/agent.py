@@ -93,8 +93,8 @@ class Agent:
         self._settings = settings
         self._deps = deps = deps or Deps()
         self._tasks: asyncio.TaskGroup | None = None
-        self._is_stopping = False
-        """Whether the task group takes no more tasks. The client may still report a pushed list."""
+        self._is_running = False
+        """Whether the task group takes tasks. The client may report a pushed list while it shuts down."""
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
         self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
@@ -272,6 +272,7 @@ class Agent:
         return self._dns_token, {self._dns_token, self._client.token, self._tokens.default}
 
     async def _serve(self, stop: asyncio.Event, ready: Callable[[], None]) -> None:
+        self._is_running = True
         if self._has_saved_servers:
             self._last_known.restore()
         for forever in (
@@ -327,7 +328,7 @@ class Agent:
             self._subscriptions.hold()  # the maintenance mode below is meant for other hosts; local clients keep the last results
             await self._anti_entropy.shut_down()
             self._runner.close()
-        self._is_stopping = True
+        self._is_running = False
         raise _StopError
 
     async def _wait_until_alive(self, index: Index) -> None:
@@ -483,7 +484,7 @@ class Agent:
 
     def _members_changed(self, servers: tuple[ServerInfo, ...]) -> None:
         members = tuple(msgspec.structs.replace(server, leader=False) for server in servers)
-        if self._tasks is None or self._is_stopping:
+        if not self._is_running:
             return
         self._start(self._publish_servers())
         if members != self._saved_members:
@@ -564,8 +565,7 @@ class Agent:
         for address, key in self._configured_servers.items():
             if servers.get(address, key) != key:
                 log.warning("%s has a different key than in [[servers]]; update the configuration", address)
-        is_running = self._tasks is not None and not self._is_stopping
-        if is_running and (self._client.connected or not self._fallback_servers):
+        if self._is_running and (self._client.connected or not self._fallback_servers):
             self._start(self._persistence.save_servers(servers))
 
 

@@ -100,7 +100,8 @@ class Lanes:
         return server == self._servers.named or len(self._servers.up) == 1
 
     def _is_due(self, peer: Peer, now: float) -> bool:
-        """A large fleet waits longer, so that its handshakes don't add to a server's overload."""
+        """Return whether to open the urgent connection now. A large fleet waits longer, so that its
+        handshakes don't add to a server's overload."""
         if peer.is_silent:
             return peer.overdue_since + SILENCE_S + self._fleet.reconnect_window <= now
         return peer.link.uploads.since + _TICK_S <= now

@@ -22,7 +22,6 @@ import errno
 import os
 import socket as network
 import stat
-import struct
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from functools import cache
@@ -38,6 +37,7 @@ from coordd.transport.guard import Listener, Port
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.security import Gate, KeyPair, secure_client
 from coordd.transport.sockets import (
+    MONITOR_EVENT,
     Context,
     Incoming,
     Socket,
@@ -85,8 +85,6 @@ would all give up and start over."""
 _LISTEN_BACKLOG = 4096
 """With the default of 100, a reconnecting fleet waits seconds for TCP's retransmissions."""
 _FIRST_PART = zmq.NOBLOCK | zmq.SNDMORE
-_EVENT = struct.Struct("=HI")
-"""A monitor's event, and its descriptor."""
 _LARGE_BYTES = 16 * 1024
 """Only frames from this size on are counted by their bytes."""
 _MAX_UNREAD_BYTES = 16 * 1024 * 1024
@@ -492,7 +490,7 @@ class Connection:
         automatically, so only its monitor shows this."""
         ended = False
         while readable(self._ended):
-            event, value = _EVENT.unpack(self._ended.recv_multipart(zmq.NOBLOCK)[0])
+            event, value = MONITOR_EVENT.unpack(self._ended.recv_multipart(zmq.NOBLOCK)[0])
             self._fd = value if event == zmq.EVENT_CONNECTED else -1
             ended = ended or event == zmq.EVENT_DISCONNECTED
         return ended

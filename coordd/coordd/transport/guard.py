@@ -23,7 +23,6 @@ The Raft port admits only other servers, so its limits apply until the handshake
 import contextlib
 import math
 import resource
-import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,7 +32,7 @@ import zmq
 
 from coordd.transport import tcp
 from coordd.transport.poller import Poller
-from coordd.transport.sockets import Incoming, Socket, readable, wire_size
+from coordd.transport.sockets import MONITOR_EVENT, Incoming, Socket, readable, wire_size
 
 Port: TypeAlias = Literal["client", "join", "raft"]
 Reason: TypeAlias = Literal["handshake", "message", "memory", "replies", "connections", "connections_per_address"]
@@ -60,7 +59,6 @@ _MAX_EVENTS = 4096
 _MONITORED = (
     zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_MONITOR_STOPPED
 )
-_EVENT = struct.Struct("=HI")
 
 
 class Limits(NamedTuple):
@@ -124,7 +122,7 @@ class Listener:
                 self.drained = True
                 return
             head, endpoint = self.poll_target.recv_multipart(zmq.NOBLOCK)
-            event, value = _EVENT.unpack(head)
+            event, value = MONITOR_EVENT.unpack(head)
             if event == zmq.EVENT_ACCEPTED:
                 self._accept(value, int(endpoint.rpartition(b":")[2]), now)
             elif event == zmq.EVENT_DISCONNECTED:

@@ -13,6 +13,7 @@ timeouts.
 
 import errno
 import ipaddress
+import struct
 from collections import defaultdict
 from typing import TypeAlias
 
@@ -34,6 +35,9 @@ minutes."""
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 500
 """Maximum reconnect backoff. An election takes less than a second."""
+
+MONITOR_EVENT = struct.Struct("=HI")
+"""The first frame from a socket monitor: the event, and a value such as a descriptor."""
 
 _ZERO_COPY_RECV = 10
 """A context option that libzmq supports, but names only in its draft API."""

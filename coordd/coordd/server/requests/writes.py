@@ -9,7 +9,7 @@ import math
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -165,10 +165,10 @@ class Writes:
         machine, count = self._node.machine, 0
         if self._node.lacks_space():
             return 0
-        kinds, is_sharded = _ordinary_at(machine.feature_level), machine.has_shard_map
+        known, is_sharded = features.fully_known(machine.feature_level), machine.has_shard_map
         try:
             for command in commands:
-                if type(command) not in kinds or (count and self._clock() >= until):
+                if type(command) not in _ORDINARY or type(command) not in known or (count and self._clock() >= until):
                     break
                 if is_sharded and (self._barrier.intents.blocks(command) or self.coordinator.spans(command)):
                     break
@@ -470,11 +470,6 @@ _SPECIAL: dict[type, _Special] = {
     RegisterClient: _Special(allows_client=False),
     Transaction: _Special(filters_result=True),
 }
-
-
-@cache
-def _ordinary_at(level: int) -> frozenset[type]:
-    return _ORDINARY & features.fully_known(level)
 
 
 def _entry_without_client(state_time: int, command: bytes) -> bytes:
