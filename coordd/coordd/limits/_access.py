@@ -1,0 +1,2 @@
+# ruff: noqa: F401
+from coordd.limits.limit import BYTES, CHARACTERS, GIB, KIB, MIB, Limit
