@@ -24,6 +24,7 @@ from coordd.processes.garbage import GarbageCollector
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
+from coordd.processes.terminal import protect_terminal
 from coordd.settings.environment import AGENT, has_variables, unknown_variables
 from coordd.version import ShowVersion
 
@@ -42,6 +43,7 @@ _EXIT_CODES: tuple[tuple[type[CoorddError], int], ...] = ((ConfigError, 2), (Sto
 
 def main(arguments: Sequence[str] | None = None) -> int:
     begin(signal.SIGHUP)  # before the slow imports, during which log rotation might send SIGHUP
+    protect_terminal()
     parser = argparse.ArgumentParser(prog="coordd-agent", description="The coordd agent, which runs on every host.")
     parser.add_argument("--version", action=ShowVersion)
     source = parser.add_mutually_exclusive_group()

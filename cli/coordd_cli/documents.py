@@ -3,6 +3,7 @@
 import base64
 from typing import Any, TypeAlias
 
+from coordd.advice import shell_command
 from coordd.messages.durations import moment
 from coordd.messages.lock import LockHolder, LockUser, PastHolder
 from coordd.messages.query import CheckInfo, HealthEntry, KvPair, LockInfo, LockWaiter, NodeInfo, SessionInfo
@@ -123,7 +124,8 @@ def described_user(user: LockUser) -> str:
 
 def semaphore_holders_hint(semaphore: str) -> str:
     """Return how to see the holders of a semaphore that is shared with Consul's clients."""
-    return f"`coordctl kv get {semaphore}/.lock` shows the sessions that hold it"
+    get = shell_command("coordctl kv get {}", f"{semaphore}/.lock")
+    return f"`{get}` shows the sessions that hold it"
 
 
 def described_session(session: SessionInfo | None) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists, is_replaceable
+from coordd.processes.terminal import for_stdout
 
 _NEW_FILE_MODE = 0o644
 _IN_PLACE = (errno.EBUSY, errno.EXDEV, errno.EACCES, errno.EPERM, errno.EROFS)
@@ -91,7 +92,7 @@ def replace_file(path: Path, content: bytes) -> None:
     try:
         with temporary_for(path) as temporary:
             with temporary.open("wb") as file:
-                file.write(content)
+                file.write(for_stdout(content) if is_output(path) else content)
                 _take_over_permissions(file.fileno(), path)
                 file.flush()
                 os.fsync(file.fileno())

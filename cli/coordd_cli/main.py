@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from coordd.processes.process import begin
+from coordd.processes.terminal import protect_terminal
 from coordd_cli.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
 from coordd_cli.parsing.completion import COMPLETE
 from coordd_cli.parsing.tree import CommandTree
@@ -81,6 +82,7 @@ def _escaped(error: UnicodeError) -> tuple[str, int]:
 
 def main() -> None:
     begin()
+    protect_terminal()
     if isinstance(sys.stdout, io.TextIOWrapper) and codecs.lookup(sys.stdout.encoding).name != "utf-8":
         codecs.register_error("as in JSON", _escaped)
         sys.stdout.reconfigure(errors="as in JSON")

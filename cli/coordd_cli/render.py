@@ -17,6 +17,8 @@ from unicodedata import combining, east_asian_width
 
 import msgspec
 
+from coordd.processes.terminal import print_styled
+
 Row = Mapping[str, Any]
 
 _CELL_CHARACTERS = 120
@@ -31,6 +33,7 @@ _COLOURS = {
     "leaving": _YELLOW,
     **dict.fromkeys(("critical", "failed", "unreachable", "data lost"), _RED),
 }
+_COMMAND = re.compile(r"(?:^|(?<=: ))(?:coordctl|systemctl) .*")
 _BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
@@ -149,9 +152,9 @@ class Renderer:
         coloured = at_terminal and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
         for number, row in enumerate(shown):
             style = _BOLD if head and number == 0 else ""
-            lines = zip_longest(*map(_wrapped, row, widths), fillvalue="")
-            for line in lines:
-                print(_joined(line, widths, style) if coloured else _joined(line, widths))
+            cells = [*map(_wrapped, row[:-1], widths), _wrapped(row[-1], widths[-1], keep_commands=True)]
+            for line in zip_longest(*cells, fillvalue=""):
+                print_styled(_joined(line, widths, style) if coloured else _joined(line, widths))
 
 
 def _width(text: str) -> int:
@@ -160,11 +163,14 @@ def _width(text: str) -> int:
     return sum(0 if combining(char) else 2 if east_asian_width(char) in "WF" else 1 for char in text)
 
 
-def _wrapped(cell: str, width: int) -> list[str]:
+def _wrapped(cell: str, width: int, *, keep_commands: bool = False) -> list[str]:
+    """Split a cell into lines. With `keep_commands`, a command at its end stays whole, because a
+    line break would change it."""
     if _width(cell) <= width:
         return [cell]
+    command = _COMMAND.search(cell) if keep_commands else None
     lines: list[str] = []
-    for word in cell.split(" "):
+    for word in [*cell[: command.start()].split(), command[0]] if command else cell.split(" "):
         if lines and _width(longer := f"{lines[-1]} {word}") <= width:
             lines[-1] = longer
         else:

@@ -116,8 +116,15 @@ async function removeAll(path, done, signal) {
   }
 }
 
-/** Quote for a shell. */
-const quoted = (text) => (/^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+/** Quote a command's last operand for a shell, as `coordd.advice` does. */
+function quoted(text) {
+  const octal = (letter) => Array.from(new TextEncoder().encode(letter), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+  const separator = text.startsWith("-") ? "-- " : "";
+  if (/^[\w./-]+$/.test(text)) return separator + text;
+  // A page shows several spaces as one.
+  if (/\p{C}|[^\S ]| {2}/u.test(text)) return `${separator}$'${text.replace(/[\p{C}\s'\\]/gu, octal)}'`;
+  return `${separator}'${text.replaceAll("'", "'\\''")}'`;
+}
 
 const bytesOf = (entry) => Uint8Array.from(atob(entry.Value ?? ""), (letter) => letter.charCodeAt(0));
 

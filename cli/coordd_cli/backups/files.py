@@ -17,6 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from coordd.advice import shell_command
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
@@ -63,9 +64,8 @@ def save_as(link: Link, file: Path, *, stale: bool = False) -> Meta:
 def require_directory(directory: Path) -> None:
     """Raise CoorddError if the directory is missing: it may be on a disk that is not mounted."""
     if not exists(directory):
-        raise CoorddError(
-            f"{directory} can't be written: no such directory; create it first: install -d -m 700 {directory}"
-        )
+        create = shell_command("install -d -m 700 {}", directory)
+        raise CoorddError(f"{directory} can't be written: no such directory; create it first: {create}")
 
 
 def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) -> tuple[Path, Meta]:

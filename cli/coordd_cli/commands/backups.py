@@ -1,7 +1,6 @@
 """`coordctl backup`: save the cluster's state as a file, and restore it. `coordctl snapshot` is the
 same, for users of Consul."""
 
-import sys
 import time
 from datetime import UTC, datetime, timedelta
 from datetime import time as clock_time
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd.errors import CoorddError, NotFoundError
+from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import shortened
@@ -196,8 +196,7 @@ def show(
         value = next((pair.value for pair in archive.all_keys() if pair.key == key), None)
     if value is None:
         raise NotFoundError(f"there is no key {key!r} in {file}")
-    sys.stdout.buffer.write(value)
-    sys.stdout.buffer.flush()
+    print_bytes(value)
 
 
 def _partial_message(file: Path, groups: list[str]) -> str:

@@ -6,7 +6,6 @@ is not written. If the command fails, it is run again, even after a restart of c
 command has succeeded, an empty file named `.NAME.due` lies beside the file.
 """
 
-import sys
 import time
 from contextlib import suppress
 from functools import partial
@@ -15,8 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coordd.advice import arguments_of, shell_command
 from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, TransportError
 from coordd.processes.file_access import exists, is_replaceable
+from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing.values import duration
@@ -94,7 +95,8 @@ class _Target:
             raise UsageError(f"{words!r} is not IN:OUT, a template and the file that it makes")
         if ":" in source and not exists(Path(source)):
             source, made, command = words.split(":", 2)
-            raise UsageError(f"put the command at the end: coordctl template {source}:{made} -- {command}")
+            example = shell_command("coordctl template {} -- {}", f"{source}:{made}", arguments_of(command))
+            raise UsageError(f"put the command at the end: {example}")
         self._read = (
             partial(ConsulTemplate, Path(source), about_agent) if about_agent else partial(Template, Path(source))
         )
@@ -223,8 +225,7 @@ class _Run:
 
     def _show(self, content: bytes) -> None:
         if self._once:
-            sys.stdout.buffer.write(content)
-            sys.stdout.buffer.flush()
+            print_bytes(content)
         else:
             print_when_possible(content, self._call.render.note)
 

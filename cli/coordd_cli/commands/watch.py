@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
@@ -98,7 +99,8 @@ def _name_and_command(kind: str, words: list[str], note: Callable[[str], None]) 
     if is_program and not is_bare_key:
         return "", words
     if is_program or (kind not in ("kv", "lock") and not first.startswith("-")):
-        note(f"watching {kind} {first!r}; to run it as a command for all, use: coordctl watch {kind} '' -- COMMAND")
+        example = shell_command("coordctl watch {} '' -- COMMAND", kind)
+        note(f"watching {kind} {first!r}; to run it as a command for all, use: {example}")
     return first, rest
 
 

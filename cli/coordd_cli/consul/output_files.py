@@ -3,12 +3,13 @@ next commands to run."""
 
 import os
 import pwd
-import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coordd.advice import shell_command
 from coordd.errors import ConfigError
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists
@@ -94,20 +95,20 @@ def next_steps(
 ) -> Iterator[Step]:
     """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
     change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
-    words = ["coordctl", "import", "consul", *map(str, paths), "--server"]
+    import_with = partial(shell_command, "coordctl import consul {} --server {}", list(paths))
     if server is None:
         # Without servers, only a dry run gets here.
-        yield Step("here", change if agent.get("servers") else shlex.join([*words, "ADDRESS@PUBLIC KEY"]))
+        yield Step("here", change if agent.get("servers") else import_with("ADDRESS@PUBLIC KEY"))
         return
     yield Step("here", "systemctl enable --now coordd")
     if "join" in server:
-        own = {"--raft": server["raft_address"], "--client": server["client_address"], "--public-key": public_key}
-        add = ["coordctl", "operator", "raft", "add-peer", server["name"]]
-        add += [word for pair in own.items() for word in pair]
-        yield Step("on a server of the cluster", shlex.join(add))
+        own = server["name"], server["raft_address"], server["client_address"], public_key
+        add = shell_command("coordctl operator raft add-peer {} --raft {} --client {} --public-key {}", *own)
+        yield Step("on a server of the cluster", add)
     else:
-        yield Step("here", f"coordctl import consul --from http://{agent['http']['address'] or '127.0.0.1:8500'}")
+        source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
+        yield Step("here", shell_command("coordctl import consul --from {}", source))
     yield Step("here", change)
     if "join" not in server:
         reached = f"{server['client_address']}@{public_key}"
-        yield Step("on the other hosts", shlex.join([*words, reached]))
+        yield Step("on the other hosts", import_with(reached))

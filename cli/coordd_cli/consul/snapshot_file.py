@@ -17,6 +17,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+from coordd.advice import shell_command
 from coordd.errors import ConfigError
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli.consul.source_state import Document, Key, OldState
@@ -64,7 +65,7 @@ def _content(path: Path) -> bytes:
     if _STATE not in files or _SUMS not in files:
         raise ConfigError(f"{path} is not a file from `consul snapshot save`: it has no {_STATE}")
     if b'"Format": "coordd' in files.get("meta.json", b""):
-        raise ConfigError(f"{path} is a backup of coordd: coordctl backup restore {path}")
+        raise ConfigError(f"{path} is a backup of coordd: {shell_command('coordctl backup restore {}', path)}")
     if hashlib.sha256(files[_STATE]).hexdigest() not in files[_SUMS].decode(errors="replace"):
         raise ConfigError(f"{path} is damaged: the checksum of its {_STATE} does not match")
     return files[_STATE]

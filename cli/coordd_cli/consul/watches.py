@@ -1,12 +1,11 @@
 """Translate a watch in Consul's configuration to a `coordctl watch` command, and list what the
 command does differently. Pure."""
 
-import re
-import shlex
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-_WORDS = re.compile(r"[\w@%+=:,./ -]+")
+from coordd.advice import arguments_of, shell_command
+
 _KINDS = {
     "key": ("kv", "key", ""),
     "keyprefix": ("kv", "prefix", "*"),
@@ -49,10 +48,8 @@ def translate_watch(watch: Any) -> Watch:
         return Watch(f"watches of type {kind} are not supported; use blocking queries (`index` and `wait`)")
     here, name, suffix = _KINDS[kind]
     named = [str(watch[name]) + suffix] if watch.get(name) else []
-    line = str(watch.get("handler") or "COMMAND")
-    # Consul has a shell run the line, which matters if there is more in it than words.
-    handler = watch.get("args") or (line.split() if _WORDS.fullmatch(line) else ["sh", "-c", line])
-    command = shlex.join(["coordctl", "watch", here, *named, "--", *map(str, handler)])
+    handler = watch.get("args") or arguments_of(str(watch.get("handler") or "COMMAND"))
+    command = shell_command("coordctl watch {} {} -- {}", here, named, list(handler))
     used = {"type", name, "args" if watch.get("args") else "handler"}
     if watch.get("handler_type") == "script":
         used.add("handler_type")
@@ -61,4 +58,4 @@ def translate_watch(watch: Any) -> Watch:
         for field, value in watch.items()
         if value and field not in used
     )
-    return Watch(f"a separate systemd unit that runs: {command}", True, dropped)
+    return Watch(f"a separate systemd unit with a shell script that runs: {command}", True, dropped)

@@ -1,10 +1,11 @@
 """Print the steps of the demo, what they showed and how long they took, also as JSON."""
 
 import json
-import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, TypeAlias
+
+from coordd.advice import command_line
 
 Status: TypeAlias = Literal["ok", "failed", "skipped"]
 
@@ -42,7 +43,7 @@ class Report:
         return step
 
     def command(self, arguments: Sequence[str]) -> None:
-        line = shlex.join(arguments)
+        line = command_line(arguments)
         self.steps[-1].commands.append(line)
         self._print(f"    $ {line}")
 

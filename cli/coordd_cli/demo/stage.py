@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from coordd.advice import command_line, shell_command
 from coordd.processes.children import (
     PYTHON,
     Daemon,
@@ -116,7 +117,7 @@ class Stage:
                 timeout=_COMMAND_S,
             )
         except subprocess.TimeoutExpired as error:
-            raise CommandError(f"coordctl {' '.join(arguments)} took longer than {_COMMAND_S} s") from error
+            raise CommandError(f"{command_line(['coordctl', *arguments])} took longer than {_COMMAND_S} s") from error
         finished = Finished(process.returncode, process.stdout, process.stderr, time.monotonic() - started)
         if status is not None and finished.status != status:
             raise CommandError(f"exit code {finished.status} instead of {status}: {finished.errors.strip()}")
@@ -245,5 +246,5 @@ class Stage:
             "servers": [host.address for host in self.servers.values() if host.running],
             "agents": [f"{a.socket} (DNS 127.0.0.1:{a.dns_port})" for a in self.agents.values() if a.started],
             "root token": str(self.folder / "root.token"),
-            "to end it": f"kill {' '.join(str(d.process.pid) for d in daemons if d.alive)}; rm -r {self.folder}",
+            "to end it": shell_command("kill {}; rm -r {}", [d.process.pid for d in daemons if d.alive], self.folder),
         }

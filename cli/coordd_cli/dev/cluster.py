@@ -5,7 +5,6 @@ single-node cluster. Keys and data live in a temporary directory that is removed
 --data-dir they are kept, and the next run resumes the same cluster.
 """
 
-import shlex
 import shutil
 import signal
 import socket
@@ -20,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.children import (
     READY_S,
@@ -272,15 +272,16 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
             "every request needs a token" if exists(dev_acl.agent_token_file(place.folder)) else "everything is allowed"
         )
         print(f"A server and an agent are running, and {allowed}. In another terminal:\n")
-        data = shlex.quote(str(place.server.data))
-        print(f"    export COORD_AGENT={shlex.quote(agent)} COORD_DNS_ADDRESS={dns} COORD_DATA_DIR={data}")
+        variables = agent, dns, place.server.data
+        print("   ", shell_command("export COORD_AGENT={} COORD_DNS_ADDRESS={} COORD_DATA_DIR={}", *variables))
         if etcd:
-            print(f"    export ETCDCTL_ENDPOINTS={etcd}")
+            print("   ", shell_command("export ETCDCTL_ENDPOINTS={}", etcd))
         print()
         print("    coordctl kv put hello world")
-        print(f"    curl {http}/v1/kv/hello?raw")
+        print("   ", shell_command("curl {}", f"{http}/v1/kv/hello?raw"))
         print("    coordctl services register web --port 8080")
-        print(f"    dig @{host.strip('[]')} -p {place.agent.dns_port} web.service.{options.domain}\n")
+        lookup = host.strip("[]"), place.agent.dns_port, options.domain
+        print("   ", shell_command("dig @{} -p {} web.service.{}", *lookup), end="\n\n")
         if options.etcd_port is None and not place.etcd:
             print("etcd's API is off: it needs the package protobuf (pip install protobuf).")
         print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops both.")

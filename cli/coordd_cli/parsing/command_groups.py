@@ -16,6 +16,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup
 from typer.models import ArgumentInfo
 
+from coordd.advice import shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions
@@ -59,7 +60,7 @@ class Noun(TyperGroup):
         if not listing:
             return ""
         takes_name = any(isinstance(param, click.Argument) for param in listing.params)
-        line = " ".join(["coordctl", *_words(ctx), verb or "", *([name] if takes_name else [])])
+        line = shell_command("coordctl {} {} {}", _words(ctx), verb, [name] if takes_name else [])
         return f"There is no command '{name}'. Use: {line}"
 
     def headings(self, ctx: click.Context) -> Mapping[str, Iterable[str]]:
@@ -186,7 +187,7 @@ def explain_options(command: click.Command) -> None:
             arguments = [(param.name or "").upper() for param in command.params if isinstance(param, click.Argument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not hint and arguments and is_value and not whole.startswith("--"):
-                line = " ".join([ctx.command_path, *arguments[:-1], "--", whole])
+                line = shell_command("coordctl {} {} -- {}", _words(ctx), arguments[:-1], whole)
                 hint = f"Put -- before a value that begins with -, as in: {line}"
             text = f"No such option: {shown}. {hint}".rstrip()
             raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None

@@ -9,6 +9,8 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 
+from coordd.advice import command_line
+
 CONSUL: Mapping[str, str] = {
     "acl auth-method": "acl; over HTTP: /v1/acl/auth-method",
     "acl binding-rule": "acl; over HTTP: /v1/acl/binding-rule",
@@ -247,7 +249,7 @@ def command_for(before: Sequence[str], words: Sequence[str], verbs: Collection[s
             return f"There is no command '{known}'. Use: coordctl {here}"
     alike = next((group for group in _ALIKE if words[0] in group), ())
     if synonym := next((verb for verb in alike if verb in verbs), ""):
-        return f"There is no command '{words[0]}'. Use: coordctl {' '.join([*before, synonym])}"
+        return f"There is no command '{words[0]}'. Use: {command_line(['coordctl', *before, synonym])}"
     return ""
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
 from coordd.processes.children import describe_exit
+from coordd.processes.terminal import for_stdout
 from coordd_cli.call import UsageError
 
 _MIN_BACKOFF_S = 1.0
@@ -32,7 +33,7 @@ def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
     """Print all of the text. If the disk is full, wait until there is space for the rest."""
     sys.stdout.flush()
     pause = retry_backoff()
-    left = memoryview(text)
+    left = memoryview(for_stdout(text))
     while left:
         try:
             left = left[os.write(sys.stdout.fileno(), left) :]

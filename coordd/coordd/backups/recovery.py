@@ -22,6 +22,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from coordd.advice import shell_command
 from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundError, StorageError
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
@@ -177,12 +178,11 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
         raise ConflictError(f"a majority is left ({', '.join(names)}): start it, and nothing is lost")
     chosen = max(survivors)
     lost = tuple(sorted(set(members) - set(names)))
-    arguments = " ".join(map(str, survivors))
     steps = [
         (name, "stop the server permanently, if it runs anywhere, and move its data directory away")
         for name in sorted(lost)
     ]
-    steps.append((chosen.name, f"coordctl operator recover {arguments} --write"))
+    steps.append((chosen.name, shell_command("coordctl operator recover {} --write", list(survivors))))
     steps.append((chosen.name, "start the server: it leads a single-server cluster"))
     key = _NEW_KEY if content.joining == "new key" else ""
     for name in [*sorted(set(names) - {chosen.name}), *lost]:

@@ -10,6 +10,8 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
+from coordd.advice import shell_command
+
 _NOT_FOUND = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
@@ -56,7 +58,8 @@ def exposure(path: Path, status: os.stat_result | None = None) -> str:
         status = status or path.stat()
         if who := others_with_access(status):
             closed = "o=" if status.st_mode & 0o007 else "600"
-            return f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so {who} may use it: chmod {closed} {path}"
+            fix = shell_command("chmod {} {}", closed, path)
+            return f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so {who} may use it: {fix}"
     return ""
 
 

@@ -112,7 +112,8 @@ def become(command: list[str]) -> None:
         if error.errno == errno.ENOEXEC:  # a script without a #! line, which execvp(3) passes to the shell
             become(["/bin/sh", "-c", 'exec "$@"', "sh", *command])
         hint = "; for a shell command line: -- sh -c 'LINE'" if " " in command[0] else ""
-        sys.stderr.write(f"coordctl: can't run {command[0]}: {error.strerror}{hint}\n")
+        name = command[0] if command[0].isprintable() or not os.isatty(2) else ascii(command[0])
+        sys.stderr.write(f"coordctl: can't run {name}: {error.strerror}{hint}\n")
         sys.stderr.flush()
         os._exit(127 if isinstance(error, FileNotFoundError) else 126)
 

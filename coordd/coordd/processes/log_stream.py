@@ -13,6 +13,8 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from coordd.processes.terminal import escape_controls
+
 MAX_WAITING_BYTES = 1024 * 1024
 RETRY_S = 1.0
 """Interval between attempts to write the count of dropped lines while no new line arrives."""
@@ -28,6 +30,7 @@ class LogStream(io.TextIOBase):
         self.describe_lost: Callable[[int], str] = "{} log lines lost\n".format
         """Formats the line that reports how many lines were dropped."""
         self._descriptor = descriptor
+        self._is_terminal = os.isatty(descriptor)
         self._changed = threading.Condition()
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
@@ -47,10 +50,9 @@ class LogStream(io.TextIOBase):
         return True
 
     def write(self, text: str) -> int:
+        encoded = (escape_controls(text) if self._is_terminal else text).encode(errors="backslashreplace")
         with self._changed:
-            whole, newline, self._unfinished = (self._unfinished + text.encode(errors="backslashreplace")).rpartition(
-                b"\n"
-            )
+            whole, newline, self._unfinished = (self._unfinished + encoded).rpartition(b"\n")
             if newline:
                 self._add(whole + newline)
         return len(text)

@@ -26,6 +26,7 @@ from coordd.errors import ConfigError, CoorddError, InUseError, StorageError, Un
 from coordd.processes.log_output import open_log, write_in_background
 from coordd.processes.process import begin
 from coordd.processes.sd_notify import ServiceManager
+from coordd.processes.terminal import protect_terminal
 from coordd.server.settings import ServerSettings
 from coordd.settings.environment import SERVER, has_variables, load_settings, unknown_variables
 from coordd.version import ShowVersion
@@ -49,6 +50,7 @@ def exit_with(run: Callable[[], int]) -> None:
     """Exit with the code that `run` returns. Uses `os._exit`, because a normal exit would wait for
     the helper thread, which may be copying a large state for minutes."""
     begin(signal.SIGHUP)  # before the slow imports, during which log rotation may send SIGHUP
+    protect_terminal()
     log_stream = write_in_background()
     try:
         code = run()

@@ -19,6 +19,7 @@ from selenium.webdriver.remote.webelement import WebElement
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
 from tests.support.ports import own_ports
+from tests.support.shells import ODD_NAMES, operands, pasted
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 pytestmark = [
@@ -295,6 +296,17 @@ def test_binary_value_is_shown_as_bytes(page: Page, cluster: DevCluster) -> None
         client.kv_put("config/bytes", b"\x00\xffab")
     page.open("keys/config/bytes")
     page.wait_for_text("4 bytes", "00 ff 61 62", "··ab")
+
+
+def test_command_for_a_binary_value_names_its_key(page: Page, cluster: DevCluster, tmp_path: Path) -> None:
+    for name in ODD_NAMES:
+        with Client(agent=cluster.agent, timeout=TIMEOUT_S) as client:
+            client.kv_put(name, b"\xff")
+            page.open(f"keys/{quote(name, safe='')}")
+            page.wait_for_text("coordctl kv get")
+            (line,) = re.findall("coordctl kv get .*", page.text())
+            client.kv_delete(name)
+        assert operands(pasted(line, tmp_path)) == ["kv", "get", name]
 
 
 def test_narrow_screen_has_name_and_status_in_one_line(page: Page) -> None:

@@ -288,7 +288,7 @@ def lease(client: Client) -> str:
 def test_leader_among_etcd_clients_is_shown(client: Client, lease: str, run: Run) -> None:
     assert client.kv_put("main/5", "h1", acquire=lease).ok
     status, output = run("elect", "main")
-    assert (status, "etcdctl elect --listen main" in output) == (3, True)
+    assert (status, "etcdctl elect main --listen" in output) == (3, True)
     status, output = run("lock", "info", "main")
     assert (status, " etcd " in output) == (0, True)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from coordd.advice import shell_command
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client.request_types import ClientRequest
@@ -191,9 +192,10 @@ class Clusters:
         try:
             source.write(MoveKeys(prefix, target.name))
         except ConflictError as error:
+            cancel = shell_command("coordctl group move {} --to {}", prefix, source.name)
             raise ConflictError(
                 f"{prefix} stays in {source.name}: {error.text}. {target.name} now mirrors it. Retry later, or cancel the move "
-                f"with `coordctl group move {prefix} --to {source.name}`"
+                f"with `{cancel}`"
             ) from error
         self._arrive(prefix, source, target)
 

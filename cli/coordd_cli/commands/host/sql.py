@@ -70,12 +70,15 @@ def sql(
 def _print_csv(rows: list[dict[str, Any]]) -> None:
     if rows:
         writer = csv.writer(sys.stdout, lineterminator="\n")
-        writer.writerow(rows[0])
+        writer.writerow(map(_as_text, rows[0]))
         writer.writerows([_csv_cell(cell) for cell in row.values()] for row in rows)
 
 
 def _csv_cell(value: Any) -> str:
-    """Return a cell's text. An apostrophe keeps a spreadsheet from running `=HYPERLINK(…)`."""
     text = visible(as_object(value))
-    is_formula = isinstance(value, str | bytes) and text[:1] in _FORMULAS and not _NUMBER.fullmatch(text)
-    return f"'{text}" if is_formula else text
+    return _as_text(text) if isinstance(value, str | bytes) else text
+
+
+def _as_text(text: str) -> str:
+    """Add an apostrophe where it keeps a spreadsheet from running a formula such as `=HYPERLINK(…)`."""
+    return f"'{text}" if text[:1] in _FORMULAS and not _NUMBER.fullmatch(text) else text

@@ -3,7 +3,6 @@
 import json
 import os
 import posixpath
-import sys
 from typing import Annotated
 
 import msgspec
@@ -13,6 +12,7 @@ from coordd.errors import ConflictError, InvalidError, NotFoundError
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
+from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
 from coordd_cli.parsing import completion
@@ -43,7 +43,7 @@ FenceOption = Annotated[
 def get(call: Call, key: Key) -> None:
     """Print the value of a key, byte for byte. Exit code 3 if the key does not exist.
 
-    As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
+    On a terminal, control characters are escaped. As in Consul's CLI, /app/a means app/a, unless a key is literally named /app/a.
     """
     pairs = call.link.read(KvGet(key), KvPairs).pairs
     if not pairs and key.startswith("/"):
@@ -53,8 +53,7 @@ def get(call: Call, key: Key) -> None:
     if call.render.json:
         call.render.record(key_document(pairs[0]))
     else:
-        sys.stdout.buffer.write(pairs[0].value)
-        sys.stdout.buffer.flush()
+        print_bytes(pairs[0].value)
 
 
 @app.command("put")

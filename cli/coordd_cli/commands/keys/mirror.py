@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from coordd.advice import shell_command
 from coordd.errors import ConflictError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
@@ -43,8 +44,9 @@ def follow(
     """
     _done(call, FollowKeys(prefix, source, delete_missing))
     if not all(mirror.returns for mirror in call.link.read(ListCopies(prefix), Mirrors).copies):
+        promote = shell_command("coordctl kv promote {}", prefix)
         call.render.note(
-            f"{source} may not read {prefix} here, so it can't mirror it after `coordctl kv promote {prefix}`. Grant access"
+            f"{source} may not read {prefix} here, so it can't mirror it after `{promote}`. Grant access"
             f" in its policy: `coordctl acl policy list` shows datacenter-…"
         )
     call.render.done(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coordd.advice import shell_command
 from coordd.errors import DeniedError, NotFoundError
 from coordd.messages.keyspace import LEASE
 from coordd.messages.query import ListLocks, Locks
@@ -81,7 +82,8 @@ def _refuse_etcd(call: Call, name: str) -> None:
     with suppress(DeniedError):
         result = call.link.client.read(ListLocks(name)).value
         if isinstance(result, Locks) and any(lock.holder.startswith(LEASE) for lock in result.locks):
-            raise NotFoundError(f"an etcd client leads {name!r}: see `etcdctl elect --listen {name}`")
+            listen = shell_command("etcdctl elect {} --listen", name)
+            raise NotFoundError(f"an etcd client leads {name!r}: see `{listen}`")
 
 
 def _print(call: Call, name: str, leader: "Leader | None") -> None:

@@ -13,6 +13,7 @@ import click
 import typer
 from typer.core import TyperCommand
 
+from coordd.advice import shell_command
 from coordd.errors import ConflictError, DeniedError, NotFoundError
 from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, WantedLock
@@ -121,7 +122,8 @@ def run(
     these names, put -- before the command: coordctl lock list -- COMMAND.
     """
     if not arguments:
-        raise UsageError(f"missing command to run while {name!r} is held: coordctl lock {name} -- COMMAND")
+        example = shell_command("coordctl lock {} -- COMMAND", name)
+        raise UsageError(f"missing command to run while {name!r} is held: {example}")
     if also and (limit > 1 or fenced):
         raise UsageError("--also can't be combined with --limit or --fenced")
     if once and (also or shared or limit > 1):

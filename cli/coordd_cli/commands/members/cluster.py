@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from coordd.advice import shell_command
 from coordd.errors import NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
@@ -76,10 +77,8 @@ def members(call: Call) -> None:
         rows, columns = [row | {"group": row.get("group", "")} for row in rows], [*columns, "group"]
     call.render.rows(rows, columns)
     for name in [row["name"] for row in rows if row["state"] == _DATA_LOST and not row.get("group")]:
-        call.render.note(
-            f"{name} runs without the data that it had: if it is lost, add {name} again with "
-            f"`coordctl operator raft add-peer {name} --replaces {name}`"
-        )
+        add = shell_command("coordctl operator raft add-peer {} --replaces {}", name, name)
+        call.render.note(f"{name} runs without the data that it had: if it is lost, add {name} again with `{add}`")
     for server in servers:
         if server.public_key in answers:
             for sentence in problems_of(server_name(server.id), answers[server.public_key].figures):

@@ -1,12 +1,12 @@
 """`coordctl operator`: manage the servers of the cluster."""
 
-import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coordd.advice import shell_command
 from coordd.errors import NoLeaderError
 from coordd.messages.client import (
     AddServerRequest,
@@ -281,7 +281,9 @@ def recover(
     if write and not survivors:
         raise UsageError("--write needs all surviving servers: run it without arguments on each host first")
     content = inspect_server(config)
-    again = "coordctl operator recover" + ("" if config == _CONFIG else f" --config {shlex.quote(str(config))}")
+    again = "coordctl operator recover"
+    if config != _CONFIG:
+        again = shell_command("coordctl operator recover --config {}", config)
     if not survivors:
         _show(call, content, again)
         return

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from coordd.advice import shell_command
 from coordd.server.settings import ServerSettings
 from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
@@ -24,9 +25,14 @@ def bootstraps_alone(name: str) -> str:
 def add_peer(member: Member, *, replaces: bool) -> str:
     """Return the command that adds this server. With `replaces`, it replaces the member of the same
     name."""
-    name, where = member.name, f"--raft {member.raft_address} --client {member.client_address}"
-    option = f" --replaces {name}" if replaces else ""
-    return f"coordctl operator raft add-peer {name}{option} {where} --public-key '{member.public_key}'"
+    replaced = " --replaces {}" if replaces else ""
+    return shell_command(
+        "coordctl operator raft add-peer {}" + replaced + " --raft {} --client {} --public-key '{}'",
+        *[member.name] * (1 + replaces),
+        member.raft_address,
+        member.client_address,
+        member.public_key,
+    )
 
 
 def has_other_data(name: str) -> str:

@@ -10,6 +10,7 @@ directory does not know, and exits if the leader reports that key as wrong (`ser
 
 from collections.abc import Iterable, Sequence
 
+from coordd.advice import shell_command
 from coordd.errors import ConfigError, InUseError
 from coordd.processes.data_dir import UNNAMED_HOSTS, server_in
 from coordd.processes.file_access import exists
@@ -103,9 +104,8 @@ def require_key(
         return
     for member in members:
         if member.id == me and public_key not in keys_of(member):
-            default_advice = (
-                f"register the new key: coordctl operator raft change-key {settings.name} --public-key '{public_key}'"
-            )
+            change = shell_command("coordctl operator raft change-key {} --public-key '{}'", settings.name, public_key)
+            default_advice = f"register the new key: {change}"
             raise ConfigError(
                 f"key file {settings.key_file} holds the public key {public_key}, but the cluster knows {settings.name}"
                 f" by {member.public_key}: use that key file, or {advice or default_advice}"

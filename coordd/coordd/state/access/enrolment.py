@@ -115,6 +115,7 @@ def _require_free(rows: Rows, node: str) -> None:
 
 def _name_taken(node: str, holders: list[TokenDetailsRow], is_known: bool, is_dead: bool) -> Refused:
     """Return the refusal for an agent without proof, with the commands that free the name."""
+    # Digests cover this text. Accessors and enrolled names have no characters that need quoting.
     remedies = [f"`coordctl acl token delete {holder.accessor}`" for holder in holders[:_MAX_NAMED]]
     remedies += [f"`coordctl nodes deregister {node}`"] if is_known else []
     of_node = Conflict.NAME_OF_DEAD_NODE if is_dead else Conflict.NAME_OF_LIVE_NODE
