@@ -4,24 +4,50 @@
 
 A selector such as `Service.Meta.env` is validated against the item's schema, its *shape*, so an
 unknown name is always an error. A selector that passes through a list matches if any element does.
-Regular expressions have a time limit.
+The regular expressions of one filter share a budget (`patterns.py`).
 """
 
 import asyncio
 from collections.abc import Callable
 from functools import cache
 
+from coordd import limits
 from coordd.errors import InvalidError
+from coordd.expressions.cache import SharedCache
 from coordd.expressions.schema import Shape, Test
+from coordd.limits.limit import MIB
 
-MAX_LENGTH = 8 * 1024
+_SELECTOR_S = 0.02
+"""CPU time for the searches in one item, which run on a server's loop."""
+_ENTRY_BYTES, _CHARACTER_BYTES = 1024, 128
+"""The memory of a predicate, without its regular expressions."""
+_cache = SharedCache[tuple[str, int], tuple[Test, Shape]](4 * MIB)
+"""Shapes are not hashable. An entry holds its shape, so that no other shape gets that `id`."""
 
 
 def compile_expression(expression: str, shape: Shape) -> Test:
-    """Compile an expression to a predicate. Raises: InvalidError."""
-    if len(expression) > MAX_LENGTH:
-        raise InvalidError(f"the expression has more than {MAX_LENGTH} characters")
-    return _parser()(expression, shape)
+    """Compile an expression to a predicate, with caching. The predicate can take megabytes, so a
+    request should not keep it while it waits. Raises: InvalidError."""
+    if len(expression) > limits.FILTER.size:
+        raise InvalidError(limits.FILTER.too_large)
+    key = expression, id(shape)
+    if (known := _cache.get(key)) is not None:
+        return known[0]
+    test, pattern_bytes = _parser()(expression, shape)
+    _cache.put(key, (test, shape), _ENTRY_BYTES + _CHARACTER_BYTES * len(expression) + pattern_bytes)
+    return test
+
+
+def selects(expression: str, shape: Shape, item: object) -> bool:
+    """Return whether a stored expression matches the item. One that exceeds a limit matches nothing,
+    so that it can't fail a request that evaluates others too."""
+    from coordd.expressions.patterns import search_budget  # as slow to import as the parser
+
+    try:
+        with search_budget(_SELECTOR_S):
+            return compile_expression(expression, shape)(item)
+    except InvalidError:
+        return False
 
 
 async def load_parser() -> None:
@@ -32,7 +58,7 @@ async def load_parser() -> None:
 
 
 @cache
-def _parser() -> Callable[[str, Shape], Test]:
+def _parser() -> Callable[[str, Shape], tuple[Test, int]]:
     from coordd.expressions.parser import parse
 
     return parse

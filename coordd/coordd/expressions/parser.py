@@ -3,14 +3,16 @@ need it."""
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from lark import Lark, Transformer, v_args
 from lark.exceptions import UnexpectedInput, UnexpectedToken, VisitError
 
+from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.patterns import compile_pattern
-from coordd.expressions.schema import MAX_DEPTH, Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
+from coordd.expressions.patterns import CompileBudget
+from coordd.expressions.schema import Flag, Items, Leaf, Map, Number, Shape, Strings, Test, Text
 
 _ESCAPED = re.compile(
     r"""([^\\]|\\([abfnrtv\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})|(?!))*+""", re.DOTALL
@@ -42,7 +44,7 @@ TEXT: /"(\\.|[^"\\])*"|`[^`]*`/
 
 class _Part(NamedTuple):
     depth: int
-    make: Callable[[Shape], Test]
+    make: Callable[[Shape, CompileBudget], Test]
     """Builds the predicate for a shape."""
 
 
@@ -50,18 +52,19 @@ class _FilterError(Exception):
     """The expression parses, but is semantically invalid."""
 
 
-def parse(expression: str, shape: Shape) -> Test:
-    """Compile an expression to a predicate. Raises: InvalidError."""
+def parse(expression: str, shape: Shape) -> tuple[Test, int]:
+    """Return an expression's predicate, and the bytes of its regular expressions. Raises: InvalidError."""
+    budget = CompileBudget(limits.FILTER_PATTERNS)
     try:
         part: Any = _PARSER.parse(expression)
-        test: Test = part.make(shape)
+        test: Test = part.make(shape, budget)
     except UnexpectedInput as error:
         raise InvalidError(_where(error, expression)) from error
     except VisitError as error:
         raise InvalidError(str(error.orig_exc)) from error
     except _FilterError as error:
         raise InvalidError(str(error)) from error
-    return test
+    return test, budget.memory
 
 
 def _where(error: UnexpectedInput, expression: str) -> str:
@@ -88,8 +91,8 @@ class _Builder(Transformer[Any, Any]):
         return _joined(parts, all)
 
     def negated(self, part: _Part) -> _Part:
-        def make(shape: Shape) -> Test:
-            test = part.make(shape)
+        def make(shape: Shape, budget: CompileBudget) -> Test:
+            test = part.make(shape, budget)
             return lambda item: not test(item)
 
         return _deeper(part.depth, make)
@@ -126,15 +129,15 @@ def _text(token: str) -> str:
         raise _FilterError("invalid string literal") from error
 
 
-def _deeper(depth: int, make: Callable[[Shape], Test]) -> _Part:
-    if depth >= MAX_DEPTH:
-        raise _FilterError(f"more than {MAX_DEPTH} levels")
+def _deeper(depth: int, make: Callable[[Shape, CompileBudget], Test]) -> _Part:
+    if depth >= limits.FILTER.depth:
+        raise _FilterError(limits.FILTER.too_deep)
     return _Part(depth + 1, make)
 
 
 def _joined(parts: tuple[_Part, ...], join: Callable[[Any], bool]) -> _Part:
-    def make(shape: Shape) -> Test:
-        tests = [part.make(shape) for part in parts]
+    def make(shape: Shape, budget: CompileBudget) -> Test:
+        tests = [part.make(shape, budget) for part in parts]
         return lambda item: join(test(item) for test in tests)
 
     return _deeper(max(part.depth for part in parts), make)
@@ -155,32 +158,33 @@ class _Match(NamedTuple):
 
 def _matching(selector: tuple[str, ...], verb: str, value: str, *, negative: bool) -> _Part:
     match = _Match(selector, verb, value, negative)
-    return _Part(0, lambda shape: _reach(match, shape, selector))
+    return _Part(0, lambda shape, budget: _reach(match, shape, selector, budget))
 
 
-def _reach(match: _Match, shape: Shape, names: tuple[str, ...]) -> Test:
+def _reach(match: _Match, shape: Shape, names: tuple[str, ...], budget: CompileBudget) -> Test:
     """Return the predicate for the field at the path `names`. Raises: _FilterError."""
     if not names:
-        return _leaf(match, shape)
+        return _leaf(match, shape, budget)
     name, rest = names[0], names[1:]
     if isinstance(shape, Items):
-        inner = _reach(match, shape.of, names)
+        inner = _reach(match, shape.of, names, budget)
         return lambda items: any(map(inner, items or ()))
     if isinstance(shape, Map):
-        inner = _reach(match, shape.of, rest)
+        inner = _reach(match, shape.of, rest, budget)
         # A missing key equals nothing and is empty.
         absent = match.negative != (match.verb == "Is Empty")
         return lambda item: absent if not item or (value := item.get(name, _MISSING)) is _MISSING else inner(value)
     if isinstance(shape, Mapping) and name in shape:
-        inner = _reach(match, shape[name], rest)
+        inner = _reach(match, shape[name], rest, budget)
         return lambda item: inner(item.get(name) if item else None)
     raise _FilterError(f'Selector "{match}" is not valid')
 
 
-def _leaf(match: _Match, shape: Shape) -> Test:
+def _leaf(match: _Match, shape: Shape, budget: CompileBudget) -> Test:
     if isinstance(shape, Mapping):
         raise _FilterError(f'Selector "{match}" is not valid')
-    make = _LEAVES.get((shape if isinstance(shape, Leaf) else type(shape), match.verb))
+    operation = shape if isinstance(shape, Leaf) else type(shape), match.verb
+    make = partial(_pattern, budget) if operation == (Text, "Matches") else _LEAVES.get(operation)
     if make is None:
         verb = match.verb
         if match.negative:
@@ -226,9 +230,9 @@ def _same_flag(value: str) -> Test:
     return lambda actual: bool(actual) is flag
 
 
-def _pattern(value: str) -> Test:
+def _pattern(budget: CompileBudget, value: str) -> Test:
     try:
-        pattern = compile_pattern(value)
+        pattern = budget.compile(value)
     except InvalidError as error:
         raise _FilterError(f'Failed to compile regular expression "{value}": {error.text}') from error
     return lambda actual: pattern.matches(actual or "")
@@ -237,7 +241,6 @@ def _pattern(value: str) -> Test:
 _LEAVES: dict[tuple[Any, str], Callable[[str], Test]] = {
     (Text, "Equal"): _same_text,
     (Text, "In"): _part_of,
-    (Text, "Matches"): _pattern,
     (Text, "Is Empty"): _is_empty,
     (Number, "Equal"): _same_number,
     (Flag, "Equal"): _same_flag,

@@ -7,21 +7,18 @@ part is written in a form that has only one meaning:
     ^\w+$   ->   \A[0-9A-Z\_a-z]+\Z
 
 Features that only `regex` has are accepted too. One difference remains: the text of a group that is
-repeated and may be empty. `regex` calls itself for each nested group, and copies what is repeated a
-given number of times. So both are limited here.
+repeated and may be empty. `regex` calls itself for each nested group, so nesting is limited here.
+`pattern_cost.py` limits the size.
 """
 
 import re
 from collections.abc import Iterator, Mapping
+from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
+from coordd import limits
 from coordd.errors import InvalidError
 
-MAX_DEPTH = 32
-"""How deeply groups may be nested."""
-_MAX_SIZE = 4096
-"""Maximum number of atoms, with counted repetitions expanded."""
-_MAX_REPEAT = 1000
 _LAST = 0x10FFFF
 
 _Ranges: TypeAlias = tuple[tuple[int, int], ...]
@@ -59,10 +56,7 @@ _CLASSES: Mapping[str, _Ranges] = {
     }.items()
 }
 _PERL: Mapping[str, _Ranges] = {"d": _CLASSES["digit"], "s": _ranges("\t\n\f\r  "), "w": _CLASSES["word"]}
-_WORD = "[0-9A-Z_a-z]"
-_EDGE = f"(?-i:(?<={_WORD})(?!{_WORD})|(?<!{_WORD})(?={_WORD}))"
-_NO_EDGE = f"(?-i:(?<={_WORD})(?={_WORD})|(?<!{_WORD})(?!{_WORD}))"
-_ANCHORS = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": _EDGE, "B": _NO_EDGE}
+_ANCHORS = {"A": r"(?:\A)", "z": r"(?:\Z)", "Z": r"(?:\Z)", "b": r"(?a:\b)", "B": r"(?a:\B)"}
 _METACHARACTERS = {".": ("s", r"[\s\S]", r"[^\n]"), "^": ("m", "(?m:^)", r"(?:\A)"), "$": ("m", "(?m:$)", r"(?:\Z)")}
 """For each metacharacter: the flag that affects it, and its translation with and without that
 flag."""
@@ -79,6 +73,21 @@ _PROPERTY = re.compile(r"\\[pP](?:\{\^?\w+\}|[A-Z])", re.ASCII)
 _NAMED_CLASS = re.compile(r"\[:(\^?)(.*?):\]", re.DOTALL)
 
 
+class Kind(Enum):
+    CHARACTER = auto()
+    """Matches exactly one character."""
+    OPEN = auto()
+    CLOSE = auto()
+    REPEAT = auto()
+    OTHER = auto()
+    """An anchor, a backreference or `|`."""
+
+
+class Part(NamedTuple):
+    kind: Kind
+    text: str
+
+
 class _Open(NamedTuple):
     """A group that is not closed yet."""
 
@@ -88,9 +97,9 @@ class _Open(NamedTuple):
     """Size of what precedes it in the surrounding group."""
 
 
-def translate(text: str) -> str:
+def translate(text: str) -> Iterator[Part]:
     """Translate a Go expression for `regex`. Raises: InvalidError with Go's message."""
-    return "".join(_Translation(text).parts())
+    return _Translation(text).parts()
 
 
 def _syntax_error(what: str, part: str) -> InvalidError:
@@ -110,7 +119,7 @@ class _Translation:
         self._last = 0
         """Size of the last part."""
 
-    def parts(self) -> Iterator[str]:
+    def parts(self) -> Iterator[Part]:
         repeated = ""
         """The repetition operator on the last part, if any."""
         while self._at < len(self._text):
@@ -123,13 +132,14 @@ class _Translation:
                 if not self._last:
                     raise _syntax_error("missing argument to repetition operator", written)
                 repeated = written
-                yield part
+                yield Part(Kind.REPEAT, part)
                 continue
             repeated = ""
             if char == "(":
-                yield self._open()
+                if opening := self._open():
+                    yield Part(Kind.OPEN, opening)
             elif char == ")":
-                yield self._close()
+                yield Part(Kind.CLOSE, self._close())
             elif self._text.startswith("\\Q", begin):
                 yield from self._quoted()
             else:
@@ -142,7 +152,7 @@ class _Translation:
         self._size, self._last = self._size + self._last, size
 
     def _require_small(self, repetition: str) -> None:
-        if sum(group.size for group in self._groups) + self._size + self._last > _MAX_SIZE:
+        if sum(group.size for group in self._groups) + self._size + self._last > limits.PATTERN_ATOMS.size:
             raise _syntax_error("invalid repeat count", repetition)
 
     def _repetition(self) -> str:
@@ -153,7 +163,7 @@ class _Translation:
         operator = text[begin : self._at]
         if count is not None:
             minimum, maximum = int(count[1]), int(count[3] or count[1])
-            if max(minimum, maximum) > _MAX_REPEAT or maximum < minimum:
+            if max(minimum, maximum) > limits.PATTERN_REPEAT.size or maximum < minimum:
                 raise _syntax_error("invalid repeat count", operator)
             self._last *= max(1, maximum)
             self._require_small(operator)
@@ -174,7 +184,7 @@ class _Translation:
                 return ""
         self._at = match.end() if match else self._at + 1
         self._groups.append(_Open(self._flags, self._size + self._last))
-        if len(self._groups) >= MAX_DEPTH:
+        if len(self._groups) > limits.PATTERN.depth:
             raise InvalidError("error parsing regexp: expression nests too deeply")
         self._flags, self._size, self._last = flags, 0, 0
         if match is None or match["name"]:
@@ -191,7 +201,7 @@ class _Translation:
         self._flags, self._size, self._last = before.flags, before.size, self._size + self._last + 1
         return ")"
 
-    def _quoted(self) -> Iterator[str]:
+    def _quoted(self) -> Iterator[Part]:
         """Translate the text from `\\Q` to `\\E`, or to the end."""
         end = self._text.find("\\E", self._at)
         for char in self._text[self._at + 2 : end if end >= 0 else None]:
@@ -199,10 +209,10 @@ class _Translation:
             yield self._folded(_character(ord(char)))
         self._at = end + 2 if end >= 0 else len(self._text)
 
-    def _folded(self, part: str) -> str:
-        return f"(?i:{part})" if "i" in self._flags else part
+    def _folded(self, members: str) -> Part:
+        return Part(Kind.CHARACTER, f"(?i:{members})" if "i" in self._flags else members)
 
-    def _part(self, sign: str) -> str:
+    def _part(self, sign: str) -> Part:
         """Translate an atom that matches one character, or an anchor."""
         if sign == "[":
             return self._folded(self._class())
@@ -211,20 +221,20 @@ class _Translation:
         self._at += 1
         if sign == "|":
             self._add(0)
-            return "|"
+            return Part(Kind.OTHER, "|")
         if sign in _METACHARACTERS:
             flag, with_flag, without = _METACHARACTERS[sign]
-            return with_flag if flag in self._flags else without
+            return Part(Kind.CHARACTER if sign == "." else Kind.OTHER, with_flag if flag in self._flags else without)
         return self._folded(_character(ord(sign)))
 
-    def _escape(self) -> str:
+    def _escape(self) -> Part:
         char = self._text[self._at + 1 : self._at + 2]
         if char in _ANCHORS:
             self._at += 2
-            return _ANCHORS[char]
+            return Part(Kind.OTHER, _ANCHORS[char])
         if char in self._captures and not _NUMBER.match(self._text, self._at):
             self._at += 2
-            return f"(?:\\{char})"
+            return Part(Kind.OTHER, f"(?:\\{char})")
         members = self._set()
         if members is None:
             return self._folded(_character(self._single()))

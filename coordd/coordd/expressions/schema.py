@@ -5,9 +5,6 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any, Final, NamedTuple, TypeAlias
 
-MAX_DEPTH = 64
-"""How deeply an expression may be nested."""
-
 
 class Leaf(Enum):
     TEXT = "text"

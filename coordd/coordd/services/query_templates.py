@@ -9,6 +9,9 @@ With a template `geo-` whose service is `${name.suffix}`, the name `geo-web` giv
     "text"   12   40 + 2                      constants; numbers can be combined with + - * / %
 
 `$${` is an escape for a literal `${`.
+
+All strings of a query share one budget of terms and of output. The number of terms does not depend
+on the name, so a template that was accepted has enough of them for every name.
 """
 
 import re
@@ -16,13 +19,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import InvalidError
 from coordd.expressions.patterns import compile_pattern
 from coordd.messages.prepared_query import PreparedQuery
-
-MAX_LENGTH = 1024
-_MAX_CALLS = 100
-"""Maximum function calls per string, including nested ones."""
 
 _TOKEN = re.compile(r'\s*(?:(?P<word>[A-Za-z_][\w.]*)|(?P<number>[0-9]+)|"(?P<text>[^"]*)"|(?P<sign>[^\s]))')
 _INTEGER = re.compile("-?[0-9]{1,18}")
@@ -37,8 +37,32 @@ _OPERATORS: dict[str, Callable[[int, int], int]] = {
 _END = "end of string"
 
 
+class _OverBudgetError(InvalidError):
+    """The query as a whole is too large, so the error names no string."""
+
+
+class _Budget:
+    def __init__(self) -> None:
+        self._terms = self._characters = 0
+
+    def charge_term(self) -> None:
+        self._terms += 1
+        if self._terms > limits.QUERY_TEMPLATE.size:
+            raise _OverBudgetError(limits.QUERY_TEMPLATE.too_large)
+
+    def charge_output(self, text: str) -> str:
+        self._characters += len(text)
+        if self._characters > limits.QUERY_TEMPLATE_OUTPUT.size:
+            raise _OverBudgetError(limits.QUERY_TEMPLATE_OUTPUT.too_large)
+        return text
+
+
 def render(query: PreparedQuery, name: str) -> PreparedQuery:
-    """Render the template for this name. Raises: InvalidError, which names the invalid string."""
+    """Render the template for this name. The query must have passed `query_sizes.size_refusal`, as
+    all stored ones have. Raises: InvalidError, which names the invalid string or the limit."""
+    if len(name) > limits.QUERY_TEMPLATE_NAME.size:
+        raise InvalidError(limits.QUERY_TEMPLATE_NAME.too_large)
+    budget = _Budget()
     groups = compile_pattern(query.regexp).groups(name) if query.regexp else ()
     values = {
         "name.full": name,
@@ -50,10 +74,10 @@ def render(query: PreparedQuery, name: str) -> PreparedQuery:
     def text(value: str, where: str) -> str:
         if "${" not in value:
             return value
-        if len(value) > MAX_LENGTH:
-            raise InvalidError(f"Bad format in Service.{where}: it has more than {MAX_LENGTH} characters")
         try:
-            return _Interpolator(value, values, groups).render()
+            return _Interpolator(value, values, groups, budget).render()
+        except _OverBudgetError:
+            raise
         except InvalidError as error:
             raise InvalidError(f"Bad format '{value}' in Service.{where}: {error.text}") from error
 
@@ -79,20 +103,21 @@ def render(query: PreparedQuery, name: str) -> PreparedQuery:
 class _Interpolator:
     """Interpolates one string, from left to right."""
 
-    def __init__(self, text: str, values: dict[str, str], groups: tuple[str, ...]) -> None:
-        self._text, self._values, self._groups = text, values, groups
+    def __init__(self, text: str, values: dict[str, str], groups: tuple[str, ...], budget: _Budget) -> None:
+        self._text, self._values, self._groups, self._budget = text, values, groups, budget
         self._at = self._calls = 0
 
     def render(self) -> str:
         parts = []
         while (start := self._text.find("${", self._at)) >= 0:
             if self._text[start - 1 : start] == "$":
+                self._budget.charge_term()
                 parts.append(self._text[self._at : start - 1] + "${")
                 self._at = start + 2
                 continue
             parts.append(self._text[self._at : start])
             self._at = start + 2
-            parts.append(self._expression())
+            parts.append(self._budget.charge_output(self._expression()))
             self._take('"}"', lambda kind, sign: sign == "}")
         return "".join(parts) + self._text[self._at :]
 
@@ -126,6 +151,7 @@ class _Interpolator:
         return str(_OPERATORS[sign](int(left), int(right)))
 
     def _value(self) -> str:
+        self._budget.charge_term()
         start, minus = self._at, self._accept_operator("-")
         kind, token = self._take("expression", lambda kind, token: kind != "sign")
         value = self._named(token, start) if kind == "word" else token
@@ -135,8 +161,8 @@ class _Interpolator:
         if self._text[self._at : self._at + 1] == "(":
             self._at += 1
             self._calls += 1
-            if self._calls > _MAX_CALLS:
-                raise self._error(start, f"more than {_MAX_CALLS} functions called")
+            if self._calls > limits.QUERY_TEMPLATE_CALLS.size:
+                raise self._error(start, limits.QUERY_TEMPLATE_CALLS.too_large)
             argument = self._expression()
             self._take('")"', lambda kind, sign: sign == ")")
             return self._call(name, argument, start)

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from coordd import limits
 from coordd.errors import InvalidError
 from coordd.expressions import patterns
-from coordd.expressions.pattern_syntax import MAX_DEPTH
 from coordd.expressions.patterns import Pattern, compile_pattern
 
 
@@ -25,6 +25,7 @@ from coordd.expressions.patterns import Pattern, compile_pattern
         ("a{600000}", "invalid repeat count: `{600000}`"),
         ("(?x)#[\n(?:a{1000}){1000}", "invalid or unsupported Perl syntax: `(?x`"),
         ("(?#[)(?:a{1000}){1000}", "invalid or unsupported Perl syntax: `(?#`"),
+        (r"\p{inf}", r"unknown property: `\p{inf}`"),
         ("(?V1)a", "invalid or unsupported Perl syntax: `(?V`"),
         (")" * 1000, "unexpected ): `" + ")" * 1000 + "`"),
     ],
@@ -39,11 +40,20 @@ def test_excessive_nesting_and_repetition_are_refused(text: str, fault: str) -> 
 @pytest.mark.parametrize(
     ("text", "fitting"),
     [
-        ("(" * (MAX_DEPTH - 1) + "a" + ")" * (MAX_DEPTH - 1), "a"),
+        ("(" * limits.PATTERN.depth + "a" + ")" * limits.PATTERN.depth, "a"),
         ("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", "01234567-89ab-cdef-0123-456789abcdef"),
         (r"^(?P<x>[](){}]+)\(\{3\}$", "](({3}"),
         ("^(?i:[[:alpha:](]{2,})$", "A("),
         ("a{1000}", "a" * 1000),
+        (r"^\w{1000}$", "a" * 1000),
+        ("^.{1,255}$", "a" * 255),
+        (r"^\pL{1,64}$", "Zürich"),
+        (r"^((25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(25[0-5]|2[0-4]\d|1?\d?\d)$", "10.0.255.1"),
+        ("(?i)^(" + "|".join(f"web-{number:03}.a" for number in range(100)) + ")$", "WEB-099.a"),
+        (r"\bweb\B", "éweb1"),
+        ("(?<=" + "ab" * 100 + ")c$", "ab" * 100 + "c"),
+        ("^" + "a" * 64 + "b?$", "a" * 64),
+        (r"^[\W\S\D]*$", ""),
     ],
     ids=lambda value: value[:20],
 )
@@ -56,6 +66,7 @@ def test_timeout_caused_by_other_threads_is_retried(monkeypatch: pytest.MonkeyPa
     pattern = Pattern("a+")
     searched = Mock(side_effect=[TimeoutError, TimeoutError, pattern._compiled.search("baa")])
     monkeypatch.setattr(pattern, "_compiled", Mock(search=searched))
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)
     assert pattern.groups("baa") == ("aa",)
 
 
@@ -65,4 +76,4 @@ def test_refusal_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(2):
         with pytest.raises(InvalidError, match="invalid nested repetition"):
             compile_pattern(text)
-        monkeypatch.setattr(patterns, "Pattern", None)
+        monkeypatch.setattr(patterns, "source_of", None)

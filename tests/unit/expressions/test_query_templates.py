@@ -55,7 +55,7 @@ def test_empty_tags_can_be_removed() -> None:
         ("${bogus(1)}", "1:3: unknown function called: bogus"),
         ('${match("a")}', "1:3: match takes a number"),
         ("${name.full + 1}", "1:3: + takes numbers"),
-        ("${" + "match(" * 150, "1:603: more than 100 functions called"),
+        ("${" + "match(" * 150, "1:603: a string in a query template exceeds 100 function calls"),
         ("${1 / 0}", "1:3: divide by zero"),
         ("${- -1}", 'parse error at 1:4: expected expression but found "-"'),
     ],
@@ -84,10 +84,8 @@ def test_invalid_pattern_has_gos_error_text(text: str, fault: str) -> None:
     assert raised.value.text == f"error parsing regexp: {fault}"
 
 
-def test_catastrophic_backtracking_disables_the_pattern(monkeypatch: pytest.MonkeyPatch) -> None:
-    pattern = Pattern("^(a|aa)+$")
-    assert pattern.matches("aaaa")
-    for _ in range(2):
-        with pytest.raises(InvalidError, match="takes too long"):
-            pattern.matches("a" * 60 + "b")
-        monkeypatch.setattr(pattern, "_compiled", None)
+def test_slow_search_does_not_disable_the_pattern_for_other_names() -> None:
+    template = PreparedQuery("${match(1)}", regexp="^(a|aa)+$", template=True)
+    with pytest.raises(InvalidError, match="takes too long"):
+        render(template, "a" * 60 + "b")
+    assert render(template, "aaaa").service == "a"

@@ -4,6 +4,8 @@ addresses and keys.
 The leader validates them before proposing a command. Otherwise a malformed string would cause an
 error on every server and agent that reads it. The state machine doesn't validate them, because
 different versions might disagree.
+
+The caller has been authorized by then. Sizes are checked before anything is compiled or rendered.
 """
 
 from collections.abc import Callable, Mapping
@@ -11,10 +13,11 @@ from typing import Any
 
 import msgspec
 
+from coordd import limits
 from coordd.access.logins import SELECTOR_SHAPE
 from coordd.errors import ConfigError, InvalidError
 from coordd.expressions.filters import compile_expression
-from coordd.expressions.patterns import compile_pattern
+from coordd.expressions.patterns import CompileBudget, compile_pattern
 from coordd.messages.acl import AclEnrol, AclSetBindingRule, AclSetMethod
 from coordd.messages.archive import RestoreRows
 from coordd.messages.client import AddServerRequest
@@ -25,6 +28,7 @@ from coordd.messages.event import FireEvent
 from coordd.messages.keyspace import LEASE, lease_number
 from coordd.messages.nesting import MAX_DEPTH, is_nested_deeply
 from coordd.messages.prepared_query import PutPreparedQuery
+from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
 from coordd.services.service import NODE, SERVICE, value_error
 from coordd.settings.config import NAME, SERVER_ADDRESS
@@ -46,6 +50,8 @@ def require_lower_case(accessor: str) -> None:
 
 
 def _query(command: PutPreparedQuery) -> None:
+    if refusal := size_refusal(command.query):
+        raise refusal.as_error()
     if command.query.template:
         render(command.query, command.query.name)
     else:
@@ -53,8 +59,9 @@ def _query(command: PutPreparedQuery) -> None:
 
 
 def _event(command: FireEvent) -> None:
+    budget = CompileBudget(limits.EVENT_PATTERNS)
     for pattern in (command.node_filter, command.service_filter, command.tag_filter):
-        compile_pattern(pattern)
+        budget.compile(pattern)
 
 
 def _rule(command: AclSetBindingRule) -> None:

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Done
 from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents
@@ -11,17 +12,14 @@ from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows
 from coordd.state.schema import EventRow
 
-MAX_BYTES = 512
-"""Limit for name and payload together, as in Consul."""
-
 
 def fire(rows: Rows, command: FireEvent) -> Done:
     check_name("event id", command.id, strict=True)
-    check_name("event name", command.name, length=MAX_BYTES)
-    if len(command.name.encode()) + len(command.payload) > MAX_BYTES:
-        raise Refused(Invalid.EVENT_TOO_LARGE, MAX_BYTES)
+    check_name("event name", command.name, length=limits.EVENT.size)
+    if len(command.name.encode()) + len(command.payload) > limits.EVENT.size:
+        raise Refused(Invalid.EVENT_TOO_LARGE, limits.EVENT.size)
     for text in (command.node_filter, command.service_filter, command.tag_filter):
-        check_text("event filter", text, 1024)
+        check_text("event filter", text, limits.EVENT_FILTER.size)
     excess = rows.events.count + 1 - rows.limits.events
     for old in rows.events.select("ORDER BY fired LIMIT ?", (max(0, excess),)):
         rows.events.delete(old.fired)

@@ -27,7 +27,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import ServiceHealth
 from coordd.messages.refusals import Busy, Conflict, Denied, Invalid, NotFound, Refused
-from coordd.messages.validation import map_refusal
+from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
 from coordd.state.access import visible
 from coordd.state.limits import check_name, check_text, refuse_for
@@ -35,8 +35,6 @@ from coordd.state.rows import Rows, to_json
 from coordd.state.schema import PreparedQueryOwnerRow, PreparedQueryRow
 from coordd.state.topics import fold
 
-_MAX_VALUES = 128
-_MAX_TEXT = 1024
 _FOR_ONE_TOKEN = 1 / 4
 _FOR_ALL_BUT_MANAGEMENT = 15 / 16
 _NAMED = "WHERE template = 0 AND name <> '' AND name = ? COLLATE NOCASE"
@@ -153,16 +151,9 @@ def extends_failover(rows: Rows, command: PutPreparedQuery) -> bool:
 
 
 def _check(rows: Rows, query: PreparedQuery) -> None:
-    if query.name:
-        check_name("prepared query name", query.name)
-    elif not query.session and not query.template:
+    if not query.name and not query.session and not query.template:
         raise Refused(Invalid.QUERY_WITHOUT_SESSION)
-    check_name("service name", query.service, length=_MAX_TEXT)
-    for text in (query.near, query.ttl, query.regexp, *query.tags, *query.ignore_checks, *query.datacenters):
-        check_text("a text of the prepared query", text, _MAX_TEXT)
-    if max(map(len, (query.tags, query.ignore_checks, query.datacenters))) > _MAX_VALUES:
-        raise Refused(Invalid.QUERY_LIST_TOO_LONG, _MAX_VALUES)
-    refuse_for(map_refusal(query.node_meta) or map_refusal(query.service_meta))
+    refuse_for(size_refusal(query))
     if query.session and rows.sessions.get(query.session) is None:
         raise Refused(Invalid.UNKNOWN_QUERY_SESSION, query.session[:64])
 

@@ -214,7 +214,7 @@ async def test_filter_parser_is_loaded_in_a_thread(consul: ConsulApi, monkeypatc
     """Loading takes 0.1 s, and would block DNS on the same event loop."""
     threads = []
 
-    def parser() -> Callable[[str, Shape], Test]:
+    def parser() -> Callable[[str, Shape], tuple[Test, int]]:
         threads.append(threading.current_thread())
         return parse
 
