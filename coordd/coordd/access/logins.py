@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.access.key_sources import DISCOVERY_URL, SOURCE_SETTINGS, SigningKey, source_of
 from coordd.errors import DeniedError, InvalidError
-from coordd.expressions.filters import compile_expression
+from coordd.expressions.filters import selects
 from coordd.expressions.schema import Map, Shape, Strings, Text
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity
 from coordd.messages.acl_query import BindingRuleInfo
@@ -262,12 +262,12 @@ def _text(value: object) -> str:
 
 def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> Bound:
     """Return what the binding rules give to this identity. A rule gives nothing if its name refers
-    to a value that is missing. Raises: InvalidError."""
+    to a value that is missing, or if its selector exceeds a limit."""
     lists = {name: list(values) for name, values in who.list.items()}
     document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(lists, who.absent_lists)}
     policies, services, nodes, roles = [], [], [], []
     for rule in rules:
-        if rule.selector and not compile_expression(rule.selector, SELECTOR_SHAPE)(document):
+        if rule.selector and not selects(rule.selector, SELECTOR_SHAPE, document):
             continue
         name = _substitute(rule.bind_name, who.value)
         if not name or name == GLOBAL_MANAGEMENT:
