@@ -31,7 +31,7 @@ from coordd.messages.query import (
     ServiceHealth,
     ServiceNames,
 )
-from coordd.services.query_selection import exclusion_reason
+from coordd.services.query_selection import Selector
 from coordd.services.server_instances import SERVERS, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
@@ -181,11 +181,8 @@ class Views:
             return None
         are_servers = not result.entries and query.service.lower() == SERVERS and not query.mesh
         entries = self._servers_on_nodes() if are_servers else result.entries
-        return (
-            None
-            if entries is None
-            else [(_instance(entry), exclusion_reason(prepared.query, entry)) for entry in entries]
-        )
+        reason = Selector(prepared.query).exclusion_reason
+        return None if entries is None else [(_instance(entry), reason(entry)) for entry in entries]
 
     def instances_at(self, address: str) -> tuple[Instance, ...] | None:
         """Return the instances of any service whose service address is `address`."""

@@ -7,27 +7,32 @@ from coordd.messages.query import Health, HealthEntry
 
 
 def select_instances(query: PreparedQuery, health: Health) -> tuple[HealthEntry, ...]:
-    return tuple(entry for entry in health.entries if not exclusion_reason(query, entry))
+    selector = Selector(query)
+    return tuple(entry for entry in health.entries if not selector.exclusion_reason(entry))
 
 
-def exclusion_reason(query: PreparedQuery, entry: HealthEntry) -> str:
-    """Return why the query excludes this instance, or "" if it matches."""
-    excluded = ("warning", "critical") if query.only_passing else ("critical",)
-    service = entry.service.service
-    for check_info in entry.checks:
-        if check_info.check.status in excluded and check_info.check.id not in query.ignore_checks:
-            return f"{check_info.check.status}: {check_info.check.id}"
-    if not _has_tags(query.tags, service.tags):
-        return "has other tags than the query wants"
-    if not _has_all(query.node_meta, entry.node.meta):
-        return "its node has other metadata than the query wants"
-    return "" if _has_all(query.service_meta, service.meta) else "has other metadata than the query wants"
+class Selector:
+    """A query's rules as sets, so that the cost for an instance doesn't grow with the query's lists."""
 
+    def __init__(self, query: PreparedQuery) -> None:
+        self._query = query
+        self._excluded = ("warning", "critical") if query.only_passing else ("critical",)
+        self._ignored = frozenset(query.ignore_checks)
+        self._required = {tag.lower() for tag in query.tags if not tag.startswith("!")}
+        self._forbidden = {tag[1:].lower() for tag in query.tags if tag.startswith("!")}
 
-def _has_tags(wanted: tuple[str, ...], tags: tuple[str, ...]) -> bool:
-    """Return whether all wanted tags are present and all `!` tags are absent, ignoring case."""
-    present = {tag.lower() for tag in tags}
-    return all((tag.removeprefix("!").lower() in present) is not tag.startswith("!") for tag in wanted)
+    def exclusion_reason(self, entry: HealthEntry) -> str:
+        """Return why the query excludes this instance, or "" if it matches."""
+        query, service = self._query, entry.service.service
+        for check_info in entry.checks:
+            if check_info.check.status in self._excluded and check_info.check.id not in self._ignored:
+                return f"{check_info.check.status}: {check_info.check.id}"
+        tags = {tag.lower() for tag in service.tags}
+        if not (self._required <= tags and self._forbidden.isdisjoint(tags)):
+            return "has other tags than the query wants"
+        if not _has_all(query.node_meta, entry.node.meta):
+            return "its node has other metadata than the query wants"
+        return "" if _has_all(query.service_meta, service.meta) else "has other metadata than the query wants"
 
 
 def _has_all(wanted: Mapping[str, str], meta: Mapping[str, str]) -> bool:
