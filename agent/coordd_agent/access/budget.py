@@ -19,13 +19,17 @@ import asyncio
 import heapq
 import itertools
 from collections import Counter
-from collections.abc import AsyncIterator, Container, Iterator
+from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from coordd.quotas import Held
 from coordd_agent.access.quotas import memory_caller
+from coordd_agent.access.worker import SerialWorker
 from coordd_agent.limits import LoggedQuota
+
+T = TypeVar("T")
 
 BYTES_PER_ITERATION = 256 * 1024
 SLICE_BYTES = 64 * 1024
@@ -50,6 +54,7 @@ class LoopBudget:
         self._holders: Counter[int] = Counter()
         """Both by the `id` of a result, which many requests may share."""
         self._turns: WeakValueDictionary[tuple[str, int], asyncio.Lock] = WeakValueDictionary()
+        self._worker = SerialWorker()
 
     def try_acquire(self, size: int) -> bool:
         """Return whether work of this size may be done now."""
@@ -81,6 +86,15 @@ class LoopBudget:
         with self._holding(result, size, token):
             async with turn:
                 yield
+
+    async def in_thread(self, work: Callable[[], T], token: str, result: object = None, size: int = 0) -> T:
+        """Run work that is too slow for the loop (`worker.py`), and count the memory of the result
+        that it needs meanwhile. Raises: BusyError, and the errors of `work`."""
+        with self._holding(result, size, token):
+            return await self._worker.run(memory_caller(token, "", self._accepted), work)
+
+    def has_share(self, token: str) -> bool:
+        return token in self._accepted
 
     @contextmanager
     def _holding(self, result: object, size: int, token: str) -> Iterator[None]:
