@@ -2,42 +2,29 @@
 (`coordd.expressions.filters`).
 
 Long expressions and regular expressions can be slow for each item. They run in a worker thread
-(`SerialWorker`), and fail after one second of CPU time.
+(`access/worker.py`), and fail after `limits.FILTER_TIME`.
 """
 
-import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from contextlib import suppress
+from functools import partial
 from types import UnionType
-from typing import Any, NamedTuple, ParamSpec, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from coordd.errors import InvalidError
-from coordd.expressions.filters import MAX_LENGTH, compile_expression, load_parser
-from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Text
+from coordd import limits
+from coordd.errors import InvalidError, NoLeaderError, TimedOutError
+from coordd.expressions.filters import compile_expression, load_parser
+from coordd.expressions.patterns import search_budget
+from coordd.expressions.schema import Flag, Items, Map, Number, Shape, Strings, Test, Text
 from coordd.processes.garbage import thread_time_without_gc
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Json, Request
 from coordd_agent.httpserver.errors import HttpError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-_CACHED = 512
 _SHORT = 256
 """Length in characters of the longest expression that is evaluated on the event loop."""
-MAX_S = 1.0
+MAX_S = limits.FILTER_TIME.size / 1000
 """CPU time limit for one document."""
-
-
-class SerialWorker:
-    """Runs slow jobs in a thread, one at a time, so that clients can't occupy more than one CPU."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-
-    async def run(self, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
-        """Run `work` after all earlier jobs, and return its result or raise its exception."""
-        async with self._lock:
-            return await asyncio.to_thread(work, *given, **named)
 
 
 def is_slow(request: Request) -> bool:
@@ -46,55 +33,75 @@ def is_slow(request: Request) -> bool:
     return len(expression) > _SHORT or "matches" in expression
 
 
-async def of_request(kind: str, request: Request, aside: SerialWorker) -> Callable[[Json], Json]:
-    """Return a function that applies the request's `filter=` to a document. Raises: HttpError."""
-    if expression := request.first("filter"):
+async def of_request(kind: str, request: Request) -> Callable[[Json], Json]:
+    """Return a function that applies the request's `filter=` to a document. If the filter `is_slow`,
+    the function must run in the worker thread. Raises: HttpError, DeniedError, BusyError."""
+    expression = request.first("filter")
+    _require_length(expression)
+    if expression:
         await load_parser()
-    return await aside.run(compiled, kind, expression) if is_slow(request) else compiled(kind, expression)
+    if not is_slow(request):
+        return compiled(kind, expression)
+    budget = request.cluster.budget
+    if request.token and not budget.has_share(request.token):
+        # This rejects an unknown token, and gives a valid one turns of its own.
+        with suppress(NoLeaderError, TimedOutError):
+            await request.cluster.authorizer()
+    await budget.in_thread(partial(_validate, kind, expression), request.token)
+    # Only the cache keeps the compiled filter: thousands of blocking queries may wait, each with its own.
+    return lambda document: compiled(kind, expression)(document)
+
+
+def _validate(kind: str, expression: str) -> None:
+    compiled(kind, expression)
+
+
+def _require_length(expression: str) -> None:
+    if len(expression) > limits.FILTER.size:
+        raise HttpError(400, limits.FILTER.too_large)
 
 
 def compiled(kind: str, expression: str) -> Callable[[Json], Json]:
     """Return a function that removes non-matching items from a document. Raises: HttpError."""
     if not expression:
         return _everything
-    if len(expression) > MAX_LENGTH:
-        raise HttpError(400, f"the filter has more than {MAX_LENGTH} characters")
+    _require_length(expression)
+    fields, inside = KINDS[kind]
     try:
-        return _compile(kind, expression)
+        test = compile_expression(expression, fields)
     except InvalidError as error:
         raise HttpError(400, f"Failed to create boolean expression evaluator: {error.text}") from error
+    keep = partial(_keep_inside, inside, test) if inside else partial(_keep_items, test)
+    return partial(_within_search_budget, keep) if "matches" in expression else keep
 
 
 def _everything(document: Json) -> Json:
     return document
 
 
-@lru_cache(_CACHED)
-def _compile(kind: str, expression: str) -> Callable[[Json], Json]:
-    """Raises: InvalidError if the expression is invalid."""
-    fields, inside = KINDS[kind]
-    test = compile_expression(expression, fields)
+def _within_search_budget(keep: Callable[[Json], Json], document: Json) -> Json:
+    """Limit the time inside an item too: one item can have thousands of strings to search."""
+    with search_budget(MAX_S):
+        return keep(document)
 
-    def keep(document: Json) -> Json:
-        if inside:
-            return {**document, inside: keep_items(document[inside])} if document and document.get(inside) else document
-        return keep_items(document)
 
-    def keep_items(items: Json) -> Json:
-        if isinstance(items, Iterator):
-            items = list(items)  # converting them is not the filter's time
-        end = thread_time_without_gc() + MAX_S
+def _keep_inside(field: str, test: Test, document: Json) -> Json:
+    return {**document, field: _keep_items(test, document[field])} if document and document.get(field) else document
 
-        def fits(item: Json) -> bool:
-            if thread_time_without_gc() > end:
-                raise HttpError(400, "the filter takes too long: simplify it, or narrow the query")
-            return test(item)
 
-        if isinstance(items, dict):
-            return {name: item for name, item in items.items() if fits(item)}
-        return [item for item in items if fits(item)] if isinstance(items, list) else items
+def _keep_items(test: Test, items: Json) -> Json:
+    if isinstance(items, Iterator):
+        items = list(items)  # converting them is not the filter's time
+    end = thread_time_without_gc() + MAX_S
 
-    return keep
+    def fits(item: Json) -> bool:
+        if thread_time_without_gc() > end:
+            raise HttpError(400, "the filter takes too long: simplify it, or narrow the query")
+        return test(item)
+
+    if isinstance(items, dict):
+        return {name: item for name, item in items.items() if fits(item)}
+    return [item for item in items if fits(item)] if isinstance(items, list) else items
 
 
 # --- fields -------------------------------------------------------------------------------------------------------------

@@ -4,48 +4,54 @@ its host.
 The index of a list is the index of its last event, and a blocking query waits for a new event.
 """
 
-import asyncio
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 
+from coordd import limits
 from coordd.client.request_types import expect
 from coordd.errors import InvalidError
-from coordd.expressions.patterns import compile_pattern
-from coordd.messages.client import ReadResult
-from coordd.messages.command import ServiceDefinition
+from coordd.expressions.patterns import CompileBudget
 from coordd.messages.event import EventInfo, Events, FireEvent, ListEvents, event_id
 from coordd.types import Index
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Request, Write
+from coordd_agent.consul.events.targets import Target
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.replies import INDEX, acl_filter_headers
 from coordd_agent.consul.schemas import Event
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import shown
 
-MAX_BYTES = 512
-"""Maximum combined size of name and payload. The cluster rejects larger events."""
 _TOO_LONG = (
     '1 error occurred:\n\t* error broadcasting event to segment "": '
-    f"user event exceeds configured limit of {MAX_BYTES} bytes before encoding\n\n"
+    f"user event exceeds configured limit of {limits.EVENT.size} bytes before encoding\n\n"
 )
 
 
-def _fire(request: Request) -> Write[Event]:
+async def _fire(request: Request) -> Write[Event]:
     name = shown(request.arguments["name"])
     if not name:
         raise HttpError(400, "Missing name")
     filters = {kind: request.first(kind) for kind in ("node", "service", "tag")}
     if filters["tag"] and not filters["service"]:
         raise HttpError(500, "Cannot provide tag filter without service filter")
-    for kind, pattern in filters.items():
-        try:
-            compile_pattern(pattern)
-        except InvalidError as error:
-            raise HttpError(500, f"Invalid {kind} filter: {error.text}") from error
-    if len(name.encode()) + len(request.body) > MAX_BYTES:
+    if len(name.encode()) + len(request.body) > limits.EVENT.size:
         raise HttpError(500, _TOO_LONG)
+    # The servers deny any other caller before they compile anything. Their permissions are the newest.
+    if any(filters.values()) and (await request.cluster.authorizer()).allows("event", name, "write"):
+        await request.cluster.budget.in_thread(partial(_check_filters, filters), request.token)
     event = FireEvent(str(uuid.uuid4()), name, request.body, *filters.values())
     return Write(event, lambda done: _event(event, done.index))
+
+
+def _check_filters(filters: Mapping[str, str]) -> None:
+    """Raises: HttpError."""
+    budget = CompileBudget(limits.EVENT_PATTERNS)
+    for kind, pattern in filters.items():
+        try:
+            budget.compile(pattern)
+        except InvalidError as error:
+            raise HttpError(500, f"Invalid {kind} filter: {error.text}") from error
 
 
 def _event(event: FireEvent, index: Index) -> Event:
@@ -62,55 +68,22 @@ def _event(event: FireEvent, index: Index) -> Event:
 
 
 async def _list(request: Request) -> Answer[list[Event]]:
-    node = request.agent.node
     services = [service.definition for service in request.agent.local.registered.services.values()]
-    wanted = [request.first(kind) for kind in ("node", "service", "tag")]
+    target = Target(request.agent.node, services, [request.first(kind) for kind in ("node", "service", "tag")])
     query = ListEvents(request.first("name"))
-
-    def listed(result: ReadResult) -> list[EventInfo]:
-        events = expect(result.value, Events).events
-        return [event for event in events if _is_for(event.event, node, services) and _matches_request(event, *wanted)]
-
     known, seen = read_options(request.parameters).index, 0
     latest = await request.cluster.read(query)
-    events = await asyncio.to_thread(listed, latest)  # in a thread, as clients' patterns may be slow
+    events = await target.select(expect(latest.value, Events).events, request.cluster)
     while _index(events) == known and latest.index > seen:
         seen = latest.index
         latest = await request.cluster.read_after(query, seen)
-        events = await asyncio.to_thread(listed, latest)
+        events = await target.select(expect(latest.value, Events).events, request.cluster)
     headers = {INDEX: str(_index(events)), **acl_filter_headers(latest.filtered, request.token)}
     return Answer([_event(event.event, event.index) for event in events], headers=headers)
 
 
 def _index(events: Sequence[EventInfo]) -> Index:
     return events[-1].index if events else 1
-
-
-def _is_for(event: FireEvent, node: str, services: Iterable[ServiceDefinition]) -> bool:
-    """Return whether the event's filters match this host."""
-    if not _matches(event.node_filter, [node]):
-        return False
-    return not event.service_filter or any(
-        _matches(event.service_filter, [service.name, service.id]) and _matches(event.tag_filter, service.tags)
-        for service in services
-    )
-
-
-def _matches_request(info: EventInfo, node: str, service: str, tag: str) -> bool:
-    """Return whether the event would reach the node, service and tag that the request names."""
-    event = info.event
-    pairs = ((event.node_filter, node), (event.service_filter, service), (event.tag_filter, tag))
-    return all(not given or _matches(pattern, [given]) for pattern, given in pairs)
-
-
-def _matches(pattern: str, names: Iterable[str]) -> bool:
-    """Return whether the pattern matches any of the names. An invalid pattern from another client
-    matches nothing."""
-    try:
-        matches: Callable[[str], bool] = compile_pattern(pattern).matches
-        return not pattern or any(map(matches, names))
-    except InvalidError:
-        return False
 
 
 _FILTERS = (

@@ -22,8 +22,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import Query
-from coordd_agent.consul.caller import REQUEST_S
-from coordd_agent.consul.filtering import SerialWorker
+from coordd_agent.cluster.result_size import result_size
+from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.rendering import Rendering
 from coordd_agent.future import Future
 from coordd_agent.httpserver.reply import LazyReply, Reply
@@ -111,7 +111,6 @@ class Plans:
         self._results: WeakKeyDictionary[Rendering, ReadResult] = WeakKeyDictionary()
         self._slow: dict[Hashable, tuple[ReadResult, asyncio.Task[Reply]]] = {}
         self._bytes = 0
-        self.aside = SerialWorker()
 
     def get(self, key: Hashable) -> Plan | CachedPlan | None:
         return self._plans.get(key)
@@ -144,16 +143,21 @@ class Plans:
     def _release(self, size: int) -> None:
         self._bytes -= size
 
-    async def written_in_thread(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply]) -> Reply:
-        """Like `written`, but render the reply in a thread because that is slow."""
+    async def written_in_thread(
+        self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Reply], caller: Caller
+    ) -> Reply:
+        """Like `written`, but render the reply in a thread because that is slow. Raises: BusyError."""
         known = self._slow.get(key)
         if known is None or known[0] is not result:
-            known = self._slow[key] = result, asyncio.create_task(self.aside.run(write, result))
+            job = caller.budget.in_thread(partial(write, result), caller.token, result.value, result_size(result.value))
+            known = self._slow[key] = result, asyncio.create_task(job)
             known[1].add_done_callback(lambda task: self._forget_slow(key, task))
         return await asyncio.shield(known[1])
 
     def _forget_slow(self, key: Hashable, task: asyncio.Task[Reply]) -> None:
-        if self._slow[key][1] is task:
+        if not task.cancelled():
+            task.exception()  # asyncio would log it if all requests have gone
+        if key in self._slow and self._slow[key][1] is task:
             del self._slow[key]
 
     def written(self, key: Hashable, result: ReadResult, write: Callable[[ReadResult], Shown]) -> Shown:

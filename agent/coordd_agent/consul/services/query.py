@@ -4,6 +4,7 @@ import random
 import re
 import uuid
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from coordd.messages.prepared_query import (
 )
 from coordd.messages.query import Health
 from coordd.services.query_selection import select_instances
+from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.cluster.prepared_queries import instances_query
@@ -50,7 +52,7 @@ _NO_BODY = Answer(content_type="")
 # --- definitions --------------------------------------------------------------------------------------------------------
 
 
-def _query(given: schemas.PreparedQuery) -> PreparedQuery:
+async def _query(request: Request, given: schemas.PreparedQuery) -> PreparedQuery:
     """Raises: HttpError for the first error, in the order in which Consul checks them."""
     if problem := _fault(given):
         raise HttpError(500, f"Invalid prepared query: {problem}")
@@ -75,12 +77,20 @@ def _query(given: schemas.PreparedQuery) -> PreparedQuery:
     )
     if template.type not in ("", _TEMPLATE_TYPE):
         raise _not_applied(f"failed compiling template: Bad Template.Type '{template.type}'")
-    if query.template:
-        try:
-            render(query, query.name)
-        except InvalidError as error:
-            raise _not_applied(f"failed compiling template: {_as_regexp(error.text)}") from error
+    # The servers deny any other caller before they render anything. Their permissions are the newest.
+    if query.template and (await request.cluster.authorizer()).allows("query", query.name, "write"):
+        await _check_template(request, query)
     return query
+
+
+async def _check_template(request: Request, query: PreparedQuery) -> None:
+    """Raises: HttpError, BusyError."""
+    if refusal := size_refusal(query):
+        raise _not_applied(str(refusal))
+    try:
+        await request.cluster.budget.in_thread(partial(render, query, query.name), request.token)
+    except InvalidError as error:
+        raise _not_applied(f"failed compiling template: {_as_regexp(error.text)}") from error
 
 
 def _as_regexp(text: str) -> str:
@@ -146,7 +156,8 @@ async def _create(request: Request) -> Answer[schemas.Identity]:
     if payload.id:
         raise HttpError(500, "ID must be empty when creating a new prepared query")
     query_id = str(uuid.uuid4())
-    await _write(request, PutPreparedQuery(query_id, _query(payload), secret_hash=_hash(request, payload.token)))
+    query = await _query(request, payload)
+    await _write(request, PutPreparedQuery(query_id, query, secret_hash=_hash(request, payload.token)))
     return Answer({"ID": query_id})
 
 
@@ -155,9 +166,8 @@ async def _replace(request: Request) -> Answer:
     query_id = _id_to_change(request)
     if not await _stored(request, query_id):
         raise _not_there(query_id)
-    await _write(
-        request, PutPreparedQuery(query_id, _query(payload), create=False, secret_hash=_hash(request, payload.token))
-    )
+    query = await _query(request, payload)
+    await _write(request, PutPreparedQuery(query_id, query, create=False, secret_hash=_hash(request, payload.token)))
     return _NO_BODY
 
 

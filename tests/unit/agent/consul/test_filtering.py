@@ -10,9 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordd import limits
 from coordd.errors import InvalidError
-from coordd.expressions.filters import MAX_LENGTH
-from coordd.expressions.schema import MAX_DEPTH
 from coordd.messages.command import Register, ServiceDefinition
 from coordd_agent.consul import filtering
 from coordd_agent.consul.endpoint import Json
@@ -106,7 +105,7 @@ def test_filter_applies_to_map_values_and_nested_maps() -> None:
         ("Meta not matches x", 'Invalid match operator "Not Matches" for selector "Meta"'),
         ('Node == "\\="', "invalid string literal"),
         ('Node matches "["', 'Failed to compile regular expression "["'),
-        ("not " * (MAX_DEPTH + 1) + "Node == a", "levels"),
+        ("not " * (limits.FILTER.depth + 1) + "Node == a", "levels"),
         ("(" * 5000 + "Node == a" + ")" * 3000, "levels|no match"),
     ],
 )
@@ -134,11 +133,25 @@ def test_type_error_names_its_selector(selector: str, value: str, reason: str) -
 
 def test_filter_length_and_run_time_are_limited() -> None:
     with pytest.raises(HttpError, match="characters"):
-        compiled("node", "x" * (MAX_LENGTH + 1))
+        compiled("node", "x" * (limits.FILTER.size + 1))
     began = time.thread_time()
     with pytest.raises(InvalidError, match="takes too long"):
         compiled("node", "Node matches `^(a+)+$`")([{"Node": "a" * 4000 + "b"}])
     assert time.thread_time() - began < 1
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [
+        [f'Node == "web-{number}"' for number in range(2, 102)],
+        [rf"Node matches `(?i)^\bweb-{number}(\.[a-z]+)?$`" for number in range(2, 52)],
+        [f"ID matches `^{number}[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}$`" for number in range(50)]
+        + ["Node == `web-2`"],
+    ],
+    ids=["equal", "matches", "uuid"],
+)
+def test_long_ordinary_filter_is_accepted(terms: list[str]) -> None:
+    assert compiled("node", " or ".join(terms))(NODES) == [NODES[1]]
 
 
 def test_time_limit_excludes_the_conversion_of_items(monkeypatch: pytest.MonkeyPatch) -> None:
