@@ -324,9 +324,10 @@ class Application:
 
     async def _answer_reply(self, answer: Answer, request: Request) -> Reply:
         """Raises: HttpError for an invalid filter, BusyError."""
-        keep = await filtering.of_request(answer.filter, request, self._plans.aside) if answer.filter else None
+        keep = await filtering.of_request(answer.filter, request) if answer.filter else None
         if keep is not None and filtering.is_slow(request):
-            answer, keep = msgspec.structs.replace(answer, body=await self._plans.aside.run(keep, answer.body)), None
+            body = await request.cluster.budget.in_thread(partial(keep, answer.body), request.token)
+            answer, keep = msgspec.structs.replace(answer, body=body), None
         answer = _with_cache_headers(answer, request)
         size = len(answer.body) if isinstance(answer.body, bytes) else answer.size
         if not size and keep is None:
@@ -377,14 +378,14 @@ class Application:
         simple, slow = _is_simple(outcome, caller), filtering.is_slow(request)
         judged, options = caller.judged, caller.options
         try:
-            keep = await filtering.of_request(outcome.filter, request, self._plans.aside) if outcome.filter else None
+            keep = await filtering.of_request(outcome.filter, request) if outcome.filter else None
             if simple and not slow:
                 return await await_reply(self._planned(endpoint, outcome, request, incoming, keep))
             outcome, result = await _read_with_inputs(endpoint, outcome, request)
             if slow:
                 about = (_reply_key(request), *caller.cache_headers().items())
                 write = partial(_render_read, endpoint, outcome, request, keep)
-                return self._with_common_headers(await self._plans.written_in_thread(about, result, write))
+                return self._with_common_headers(await self._plans.written_in_thread(about, result, write, caller))
             show = partial(self._show, endpoint, outcome, request, keep)
             # The age of an outdated view is in the reply, and differs for each request.
             if not judged and (not result.age_ms if caller.cache else options.index):

@@ -1,6 +1,5 @@
 """/v1/catalog: nodes and services. coordd's servers appear as instances of the service `consul`."""
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -27,9 +26,9 @@ from coordd.services.check_kinds import RESERVED_CHECKS
 from coordd.services.server_instances import SERVERS
 from coordd_agent.access.local_permissions import may_see_service
 from coordd_agent.catalog.node_ids import find_by_id, is_id, is_id_prefix
+from coordd_agent.consul import filtering
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Json, Read, Request
-from coordd_agent.consul.filtering import compiled
 from coordd_agent.consul.parameters import cache_control, consistency, read_options
 from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.schemas import CatalogService, Node, NodeWithServices, Service
@@ -135,8 +134,8 @@ async def _nodes(request: Request) -> Read[list[Node]]:
 
 async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
     wanted = node_meta(request)
-    if expression := request.first("filter"):
-        return await _services_that_fit(request, wanted, expression)
+    if request.first("filter"):
+        return await _services_that_fit(request, wanted)
     authorizer = await request.cluster.authorizer()
 
     def show(result: ServiceNames) -> Json:
@@ -148,9 +147,9 @@ async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
     return Read(ListServices(tuple(wanted.items())), show)
 
 
-async def _services_that_fit(request: Request, wanted: dict[str, str], expression: str) -> Answer:
+async def _services_that_fit(request: Request, wanted: dict[str, str]) -> Answer:
     """Return the services that have a matching instance, with the tags of those instances."""
-    keep = await asyncio.to_thread(compiled, "catalog service", expression)
+    keep = await filtering.of_request("catalog service", request)
     await entries(request, SERVERS)  # so that the wait also covers the servers' nodes
     listed = await request.cluster.read_as_asked(ListServices(tuple(wanted.items()), instances=True))
     names = [name for name, _ in request_types.expect(listed.value, ServiceNames).services]
@@ -164,7 +163,7 @@ async def _services_that_fit(request: Request, wanted: dict[str, str], expressio
         if entry.service.service.name == name and has_meta(entry.node.meta, wanted)
     )
     tags: dict[str, set[str]] = {}
-    for instance in await asyncio.to_thread(keep, instances):
+    for instance in await request.cluster.budget.in_thread(lambda: keep(instances), request.token):
         tags.setdefault(instance["ServiceName"], set()).update(instance["ServiceTags"])
     shown: Json = {name: sorted(service_tags) for name, service_tags in tags.items()}
     return Answer(
