@@ -91,12 +91,21 @@ def _shortened(value: Any) -> Any:
                 break
             fields.pop()
         tag = value.__struct_config__.tag
-        return [*([] if tag is None else [tag]), *map(_shortened, fields)]
+        nested = _holds_structs(type(value))
+        shortened = (_shortened(field) if holds else field for field, holds in zip(fields, nested, strict=False))
+        return [*([] if tag is None else [tag]), *shortened]
     if isinstance(value, tuple):
         return [_shortened(item) for item in value]
     if isinstance(value, dict):
         return {name: _shortened(item) for name, item in value.items()}
     return value
+
+
+@cache
+def _holds_structs(kind: type[msgspec.Struct]) -> tuple[bool, ...]:
+    """Return for each field whether it can hold a struct. Others may be long, and need no visit."""
+    hints = get_type_hints(kind)
+    return tuple(any(_structs_in((hints[name],))) for name in kind.__struct_fields__)
 
 
 @cache

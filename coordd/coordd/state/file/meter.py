@@ -10,6 +10,7 @@ a budget therefore also ends when as many microseconds have passed.
 
 import math
 import sqlite3
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
@@ -45,6 +46,15 @@ class CachedAttribute(Generic[T]):
         return value
 
 
+_running = threading.local()
+
+
+def spend_running(units: int) -> None:
+    """Charge work that uses no table to the meter that this thread runs, if there is one."""
+    if (meter := getattr(_running, "meter", None)) is not None:
+        meter.spend(units)
+
+
 class Meter:
     def __init__(self) -> None:
         self.used = 0
@@ -72,12 +82,14 @@ class Meter:
         self._budget, self._pause, self._aborted = budget, pause, False
         self._began = self.used
         self._grant(budget)
+        _running.meter = self
         try:
             return work()
         except (_Abort, Exception):  # an interrupted statement fails with an error of SQLite
             if not self._aborted:
                 raise
         finally:
+            _running.meter = None
             self._end, self._pause = math.inf, None  # `pause` refers to the work, and so to this meter
         raise OverBudgetError
 

@@ -235,6 +235,7 @@ def _look(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
 
 def _look_at_keys(rows: Rows, number: int, look: c.Look, shown: _Reads) -> None:
     if look.prefix:
+        rows.meter.spend(2 * len(shown.readable))
         ranges = list(_within(look.name, shown.readable))
         shown.size += _ROW_BYTES * len(ranges[1:])  # each takes a statement, even if it is empty
         try:
