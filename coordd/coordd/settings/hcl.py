@@ -12,27 +12,33 @@ The grammar:
     value:  string, number, true, false, null, a word, "[" values "]" or "{" body "}"
 
 Python's HCL libraries parse version 2, which has expressions. They take seconds to load their
-grammar or to parse a large policy, which would block the agent's event loop.
+grammar or to parse a large policy. This parser takes linear time for any input.
 """
 
 import json
 import re
 import textwrap
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from coordd import limits
 from coordd.settings.confusables import explain_character
 
 _TOKEN = re.compile(
     r"""(?:\s++|\#[^\n]*+|//[^\n]*+|/\*.*?\*/|(?!))*+
-    (?: "(?P<text>(?:[^"\\$]++|\\.|\$\{(?:[^{}"]++|"(?:[^"\\]++|\\.|(?!))*+"|(?!))*+\}|\$|(?!))*+)"
+    (?: "(?P<text>(?:[^"\\$]++|\\.|\$(?!\{)|(?!))*+)(?:"|(?=\$\{))
     |   <<(?P<trim>-?)(?P<mark>[\w.-]+)[ \t\r]*\n(?P<lines>.*?)^[ \t]*(?P=mark)(?=[ \t\r]*$)
-    |   (?P<number>-?(?:0[xX][0-9a-fA-F]+|(?:\d+(?:\.\d+)?|\.\d+)(?:[eE][+-]?\d+)?))(?![\w.])
+    |   (?P<number>-?(?:0[xX][0-9a-fA-F]++|(?:\d++(?:\.\d++)?|\.\d++)(?:[eE][+-]?\d++)?))(?![\w.])
     |   (?P<word>[^\W\d][\w.-]*)
     |   (?P<sign>[={}\[\],:])
     |   (?P<end>\Z))""",
     re.DOTALL | re.MULTILINE | re.VERBOSE,
 )
+_REST_OF_STRING = re.compile(r'(?:[^"\\$]++|\\.|\$(?!\{)|(?!))*+', re.DOTALL)
+_INTERPOLATION = re.compile(r'\$\{(?:[^{}"]++|"(?:[^"\\]++|\\.|(?!))*+"?|(?!))*+', re.DOTALL)
+"""Matches `${…` up to its closing brace. Quotes in it don't end the string around it."""
+_SIMPLE_BLOCK = re.compile(r'\s*+([a-z_]++)\s*+"([^"\\$]*+)"\s*+\{\s*+([a-z_]++)\s*+=\s*+"([^"\\$]*+)"\s*+\}(?:\s*+,)?')
+"""The usual shape of a rule, which is read in one step: `key "a" { policy = "read" }`."""
 _ESCAPE = re.compile(r"\\(x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.)", re.DOTALL)
 _ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\", '"': '"'}
 _WORDS = {"true": True, "false": False, "null": None}
@@ -44,19 +50,24 @@ def read_hcl(text: str, *, join_lists: bool = False) -> dict[str, Any]:
     if text.lstrip().startswith("{"):
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
-    try:
-        return _Parser(text, join_lists).body("end")
-    except RecursionError as error:
-        raise ValueError("it is nested too deeply") from error
+    return _Parser(text, join_lists).body("end")
 
 
-def read_json(text: str) -> Any:
-    """Parse JSON, merging duplicate keys as `merge_pairs` does. Raises: ValueError,
-    RecursionError."""
+def read_json(text: str, merge: Callable[[list[tuple[str, Any]]], dict[str, Any]] | None = None) -> Any:
+    """Parse JSON. `merge` builds each object, by default as `merge_pairs` does. Raises: ValueError."""
     try:
-        return json.loads(text, object_pairs_hook=merge_pairs, parse_float=_decimal)
+        document = json.loads(text, object_pairs_hook=merge or merge_pairs, parse_float=_number, parse_int=_number)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno}, column {error.colno}: {describe_json_error(error)}") from error
+    except RecursionError:
+        raise ValueError(limits.HCL_NUMBER.too_deep) from None
+    values = [document]
+    for _ in range(limits.HCL_NUMBER.depth):
+        containers = (value for value in values if isinstance(value, dict | list))
+        values = [item for value in containers for item in (value.values() if isinstance(value, dict) else value)]
+    if any(isinstance(value, dict | list) for value in values):
+        raise ValueError(limits.HCL_NUMBER.too_deep)
+    return document
 
 
 def describe_json_error(error: json.JSONDecodeError) -> str:
@@ -89,7 +100,7 @@ def merge_pairs(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 def _objects(name: str, values: list[Any]) -> list[Any]:
     objects = [item for value in values for item in (value if isinstance(value, list) else [value])]
     if not all(isinstance(item, dict) for item in objects):
-        raise ValueError(f"{name} is given twice")
+        raise ValueError(f"{_shown(name)} is given twice")
     return objects
 
 
@@ -100,27 +111,46 @@ class _Token(NamedTuple):
     end: int
 
 
-def _tokens(text: str) -> Iterator[_Token]:
-    """Yield the tokens. The last one has the kind "end", or "" if the remaining input is
-    invalid."""
-    end = 0
-    while matched := _TOKEN.match(text, end):
+class _Lexer:
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._rescans_left = 2 * len(text) + 4096
+        """Characters that may be read in vain, in search of the brace that closes a `${`."""
+
+    def token_at(self, position: int) -> _Token:
+        """Return the next token. Its kind is "" if the input is invalid. Raises: ValueError."""
+        if (matched := _TOKEN.match(self._text, position)) is None:
+            return _Token("", None, position)
         end = matched.end()
         match matched.lastgroup:
             case "lines":
-                yield _Token("text", textwrap.dedent(matched["lines"]) if matched["trim"] else matched["lines"], end)
+                return _Token("text", textwrap.dedent(matched["lines"]) if matched["trim"] else matched["lines"], end)
             case "text":
-                yield _Token("text", _ESCAPE.sub(_unescaped, matched["text"]), end)
+                if (quote := self._closing_quote(matched.end("text"))) is None:
+                    return _Token("", None, position)
+                return _Token("text", _ESCAPE.sub(_unescaped, self._text[matched.start("text") : quote]), quote + 1)
             case "number":
-                yield _Token("number", _number(matched["number"]), end)
+                return _Token("number", _number(matched["number"]), end)
             case "word":
-                yield _Token("word", matched["word"], end)
+                return _Token("word", matched["word"], end)
             case "sign":
-                yield _Token(matched["sign"], None, end)
-            case _:
-                yield _Token("end", None, end)
-                return
-    yield _Token("", None, end)
+                return _Token(matched["sign"], None, end)
+        return _Token("end", None, end)
+
+    def _closing_quote(self, position: int) -> int | None:
+        """Return the position of the quote that ends a string, or None. An unclosed `${` is plain text."""
+        text = self._text
+        while interpolation := _INTERPOLATION.match(text, position):
+            if text.startswith("}", interpolation.end()):
+                position = interpolation.end() + 1
+            else:
+                self._rescans_left -= interpolation.end() - position
+                if self._rescans_left < 0:
+                    raise ValueError("too many ${ are not closed")
+                position += 1
+            if rest := _REST_OF_STRING.match(text, position):
+                position = rest.end()
+        return position if text.startswith('"', position) else None
 
 
 def _unescaped(matched: re.Match[str]) -> str:
@@ -132,7 +162,14 @@ def _unescaped(matched: re.Match[str]) -> str:
     return "\ufffd" if 0xD800 <= code < 0xE000 or code > 0x10FFFF else chr(code)
 
 
+def _shown(name: str) -> str:
+    """Return a name as one short line."""
+    return name if len(name) <= 80 and name.isprintable() else ascii(name[:80])
+
+
 def _number(text: str) -> int | float:
+    if len(text) > limits.HCL_NUMBER.size:
+        raise ValueError(limits.HCL_NUMBER.too_large)
     if "x" in text.lower():
         return int(text, 16)
     return int(text) if text.removeprefix("-").isdecimal() else _decimal(text)
@@ -152,8 +189,8 @@ def _describe_hcl_error(rest: str) -> str:
         return "unexpected end of line"
     word = rest.split()[0]
     if word[0] == '"':
-        return f"unexpected or unterminated string {word}"
-    return f"unexpected {word}{': a string needs quotes' if word[0].isalnum() else ''}"
+        return f"unexpected or unterminated string {_shown(word)}"
+    return f"unexpected {_shown(word)}{': a string needs quotes' if word[0].isalnum() else ''}"
 
 
 class _Parser:
@@ -162,34 +199,50 @@ class _Parser:
     def __init__(self, text: str, join_lists: bool) -> None:
         self._text = text
         self._join_lists = join_lists
-        self._tokens = _tokens(text)
-        self._token = next(self._tokens)
-        self._previous_end = 0
+        self._lexer = _Lexer(text)
+        self._advance(0)
 
-    def body(self, closing: str) -> dict[str, Any]:
+    def body(self, closing: str, depth: int = 1) -> dict[str, Any]:
+        self._check_depth(depth)
         assigned: dict[str, Any] = {}
         repeated: dict[str, list[tuple[_Token, Any]]] = {}
         blocks: dict[str, list[Any]] = {}
         while self._token.kind != closing:
+            if self._simple_blocks(blocks, depth):
+                continue
             token = self._take("word", "text")
             name = token.value
             if self._token.kind in ("=", ":"):
                 self._take()
                 if name in assigned:
-                    repeated.setdefault(name, []).append((token, self._value()))
+                    repeated.setdefault(name, []).append((token, self._value(depth + 1)))
                 else:
-                    assigned[name] = self._value()
+                    assigned[name] = self._value(depth + 1)
             else:
-                blocks.setdefault(name, []).append(self._block())
+                blocks.setdefault(name, []).append(self._block(depth + 1))
             if self._token.kind == ",":
                 self._take()
         for name, later in repeated.items():
             assigned[name] = self._merge(later[0][0], [assigned[name], *(value for _, value in later)])
         if both := sorted(assigned.keys() & blocks.keys()):
-            raise ValueError(f"{both[0]} is given as a block and with =: write all as blocks")
+            raise ValueError(f"{_shown(both[0])} is given as a block and with =: write all as blocks")
         if closing != "end":
             self._take()
         return assigned | {name: bodies if bodies[1:] else bodies[0] for name, bodies in blocks.items()}
+
+    def _simple_blocks(self, blocks: dict[str, list[Any]], depth: int) -> bool:
+        """Consume the blocks of the usual shape that follow, and return whether there were any."""
+        position, is_shallow = self._previous_end, depth + 2 <= limits.HCL_NUMBER.depth
+        while is_shallow and (matched := _SIMPLE_BLOCK.match(self._text, position)):
+            name, label, field, value = matched.groups()
+            blocks.setdefault(name, []).append({label: {field: value}})
+            position = matched.end()
+        if position == self._previous_end:
+            return False
+        self._advance(position)
+        if self._token.kind == "," and self._text[position - 1] != ",":  # after a comment
+            self._take()
+        return True
 
     def _merge(self, repetition: _Token, values: list[Any]) -> list[Any]:
         """Merge the values of a repeated name. Raises: ValueError with the line of `repetition`."""
@@ -198,29 +251,30 @@ class _Parser:
         try:
             return _objects(repetition.value, values)
         except ValueError as error:
-            line = self._text.count("\n", 0, repetition.end) + 1
-            raise ValueError(f"line {line}: {error}") from None
+            raise ValueError(f"line {self._line(repetition.end)}: {error}") from None
 
-    def _block(self) -> dict[str, Any]:
+    def _block(self, depth: int) -> dict[str, Any]:
         """Read what follows the name of a block. `a "b" { … }` means `a { b = { … } }`."""
+        self._check_depth(depth)
         token = self._take("word", "text", "{")
-        return self.body("}") if token.kind == "{" else {token.value: self._block()}
+        return self.body("}", depth) if token.kind == "{" else {token.value: self._block(depth + 1)}
 
-    def _value(self) -> Any:
+    def _value(self, depth: int) -> Any:
         token = self._take("text", "number", "word", "[", "{")
         match token.kind:
             case "[":
-                return self._list()
+                return self._list(depth)
             case "{":
-                return self.body("}")
+                return self.body("}", depth)
             case "word":
                 return _WORDS.get(token.value, token.value)
         return token.value
 
-    def _list(self) -> list[Any]:
+    def _list(self, depth: int) -> list[Any]:
+        self._check_depth(depth)
         items = []
         while self._token.kind != "]":
-            items.append(self._value())
+            items.append(self._value(depth + 1))
             if self._token.kind != "]":
                 self._take(",")
         self._take()
@@ -232,9 +286,21 @@ class _Parser:
         if wanted and token.kind not in wanted:
             rest = self._text[self._previous_end :]
             at = self._previous_end + len(rest) - len(rest.lstrip(" \t\r"))
-            line, column = self._text.count("\n", 0, at) + 1, at - self._text.rfind("\n", 0, at)
+            line, column = self._line(at), at - self._text.rfind("\n", 0, at)
             raise ValueError(f"line {line}, column {column}: {_describe_hcl_error(self._text[at : at + 80])}")
-        self._previous_end = token.end
-        if token.kind != "end":
-            self._token = next(self._tokens)
+        self._advance(token.end)
         return token
+
+    def _advance(self, position: int) -> None:
+        self._previous_end = position
+        try:
+            self._token = self._lexer.token_at(position)
+        except ValueError as error:
+            raise ValueError(f"line {self._line(position)}: {error}") from None
+
+    def _check_depth(self, depth: int) -> None:
+        if depth > limits.HCL_NUMBER.depth:
+            raise ValueError(f"line {self._line(self._previous_end)}: {limits.HCL_NUMBER.too_deep}")
+
+    def _line(self, position: int) -> int:
+        return self._text.count("\n", 0, position) + 1

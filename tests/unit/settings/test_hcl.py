@@ -1,13 +1,13 @@
 """The HCL parser and its error messages."""
 
-import json
 import re
-import time
-from collections.abc import Callable
 
 import pytest
 
+from coordd.settings import hcl
 from coordd.settings.hcl import read_hcl
+from tests.support.costs import measured
+from tests.support.seeds import seeded_rng
 
 
 def test_blocks_are_objects_and_repeated_ones_lists() -> None:
@@ -85,27 +85,58 @@ def test_common_typos_are_explained(text: str, error: str) -> None:
 
 
 def test_deep_nesting_is_an_error() -> None:
-    with pytest.raises(ValueError, match=r"nested too deeply|no HCL"):
+    with pytest.raises(ValueError, match="nesting exceeds 64 levels"):
         read_hcl("a = " + "[" * 5000)
 
 
-def test_large_policy_is_parsed_quickly() -> None:
-    """An agent parses policies on its event loop. Machines differ, so the time is compared with that for JSON."""
-    names = [f"a{number}" for number in range(2000)]
-    as_json = json.dumps({"key": [{name: {"policy": "read"}} for name in names]})
-    as_hcl = "\n".join(f'key "{name}" {{ policy = "read" }}' for name in names)
-    assert read_hcl(as_hcl) == json.loads(as_json)
-    assert _quickest(read_hcl, as_hcl) < 150 * _quickest(json.loads, as_json)
+def test_usual_rules_take_few_steps() -> None:
+    names = [f"a{number}" for number in range(500)]
+    text = "\n".join(f'key "{name}" {{\n  policy = "read"\n}}' for name in names)
+    with measured(memory=False) as cost:
+        assert read_hcl(text) == {"key": [{name: {"policy": "read"}} for name in names]}
+    assert cost.steps < 15 * len(names)
 
 
-def _quickest(read: Callable[[str], object], text: str) -> float:
-    """Return the lowest CPU time of three runs, in seconds."""
-    took = []
-    for _ in range(3):
-        begun = time.process_time()
-        read(text)
-        took.append(time.process_time() - begun)
-    return min(took)
+def test_quick_path_agrees_with_the_general_parser(monkeypatch: pytest.MonkeyPatch) -> None:
+    def outcome(text: str) -> object:
+        try:
+            return read_hcl(text)
+        except ValueError as error:
+            return str(error)
+
+    rng = seeded_rng()
+    usual = ["key", " ", '"a"', " ", "{", "\n", "policy", " = ", '"read"', " ", "}", "\n"]
+    odd = ["", ",", ",,", "#c\n,", "/*c*/", "x {", "}", '"${"', '"\\n"', "\xa0", "1", "=", "A", "key = 1", '"', "-"]
+    texts = [
+        "".join(rng.choice(odd) if rng.random() < 0.06 else piece for piece in usual * rng.randint(1, 4))
+        for _ in range(1_500)
+    ]
+    texts += ["x {" * depth + "".join(usual) + "}" * depth for depth in range(59, 65)]
+    quick = list(map(outcome, texts))
+    monkeypatch.setattr(hcl, "_SIMPLE_BLOCK", re.compile("(?!)"))
+    assert quick == list(map(outcome, texts))
+    assert 300 < sum(isinstance(result, dict) for result in quick) < 1_400
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('a = "' + '${\\"' * 10_000, r"too many \${ are not closed"),
+        ("a " * 100_000, "nesting exceeds"),
+        ("a = 0x" + "f" * 10_000, "a number exceeds"),
+        ('{"a": ' + "1" * 10_000 + "}", "a number exceeds"),
+        ("a = <<EOF\n" + " \n" * 100_000, "unexpected <<EOF"),
+        ("/* " * 100_000, r"unexpected /\*"),
+        (('"' + "\n" * 10_000 + '" = 1\n') * 2, "is given twice"),
+        ("a = \x1b[2J", "unexpected"),
+    ],
+    ids=["interpolations", "labels", "hex", "json-number", "heredoc", "comments", "name", "control"],
+)
+def test_hostile_input_gives_one_short_line(text: str, error: str) -> None:
+    with pytest.raises(ValueError, match=error) as raised:
+        read_hcl(text)
+    assert str(raised.value).isprintable()
+    assert len(str(raised.value)) < 300
 
 
 @pytest.mark.parametrize(
