@@ -19,7 +19,7 @@ _NEW_COMMANDS = {
 
 
 def _commits(level: int) -> str:
-    return ", ".join(milestone.commit for milestone in HISTORY if milestone.level == level)
+    return ", ".join(milestone.commit for milestone in HISTORY if milestone.level == level) or "none"
 
 
 def _releases(level: int) -> str:

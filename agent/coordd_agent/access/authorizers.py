@@ -17,7 +17,11 @@ from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import msgspec
+
 from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
+from coordd.access.cache import LargePolicies, with_known
+from coordd.access.policy import LARGE_LENGTH, load_policy
 from coordd.access.token_changes import fingerprint
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
@@ -38,8 +42,9 @@ CHANGED_WAIT_S = 1.0
 """The same after a token, role or policy has changed."""
 MAX_LOOKUPS = 1024
 """Concurrent lookups of tokens that are not known to be valid."""
-_ENTRY_BYTES = 4096
-_MAX_VALID_BYTES, _MAX_UNVERIFIED_BYTES = 64 << 20, 4 << 20
+_ENTRY_BYTES = 2048
+_MAX_VALID_BYTES, _MAX_UNVERIFIED_BYTES = 128 << 20, 4 << 20
+"""Large policies may take as much again."""
 _MAX_TOKEN_LENGTH = 4096
 """Servers refuse longer tokens, so the agent does not send them."""
 _LOOKUP_TIMEOUT_S = 5.0
@@ -59,8 +64,8 @@ class _CacheEntry:
 
     @property
     def size(self) -> int:
-        """Return the approximate memory of the entry, with its parsed rules."""
-        return _ENTRY_BYTES + (4 * sum(map(len, self.rules.rules)) if self.rules is not None else 0)
+        """Return the approximate memory of the entry, without large policies."""
+        return _ENTRY_BYTES + (self.authorizer.size if self.authorizer is not None else 0)
 
 
 class _Lookup(NamedTuple):
@@ -72,15 +77,23 @@ class _TokenCache(LruCache[_Key, _CacheEntry]):
     """Cached permissions, bounded in bytes and indexed by the token's fingerprint."""
 
     def __init__(self, max_bytes: int) -> None:
-        super().__init__(max_bytes, lambda _, known: known.size, self._unindex)
+        super().__init__(max_bytes, lambda key, known: 4 * len(key) + known.size, self._unindex)
         self._by_fingerprint: dict[int, set[_Key]] = {}
+        self.large = LargePolicies[_Key](max_bytes)
 
     def put(self, key: _Key, value: _CacheEntry) -> None:
         super().put(key, value)
         if value.rules is not None:
             self._by_fingerprint.setdefault(fingerprint(value.rules.accessor), set()).add(key)
+        if value.authorizer is not None:
+            self.large.add(key, value.authorizer)
+        while victims := self.large.victims(keep=key):
+            for victim in victims:
+                self.pop(victim)
 
     def _unindex(self, key: _Key, known: _CacheEntry) -> None:
+        if known.authorizer is not None:
+            self.large.remove(key, known.authorizer)
         if known.rules is not None:
             token = fingerprint(known.rules.accessor)
             self._by_fingerprint[token].remove(key)
@@ -116,6 +129,7 @@ class Authorizers:
         self._changes = 0
         self._changed_at = -math.inf
         self._asking = 0
+        self._parsing = asyncio.Lock()
         self._connects_until = time.monotonic() + _LOOKUP_TIMEOUT_S
         """A newly started agent is not connected yet, so lookups wait for a connection until this
         time."""
@@ -279,7 +293,19 @@ class Authorizers:
                 return fallback
             raise NoLeaderError("no server is reachable to resolve this token's permissions") from error
         self.enabled = rules.enabled
-        return _CacheEntry(time.monotonic(), authorizer_of(rules), time.monotonic(), rules)
+        resolved_at = time.monotonic()
+        authorizer = await self._authorizer_of(rules)
+        return _CacheEntry(resolved_at, authorizer, resolved_at, msgspec.structs.replace(rules, rules=authorizer.texts))
+
+    async def _authorizer_of(self, rules: TokenRules) -> Authorizer:
+        """Build an authorizer. Each iteration of the loop parses at most one large policy."""
+        parsed = []  # keeps them in memory for `authorizer_of`
+        for text in rules.rules:
+            if len(text) > LARGE_LENGTH:
+                async with self._parsing:
+                    parsed.append(load_policy(text))
+                    await asyncio.sleep(0)
+        return authorizer_of(rules)
 
     async def _rules(self, token: str) -> TokenRules:
         """Ask any server for the rules of a token. If it does not know the token, ask the leader:
@@ -294,10 +320,10 @@ class Authorizers:
                 raise unknown from None
 
     async def _resolved(self, token: str, consistency: Consistency) -> TokenRules:
-        reply = await self._cluster.ask(
-            request_types.relay(Read(ResolveToken(), consistency), token, _LOOKUP_TIMEOUT_S)
-        )
-        return request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules)
+        known = self._valid.large.known()
+        read = Read(ResolveToken(known=tuple(known)), consistency)
+        reply = await self._cluster.ask(request_types.relay(read, token, _LOOKUP_TIMEOUT_S))
+        return with_known(request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules), known)
 
     def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)

@@ -12,6 +12,7 @@ lasting effect. So a client can repeat a method that was interrupted. If another
 user or role in the meantime, the method reads it again and starts over (`AclSetToken.cas`).
 """
 
+import asyncio
 import copy
 import json
 import secrets
@@ -20,8 +21,9 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT
-from coordd.access.rules import RANGES, KeyRange, parse_rules
+from coordd.access.rules import RANGES, KeyRange, parse_stored_rules
 from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError, DeniedError
 from coordd.messages.acl import (
@@ -68,13 +70,20 @@ _ANY_SESSION = {"session": {"": "write"}}
 """Rules in every role, which allow its users to create leases."""
 _LEVELS = {"read": "READ", "write-only": "WRITE", "write": "READWRITE"}
 """Maps coordd's access levels to etcd's permission types, in the order of etcd's enum."""
+_RANGES_PER_ITERATION = 1_000
 
 _passwords = Passwords()
 
 
 async def _secret(caller: Caller, user: str, password: str) -> str:
-    """Return the secret of the token that a user with this password has. Raises: BusyError."""
+    """Return the secret of the token that a user with this password has. Raises: BusyError, EtcdError."""
+    if _is_too_long(user, password):
+        raise EtcdError(INVALID, f"coordd: {limits.ETCD_CREDENTIAL.too_large}")
     return await _passwords.secret(await _salt(caller, await _acl_config(caller)), user, password, caller.host)
+
+
+def _is_too_long(user: str, password: str) -> bool:
+    return max(len(user), len(password)) > limits.ETCD_CREDENTIAL.size
 
 
 async def _salt(caller: Caller, access: TokenRules) -> str:
@@ -93,7 +102,7 @@ async def _acl_config(caller: Caller) -> TokenRules:
     """
     anonymous = copy.copy(caller)
     anonymous.token = ""
-    resolved = await anonymous.read(ResolveToken(), TokenRules)
+    resolved = await anonymous.read(ResolveToken(without_rules=True), TokenRules)
     caller.cluster.authorizers.enabled = resolved.enabled
     return resolved
 
@@ -146,12 +155,12 @@ async def _authenticate(caller: Caller, request: Message) -> Message:
     access, name, password = await _acl_config(caller), request.name, request.password
     if not access.enabled:
         raise EtcdError(PRECONDITION, "etcdserver: authentication is not enabled")
-    if not password:
+    if not password or _is_too_long(name, password):
         raise WRONG_PASSWORD()
     salt = await _salt(caller, access)
     for secret in (await _passwords.secret(salt, name, password, caller.host), password):
         try:
-            await Caller(caller.cluster, secret).read(ResolveToken(), TokenRules)
+            await Caller(caller.cluster, secret).read(ResolveToken(without_rules=True), TokenRules)
         except DeniedError:
             continue
         if secret != password:
@@ -329,7 +338,7 @@ async def _revoke_role(caller: Caller, request: Message) -> Message:
 
 
 async def _roles(caller: Caller) -> list[str]:
-    return role_names(policy.name for policy in (await caller.read(ListPolicies(), Policies)).policies)
+    return role_names(policy.name for policy in (await caller.read(ListPolicies(brief=True), Policies)).policies)
 
 
 async def _role(caller: Caller, name: str) -> PolicyInfo:
@@ -386,8 +395,13 @@ async def _get_role(caller: Caller, request: Message) -> Message:
         ranges = dict(json.loads(rules).get(RANGES, {}))
     else:
         ranges = _ranges_of(await _role(caller, request.role))
-    parsed = map(_permission, parse_rules(json.dumps({RANGES: ranges})).ranges)
-    permissions = sorted(parsed, key=lambda perm: (perm.key, perm.range_end))
+    parsed = parse_stored_rules(json.dumps({RANGES: ranges})).ranges
+    permissions: list[Message] = []
+    for start in range(0, len(parsed), _RANGES_PER_ITERATION):
+        if start:
+            await asyncio.sleep(0)
+        permissions += map(_permission, parsed[start : start + _RANGES_PER_ITERATION])
+    permissions.sort(key=lambda perm: (perm.key, perm.range_end))
     return wire.AuthRoleGetResponse(header=await caller.header(), perm=permissions)
 
 

@@ -20,23 +20,34 @@ queries, as in the state. Otherwise another spelling would evade a rule.
 propose, and is never allowed.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
-from string import ascii_lowercase, ascii_uppercase
 from typing import Literal, NamedTuple, TypeAlias
 
+from coordd.access import name_table
 from coordd.access.builtin import ANONYMOUS
-from coordd.access.rules import LEVELS, RESOURCES, WHOLES, KeyRange, Level, RangeLevel, Rules, parse_rules
+from coordd.access.name_table import Access, NameTable, Span, Spend, level_of, longest_prefix
+from coordd.access.policy import FOLDED, TO_LOWER, Policy, load_policy
+from coordd.access.rules import RESOURCES, WHOLES, Level, Rules
 from coordd.errors import DeniedError
-from coordd.messages.key_bytes import ByteRange, byte_range, bytes_of, first_text
+from coordd.messages.key_bytes import byte_range, bytes_of
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.results import TokenRules
 
-Access: TypeAlias = Literal["read", "write"]
+__all__ = [
+    "ALLOW_ALL",
+    "ANONYMOUS_HINT",
+    "DENY_ALL",
+    "EVERYTHING",
+    "Access",
+    "Authorizer",
+    "Deciding",
+    "Default",
+    "Span",
+    "authorizer_of",
+]
+
 Default: TypeAlias = Literal["deny", "allow"]
-Span: TypeAlias = tuple[str, str]
-"""A range of names, from the first one up to but not including the second one. "" as the second one
-means that the range has no end. Keys are in the order of their bytes."""
 
 EVERYTHING: Span = ("", "")
 
@@ -45,9 +56,10 @@ _TOKEN = "token"  # noqa: S105  the word for a resource
 _OF_OPERATORS = frozenset(("mesh", "peering"))
 _MANAGED = frozenset((*RESOURCES, *WHOLES, _ANYTHING, _TOKEN))
 ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
-_FOLDED = frozenset(("service", "node", "session", "agent", "query"))
-_RANGE_LEVELS: dict[Access, tuple[RangeLevel, ...]] = {"read": ("read", "write"), "write": ("write-only", "write")}
-_LOWER = str.maketrans(ascii_uppercase, ascii_lowercase)
+_GRANTING: dict[Access, tuple[Level, ...]] = {"read": ("read", "list", "write"), "write": ("write",)}
+_MIN_SHARED_RULES, _MAX_SHARED_TABLES = 256, 8
+"""Smaller and further tables of a resource are merged, because a check looks into each table."""
+_AUTHORIZER_BYTES, _MERGED_TABLE_BYTES, _MERGED_RULE_BYTES, _MERGED_RANGE_BYTES = 1024, 768, 64, 512
 
 
 class Deciding(NamedTuple):
@@ -65,7 +77,7 @@ class Authorizer:
 
     def __init__(
         self,
-        rules: Sequence[Rules] = (),
+        rules: Sequence[Rules | Policy] = (),
         management: bool = False,
         enabled: bool = True,
         default: Default = "deny",
@@ -75,22 +87,35 @@ class Authorizer:
         """The accessor of the token, for error messages and the resource `token`."""
         self.unrestricted = management or not enabled
         self._default: Level | None = "write" if default == "allow" else None
-        self._exact: dict[str, dict[str, Level]] = {resource: {} for resource in RESOURCES}
-        self._prefix: dict[str, dict[str, Level]] = {resource: {} for resource in RESOURCES}
+        self._policies = tuple(policy if isinstance(policy, Policy) else Policy(policy) for policy in rules)
+        distinct = dict.fromkeys(self._policies)
+        self.large_policies = tuple(policy for policy in distinct if policy.is_large)
+        self.size = _AUTHORIZER_BYTES + sum(policy.size for policy in distinct if not policy.is_large)
+        """The approximate memory in bytes, without the large policies."""
+        self.rules_id = object()
+        """Identifies these rules in a cache, without keeping them in memory."""
         self._whole: dict[str, Level] = {}
-        for policy in rules:
-            _merge(self._exact, policy.exact)
-            _merge(self._prefix, policy.prefix)
-            for resource, level in policy.whole.items():
-                self._whole[resource] = _stronger(self._whole.get(resource), level)
-        self._ranges: dict[Access, list[ByteRange]] = {
-            access: _joined(span for rule in rules for span in rule.ranges if span.level in levels)
-            for access, levels in _RANGE_LEVELS.items()
-        }
-        self._lengths = {
-            resource: sorted({len(prefix) for prefix in levels}, reverse=True)
-            for resource, levels in self._prefix.items()
-        }
+        name_table.merge_levels(self._whole, (rule for policy in distinct for rule in policy.whole.items()))
+        self._tables = {resource: self._tables_of(distinct, resource) for resource in RESOURCES}
+        self._ranged = tuple(table for table in self._tables["key"] if table.ranges)
+
+    def _tables_of(self, policies: Iterable[Policy], resource: str) -> tuple[NameTable, ...]:
+        tables = [policy.tables[resource] for policy in policies if resource in policy.tables]
+        if len(tables) < 2:
+            return tuple(tables)
+        tables.sort(key=lambda table: -table.rule_count)
+        shared = [table for table in tables[:_MAX_SHARED_TABLES] if table.rule_count >= _MIN_SHARED_RULES]
+        if len(others := tables[len(shared) :]) < 2:
+            return tuple(tables)
+        merged = name_table.merged(others)
+        self.size += _MERGED_TABLE_BYTES + _MERGED_RULE_BYTES * merged.rule_count
+        self.size += _MERGED_RANGE_BYTES * len(merged.ranges)
+        return (*shared, merged)
+
+    @property
+    def texts(self) -> tuple[str, ...]:
+        """The rules of the policies, as the strings that all tokens share."""
+        return tuple(policy.text for policy in self._policies)
 
     def with_accessor(self, accessor: str) -> "Authorizer":
         """Return an authorizer for another token, which shares these rules."""
@@ -106,15 +131,13 @@ class Authorizer:
         if resource == _TOKEN:
             return name == self.accessor or _grants(self._level("acl", ""), access)
         if resource == _ANYTHING:
-            return bool(self._ranges[access]) or any(_grants(level, access) for level in self._levels())
+            return any(_grants(level, access) for level in self._whole.values()) or any(
+                self.allows_some(named, access) for named in RESOURCES
+            )
         if resource not in _MANAGED:
             return False
         level = self._level(resource, name)
-        if resource == "key" and level != "deny" and (ranges := self._ranges[access]):
-            key = bytes_of(name)
-            if any(span.has(key) for span in ranges):
-                return True
-        return _grants(level, access)
+        return level in _GRANTING[access] or self._range_allows(resource, name, level, access)
 
     def sees(self, node: str, service: str = "") -> bool:
         """Return whether the token may read this node and this service. "" stands for neither."""
@@ -124,28 +147,59 @@ class Authorizer:
 
     def allows_some(self, resource: str, access: Access) -> bool:
         """Return whether there may be a name to which the token has this access."""
-        if self.unrestricted or (resource == "key" and self._ranges[access]):
+        if self.unrestricted or self._default:
             return True
-        levels = (self._default, *self._exact[resource].values(), *self._prefix[resource].values())
-        return any(_grants(level, access) for level in levels)
+        tables = self._tables[resource]
+        return any(table.spans(access) for table in tables if table.ranges) or any(
+            level_of(tables, kind, name) != "deny"
+            for table in tables
+            if any(level in table.levels for level in _GRANTING[access])
+            for kind in name_table.KINDS
+            for name, level in table.of_kind(kind).items()
+            if level in _GRANTING[access]
+        )
 
     def allows_prefix(self, resource: str, prefix: str, access: Access, within: Span = EVERYTHING) -> bool:
         """Return whether the token has this access to *every* name that begins with `prefix`,
         including names that don't exist yet. With `within`, only names in that range matter."""
         if self.unrestricted:
             return resource in _MANAGED
-        if resource not in self._exact:
+        if resource not in self._tables:
             return resource in WHOLES and self.allows(resource, "", access)
-        prefix = _fold(resource, prefix)
-        levels, requested = [self._longest(resource, prefix) or self._default], byte_range(*within)
-        for named, behind in ((self._exact[resource], _successor), (self._prefix[resource], prefix_end)):
-            beneath = (name for name in named if name.startswith(prefix))
-            levels += [named[name] for name in beneath if byte_range(name, behind(name)).meets(requested)]
-        if resource == "key" and "deny" not in levels:
+        tables, prefix = self._tables[resource], _fold(resource, prefix)
+        level = longest_prefix(tables, prefix)[1] or self._default
+        if level == "deny" or name_table.has_level_beneath(tables, "deny", prefix, within):
+            return False
+        if resource == "key" and self._ranged:
             wanted = byte_range(within[0] or prefix, within[1] or prefix_end(prefix))
-            if any(span.holds(wanted) for span in self._ranges[access]):
+            if name_table.ranges_hold(self._ranged, access, wanted):
                 return True
-        return all(_grants(level, access) for level in levels)
+        too_weak: tuple[Level, ...] = ("read", "list") if access == "write" else ()
+        return _grants(level, access) and not any(
+            name_table.has_level_beneath(tables, weak, prefix, within) for weak in too_weak
+        )
+
+    def rules_between(self, resource: str, low: str = "", high: str = "") -> int:
+        """Return the number of rules that `readable` visits. A key range counts twice."""
+        return 0 if self.unrestricted else sum(table.count(low, high) for table in self._tables[resource])
+
+    def readable(self, resource: str, low: str = "", high: str = "", spend: Spend = lambda _: None) -> Iterator[Span]:
+        """Yield the spans of names between these bounds that the token may read, in order."""
+        if high and low >= high:
+            return
+        if self.unrestricted:
+            yield low, high
+            return
+        start: str | None = None
+        changes = name_table.level_changes(self._tables[resource], low, high, spend, is_folded=resource in FOLDED)
+        for name, level in _last_of_each(changes, high):
+            if (level or self._default) in _GRANTING["read"] or self._range_allows(resource, name, level, "read"):
+                start = name if start is None else start
+            elif start is not None:
+                yield start, name
+                start = None
+        if start is not None:
+            yield start, high
 
     def require(
         self, resource: str, name: str, access: Access, *, prefix: bool = False, reported_as: tuple[str, ...] = ()
@@ -171,86 +225,57 @@ class Authorizer:
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
         raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ANONYMOUS_HINT if anonymous else ''}")
 
-    def names(self, resource: str) -> tuple[Collection[str], Collection[str]]:
-        """Return the names and the prefixes for which there are rules about this resource. Both are
-        empty if the token may do everything."""
-        return ((), ()) if self.unrestricted else (self._exact[resource], self._prefix[resource])
-
-    def range_bounds(self, access: Access) -> set[str]:
-        """Return the boundaries of the token's key ranges, as strings."""
-        bounds = (first_text(bound) for span in self._ranges[access] for bound in span)
-        return set() if self.unrestricted else {bound for bound in bounds if bound}
-
     def deciding(self, resource: str, name: str) -> Deciding:
         """Return the rule that applies to a name, for explaining a decision."""
         if resource in WHOLES:
             part = "operator" if resource in _OF_OPERATORS and resource not in self._whole else resource
             return Deciding(part if part in self._whole else "", "", self._whole.get(part))
-        name = _fold(resource, name)
-        if (level := self._exact.get(resource, {}).get(name)) is not None:
+        tables, name = self._tables.get(resource, ()), _fold(resource, name)
+        if (level := level_of(tables, "exact", name)) is not None:
             return Deciding(resource, name, level)
-        for length in self._lengths.get(resource, ()):
-            if length <= len(name) and (level := self._prefix[resource].get(name[:length])) is not None:
-                return Deciding(f"{resource}_prefix", name[:length], level)
-        return Deciding("", "", None)
+        length, level = longest_prefix(tables, name)
+        return Deciding(f"{resource}_prefix", name[:length], level) if level else Deciding("", "", None)
 
     def _level(self, resource: str, name: str) -> Level | None:
         if resource in WHOLES:
             return self.deciding(resource, "").level or (self._default if resource != "acl" else None)
-        if resource in _FOLDED:
-            name = name.translate(_LOWER)
-        return self._exact[resource].get(name) or self._longest(resource, name) or self._default
-
-    def _levels(self) -> Iterator[Level | None]:
-        yield self._default
-        yield from self._whole.values()
-        for table in (self._exact, self._prefix):
-            for levels in table.values():
-                yield from levels.values()
-
-    def _longest(self, resource: str, name: str) -> Level | None:
-        levels = self._prefix[resource]
-        for length in self._lengths[resource]:
-            if length <= len(name) and (level := levels.get(name[:length])) is not None:
+        if resource in FOLDED:
+            name = name.translate(TO_LOWER)
+        tables = self._tables[resource]
+        if len(tables) != 1:
+            return level_of(tables, "exact", name) or longest_prefix(tables, name)[1] or self._default
+        table = tables[0]  # most checks take this path, which needs no call
+        if level := table.exact.get(name):
+            return level
+        for length in table.lengths:
+            if length <= len(name) and (level := table.prefix.get(name[:length])):
                 return level
-        return None
+        return self._default
+
+    def _range_allows(self, resource: str, name: str, level: Level | None, access: Access) -> bool:
+        if not self._ranged or resource != "key" or level == "deny":
+            return False
+        return name_table.in_ranges(self._ranged, access, bytes_of(name))
 
 
-def _successor(name: str) -> str:
-    """Return the first possible name after this one."""
-    return f"{name}\0"
-
-
-def _joined(ranges: Iterable[KeyRange]) -> list[ByteRange]:
-    """Return the ranges in order. Ranges that touch or overlap are joined."""
-    merged: list[ByteRange] = []
-    for span in sorted(byte_range(first, end) for first, end, _ in ranges):
-        if merged and (not merged[-1].end or span.first <= merged[-1].end):
-            before = merged.pop()
-            merged.append(ByteRange(before.first, max(before.end, span.end) if before.end and span.end else b""))
-        else:
-            merged.append(span)
-    return merged
+def _last_of_each(changes: Iterator[tuple[str, Level | None]], high: str) -> Iterator[tuple[str, Level | None]]:
+    """Yield each name before `high` at which the level may change, once."""
+    at, level = next(changes)
+    for name, next_level in changes:
+        if name != at:
+            if high and name >= high:
+                break
+            yield at, level
+        at, level = name, next_level
+    yield at, level
 
 
 def _grants(level: Level | None, access: Access) -> bool:
-    return level == "write" or (access == "read" and (level == "read" or level == "list"))
-
-
-def _stronger(known: Level | None, other: Level) -> Level:
-    return other if known is None else max(known, other, key=LEVELS.index)
+    return level in _GRANTING[access]
 
 
 def _fold(resource: str, name: str) -> str:
-    return name.translate(_LOWER) if resource in _FOLDED else name
-
-
-def _merge(into: dict[str, dict[str, Level]], rules: dict[str, dict[str, Level]]) -> None:
-    for resource, levels in rules.items():
-        merged = into[resource]
-        for written, level in levels.items():
-            name = _fold(resource, written)
-            merged[name] = _stronger(merged.get(name), level)
+    return name.translate(TO_LOWER) if resource in FOLDED else name
 
 
 ALLOW_ALL = Authorizer(enabled=False)
@@ -258,5 +283,5 @@ DENY_ALL = Authorizer()
 
 
 def authorizer_of(token: TokenRules) -> Authorizer:
-    rules = [parse_rules(text) for text in token.rules]
+    rules = [load_policy(text) for text in token.rules]
     return Authorizer(rules, token.management, token.enabled, token.default, token.accessor or ANONYMOUS)

@@ -40,6 +40,8 @@ def _all(level: str) -> str:
     return json.dumps({resource + "_prefix": {"": level} for resource in RESOURCES} | dict.fromkeys(WHOLES, level))
 
 
+DENY_EVERYTHING = _all("deny")
+
 BUILTIN = (
     BuiltinPolicy(
         "00000000-0000-0000-0000-000000000001",

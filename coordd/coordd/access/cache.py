@@ -1,28 +1,94 @@
 """A cache of authorizers that is bounded in bytes, so that it grows with the number of tokens in use.
 
-Tokens with the same rules share one set of merged rules, and each policy is parsed once for all
-tokens.
+Tokens with the same rules share one authorizer. Large policies have a limit of their own, and count
+once however many tokens have them. So they never evict a token that has only small ones.
 """
 
+import random
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
-from coordd.access.authorizer import Authorizer, Default
+from coordd.access.authorizer import Authorizer, Default, authorizer_of
 from coordd.access.builtin import ANONYMOUS
-from coordd.access.rules import Rules, parse_rules
+from coordd.access.policy import LARGE_LENGTH, Policy, load_policy, string_size
+from coordd.errors import InvalidError
 from coordd.lru import LruCache
 from coordd.messages.results import TokenRules
 
-MAX_BYTES = 128 << 20
-"""Enough for about 20,000 agents with a token each."""
-_PARSED_DIVISOR = 16
-"""This fraction of the limit is for parsed policies."""
-_TOKEN_BYTES, _RULE_SET_BYTES, _RULE_BYTES = 768, 2_560, 160
-"""Approximate memory of an entry, of rules without content, and of one rule without its name."""
+K = TypeVar("K", bound=Hashable)
+
+MAX_BYTES = 192 << 20
+"""Enough for about 20,000 agents with a token each. Large policies may take as much again, which is
+enough for about 75 with 10,000 rules each."""
+MAX_KNOWN = 256
+"""How many digests of policies a lookup names."""
+_TOKEN_BYTES = 768
+"""Approximate memory of an entry."""
+_OMITTED = "#"
+"""Precedes the digest that stands for a policy in `TokenRules.rules`."""
 
 _RuleSetKey: TypeAlias = tuple[tuple[str, ...], bool, bool, Default]
+
+
+class LargePolicies(Generic[K]):
+    """Counts the large policies of a cache's tokens, and selects the tokens that must be evicted."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.size = 0
+        self._max_bytes = max_bytes
+        self._tokens: dict[Policy, dict[K, None]] = {}
+        self._random = random.Random(0)  # noqa: S311  no secret
+
+    def add(self, key: K, authorizer: Authorizer) -> None:
+        for policy in authorizer.large_policies:
+            if policy not in self._tokens:
+                self.size += policy.size
+            self._tokens.setdefault(policy, {})[key] = None
+
+    def remove(self, key: K, authorizer: Authorizer) -> None:
+        for policy in authorizer.large_policies:
+            del self._tokens[policy][key]
+            if not self._tokens[policy]:
+                del self._tokens[policy]
+                self.size -= policy.size
+
+    def victims(self, keep: K) -> list[K]:
+        """Return the tokens of one policy that `keep` lacks, or none if all policies fit.
+
+        The choice is random. With LRU, policies that are used in turn would all be evicted before
+        their next use, as soon as there is one too many.
+        """
+        if self.size <= self._max_bytes:
+            return []
+        candidates = [tokens for tokens in self._tokens.values() if keep not in tokens]
+        return list(self._random.choice(candidates)) if candidates else []
+
+    def known(self) -> dict[str, str]:
+        """Return the rules by their digests, for `ResolveToken.known` and `with_known`."""
+        return {policy.digest: policy.text for policy in list(self._tokens)[-MAX_KNOWN:]}
+
+
+def without_known(rules: TokenRules, digests: Iterable[str]) -> TokenRules:
+    """Replace each large policy that the receiver has with its digest."""
+    known = frozenset(digests)
+
+    def shortened(text: str) -> str:
+        digest = load_policy(text).digest if len(text) > LARGE_LENGTH else ""
+        return _OMITTED + digest if digest and digest in known else text
+
+    return replace(rules, rules=tuple(map(shortened, rules.rules))) if known else rules
+
+
+def with_known(rules: TokenRules, known: Mapping[str, str]) -> TokenRules:
+    """Reverse `without_known`. Raises: InvalidError."""
+    try:
+        texts = tuple(known[text[1:]] if text.startswith(_OMITTED) else text for text in rules.rules)
+    except KeyError as error:
+        raise InvalidError("the server omitted the rules of an unknown policy") from error
+    return replace(rules, rules=texts)
 
 
 class CachedToken(NamedTuple):
@@ -33,8 +99,8 @@ class CachedToken(NamedTuple):
 
 @dataclass(slots=True)
 class _RuleSet:
-    policies: tuple[str, ...]
     authorizer: Authorizer
+    policies: tuple[str, ...]
     users: int = 0
 
 
@@ -42,8 +108,7 @@ class AuthorizerCache:
     """Maps a token's secret, or a hash of it, to its permissions. The oldest entries are evicted."""
 
     def __init__(self, max_bytes: int = MAX_BYTES) -> None:
-        self._max_bytes = max_bytes - max_bytes // _PARSED_DIVISOR
-        self._parsed = LruCache[str, Rules](max_bytes // _PARSED_DIVISOR, lambda text, _: _size(text))
+        self._max_bytes = max_bytes
         self.clear()
 
     def get(self, key: str) -> CachedToken | None:
@@ -56,39 +121,39 @@ class AuthorizerCache:
         """
         shared = self._rule_sets.get(_key_of(rules))
         if shared is None:
-            parsed = [self._parse(text) for text in rules.rules]
-            authorizer = Authorizer(parsed, rules.management, rules.enabled, rules.default)
-            shared = self._rule_sets[_key_of(rules)] = _RuleSet(rules.rules, authorizer)
-            self._tokens.max_size -= _size(*rules.rules)
+            authorizer = authorizer_of(rules)
+            shared = _RuleSet(authorizer, authorizer.texts)
+            self._rule_sets[_key_of(replace(rules, rules=shared.policies))] = shared
+            self._tokens.max_size -= authorizer.size
         shared.users += 1
-        if (old := self._tokens.get(key)) is not None and old.rules == rules:
+        if (old := self._tokens.pop(key)) is not None and old.rules == rules:
             entry = old._replace(resolved_at=now)
         else:
             authorizer = shared.authorizer.with_accessor(rules.accessor or ANONYMOUS)
             entry = CachedToken(replace(rules, rules=shared.policies), authorizer, now)
+        self.large.add(key, entry.authorizer)
         self._tokens.put(key, entry)
+        while victims := self.large.victims(keep=key):
+            for victim in victims:
+                self._tokens.pop(victim)
         return entry
 
     def remove(self, key: str) -> None:
         self._tokens.pop(key)
 
     def _release_rules(self, key: str, entry: CachedToken) -> None:
+        self.large.remove(key, entry.authorizer)
         shared = self._rule_sets[_key_of(entry.rules)]
         shared.users -= 1
         if not shared.users:
             del self._rule_sets[_key_of(entry.rules)]
-            self._tokens.max_size += _size(*shared.policies)
+            self._tokens.max_size += shared.authorizer.size
 
     def clear(self) -> None:
-        """Remove all tokens. Parsed policies stay, because they are cached by their text."""
         self._tokens = LruCache[str, CachedToken](self._max_bytes, _token_size, self._release_rules)
         self._rule_sets: dict[_RuleSetKey, _RuleSet] = {}
         """The rules that tokens share. Their size is deducted from the limit of `_tokens`."""
-
-    def _parse(self, text: str) -> Rules:
-        if (parsed := self._parsed.get(text)) is None:
-            self._parsed.put(text, parsed := parse_rules(text))
-        return parsed
+        self.large = LargePolicies[str](self._max_bytes)
 
 
 def _key_of(rules: TokenRules) -> _RuleSetKey:
@@ -96,14 +161,4 @@ def _key_of(rules: TokenRules) -> _RuleSetKey:
 
 
 def _token_size(key: str, entry: CachedToken) -> int:
-    return _TOKEN_BYTES + _string_size(key)
-
-
-def _size(*policies: str) -> int:
-    """Estimate the memory of these rules, as text and parsed. Each rule has a colon."""
-    return _RULE_SET_BYTES + sum(2 * _string_size(text) + _RULE_BYTES * text.count(":") for text in policies)
-
-
-def _string_size(text: str) -> int:
-    """Return an upper bound that never changes. `sys.getsizeof` grows when a string is first encoded."""
-    return len(text) if text.isascii() else 4 * len(text)
+    return _TOKEN_BYTES + string_size(key)

@@ -14,18 +14,20 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from coordd import limits
 from coordd.access.rules import (
     LEVELS,
-    MAX_RULES_LENGTH,
     PLAIN_LEVELS,
     PRESENT_FORM,
     RESOURCES,
     WHOLES,
     Level,
+    check_size,
     parse_rules,
+    parse_stored_rules,
 )
 from coordd.errors import InvalidError
-from coordd.settings.hcl import read_hcl
+from coordd.settings.hcl import read_hcl, read_json
 
 _FAILED = "Failed to parse ACL rules: "
 
@@ -38,8 +40,10 @@ class Translated(NamedTuple):
 
 def translate_rules(text: str) -> Translated:
     """Translate Consul's rules. Raises: InvalidError, with Consul's text if programs look for that."""
-    if len(text) > MAX_RULES_LENGTH:
-        raise InvalidError(f"{_FAILED}longer than {MAX_RULES_LENGTH} characters")
+    try:
+        check_size(text)
+    except InvalidError as error:
+        raise InvalidError(f"{_FAILED}{error.text}") from None
     merged: dict[str, Any] = {}
     ignored: list[str] = []
     for written, value in _document(text).items():
@@ -53,7 +57,7 @@ def translate_rules(text: str) -> Translated:
                 if part.startswith("service") and (intentions := _field(rule, "intentions")):
                     _level(f"{part} intentions", intentions)
                 level = _level(part, _field(rule, "policy"))
-                names[name] = max(names.get(name, level), level, key=LEVELS.index)
+                names[name] = max(names[name], level, key=LEVELS.index) if name in names else level
         else:
             ignored.append(written)
     rules = json.dumps(merged, ensure_ascii=False, sort_keys=True)
@@ -66,9 +70,19 @@ def rules_of(text: str) -> str:
     are already in that form can have permissions for locks. Raises: InvalidError."""
     try:
         parse_rules(text, PRESENT_FORM)
-    except InvalidError:
+    except InvalidError as error:
+        if error.text == limits.POLICY_RULES.too_large and _is_native(text):
+            raise
         return translate_rules(text).rules
     return text
+
+
+def _is_native(text: str) -> bool:
+    try:
+        parse_stored_rules(text)
+    except InvalidError:
+        return False
+    return True
 
 
 def _document(text: str) -> dict[str, Any]:
@@ -76,17 +90,22 @@ def _document(text: str) -> dict[str, Any]:
         return {}
     as_json = text.lstrip().startswith("{")
     try:
-        return dict(json.loads(text, object_pairs_hook=_collect_duplicates) if as_json else read_hcl(text))
-    except (ValueError, RecursionError) as error:
+        return dict(read_json(text, _collect_duplicates) if as_json else read_hcl(text))
+    except ValueError as error:
         raise InvalidError(f"{_FAILED}{error}") from error
 
 
 def _collect_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Keep all values of a name that is repeated in a JSON object, as HCL does with several blocks."""
-    merged: dict[str, Any] = {}
+    if len(merged := dict(pairs)) == len(pairs):
+        return merged
+    by_name: dict[str, list[Any]] = {}
     for name, value in pairs:
-        merged[name] = [*_blocks(merged[name]), *_blocks(value)] if name in merged else value
-    return merged
+        by_name.setdefault(name, []).append(value)
+    return {
+        name: [block for value in values for block in _blocks(value)] if values[1:] else values[0]
+        for name, values in by_name.items()
+    }
 
 
 def _blocks(value: Any) -> list[Any]:

@@ -1,14 +1,19 @@
 """Explains authorization decisions, and the effect of a proposed policy change on each token."""
 
 from collections.abc import Iterable, Iterator
+from functools import cache, partial
 from typing import NamedTuple, get_args
 
-import msgspec
+from msgspec.structs import replace
 
 from coordd.access.authorizer import Access, Authorizer
-from coordd.access.rules import RANGES, RESOURCES, WHOLES, Rules, parse_rules
+from coordd.access.builtin import DENY_EVERYTHING
+from coordd.access.name_table import in_ranges
+from coordd.access.policy import load_policy
+from coordd.access.rules import RANGES, RESOURCES, WHOLES, parse_stored_rules
 from coordd.errors import InvalidError, NotFoundError
 from coordd.messages.acl_query import ExplainedToken, ExplainedTokens, Source
+from coordd.messages.key_bytes import bytes_of
 
 _BENEATH = "\N{HORIZONTAL ELLIPSIS}"
 """Added to a prefix to make a name that begins with it, and that no rule names exactly."""
@@ -51,7 +56,18 @@ def explain(explained: ExplainedTokens, accessor: str, resource: str, access: Ac
     unset = ExplainedToken(accessor, "", management=False, sources=())
     if not explained.tokens and accessor != "anonymous":
         raise NotFoundError(f"there is no token with the accessor {accessor!r}")
-    return reason_of(explained, next(iter(explained.tokens), unset), *split_resource(resource), access)
+    return reason_of(explained, next(_expanded(explained), unset), *split_resource(resource), access)
+
+
+def _expanded(explained: ExplainedTokens) -> Iterator[ExplainedToken]:
+    """Yield the tokens with the rules that `ExplainTokens.compact` has left out."""
+    policies: dict[str, str] = {}
+    for token in explained.tokens:
+        policies |= {source.policy: source.rules for source in token.sources if source.policy and source.rules}
+        # A token over the limits has no rules of policies, and begins with a source that says so.
+        is_denied = any(source.rules == DENY_EVERYTHING for source in token.sources[:1] if not source.policy)
+        sources = (replace(source, rules=policies.get(source.policy, source.rules)) for source in token.sources)
+        yield token if is_denied else replace(token, sources=tuple(sources))
 
 
 def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, name: str, access: Access) -> Reason:
@@ -61,9 +77,11 @@ def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, 
         return Reason(True, "it is a management token")
     authorizer = _authorizer(explained, token.sources)
     allowed = authorizer.allows(resource, name, access)
-    if allowed and (ranging := _by_ranges(explained, token.sources, resource, name, access)):
-        return Reason(True, f"{RANGES} has this key for {access}, by {' and '.join(ranging)}")
     deciding = authorizer.deciding(resource, name)
+    is_granted = deciding.level in ("write", access) or (deciding.level, access) == ("list", "read")
+    if allowed and resource == "key" and not (is_granted if deciding.level else explained.default == "allow"):
+        ranging = dict.fromkeys(source.source for source in token.sources if _has_range(source, name, access))
+        return Reason(True, f"{RANGES} has this key for {access}, by {' and '.join(ranging)}")
     if not deciding.part:
         default = "deny" if resource == "acl" else explained.default
         return Reason(allowed, f"no rule of the token matches, and the default is {default}")
@@ -75,33 +93,20 @@ def reason_of(explained: ExplainedTokens, token: ExplainedToken, resource: str, 
 
 
 def _authorizer(explained: ExplainedTokens, sources: Iterable[Source]) -> Authorizer:
-    return Authorizer([parse_rules(source.rules) for source in sources if source.rules], default=explained.default)
+    return Authorizer([load_policy(source.rules) for source in sources if source.rules], default=explained.default)
 
 
-def _by_ranges(
-    explained: ExplainedTokens, sources: Iterable[Source], resource: str, name: str, access: Access
-) -> list[str]:
-    """Return the sources whose ranges of keys allow this, if no other rule does."""
-    rules = {source.source: parse_rules(source.rules) for source in sources if source.rules}
-    others = [msgspec.structs.replace(parsed, ranges=()) for parsed in rules.values()]
-    if Authorizer(others, default=explained.default).allows(resource, name, access):
-        return []
-    return [
-        source
-        for source, parsed in rules.items()
-        if Authorizer([Rules(ranges=parsed.ranges)]).allows(resource, name, access)
-    ]
+def _has_range(source: Source, key: str, access: Access) -> bool:
+    table = load_policy(source.rules or "{}").tables.get("key")
+    return table is not None and in_ranges((table,), access, bytes_of(key))
 
 
 def _has_rule(source: Source, part: str, name: str, level: object) -> bool:
-    rules = parse_rules(source.rules) if source.rules else Rules()
+    policy = load_policy(source.rules or "{}")
     if part in WHOLES:
-        return rules.whole.get(part) == level
-    levels = rules.prefix if part.endswith("_prefix") else rules.exact
-    return any(
-        granted == level and written.lower() == name.lower()
-        for written, granted in levels.get(part.removesuffix("_prefix"), {}).items()
-    )
+        return policy.whole.get(part) == level
+    table = policy.tables.get(part.removesuffix("_prefix"))
+    return table is not None and (table.prefix if part.endswith("_prefix") else table.exact).get(name) == level
 
 
 # --- another policy -----------------------------------------------------------------------------------------------------
@@ -109,25 +114,32 @@ def _has_rule(source: Source, part: str, name: str, level: object) -> bool:
 
 def losses(explained: ExplainedTokens, policy: str, rules: str) -> Iterator[Loss]:
     """Yield what changes for each token that has this policy, if the policy gets these rules."""
-    for token in explained.tokens:
-        old = [source.rules for source in token.sources if source.policy == policy]
-        if not old or token.management:
-            continue
-        sources = [Source(old.source, old.policy, rules) if old.policy == policy else old for old in token.sources]
-        before, after = _authorizer(explained, token.sources), _authorizer(explained, sources)
-        for resource, name in _mentioned_names([*old, rules]):
-            for access in get_args(Access):
-                could, can = (version.allows(resource, name, access) for version in (before, after))
-                if could != can:
-                    on = f" {name.replace(_BENEATH, '*')}" if resource in RESOURCES else ""
-                    change = "loses" if could else "gains"
-                    yield Loss(token.accessor, token.description, change, f"{resource}:{access}{on}")
+    changes = cache(partial(_changes, explained, policy, rules))  # many tokens have the same sources
+    for token in _expanded(explained):
+        if not token.management and any(source.policy == policy for source in token.sources):
+            for change, right in changes(token.sources):
+                yield Loss(token.accessor, token.description, change, right)
+
+
+def _changes(explained: ExplainedTokens, policy: str, rules: str, sources: tuple[Source, ...]) -> list[tuple[str, str]]:
+    """Return "loses" or "gains" with each permission that changes for a token with these sources."""
+    old = [source.rules for source in sources if source.policy == policy]
+    changed = [replace(source, rules=rules) if source.policy == policy else source for source in sources]
+    before, after = _authorizer(explained, sources), _authorizer(explained, changed)
+    changes = []
+    for resource, name in _mentioned_names([*old, rules]):
+        for access in get_args(Access):
+            could, can = (version.allows(resource, name, access) for version in (before, after))
+            if could != can:
+                on = f" {name.replace(_BENEATH, '*')}" if resource in RESOURCES else ""
+                changes.append(("loses" if could else "gains", f"{resource}:{access}{on}"))
+    return changes
 
 
 def _mentioned_names(strings: Iterable[str]) -> list[tuple[str, str]]:
     """Return all resources and names that occur in these rules, each once."""
     mentioned: dict[tuple[str, str], None] = {}
-    for rules in [parse_rules(text) for text in strings if text]:
+    for rules in [parse_stored_rules(text) for text in dict.fromkeys(strings) if text]:
         mentioned |= dict.fromkeys((resource, "") for resource in rules.whole)
         mentioned |= dict.fromkeys((resource, name) for resource, names in rules.exact.items() for name in names)
         mentioned |= dict.fromkeys(("key", bound) for span in rules.ranges for bound in (span.first, span.end) if bound)

@@ -17,12 +17,10 @@ import time
 from typing import Any, cast
 from urllib.parse import urljoin
 
+from coordd import limits
 from coordd.access.key_sources import DISCOVERY_URL, FETCH_TIMEOUT_S, FetchError, KeySource, SigningKey, Url, parse_url
 
-MAX_RESPONSE_BYTES = 256 * 1024
-"""Includes the headers."""
 MAX_REDIRECTS = 3
-MAX_KEYS = 64
 _MIN_RSA_BITS = 2048
 _PRIVATE_PARAMETERS = frozenset(("d", "p", "q", "dp", "dq", "qi", "oth"))
 """Anybody may be able to sign with a key that is published with one of these (RFC 7518, 6.3.2)."""
@@ -64,8 +62,8 @@ def parse_keys(document: dict[str, Any]) -> tuple[SigningKey, ...]:
     entries = document.get("keys")
     if not isinstance(entries, list):
         raise FetchError('the response is not a JWKS: it has no list "keys"')
-    if len(entries) > MAX_KEYS:
-        raise FetchError(f"the JWKS has {len(entries)} keys; the limit is {MAX_KEYS}")
+    if len(entries) > limits.JWKS_KEYS.size:
+        raise FetchError(f"the JWKS has {len(entries)} keys; the limit is {limits.JWKS_KEYS.size}")
     return tuple(key for entry in entries if isinstance(entry, dict) and (key := _signing_key(entry)))
 
 
@@ -134,7 +132,7 @@ def _get(url: Url, ca_cert: str, deadline: float) -> tuple[int, str, bytes]:
         connection.sendall(f"GET {url.target} HTTP/1.1\r\n{headers}\r\nConnection: close\r\n\r\n".encode())
         with http.client.HTTPResponse(cast(socket.socket, _BoundedReader(connection, deadline))) as response:
             response.begin()
-            body = response.read(MAX_RESPONSE_BYTES) if response.status == http.client.OK else b""
+            body = response.read(limits.JWKS_RESPONSE.size) if response.status == http.client.OK else b""
             return response.status, response.getheader("Location", ""), body
 
 
@@ -192,6 +190,6 @@ class _BoundedReader(io.RawIOBase):
         self._connection.settimeout(_time_left(self._deadline))
         count = self._connection.recv_into(buffer)
         self._received += count
-        if self._received > MAX_RESPONSE_BYTES:
-            raise FetchError(f"the response exceeds {MAX_RESPONSE_BYTES // 1024} KiB")
+        if self._received > limits.JWKS_RESPONSE.size:
+            raise FetchError(f"the response exceeds {limits.JWKS_RESPONSE.amount}")
         return count

@@ -24,6 +24,7 @@ from importlib import import_module
 from math import isfinite
 from typing import Any, NamedTuple
 
+from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT
 from coordd.access.key_sources import DISCOVERY_URL, SOURCE_SETTINGS, SigningKey, source_of
 from coordd.errors import DeniedError, InvalidError
@@ -48,8 +49,6 @@ _DEFAULT_LEEWAY_S = 60.0
 _NANOSECONDS = 10**9
 _MAX_S = 10**6
 """A leeway above this number is in nanoseconds, as Consul's own clients write it."""
-_MAX_KEYS = 16
-_MAX_TOKEN = 16 * 1024
 
 SELECTOR_SHAPE: Shape = {"value": Map(Text), "list": Map(Strings)}
 """For selectors such as `value.team == web and "admins" in list.groups`."""
@@ -101,6 +100,8 @@ def preload_libraries() -> None:
 def check_config(text: str) -> dict[str, Any]:
     """Parse and validate an auth method's JSON configuration, and return it with canonical field names.
     Raises: InvalidError."""
+    if len(text) > limits.AUTH_METHOD_CONFIG.size:
+        raise InvalidError(f"Invalid Auth Method: {limits.AUTH_METHOD_CONFIG.too_large}")
     config: dict[str, Any] = {}
     for key, value in json.loads(text).items():
         name = _NAMES.get(key.lower(), "")
@@ -110,8 +111,8 @@ def check_config(text: str) -> dict[str, Any]:
             known = ", ".join(_NAMES.values())
             raise InvalidError(f"Invalid Auth Method: {key[:64]!a} is unknown or of a wrong type; known are {known}")
         config[name] = value
-    if source_of(config) is None and len(config["JWTValidationPubKeys"]) > _MAX_KEYS:
-        raise InvalidError(f"Invalid Auth Method: more than {_MAX_KEYS} keys")
+    if source_of(config) is None and len(config["JWTValidationPubKeys"]) > limits.AUTH_METHOD_KEYS.size:
+        raise InvalidError(f"Invalid Auth Method: more than {limits.AUTH_METHOD_KEYS.size} keys")
     if unknown := set(config.get("JWTSupportedAlgs") or ()) - set(_ASYMMETRIC):
         raise InvalidError(f"Invalid Auth Method: unsupported algorithms: {', '.join(sorted(unknown))}")
     return config
@@ -121,7 +122,7 @@ def has_source_settings(text: str) -> bool:
     """Return whether a JSON configuration has a setting for fetched keys, even an empty one.
     Servers below feature level 14 refuse all logins with such a method."""
     try:
-        config = json.loads(text)
+        config = json.loads(text) if len(text) <= limits.AUTH_METHOD_CONFIG.size else None
     except (ValueError, RecursionError):  # the state machine refuses it
         return False
     return isinstance(config, dict) and any(_NAMES.get(key.lower()) in SOURCE_SETTINGS for key in config)
@@ -158,6 +159,12 @@ def public_key(text: str) -> Any:
     return x509.load_pem_x509_certificate(data).public_key() if b"CERTIFICATE" in data else load_pem_public_key(data)
 
 
+def check_length(bearer: str | bytes) -> None:
+    """Raises: DeniedError if a login's token is too long."""
+    if len(bearer) > limits.LOGIN_JWT.size:
+        raise DeniedError(f"permission denied: the token is too long: {limits.LOGIN_JWT.too_large}")
+
+
 def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[SigningKey] = ()) -> Identity:
     """Verify a login's token with the method's static keys, or else with the `fetched` ones, and
     return its mapped claims. Raises: DeniedError if the method does not accept the token, which may
@@ -166,8 +173,7 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
         import jwt
     except ImportError as error:
         raise InvalidError("PyJWT is missing on the servers: pip install 'coordd[jwt]' there") from error
-    if len(bearer) > _MAX_TOKEN:
-        raise DeniedError("permission denied: the token is too long")
+    check_length(bearer)
     static = config.get("JWTValidationPubKeys")
     reason = ""
     for key in static or _candidates(config, bearer, fetched):

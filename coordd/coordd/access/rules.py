@@ -23,11 +23,12 @@ allow, but does not override a deny.
 silently has no effect would be dangerous.
 """
 
-import json
-from typing import Literal, NamedTuple, TypeAlias, TypeVar
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import InvalidError
 
 Level: TypeAlias = Literal["read", "list", "write", "deny"]
@@ -42,14 +43,14 @@ RESOURCES = ("service", "node", "key", "session", "lock", "agent", "event", "que
 """Resources whose rules are for names."""
 WHOLES = ("operator", "acl", "keyring", "mesh", "peering")
 """Resources without names. A token with acl:write can grant itself every other permission."""
-MAX_RULES_LENGTH = 64 * 1024
-_MAX_NAME_LENGTH = 512
 
 RANGES = "key_range"
 RANGE_LEVELS: tuple[RangeLevel, ...] = ("read", "write-only", "write")
 
 _PREFIX = "_prefix"
 _shape = msgspec.json.Decoder(dict[str, str | dict[str, str]])
+_shape_with_levels = msgspec.json.Decoder(dict[str, str | dict[str, Literal[Level, RangeLevel]]])
+"""Allocates no string for a level."""
 
 
 class Form(NamedTuple):
@@ -90,13 +91,33 @@ class Rules(msgspec.Struct, frozen=True):
     ranges: tuple[KeyRange, ...] = ()
 
 
+def check_size(text: str) -> None:
+    """Raises: InvalidError if a policy, in any notation, has too many bytes."""
+    if len(text) > limits.POLICY.size or byte_length(text) > limits.POLICY.size:
+        raise InvalidError(limits.POLICY.too_large)
+
+
+def byte_length(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode(errors="surrogatepass"))
+
+
+def count_rules(text: str) -> int:
+    """Return the number of rules without parsing them. Two parts count as one more rule."""
+    return _count_strings(text) // 2
+
+
 def parse_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
     """Decode the rules of a policy. Raises: InvalidError, which names the place of the mistake."""
-    if len(text) > MAX_RULES_LENGTH:
-        raise InvalidError(f"rules are longer than {MAX_RULES_LENGTH} characters")
+    check_size(text)
+    if count_rules(text) > limits.POLICY_RULES.size:
+        raise InvalidError(limits.POLICY_RULES.too_large)
+    return parse_stored_rules(text, form)
+
+
+def parse_stored_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
+    """Like `parse_rules`, without the limits: a later version may accept larger policies."""
     try:
-        _shape.decode(text)  # decode it first, because this limits the nesting; `json.loads` then finds repeated names
-        parts = json.loads(text, object_pairs_hook=_unique)
+        parts = _decode(text)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise InvalidError(f"rules are not JSON of the expected form: {error}") from error
     exact: dict[str, dict[str, Level]] = {}
@@ -117,38 +138,50 @@ def parse_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
     return Rules(exact, prefix, whole, ranges)
 
 
-def with_acl_read(text: str) -> str:
-    """Convert rules from feature level 1, where `operator` included lists of tokens and policies."""
-    if "operator" not in text and "\\" not in text:  # spares parsing; an escape could spell the word
-        return text
-    rules = parse_rules(text)
-    if rules.whole.get("operator") not in ("read", "write") or "acl" in rules.whole:
-        return text
-    return json.dumps(json.loads(text) | {"acl": "read"}, ensure_ascii=False)
+def _count_strings(text: str) -> int:
+    """Return the number of strings in valid JSON."""
+    if "\\" in text and '\\"' in text:
+        text = text.replace("\\\\", "").replace('\\"', "")
+    return text.count('"') // 2
+
+
+def _decode(text: str) -> Mapping[str, Any]:
+    parts: Mapping[str, Any]
+    try:
+        parts = _shape_with_levels.decode(text)
+    except msgspec.ValidationError:
+        parts = _shape.decode(text)
+    strings = sum(2 if isinstance(value, str) else 1 + 2 * len(value) for value in parts.values())
+    if strings != _count_strings(text):  # the decoder keeps only the last value of a name
+        raise ValueError("a name stands twice in one object")
+    return parts
 
 
 def _levels(value: object, part: str, form: Form) -> dict[str, Level]:
     if not isinstance(value, dict):
         raise InvalidError(f"rules: {part} must map names to levels")
-    for name in value:
-        if len(name) > _MAX_NAME_LENGTH:
-            raise InvalidError(f"rules: a name in {part} is longer than {_MAX_NAME_LENGTH} characters")
-    return {name: _level(level, f"{part} {name!a}", form.levels_of(part)) for name, level in value.items()}
+    if max(map(len, value), default=0) > limits.RULE_NAME.size:
+        raise InvalidError(f"rules: a name in {part} is longer than {limits.RULE_NAME.size} characters")
+    if wrong := set(value.values()).difference(form.levels_of(part)):
+        name = next(name for name, level in value.items() if level in wrong)
+        _level(value[name], f"{part} {name!a}", form.levels_of(part))
+    return value
 
 
 def _ranges(value: object) -> tuple[KeyRange, ...]:
     if not isinstance(value, dict):
         raise InvalidError(f"rules: {RANGES} must map ranges to levels")
-    ranges = []
-    for name, wanted in value.items():
+    ranges, max_length = [], 2 * limits.RULE_NAME.size
+    for name, level in value.items():
         first, open_end, end = name.partition("\0")
-        if len(name) > 2 * _MAX_NAME_LENGTH or "\0" in end or (end and end <= first):
+        if len(name) > max_length or "\0" in end or (end and end <= first):
             raise InvalidError(
                 f"rules: {RANGES} {name[:64]!a} is no range: write its first key, \\u0000 and what comes behind it"
             )
-        level = _level(wanted, f"{RANGES} {name[:64]!a}", RANGE_LEVELS)
-        ranges.append(KeyRange(first, end if open_end else f"{first}\0", level))
-    return tuple(ranges)
+        if level not in RANGE_LEVELS:
+            _level(level, f"{RANGES} {name[:64]!a}", RANGE_LEVELS)
+        ranges.append((first, end if open_end else f"{first}\0", level))
+    return tuple(map(KeyRange._make, ranges))
 
 
 def _level(value: object, place: str, levels: tuple[L, ...]) -> L:
@@ -156,10 +189,3 @@ def _level(value: object, place: str, levels: tuple[L, ...]) -> L:
         if value == level:
             return level
     raise InvalidError(f"rules: {place} must be one of {', '.join(levels)}")
-
-
-def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    members = dict(pairs)
-    if len(members) != len(pairs):
-        raise ValueError("a name stands twice in one object")
-    return members

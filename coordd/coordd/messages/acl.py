@@ -87,6 +87,8 @@ class AclSetPolicy(CommandOfLevel2, frozen=True, tag="af"):
     here: bool = True
     cas: Annotated[Index | None, since(7, dispensable=True)] = None
     """Do this only if the modify index of the policy equals this; 0: only if there is none."""
+    packed_text: Annotated[bytes, since(15)] = b""
+    """Replaces `text`, compressed with zlib, if the command would be too large (`access/policy_text.py`)."""
 
 
 class AclRemovePolicy(CommandOfLevel2, frozen=True, tag="ag"):

@@ -23,6 +23,10 @@ class ExplainTokens(Wire, frozen=True, tag="qax"):
     """Return the sources of the permissions of all tokens, or of one. Permission: acl:read."""
 
     accessor: str = ""
+    compact: bool = False
+    """Return the rules of each policy only in its first source. An older server ignores this."""
+    policy: str = ""
+    """Only the tokens that have this policy. An older server ignores this too."""
 
 
 class ListAuthMethods(Wire, frozen=True, tag="qam"):

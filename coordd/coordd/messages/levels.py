@@ -25,11 +25,14 @@ To add a kind of command, a field, a limit, or anything else that decides what a
 from functools import cache
 from typing import Self, get_args
 
-from coordd.messages.command import Command
+from coordd import limits
+from coordd.messages.acl import AclSetPolicy
+from coordd.messages.command import AclPutPolicy, Command
+from coordd.messages.datacenter import InviteDatacenter, JoinDatacenter
 from coordd.messages.versioned_fields import fields_level, highest_field_level
 
 FIRST = 1
-SUPPORTED = 14
+SUPPORTED = 15
 """The highest level that this version knows. Read it as `levels.SUPPORTED`: tests raise it."""
 
 
@@ -116,19 +119,34 @@ ROLE_CAS = Feature(14, "A role can be changed with compare-and-swap, as the web 
 FETCHED_JWT_KEYS = Feature(14, "Auth methods can fetch their keys from a JWKS or OIDC discovery URL.")
 ABSENT_CLAIMS = Feature(14, 'The selector `"NAME" in value` of a binding rule is false if the JWT lacks that claim.')
 
+LARGE_POLICIES = Feature(
+    15, "A policy may be [larger](reference/limits.md), and a token's policies have a total limit."
+)
+
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""
 
 INTRODUCED: dict[type, int] = {kind: kind.introduced for kind in get_args(Command)}
 """The level of each kind of command, taken from its base class (`shapes.py`)."""
+_WITH_RULES = frozenset((AclPutPolicy, AclSetPolicy, InviteDatacenter, JoinDatacenter))
 
 
 @cache
 def fully_known(level: int) -> frozenset[type]:
     """Return the kinds of commands that a cluster of this level accepts with any of their fields."""
-    return frozenset(kind for kind, since in INTRODUCED.items() if max(since, highest_field_level(kind)) <= level)
+    known = frozenset(kind for kind, since in INTRODUCED.items() if max(since, highest_field_level(kind)) <= level)
+    return known if level >= LARGE_POLICIES else known - _WITH_RULES
 
 
 def level_of(command: Command) -> int:
     """Return the active level that a cluster must have for this command."""
-    return max(INTRODUCED[type(command)], fields_level(command))
+    return max(INTRODUCED[type(command)], fields_level(command), LARGE_POLICIES if _has_large_policy(command) else 0)
+
+
+def _has_large_policy(command: Command) -> bool:
+    length = limits.POLICY_BELOW_15.size
+    if isinstance(command, InviteDatacenter | JoinDatacenter):
+        return command.offer is not None and len(command.offer.rules) > length
+    if isinstance(command, AclSetPolicy) and len(command.text) > 2 * length:
+        return True
+    return isinstance(command, AclPutPolicy | AclSetPolicy) and len(command.rules) > length

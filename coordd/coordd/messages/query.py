@@ -157,6 +157,8 @@ class ListPolicies(Wire, frozen=True, tag="qp"):
     matching: tuple[str, ...] = ()
     """Only policies with one of these ids, or of these names in any case. An older server ignores
     this, so the caller must filter the result too."""
+    brief: bool = False
+    """Return large policies with a digest in place of their rules. An older server ignores this."""
 
 
 class ListTokens(Wire, frozen=True, tag="qt"):
@@ -176,6 +178,10 @@ class ResolveToken(Wire, frozen=True, tag="qr"):
     """Include the names of the policies."""
     with_changes: bool = False
     """Include the tokens whose permissions have changed recently. An older server ignores this."""
+    known: tuple[str, ...] = ()
+    """Digests of the large policies that the caller has, and need not be sent (`access/cache.py`)."""
+    without_rules: bool = False
+    """Leave out all rules, so the result can't be used to authorize. An older server ignores this."""
 
 
 class ReadTransaction(Wire, frozen=True, tag="qx"):

@@ -219,6 +219,8 @@ class PolicyInfo(Row, frozen=True):
     datacenters: tuple[str, ...] = ()
     here: bool = True
     """Whether the policy applies in this datacenter."""
+    digest: str = ""
+    """Set in place of `rules` and `text` for a large policy, with `ListPolicies.brief`."""
 
 
 class TokenInfo(Row, frozen=True):

@@ -5,12 +5,11 @@ page size may reveal anything about hidden rows. Hidden keys and locks are skipp
 in the token's rules. Checks and instances are paginated only for tokens that may see all of them.
 """
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
 from typing import Literal, TypeAlias, TypeVar
 
 from coordd.access.authorizer import Authorizer, Span
+from coordd.state.file.meter import spend_running
 from coordd.state.file.tables import SqlValue, Table
 from coordd.state.keys.schema import KvRow
 from coordd.state.rows import Rows
@@ -30,8 +29,6 @@ _BETWEEN = "\0"
 
 Row = TypeVar("Row", CheckRow, ServiceRow)
 Named: TypeAlias = Literal["key", "lock"]
-CASE_SENSITIVE = frozenset(("key", "lock", "event"))
-"""Resources whose names are not folded to lower case."""
 
 
 def pairs(
@@ -85,34 +82,13 @@ def readable(
 def readable_ranges(
     prefix: str, after: str, authorizer: Authorizer, part: tuple[str, str] | None = None, *, of: str = "key"
 ) -> Iterator[Span]:
-    """Yield the ranges within a prefix that the token may read, in order. Its permissions can only
+    """Return the ranges within a prefix that the token may read, in order. Its permissions can only
     change at names that its rules mention, so hidden rows cost no time."""
     _, (_, *ends) = prefix_range("key", prefix)
     first, before = part or ("", "")
     low = max(prefix, first, after + _LEAST if after else "")
     end = min(filter(None, (before, *ends)), default=None)
-    names = _names_of_rules(authorizer, of)
-    while end is None or low < end:
-        at = bisect_right(names, low)
-        following = names[at] if at < len(names) else None
-        high = min(filter(None, (following, end)), default=None)
-        if authorizer.allows(of, low, "read"):
-            yield low, high or ""
-        if following is None:
-            return
-        low = following
-
-
-@lru_cache(256)
-def _names_of_rules(authorizer: Authorizer, of: str) -> list[str]:
-    exact, prefixes = authorizer.names(of)
-    names = {*exact, *(name + _LEAST for name in exact), *prefixes}
-    if of == "key":
-        names |= authorizer.range_bounds("read")
-    names.update(bounds[1] for prefix in prefixes if len(bounds := prefix_range("key", prefix)[1]) > 1)
-    if of not in CASE_SENSITIVE:  # among folded names "[" follows "@"
-        names = {name[:-1] + "[" if name.endswith("A") else name for name in names}
-    return sorted(names)
+    return authorizer.readable(of, low, end or "", spend_running)
 
 
 def checks(rows: Rows, where: Sequence[str], values: Sequence[str], after: str) -> tuple[list[CheckRow], str]:

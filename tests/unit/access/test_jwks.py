@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from jwt.utils import base64url_encode
 
-from coordd.access.jwks import MAX_KEYS, MAX_REDIRECTS, fetch_keys, parse_keys
+from coordd import limits
+from coordd.access.jwks import MAX_REDIRECTS, fetch_keys, parse_keys
 from coordd.access.key_sources import DISCOVERY_URL, JWKS_URL, FetchError, KeySource
 from coordd.access.logins import UnknownKeyError, check_config, identity_of
 from coordd.errors import DeniedError, InvalidError
@@ -60,7 +61,7 @@ BAD_RESPONSES: dict[str, tuple[Route, str]] = {
     "nested": (response(200, b"[" * 100_000), "not a JSON object"),
     "truncated": (response(200, b'{"keys": []}')[:-1], "not a JSON object"),
     "other document": ({"secret": 1}, "not a JWKS"),
-    "many keys": ({"keys": [{}] * (MAX_KEYS + 1)}, "the limit is 64"),
+    "many keys": ({"keys": [{}] * (limits.JWKS_KEYS.size + 1)}, "the limit is 64"),
     "other protocol": (b"SSH-2.0 secret\r\n", "invalid HTTP response"),
     "closed": (b"", "connection failed"),
     "huge body": (b"HTTP/1.1 200 OK\r\nContent-Length: 9999999999999\r\n\r\n" + bytes(1 << 20), "exceeds 256 KiB"),

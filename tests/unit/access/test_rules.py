@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordd.access.rules import FIRST_FORM, MAX_RULES_LENGTH, SECOND_FORM, KeyRange, Rules, parse_rules
+from coordd.access.rules import FIRST_FORM, SECOND_FORM, KeyRange, Rules, parse_rules
 from coordd.errors import InvalidError
 
 
@@ -50,9 +50,7 @@ def test_empty_object_has_no_rules() -> None:
         ('{"key_range": {"b\\u0000a": "read"}}', "is no range"),
         ('{"key_range": {"a\\u0000b\\u0000c": "read"}}', "is no range"),
         ('{"key_range": {"%s": "read"}}' % ("x" * 1025), "is no range"),
-        ("[" * 100_000, "longer"),
-        ("[" * 10_000, "JSON"),
-        (" " * MAX_RULES_LENGTH + "{}", "longer"),
+        ("[" * 100_000, "JSON"),
     ],
 )
 def test_invalid_rules_are_reported_with_their_location(text: str, location: str) -> None:

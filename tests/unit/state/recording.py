@@ -10,6 +10,7 @@ A new level adds to `STORY` whatever is new, in every way it can end, and record
 import hashlib
 import random
 import sys
+import zlib
 from collections.abc import Iterable, Iterator
 from functools import reduce
 from pathlib import Path
@@ -733,6 +734,15 @@ STORY += [  # from level 14 on, roles support compare-and-swap
     a.AclSetRole("r14", "swapped", cas=1),
     a.AclSetRole("r14", "swapped", cas=0),
     a.AclSetRole("r14", "swapped", "again", cas=0),
+]
+LARGE_RULES = '{"key": {"large": "read"}}'.ljust(64 * 1024 + 1)
+STORY += [  # from level 15 on, policies may be large
+    c.AclPutPolicy("large", LARGE_RULES),
+    a.AclSetPolicy("p15", "packed", "{}", packed_text=zlib.compress(b"#" * 200_000)),
+    a.AclSetPolicy("p15", "packed", "{}", packed_text=zlib.compress(b"#" * 2_000_000)),
+    a.AclSetPolicy("p15", "packed", "{}", packed_text=b"not zlib"),
+    a.AclRemovePolicy("p15"),
+    c.AclDeletePolicy("large"),
 ]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),

@@ -124,7 +124,7 @@ def _why(request: Request) -> Read:
             return Answer(error.text.encode(), 404, "text/plain; charset=utf-8")
         return {"Allowed": reason.allowed, "Why": reason.why}
 
-    return Read(ExplainTokens(accessor), show)
+    return Read(ExplainTokens(accessor, compact=True), show)
 
 
 ENDPOINTS = (

@@ -13,27 +13,32 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import GLOBAL_MANAGEMENT, as_hcl, as_stored, builtin, identity_rules
-from coordd.access.rules import parse_rules
+from coordd.access.policy import load_policy
+from coordd.access.policy_text import brief, shown_text
+from coordd.access.rules import Rules
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, RoleInfo
 from coordd.messages.query import PolicyInfo, TokenInfo
 from coordd_agent.consul.access.schemas import AclPolicy, AclRole
-from coordd_agent.consul.access.shared import grants_document, stored_policies, stored_roles, with_hash
+from coordd_agent.consul.access.shared import grants_document, stored_policies, stored_roles, with_hash, with_rules
 from coordd_agent.consul.endpoint import Json, Request
 
 
 def policy_document(policy: PolicyInfo) -> AclPolicy:
-    return with_hash(
+    """Return a policy's document. The hash of a large one covers its digest, which lists have too."""
+    document = with_hash(
         AclPolicy(
             policy.id,
             policy.name,
             policy.description,
-            policy.text or ("" if policy.rules == "{}" else policy.rules),
+            brief(policy).digest or shown_text(policy),
             policy.datacenters,
             create_index=policy.create_index,
             modify_index=policy.modify_index,
         )
     )
+    document.rules = shown_text(policy)
+    return document
 
 
 def built_in(name_or_id: str) -> PolicyInfo | None:
@@ -70,9 +75,9 @@ async def expanded(request: Request, token: TokenInfo) -> dict[str, Json]:
     if token.management:
         grants = msgspec.structs.replace(grants, policies=(GLOBAL_MANAGEMENT, *grants.policies))
     roles, granted, policy_infos = await _permissions_of(request, grants, token.details.roles)
-    policies = {info.id: policy_document(info) for info in policy_infos}
+    policies = {info.id: policy_document(await with_rules(request, info)) for info in policy_infos}
     policies |= {policy.id: policy for each in granted for policy in _of_identities(each)}
-    explained = await request.cluster.find(ExplainTokens(token.accessor), ExplainedTokens)
+    explained = await request.cluster.find(ExplainTokens(token.accessor, compact=True), ExplainedTokens)
     return {
         "ExpandedPolicies": list(policies.values()),
         "ExpandedRoles": [role_document(role) for role in roles],
@@ -88,9 +93,9 @@ async def may_write_acl(request: Request, grants: Grants, roles: Sequence[str]) 
     """Return whether these grants and role ids allow writing ACLs, and therefore reading all
     secrets."""
     _, granted, policies = await _permissions_of(request, grants, roles)
-    rules = [text for grant_set in granted for _, text in identity_rules(grant_set)]
-    rules += [policy.rules for policy in policies if policy.here]
-    return Authorizer([parse_rules(text) for text in rules]).allows("acl", "", "write")
+    parsed = [load_policy(text) for grant_set in granted for _, text in identity_rules(grant_set)]
+    parsed += [load_policy((await with_rules(request, policy)).rules) for policy in policies if policy.here]
+    return Authorizer([Rules(whole=policy.whole) for policy in parsed]).allows("acl", "", "write")
 
 
 async def _permissions_of(

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from coordd.access.builtin import AGENT
-from coordd.access.logins import KIND, SELECTOR_SHAPE, check_config, is_satisfiable, public_key
+from coordd.access.logins import KIND, SELECTOR_SHAPE, check_config, check_length, is_satisfiable, public_key
 from coordd.access.sealing import hash_of
 from coordd.errors import ConflictError, DeniedError, InvalidError
 from coordd.expressions.filters import compile_expression, load_parser
@@ -261,6 +261,7 @@ async def _delete_rule(request: Request) -> Answer:
 
 async def _log_in(request: Request) -> Answer:
     payload = request.decoded(_Login, "Bad request: Failed to decode request body")
+    check_length(payload.bearer_token)
     accessor, secret = str(uuid.uuid4()), str(uuid.uuid4())
     meta = f": {json.dumps(payload.meta, sort_keys=True)}" if payload.meta else ""
     login = Login(

@@ -1,12 +1,17 @@
 """/v1/acl/policy and /v1/acl/role: sets of rules, and sets of policies."""
 
+import asyncio
 import json
 import re
 import uuid
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 
+from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
 from coordd.access.consul_rules import rules_of
+from coordd.access.policy import LARGE_LENGTH
+from coordd.access.policy_text import fitted
 from coordd.errors import InvalidError
 from coordd.messages.acl import AclRemovePolicy, AclRemoveRole, AclSetPolicy, AclSetRole, Grants
 from coordd.messages.acl_query import ListRoles, RoleInfo
@@ -27,12 +32,15 @@ from coordd_agent.consul.access.shared import (
     stored_policies,
     stored_roles,
     unknown,
+    with_rules,
 )
 from coordd_agent.consul.endpoint import ABSENT, Answer, Endpoint, Json, Parameter, Read, Request
 from coordd_agent.httpserver.errors import HttpError
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _MAX_NAME = {"Policy": 128, "Role": 256}
+_translator = ThreadPoolExecutor(1, "policies")
+"""Translates large policies. More threads would take more of the interpreter's time from the loop."""
 
 
 # --- policies -----------------------------------------------------------------------------------------------------------
@@ -44,7 +52,7 @@ def _policies(request: Request) -> Read[list[AclPolicyInList]]:
         management = built_in(GLOBAL_MANAGEMENT)
         return [_in_list(policy_document(policy)) for policy in (management, *result.policies) if policy is not None]
 
-    return Read(ListPolicies(), show)
+    return Read(ListPolicies(brief=True), show)
 
 
 def _in_list(policy: AclPolicy) -> AclPolicyInList:
@@ -168,14 +176,24 @@ async def _known_policies(request: Request, *matching: str) -> dict[str, PolicyI
 
 
 async def _set_policy(request: Request, policy: str, given: AclPolicy, index: Index | None = None) -> Answer:
-    try:
+    here = not given.datacenters or request.agent.datacenter in given.datacenters
+
+    def translate() -> AclSetPolicy:
         rules = rules_of(given.rules)
+        return fitted(
+            AclSetPolicy(policy, given.name, rules, given.rules, given.description, given.datacenters, here, index)
+        )
+
+    try:
+        if len(given.rules) <= LARGE_LENGTH:
+            command = translate()
+        else:
+            command = await asyncio.get_running_loop().run_in_executor(_translator, translate)
     except InvalidError as error:
         raise HttpError(400 if error.text.startswith("Invalid") else 500, error.text) from error
-    here = not given.datacenters or request.agent.datacenter in given.datacenters
-    command = AclSetPolicy(policy, given.name, rules, given.rules, given.description, given.datacenters, here, index)
     await cas.write(request, "policy", command)
-    return Answer(policy_document((await _known_policies(request, policy))[policy]))
+    stored = await with_rules(request, (await _known_policies(request, policy))[policy])
+    return Answer(policy_document(stored), size=len(given.rules) if len(given.rules) > LARGE_LENGTH else 0)
 
 
 async def _delete_policy(request: Request) -> Answer[bool]:
@@ -300,7 +318,15 @@ async def _delete_role(request: Request) -> Answer[bool]:
 
 ENDPOINTS = (
     Endpoint("GET", "/v1/acl/policies", _policies, "All policies, without their rules"),
-    Endpoint("PUT", "/v1/acl/policy", _create_policy, "Create a policy", ACL_WRITE, takes=AclPolicy),
+    Endpoint(
+        "PUT",
+        "/v1/acl/policy",
+        _create_policy,
+        "Create a policy",
+        ACL_WRITE,
+        takes=AclPolicy,
+        body_limit=limits.POLICY_BODY.size,
+    ),
     Endpoint("GET", "/v1/acl/policy/{id}", _policy_by_id, "One policy"),
     Endpoint(
         "PUT",
@@ -310,6 +336,7 @@ ENDPOINTS = (
         ACL_WRITE,
         takes=AclPolicy,
         parameters=(cas.CAS,),
+        body_limit=limits.POLICY_BODY.size,
     ),
     Endpoint("DELETE", "/v1/acl/policy/{id}", _delete_policy, "Delete a policy, and the links to it", ACL_WRITE),
     Endpoint("GET", "/v1/acl/policy/name/{name}", _policy_by_name, "One policy, by its name"),

@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from coordd.access.builtin import TEMPLATES, builtin
+from coordd.errors import BusyError
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import ListRoles, RoleInfo, Roles
 from coordd.messages.query import ListPolicies, Policies, PolicyInfo
@@ -150,11 +151,19 @@ def _fits(name: str) -> bool:
 
 
 async def stored_policies(request: Request, *matching: str) -> tuple[PolicyInfo, ...]:
-    """Return the policies with these ids or names, in any case, without the built-in ones. An older
-    server returns all policies."""
-    return (
-        (await request.cluster.find(ListPolicies(matching=_lowered(matching)), Policies)).policies if matching else ()
-    )
+    """Return the policies with these ids or names, in any case, without the built-in ones. Large
+    ones lack their rules (`with_rules`). An older server returns all policies."""
+    query = ListPolicies(matching=_lowered(matching), brief=True)
+    return (await request.cluster.find(query, Policies)).policies if matching else ()
+
+
+async def with_rules(request: Request, policy: PolicyInfo) -> PolicyInfo:
+    """Return a policy of `stored_policies` with its rules. Raises: BusyError."""
+    if not policy.digest:
+        return policy
+    for whole in (await request.cluster.find(ListPolicies(policy.name), Policies)).policies:
+        return whole
+    raise BusyError(f"policy {policy.name} was renamed or deleted during the request: try again")
 
 
 async def stored_roles(request: Request, *matching: str) -> tuple[RoleInfo, ...]:

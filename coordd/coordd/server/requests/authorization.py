@@ -55,7 +55,8 @@ _FROM_ROOT_CLUSTER: frozenset[type] = frozenset((command.PrepareTransaction, Res
 with the root cluster, even if ACLs are disabled."""
 _FREQUENT: frozenset[type] = frozenset((command.KvPut, command.KvDelete, KvChange, AcquireLocks, ReleaseLocks, KvGet))
 """Requests that an unrestricted token may always send, so that their permissions need not be listed."""
-_MAX_RESOLVED = 256
+_MAX_RESOLVED, _MAX_RESOLVED_BYTES = 256, 32 * 1024
+"""The number of entries, and the size of each."""
 
 
 class Authority:
@@ -95,10 +96,10 @@ class Authority:
         if (resolved := self._resolved.get(token)) is None:
             if (identity := machine.authorizer(token)) is None:
                 return None
-            resolved = self._resolved[token] = (
-                identity,
-                bool(identity[0]) and machine.has_expired(identity[0], MAX_TIME),
-            )
+            resolved = identity, bool(identity[0]) and machine.has_expired(identity[0], MAX_TIME)
+            # Larger entries stay only in the state's cache, which counts their bytes.
+            if len(token) + identity[1].size <= _MAX_RESOLVED_BYTES and not identity[1].large_policies:
+                self._resolved[token] = resolved
         identity, expires = resolved
         return None if expires and machine.has_expired(identity[0], self.date()) else identity
 

@@ -20,7 +20,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer
-from coordd.access.cache import AuthorizerCache
+from coordd.access.cache import AuthorizerCache, with_known
+from coordd.access.policy import string_size
 from coordd.errors import CoorddError, DeniedError, NoLeaderError
 from coordd.lru import LruCache
 from coordd.messages.client import PROTOCOL_VERSION, Error, Read, ReadResult, ReplyBody, Request
@@ -40,7 +41,7 @@ _ANSWER_S = 5.0
 _OLDEST_STATE_MS = 3_600_000
 """How long a partitioned server keeps resolving tokens. Until it has heard from a leader it
 resolves none: its state may predate the enabling of ACLs."""
-_MAX_FAILED_LOOKUPS = 1_024
+_MAX_FAILED_BYTES, _FAILED_LOOKUP_BYTES = 512 * 1024, 448
 _MAX_IN_FLIGHT = 64
 _MAX_WAITING_BYTES, _MIN_BYTES = 32 * 1024 * 1024, 1_024
 _OF_CONNECTION = Share(1 / 16, "over this connection")
@@ -67,6 +68,8 @@ class _PendingLookup(NamedTuple):
     at: float
     waiting: list[tuple[Caller, int, Then]]
     """The caller, size and callback of each waiting request."""
+    known: dict[str, str]
+    """The large policies that the parent need not send, by their digests."""
 
 
 class DelegatedAcl:
@@ -82,7 +85,9 @@ class DelegatedAcl:
         linearizable lookup."""
         self.clock = clock
         self._valid = AuthorizerCache()
-        self._failed = LruCache[str, _FailedLookup](_MAX_FAILED_LOOKUPS)
+        self._failed = LruCache[str, _FailedLookup](
+            _MAX_FAILED_BYTES, lambda token, _: _FAILED_LOOKUP_BYTES + string_size(token)
+        )
         """Cached results for invalid tokens, kept apart so that they can't evict valid ones."""
         self._next: dict[bytes, dict[_LookupKey, _PendingLookup]] = {}
         """Unsent lookups, by connection. Only these are shared between requests, because a lookup
@@ -140,7 +145,7 @@ class DelegatedAcl:
             size = min(max(size, _MIN_BYTES), int(_OF_CONNECTION.part * _MAX_WAITING_BYTES))
             self._quota.acquire(caller, size)
         queued = self._next.setdefault(connection, {})
-        lookup = queued.setdefault(_LookupKey(token, linearizable), _PendingLookup(self.clock(), []))
+        lookup = queued.setdefault(_LookupKey(token, linearizable), _PendingLookup(self.clock(), [], {}))
         if then is not None:
             lookup.waiting.append((caller, size, then))
         self._send()
@@ -179,7 +184,10 @@ class DelegatedAcl:
             self._next[connection] = queued  # round-robin: move to the back
             key = next(iter(queued))
             self._number += 1
-            body = Read(ResolveToken(), "consistent" if key.linearizable else "stale", _OLDEST_STATE_MS)
+            if (valid := self._valid.get(key.token)) is not None:
+                queued[key].known.update((policy.digest, policy.text) for policy in valid.authorizer.large_policies)
+            query = ResolveToken(known=tuple(queued[key].known))
+            body = Read(query, "consistent" if key.linearizable else "stale", _OLDEST_STATE_MS)
             request = Request(PROTOCOL_VERSION, self._number, key.token, int(1000 * _ANSWER_S), body)
             if not self.pipe.send(encode_request(request)):
                 return
@@ -188,7 +196,7 @@ class DelegatedAcl:
     def _answered(self, key: _LookupKey, lookup: _PendingLookup, body: ReplyBody | None) -> None:
         """Handle a reply (None for a timeout), and resume the waiting requests."""
         token, now = key.token, self.clock()
-        is_valid = self._store_valid(token, body, now)
+        is_valid = self._store_valid(token, body, lookup.known, now)
         is_missing = isinstance(body, Error) and body.code == DeniedError.code
         if is_valid or is_missing:
             self._heard_at = now
@@ -202,11 +210,11 @@ class DelegatedAcl:
             then()
         self.is_denial_final = False
 
-    def _store_valid(self, token: str, body: ReplyBody | None, now: float) -> bool:
+    def _store_valid(self, token: str, body: ReplyBody | None, known: dict[str, str], now: float) -> bool:
         """Cache the rules in a reply, and return whether there are any."""
         if isinstance(body, ReadResult) and isinstance(body.value, TokenRules):
             with suppress(CoorddError):  # rules that can't be read
-                self._valid.put(token, body.value, now)
+                self._valid.put(token, with_known(body.value, known), now)
                 self._failed.pop(token)
                 return True
         return False

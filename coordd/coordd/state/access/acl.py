@@ -7,14 +7,16 @@ the permissions of the token with the accessor "anonymous". Tokens refer to poli
 
 from collections.abc import Iterable, Set
 
+from coordd import limits
 from coordd.access.authorizer import Default
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, TEMPLATES, builtin
-from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, parse_rules
+from coordd.access.policy_text import unpacked
+from coordd.access.rules import FIRST_FORM, PRESENT_FORM, SECOND_FORM, check_size, count_rules, parse_rules
 from coordd.errors import InvalidError
 from coordd.messages import acl, levels
 from coordd.messages.command import AclBootstrap, AclDeletePolicy, AclDeleteToken, AclPutPolicy, AclPutToken, Done
 from coordd.messages.refusals import Conflict, Denied, Invalid, Refused
-from coordd.state.access import invalidation, lookups, permission_changes
+from coordd.state.access import invalidation, lookups, permission_changes, token_size
 from coordd.state.access.schema import (
     AclSettingsRow,
     PasswordSaltRow,
@@ -32,6 +34,8 @@ _SETTINGS = "acl"
 _ETCD_USERS = "etcd"
 _MAX_SEALED_LENGTH = 1_024
 _MAX_DATACENTERS = 64
+_RULE_COST = 2
+"""The meter's units for parsing and storing one rule."""
 
 
 # --- the beginning ----------------------------------------------------------------------------------------------------
@@ -147,7 +151,7 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
     check_name("policy id", command.id, strict=True)
     check_name("policy name", command.name, strict=True)
     check_text("description", command.description, 1024)
-    check_text("rules as written", command.text, 2 * 64 * 1024)
+    text = _written_text(rows, command)
     if len(command.datacenters) > _MAX_DATACENTERS:
         raise Refused(Invalid.TOO_MANY_POLICY_DATACENTERS, _MAX_DATACENTERS)
     for datacenter in command.datacenters:
@@ -167,7 +171,7 @@ def set_policy(rows: Rows, command: acl.AclSetPolicy) -> Done:
         _relink(rows, before.name, command.name)
     _write_policy(rows, before, command.name, command.description, command.rules)
     datacenters = to_json(command.datacenters)
-    rows.policy_details.put(PolicyDetailsRow(command.name, command.id, command.text, datacenters, int(command.here)))
+    rows.policy_details.put(PolicyDetailsRow(command.name, command.id, text, datacenters, int(command.here)))
     return Done(rows.index)
 
 
@@ -193,7 +197,22 @@ def remove_policy(rows: Rows, command: acl.AclRemovePolicy) -> Done:
     return Done(rows.index)
 
 
+def _written_text(rows: Rows, command: acl.AclSetPolicy) -> str:
+    if rows.feature_level < levels.LARGE_POLICIES:
+        check_text("rules as written", command.text, 2 * limits.POLICY_BELOW_15.size)
+        return command.text
+    try:
+        text = unpacked(command.packed_text) if command.packed_text else command.text
+        check_size(text)
+    except InvalidError as error:
+        raise Refused(Invalid.RELAYED, error.text) from error
+    return text
+
+
 def _check_rules(rows: Rows, rules: str) -> None:
+    if rows.feature_level < levels.LARGE_POLICIES and len(rules) > limits.POLICY_BELOW_15.size:
+        raise Refused(Invalid.RELAYED, f"rules are longer than {limits.POLICY_BELOW_15.size} characters")
+    rows.meter.spend(_RULE_COST * count_rules(rules))
     form = (
         FIRST_FORM
         if rows.feature_level < levels.BUILTIN_POLICIES
@@ -253,6 +272,9 @@ def put_token(rows: Rows, command: AclPutToken) -> Done:
     check_name("accessor", command.accessor, strict=True)
     check_text("description", command.description, 1024)
     _check_policies(rows, command.policies)
+    details = rows.token_details.get(command.accessor)
+    if not command.management:
+        token_size.check(rows, command.policies, from_json(details.roles) if details is not None else ())
     _write_token(rows, command)
     return Done(rows.index)
 
@@ -276,6 +298,8 @@ def set_token(rows: Rows, command: acl.AclSetToken) -> Done:
         raise Refused(Invalid.TOKEN_EXPIRY_RANGE)
     policies = tuple(name for name in command.grants.policies if name != GLOBAL_MANAGEMENT)
     management = command.management or len(policies) < len(command.grants.policies)
+    if not management:
+        token_size.check(rows, policies, command.roles)
     _write_token(rows, AclPutToken(command.accessor, command.secret_hash, policies, command.description, management))
     old = rows.token_details.get(command.accessor)
     sealed = old if not command.secret_hash else None

@@ -7,12 +7,13 @@ import msgspec
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer, Default
-from coordd.access.builtin import ANONYMOUS, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
+from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
 from coordd.access.cache import AuthorizerCache
-from coordd.access.rules import with_acl_read
+from coordd.access.policy import with_acl_read
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import Source
 from coordd.messages.results import TokenRules
+from coordd.state.access import token_size
 from coordd.state.access.acl import default_policy, password_salt
 from coordd.state.access.schema import RoleRow, TokenDetailsRow, TokenRow
 from coordd.state.groups import is_secret
@@ -43,15 +44,23 @@ def grants_of(policies: str, row: TokenDetailsRow | RoleRow | None) -> Grants:
 
 
 def sources_of(rows: Rows, token: TokenRow) -> tuple[Source, ...]:
-    """Return where a token's rules come from: its policies and identities, then those of its roles."""
+    """Return where a token's rules come from: its policies and identities, then those of its roles.
+
+    If the policies are too large together, they have no rules here, and the only rules deny everything.
+    """
     details = rows.token_details.get(token.accessor)
     granted = [("", grants_of(token.policies, details))]
     for role_id in from_json(details.roles) if details is not None else ():
         if (role := rows.roles.get(role_id)) is not None:
             granted.append((f" of role {role.name}", grants_of(role.policies, role)))
+    names = dict.fromkeys(name for _, grants in granted for name in grants.policies)
+    if (limit := token_size.exceeded_limit(rows, names)) is not None:
+        denial = Source(f"a limit: {limit.too_large}", "", DENY_EVERYTHING)
+        return (denial, *(Source(f"policy {name}", name, "") for name in names))
+    policies = {name: _policy_rules(rows, name) for name in names}
     sources = []
     for of_role, grants in granted:
-        sources += [Source(f"policy {name}{of_role}", name, _policy_rules(rows, name)) for name in grants.policies]
+        sources += [Source(f"policy {name}{of_role}", name, policies[name]) for name in grants.policies]
         sources += [Source(f"{what}{of_role}", "", rules) for what, rules in identity_rules(grants)]
     return tuple(sources)
 

@@ -6,6 +6,8 @@ import msgspec
 
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import ANONYMOUS, builtin
+from coordd.access.cache import MAX_KNOWN, without_known
+from coordd.access.policy_text import brief
 from coordd.messages import acl_query
 from coordd.messages import query as q
 from coordd.messages.acl import Grants
@@ -35,7 +37,8 @@ def policies(rows: Rows, query: q.ListPolicies, authorizer: Authorizer, accessor
         matches = sorted(_in_any_case(rows.policies, "name", query.matching).union(by_id))
     else:
         matches = _selected(rows.policies, "name", query.name, "name")
-    return q.Policies(tuple(_policy(rows, row) for row in matches))
+    shown = (_policy(rows, row) for row in matches)
+    return q.Policies(tuple(map(brief, shown) if query.brief else shown))
 
 
 def tokens(rows: Rows, query: q.ListTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
@@ -59,17 +62,34 @@ def own_token(rows: Rows, query: acl_query.OwnToken, authorizer: Authorizer, acc
 def resolve_token(rows: Rows, query: q.ResolveToken, authorizer: Authorizer, accessor: str) -> q.TokenRules:
     """Return the permissions of the caller's token. The caller adds the secret."""
     rules = rules_of(rows, accessor, with_names=query.with_names)
+    if query.without_rules:
+        rules = msgspec.structs.replace(rules, rules=(), policies=())
+    rules = without_known(rules, query.known[:MAX_KNOWN])
     return msgspec.structs.replace(rules, changes=rows.token_changes.until(rows.index)) if query.with_changes else rules
 
 
 def explain_tokens(rows: Rows, query: acl_query.ExplainTokens, authorizer: Authorizer, accessor: str) -> q.QueryResult:
     matches = _selected(rows.tokens, "accessor", query.accessor, "accessor")
     explained = []
+    sent: set[str] = set()
     for row in matches:
         sources = sources_of(rows, row)
+        if query.policy and all(source.policy != query.policy for source in sources):
+            continue
         management = bool(row.management) or is_management(rows, sources)
+        if query.compact:
+            sources = tuple(_once(source, sent) for source in sources)
         explained.append(acl_query.ExplainedToken(row.accessor, row.description, management, sources))
     return acl_query.ExplainedTokens(rows.acl_enabled > 0, default_policy(rows), tuple(explained))
+
+
+def _once(source: acl_query.Source, sent: set[str]) -> acl_query.Source:
+    """Return a source without its rules if its policy is in `sent`, and add the policy."""
+    if source.policy in sent:
+        return msgspec.structs.replace(source, rules="")
+    if source.policy and source.rules:
+        sent.add(source.policy)
+    return source
 
 
 def roles(rows: Rows, query: acl_query.ListRoles, authorizer: Authorizer, accessor: str) -> q.QueryResult:

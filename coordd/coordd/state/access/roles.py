@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from coordd import limits
 from coordd.messages import acl, levels
 from coordd.messages.command import Done
 from coordd.messages.entry import UNREADABLE
@@ -20,8 +21,6 @@ from coordd.state.access.schema import AuthMethodRow, BindingRuleRow, RoleRow
 from coordd.state.file.tables import Table
 from coordd.state.limits import check_name, check_text
 from coordd.state.rows import Rows, columns, from_json, to_json
-
-_MAX_CONFIG_LENGTH = 64 * 1024
 
 
 def set_role(rows: Rows, command: acl.AclSetRole) -> Done:
@@ -62,7 +61,7 @@ def set_method(rows: Rows, command: acl.AclSetMethod) -> Done:
     check_name("type of auth method", command.kind, strict=True)
     check_text("description", command.description + command.display_name, 2048)
     check_name("token locality", command.locality or "local", strict=True)
-    check_text("configuration", command.config, _MAX_CONFIG_LENGTH)
+    check_text("configuration", command.config, limits.AUTH_METHOD_CONFIG.size)
     try:
         msgspec.json.decode(command.config, type=dict[str, msgspec.Raw])
     except UNREADABLE as error:

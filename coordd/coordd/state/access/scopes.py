@@ -4,14 +4,18 @@ A result is flagged as restricted if the token lacks one of them, regardless of 
 Otherwise the flag would reveal that hidden rows exist.
 """
 
-from collections.abc import Callable, Iterable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Set
 from itertools import chain
 from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer, Span
+from coordd.errors import InvalidError
 from coordd.messages.command import Expect, Look, Step, Transaction
+from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import ReadTransaction, ServiceHealth
 from coordd.messages.timeline import ListTimeline
 from coordd.state import pages
@@ -25,25 +29,43 @@ def narrowed(steps: tuple[Step, ...], authorizer: Authorizer) -> Transaction:
 
     A `Look` (read step) of a hidden object is dropped, and one of a partly hidden prefix is limited
     to the readable ranges. If visibility depends on the row itself, a missing row is not an error,
-    because the difference would reveal which rows exist.
+    because the difference would reveal which rows exist. Raises: InvalidError.
     """
     if authorizer.unrestricted:
         return Transaction(steps)
     looks = {step.look for step in steps if step.look is not None}
-    ranges = {look: list(pages.readable_ranges(look.name, "", authorizer)) for look in looks if _is_prefix(look)}
+    readable = _readable({look.name for look in looks if _is_prefix(look)}, authorizer)
 
     def allowed(look: Look) -> Look | None:
         if all(permission.granted(authorizer) for permission in _looked_at(look)):
             return look
         if look.thing == "key":
-            return look if ranges.get(look) else None
+            return look if look.prefix and _meets(readable, look.name) else None
         return replace(look, optional=True) if _is_by_id(look) or authorizer.sees(look.name) else None
 
     kept = {look: allowed(look) for look in looks}
     steps = tuple(step if step.look is None else replace(step, look=kept[step.look]) for step in steps)
-    if all(not parts or _looked_at(look)[0].granted(authorizer) for look, parts in ranges.items()):
+    if all(_looked_at(look)[0].granted(authorizer) for look in looks if _is_prefix(look) and kept[look]):
         return Transaction(steps)
-    return Transaction(steps, _merged(chain.from_iterable(ranges.values())))
+    return Transaction(steps, readable)
+
+
+def _readable(prefixes: Set[str], authorizer: Authorizer) -> tuple[Span, ...]:
+    """Return the readable ranges within these prefixes. Raises: InvalidError if they have too many
+    rules, because a leader can't spread this work over several turns."""
+    whole = {prefix for prefix in prefixes if authorizer.allows_prefix("key", prefix, "read")}
+    partial = _merged((prefix, prefix_end(prefix)) for prefix in prefixes - whole)
+    if sum(authorizer.rules_between("key", *span) for span in partial) > limits.TRANSACTION_RULES.size:
+        raise InvalidError(f"{limits.TRANSACTION_RULES.too_large}; read longer prefixes")
+    parts = chain.from_iterable(pages.readable_ranges("", "", authorizer, span) for span in partial)
+    return _merged(chain(parts, ((prefix, prefix_end(prefix)) for prefix in whole))) if whole else tuple(parts)
+
+
+def _meets(ranges: tuple[Span, ...], prefix: str) -> bool:
+    """Return whether a key with this prefix is in one of these disjoint, sorted ranges."""
+    end = prefix_end(prefix)
+    before_end = bisect_left(ranges, (end,)) if end else len(ranges)
+    return before_end > 0 and not "" < ranges[before_end - 1][1] <= prefix
 
 
 def _merged(ranges: Iterable[Span]) -> tuple[Span, ...]:

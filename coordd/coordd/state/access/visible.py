@@ -9,10 +9,13 @@ with an index on the name:
 A token with very many ranges gets some rows between them too, so callers still authorize each row.
 """
 
-from functools import lru_cache
+import threading
+from itertools import islice
 from typing import NamedTuple
 
 from coordd.access.authorizer import Authorizer, Span
+from coordd.access.policy import FOLDED, string_size
+from coordd.lru import LruCache
 from coordd.state import pages
 from coordd.state.file.indexes import OWNER
 from coordd.state.file.tables import SqlValue
@@ -21,6 +24,7 @@ _MAX_RANGES = 2_000
 """Keeps a statement below SQLite's limit of 32,766 parameters."""
 _NO_END = b""
 """SQLite sorts a blob after every string."""
+_CACHE_BYTES, _ENTRY_BYTES, _RANGE_BYTES = 16 << 20, 320, 192
 
 
 class Sql(NamedTuple):
@@ -29,7 +33,7 @@ class Sql(NamedTuple):
 
 
 def sees_all(authorizer: Authorizer, *resources: str) -> bool:
-    return authorizer.unrestricted or all(_ranges(authorizer, resource) == (("", ""),) for resource in resources)
+    return authorizer.unrestricted or all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
 
 
 def named(authorizer: Authorizer, resource: str, table: str, column: str) -> Sql:
@@ -38,7 +42,7 @@ def named(authorizer: Authorizer, resource: str, table: str, column: str) -> Sql
         return Sql(table)
     if not (ranges := _ranges(authorizer, resource)):
         return Sql(f"(SELECT * FROM {table} LIMIT 0) AS {table}")  # noqa: S608  no input
-    collation = "" if resource in pages.CASE_SENSITIVE else " COLLATE NOCASE"
+    collation = " COLLATE NOCASE" if resource in FOLDED else ""
     spans = ", ".join(["(?, ?)"] * len(ranges))
     within = f"{table}.{column} >= span.column1{collation} AND {table}.{column} < span.column2{collation}"
     values = tuple(bound for low, high in ranges for bound in (low, high or _NO_END))
@@ -89,11 +93,24 @@ def _nodes(authorizer: Authorizer, node: str) -> Sql:
     return Sql("nodes WHERE node = ? COLLATE NOCASE", (node,)) if authorizer.sees(node) else Sql("nodes WHERE 0")
 
 
-@lru_cache(256)
+def _size(key: tuple[object, str], ranges: tuple[Span, ...]) -> int:
+    return _ENTRY_BYTES + sum(_RANGE_BYTES + string_size(low) + string_size(high) for low, high in ranges)
+
+
+_cache = LruCache[tuple[object, str], tuple[Span, ...]](_CACHE_BYTES, _size)
+_lock = threading.Lock()
+"""Queries also run in threads. They never pause while they hold it."""
+
+
 def _ranges(authorizer: Authorizer, resource: str) -> tuple[Span, ...]:
-    """Return the readable ranges of names in order, with adjacent ones merged."""
-    merged: list[Span] = []
-    for low, high in pages.readable_ranges("", "", authorizer, of=resource):
-        extends = merged and (merged[-1][1] == low or len(merged) == _MAX_RANGES)
-        merged.append((merged.pop()[0] if extends else low, high))
-    return tuple(merged)
+    """Return the readable ranges of names in order. The last one may stand for many."""
+    with _lock:
+        ranges = _cache.get((authorizer.rules_id, resource))
+    if ranges is None:
+        spans = pages.readable_ranges("", "", authorizer, of=resource)
+        ranges = tuple(islice(spans, _MAX_RANGES))
+        if next(spans, None) is not None:
+            ranges = (*ranges[:-1], (ranges[-1][0], ""))
+        with _lock:
+            _cache.put((authorizer.rules_id, resource), ranges)
+    return ranges

@@ -5,7 +5,15 @@ from typing import TypeAlias
 
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.access.key_sources import KeySource, source_of
-from coordd.access.logins import Identity, UnknownKeyError, bound, check_config, has_source_settings, identity_of
+from coordd.access.logins import (
+    Identity,
+    UnknownKeyError,
+    bound,
+    check_config,
+    check_length,
+    has_source_settings,
+    identity_of,
+)
 from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, RequestError
 from coordd.messages import levels as features
 from coordd.messages.acl import AclSetMethod, AclSetToken
@@ -52,6 +60,7 @@ class Logins:
         machine = self._node.machine
         if not machine.acl_enabled:
             raise ConflictError("access control is off: no login is needed")
+        check_length(login.bearer)
         if (method := _method(machine, login.method)) is None:
             raise DeniedError("ACL token not found: there is no such auth method")
         config, bearer = check_config(method.config), login.bearer.decode("ascii", "replace")
@@ -119,7 +128,7 @@ def _token_command(machine: Machine, method: AuthMethodInfo, who: Identity, logi
     own = list(rules.rules) if isinstance(rules, BindingRules) else []
     bindings = bound(own, who, login.datacenter)
     names = bindings.grants.policies
-    policies = machine.query(ListPolicies(matching=names), ALLOW_ALL).value if names else None
+    policies = machine.query(ListPolicies(matching=names, brief=True), ALLOW_ALL).value if names else None
     roles = machine.query(ListRoles(matching=tuple(bindings.roles)), ALLOW_ALL).value if bindings.roles else None
     known = {item.name for item in policies.policies} if isinstance(policies, Policies) else set()
     ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
