@@ -48,7 +48,7 @@ class Invalidator:
         while True:
             seen: Index | None = None
             with contextlib.suppress(CoorddError):
-                subscription = self._cluster.subscribe(ResolveToken(with_changes=True), token="")
+                subscription = self._cluster.subscribe(ResolveToken(with_changes=True, without_rules=True), token="")
                 async with contextlib.aclosing(subscription) as views:
                     async for view in views:
                         backoff.reset()

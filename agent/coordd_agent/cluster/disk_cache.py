@@ -18,6 +18,7 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
+from coordd import limits
 from coordd.access.sealing import hash_of
 from coordd.errors import StorageError
 from coordd.messages.query import (
@@ -67,6 +68,8 @@ class _File(msgspec.Struct, frozen=True):
     cluster: str = ""
     held: bool = False
     """Whether the catalog has accepted the node as this agent's."""
+    large_rules: dict[str, TokenRules] = {}
+    """Like `rules`, for tokens with a policy that would keep an agent of 0.3.0 from starting."""
     views: list[_View] = []
 
 
@@ -118,7 +121,9 @@ class LastKnown:
         self._client.cluster_id = saved.cluster
         self._claimant.was_claimed_before = saved.held
         of_dns, own = self._tokens()
-        self._authorizers.restore(saved.enabled, {entry: saved.rules.get(_name(entry)) for entry in own})
+        self._authorizers.restore(
+            saved.enabled, {entry: (saved.rules | saved.large_rules).get(_name(entry)) for entry in own}
+        )
         if saved.enabled is False or saved.token == _name(of_dns):
             age = max(0.0, time.time() - saved.at)
             self._cache.restore({entry.query: entry.value for entry in saved.views}, age)
@@ -145,7 +150,8 @@ class LastKnown:
         views, ages = self._cache.recent(), self._cache.ages()
         at = time.time() - max((ages[query] for query, _ in views if isinstance(query, _SavedQuery)), default=0.0)
         held = self._claimant.was_claimed or self._claimant.was_claimed_before
-        head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held)
+        large = {name: rules.pop(name) for name in list(rules) if _has_large_policy(rules[name])}
+        head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held, large)
         return head, views
 
     def _save(self, head: _File, views: list[tuple[AnyQuery, QueryResult]]) -> None:
@@ -154,6 +160,10 @@ class LastKnown:
             write_durably(self._path, encoded + b",".join(_limited(views)) + b"]}")
         except StorageError as error:
             log.warning("not saved: %s", error)
+
+
+def _has_large_policy(rules: TokenRules) -> bool:
+    return any(len(text) > limits.POLICY_BELOW_15.size for text in rules.rules)
 
 
 def _limited(views: Iterable[tuple[AnyQuery, QueryResult]]) -> Iterator[bytes]:

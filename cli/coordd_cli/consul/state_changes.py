@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from coordd.access.builtin import ANONYMOUS, ANONYMOUS_ID, GLOBAL_MANAGEMENT, builtin
 from coordd.access.consul_rules import rules_of
+from coordd.access.policy_text import fitted
 from coordd.access.sealing import hash_of, seal_key, seal_secret
 from coordd.errors import InvalidError
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken
@@ -97,7 +98,7 @@ def _policies(old: OldState, present: Present) -> _Rows:
             command.description,
             datacenters,
         )
-        yield policy["Name"], command, _SAME if same else known
+        yield policy["Name"], fitted(command), _SAME if same else known
 
 
 def _roles(old: OldState, present: Present) -> _Rows:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from coordd.access.policy_text import read_policies
 from coordd.access.sealing import first_token, unseal_key
 from coordd.errors import (
     BusyError,
@@ -26,10 +27,8 @@ from coordd.messages.query import (
     Catalog,
     KvList,
     KvPairs,
-    ListPolicies,
     ListTokens,
     NodeCatalog,
-    Policies,
     ResolveToken,
     TokenRules,
     Tokens,
@@ -135,7 +134,7 @@ def _present(link: Link, old: OldState, secret: str) -> Present:
     entries = [link.read(NodeCatalog(node["Node"]), Catalog).entries for node in old.nodes]
     return Present(
         {pair.key: Key(pair.key, pair.value, pair.flags) for pair in link.read(KvList(""), KvPairs).pairs},
-        {policy.id: policy for policy in link.read(ListPolicies(), Policies).policies},
+        {policy.id: policy for policy in read_policies(link.read)},
         {role.id: role for role in link.read(ListRoles(), Roles).roles},
         {token.accessor: token for token in link.read(ListTokens(), Tokens).tokens},
         {query.id: query.query for query in link.read(ListPreparedQueries(), PreparedQueries).queries},

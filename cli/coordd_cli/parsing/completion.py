@@ -84,7 +84,7 @@ services = _names(lambda typed: q.ListServices(), lambda result: [name for name,
 nodes = _names(lambda typed: q.ListNodes(), lambda result: [node.node for node in result.nodes])
 locks = _names(lambda typed: q.ListLocks(keys=True), lambda result: [lock.name for lock in result.locks])
 sessions = _names(lambda typed: q.ListSessions(), lambda result: [session.id for session in result.sessions])
-policies = _names(lambda typed: q.ListPolicies(), lambda result: [policy.name for policy in result.policies])
+policies = _names(lambda typed: q.ListPolicies(brief=True), lambda result: [policy.name for policy in result.policies])
 roles = _names(lambda typed: ListRoles(), lambda result: [role.name for role in result.roles])
 groups = _names(lambda typed: ListGroups(), lambda result: [group.name for group in result.groups])
 tokens = _names(lambda typed: q.ListTokens(), lambda result: [token.accessor for token in result.tokens])

@@ -1,17 +1,16 @@
 """Apply the caller's ACL rules to failover reads, which are sent with this cluster's own token."""
 
-from functools import lru_cache
-
 import msgspec
 
-from coordd.access.authorizer import ALLOW_ALL, Authorizer, authorizer_of
+from coordd.access.authorizer import ALLOW_ALL, Authorizer
+from coordd.access.cache import AuthorizerCache
 from coordd.errors import InvalidError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody
 from coordd.messages.gateway import Forward
 from coordd.messages.query import Health, ServiceHealth
 
 _health = msgspec.msgpack.Decoder(Health)
-_authorizer_of = lru_cache(64)(authorizer_of)
+_authorizers = AuthorizerCache(16 << 20)
 
 
 def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
@@ -22,7 +21,8 @@ def request(forwarded: Forward, body: Body) -> tuple[Read, Authorizer | None]:
         query.service != forwarded.service or query.address or query.prepared
     ):
         raise InvalidError("a request with `service` may only query the health of that service")
-    authorizer = ALLOW_ALL if forwarded.rules is None else _authorizer_of(forwarded.rules)
+    rules = forwarded.rules
+    authorizer = ALLOW_ALL if rules is None else _authorizers.put(rules.accessor, rules).authorizer
     resources = ("node", "service") if query.mesh else ("node",)
     hides = not all(authorizer.allows_prefix(resource, "", "read") for resource in resources)
     if hides or forwarded.choice is not None or body.consistency == "stale":

@@ -1,6 +1,7 @@
 """The disk cache, from which a restarted agent answers while no server is reachable."""
 
 import asyncio
+import json
 import stat
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import FILE, LastKnown
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.settings import CacheSettings
+from tests.support.policies import native_policy, prefix
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 from tests.unit.agent.support.tasks import running
@@ -56,6 +58,23 @@ async def run_once(cluster: UnitCluster, directory: Path, *queries: ServiceHealt
         agent.known.changed()
         await eventually(lambda: (directory / FILE).exists())
     await cluster.disconnect()
+
+
+async def test_large_policy_is_saved_where_an_older_agent_ignores_it(cluster: UnitCluster, tmp_path: Path) -> None:
+    await cluster.enable_acls()
+    await cluster.put_token("own", json.loads(native_policy(1_000)))
+    async with running() as group:
+        agent = DiskCacheComponents(cluster, tmp_path, group)
+        await agent.authorizers.of("own")
+        group.create_task(agent.known.run())
+        agent.known.changed()
+        await eventually(lambda: (tmp_path / FILE).exists())
+    await cluster.disconnect()
+    assert json.loads((tmp_path / FILE).read_text())["rules"] == {}
+    async with running() as group:
+        agent = DiskCacheComponents(cluster, tmp_path, group)
+        agent.known.restore()
+        assert (await agent.authorizers.of("own")).allows("key", prefix(999), "write")
 
 
 async def test_views_and_permissions_survive_a_restart_without_servers(cluster: UnitCluster, tmp_path: Path) -> None:

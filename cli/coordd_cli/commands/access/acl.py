@@ -122,7 +122,7 @@ def why(
     from coordd.access.explain import explain, split_resource
 
     split_resource(resource)  # report an invalid resource before sending a request
-    reason = explain(call.link.read(ExplainTokens(accessor), ExplainedTokens), accessor, resource, verb)
+    reason = explain(call.link.read(ExplainTokens(accessor, compact=True), ExplainedTokens), accessor, resource, verb)
     call.render.record({"allowed": reason.allowed, "why": reason.why})
     if not reason.allowed:
         raise typer.Exit(ExitCode.DENIED)
@@ -315,6 +315,7 @@ def write_policy(
 
     from coordd.access.consul_rules import rules_of, translate_rules
     from coordd.access.explain import losses
+    from coordd.access.policy_text import fitted
 
     text = read_document(rules)
     try:
@@ -324,12 +325,12 @@ def write_policy(
     if native != text and (ignored := translate_rules(text).ignored):
         call.render.note(f"unknown rule types are ignored, as in Consul: {', '.join(ignored)}")
     if dry_run:
-        explained = call.link.read(ExplainTokens(), ExplainedTokens)
+        explained = call.link.read(ExplainTokens(compact=True, policy=name), ExplainedTokens)
         rows = [loss._asdict() for loss in losses(explained, name, native)]
         call.render.rows(rows, ["accessor", "description", "change", "right"])
         return
-    known = {info.name: info.id for info in call.link.read(ListPolicies(name), Policies).policies}
-    command = AclSetPolicy(known.get(name) or str(uuid.uuid4()), name, native, text, description)
+    known = {info.name: info.id for info in call.link.read(ListPolicies(name, brief=True), Policies).policies}
+    command = fitted(AclSetPolicy(known.get(name) or str(uuid.uuid4()), name, native, text, description))
     done = call.link.write(command, Done)
     call.render.done(f"policy {name} is set", name=name, index=done.index)
 
@@ -342,11 +343,14 @@ def list_policies(
 ) -> None:
     """List policies with their rules, including the read-only built-in policies."""
     from coordd.access.builtin import BUILTIN, as_stored
+    from coordd.access.policy_text import read_policies
 
-    stored = call.link.read(ListPolicies(name), Policies).policies
+    stored = read_policies(call.link.read, name)
     built_in = [as_stored(info) for info in BUILTIN if name in ("", info.name)]
     known = {info.name for info in stored}  # in the first version, policies could have the names of built-in ones
     rows = [as_object(info) for info in (*(info for info in built_in if info.name not in known), *stored)]
+    for row in rows:
+        del row["digest"]
     call.render.rows(rows, ["name", "description", "rules"])
 
 

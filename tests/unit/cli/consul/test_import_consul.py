@@ -15,6 +15,8 @@ import pytest
 
 from coordd.client.http_client import Tls
 from coordd.errors import ConfigError, ConflictError
+from coordd.messages.codec import MAX_COMMAND_BYTES
+from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import describe, load
@@ -32,6 +34,7 @@ from coordd_cli.consul.source_state import HIDDEN, Key, OldState, from_http
 from coordd_cli.consul.state_changes import KINDS, Present, changes
 from coordd_cli.consul.transfer import transfer
 from coordd_cli.settings import resolve
+from tests.support.policies import hcl_policy
 from tests.unit.cli.consul import consul_settings
 from tests.unit.cli.small_cluster import SmallCluster, coordctl
 from tests.unit.cli.support import Cli
@@ -536,6 +539,14 @@ def test_unimportable_records_are_reported_with_a_reason() -> None:
     reasons = [change.reason for kind in KINDS for change in changes(kind, state, present)]
     assert len(reasons) == 5
     assert all(reasons)
+
+
+@pytest.mark.slow
+def test_policy_of_ten_thousand_rules_fits_into_one_command() -> None:
+    state = OldState(policies=[{"ID": "p", "Name": "p", "Description": "", "Rules": hcl_policy()}])
+    (change,) = [change for kind in KINDS for change in changes(kind, state, Present({}, {}, {}, {}, {}, {}))]
+    assert change.command is not None, change.reason
+    assert len(encode(change.command)) < MAX_COMMAND_BYTES
 
 
 def test_query_still_fails_over_to_the_datacenters_of_its_targets() -> None:
