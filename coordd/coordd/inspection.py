@@ -12,13 +12,15 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from sys import getsizeof
 from typing import Any
 
 from sqlite_utils import Database
 
+from coordd import limits
 from coordd.errors import BusyError, ConfigError, DamagedError, InvalidError, NotFoundError, TimedOutError
 from coordd.processes.data_dir import SERVER
-from coordd.processes.file_access import exists, is_directory
+from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.server.requests.log_text import log_record
 from coordd.storage.examine import HIGH_WATER
 from coordd.storage.journal import JOURNAL
@@ -71,6 +73,7 @@ class Inspection:
         for function in ("json_each", "json_tree", "pragma_table_info"):
             # The first use of these functions declares their columns. The authorizer would forbid that later.
             connection.execute(f"SELECT 1 FROM {function}('[]')").fetchone()  # noqa: S608 - the names above
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, limits.SQL_VALUE.size)
         connection.set_authorizer(_authorize)
 
     def tables(self) -> list[dict[str, Any]]:
@@ -95,17 +98,36 @@ class Inspection:
         until = time.monotonic() + seconds
         self._connection.set_progress_handler(lambda: time.monotonic() > until, _STEPS_BETWEEN_CHECKS)
         try:
-            cursor = self._database.query(sql)
-            fetched = [row for _, row in zip(range(rows + 1), cursor, strict=False)]
+            fetched = _fetch(self._database.query(sql), rows + 1)
+        except MemoryError as error:  # also what SQLite raises at its heap limit
+            raise InvalidError(f"{limits.SQL_MEMORY.too_large}; narrow the query") from error
         except (sqlite3.Error, sqlite3.Warning, ValueError) as error:
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 raise TimedOutError(f"the query took longer than {seconds:g} s; narrow it") from error
             if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_AUTH:
                 raise InvalidError("only SELECT is allowed, of the tables that are listed without a query") from error
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_TOOBIG:
+                raise InvalidError(limits.SQL_VALUE.too_large) from error
             raise InvalidError(f"invalid query: {error}") from error
         finally:
             self._connection.set_progress_handler(None, 0)
         return fetched[:rows], len(fetched) > rows
+
+
+def _fetch(cursor: Iterator[dict[str, Any]], count: int) -> list[dict[str, Any]]:
+    """Return the first rows. Raises: MemoryError if they exceed the limit."""
+    fetched, size = [], 0
+    for _, row in zip(range(count), cursor, strict=False):
+        if (size := size + getsizeof(row) + sum(map(getsizeof, row.values()))) > limits.SQL_MEMORY.size:
+            raise MemoryError
+        fetched.append(row)
+    return fetched
+
+
+def limit_heap() -> None:
+    """Limit SQLite's memory for the rest of this process. A row may have 2,000 large values."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(f"PRAGMA hard_heap_limit = {limits.SQL_MEMORY.size}")
 
 
 _TEMPORARY_VIEWS = f"SELECT name FROM sqlite_temp_schema WHERE type = 'view' AND name != '{_READER}'"  # noqa: S608 - the name above
@@ -166,6 +188,7 @@ def _copy(path: Path, directory: Path) -> Path:
             before = path.stat()
             # The order matters: an entry that moves from the journal into the log meanwhile is in one of the copies.
             for name in (HIGH_WATER, JOURNAL, path.name, f"{path.name}-wal"):
+                _require_regular(path.with_name(name))
                 with suppress(FileNotFoundError):
                     shutil.copyfile(path.with_name(name), directory / name)
             after = path.stat()
@@ -186,11 +209,18 @@ def _copy(path: Path, directory: Path) -> Path:
 def _opened(path: Path) -> Iterator[sqlite3.Connection]:
     if not exists(path):
         raise NotFoundError(f"there is no {path}")
+    _require_regular(path)
     try:
         with closing(_connect(path)) as connection:
             yield connection
     except sqlite3.DatabaseError as error:
         raise ConfigError(f"{path} is not a readable server database: {error}") from error
+
+
+def _require_regular(path: Path) -> None:
+    """Refuse a pipe or a device, whose copy might never end."""
+    if exists(path) and not is_file(path):
+        raise ConfigError(f"{path} is not a readable server database: it is not a regular file")
 
 
 def _connect(path: Path) -> sqlite3.Connection:

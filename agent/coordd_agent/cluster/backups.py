@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import IO, Any, TypeAlias, TypeVar
 
+from coordd import limits
 from coordd.backups import with_groups
 from coordd.backups.archive_file import Meta
 from coordd.client import request_types
@@ -42,7 +43,7 @@ async def restore(send: Send, content: bytes) -> None:
 
     def work(ask: with_groups.Ask) -> None:
         with ExitStack() as stack:
-            backup = with_groups.read_backup(io.BytesIO(content), stack)
+            backup = with_groups.read_backup(io.BytesIO(content), stack, limits.BACKUP_UPLOAD_UNPACKED)
             if missing := backup.missing():
                 raise with_groups.partial_backup_error(missing)
             with_groups.restore(ask, backup)

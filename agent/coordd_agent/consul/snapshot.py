@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import IO
 
+from coordd import limits
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, ReplyBody
 from coordd_agent.cluster import backups
@@ -14,8 +15,6 @@ from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Re
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.httpserver.errors import HttpError
 
-MAX_BYTES = 128 * 1024 * 1024
-"""Largest archive that can be uploaded, in memory. `coordctl snapshot restore` has no limit."""
 _PIECE = 256 * 1024
 _IN_MEMORY = 4 * 1024 * 1024
 
@@ -68,6 +67,6 @@ ENDPOINTS = (
         _restore,
         "Restore a snapshot",
         Access("cluster", "acl", "write"),
-        body_limit=MAX_BYTES,
+        body_limit=limits.BACKUP_UPLOAD.size,
     ),
 )

@@ -6,10 +6,13 @@ import ssl
 import time
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coordd import limits
 from coordd.errors import ConfigError
+from coordd.limits.reader import read_file
 from coordd_agent.settings import TlsSettings
 
 log = logging.getLogger(__name__)
@@ -99,12 +102,16 @@ def _read(settings: TlsSettings) -> ssl.SSLContext:
     cert, key, ca = settings.cert_file, settings.key_file, settings.client_ca_file
     for name, file in (("cert_file", cert), ("key_file", key), ("client_ca_file", ca)):
         if file is not None:  # the errors of `ssl` don't name the file that could not be read
-            _use(f"{name} {file}", file.read_bytes)
+            _use(f"{name} {file}", partial(_read_pem, file))
     _use(f"cert_file {cert} with key_file {key}", lambda: context.load_cert_chain(cert, key))
     if ca is not None:
         _use(f"client_ca_file {ca}", lambda: context.load_verify_locations(ca))
         context.verify_mode = ssl.CERT_REQUIRED
     return context
+
+
+def _read_pem(file: Path) -> bytes:
+    return read_file(file, limits.CERTIFICATE_FILE)
 
 
 def _use(what: str, use: Callable[[], object]) -> None:
@@ -148,7 +155,7 @@ def names_of(settings: TlsSettings) -> frozenset[str]:
     from cryptography import x509
 
     try:
-        shown = x509.load_pem_x509_certificates(settings.cert_file.read_bytes() if settings.cert_file else b"")[0]
+        shown = x509.load_pem_x509_certificates(_read_pem(settings.cert_file) if settings.cert_file else b"")[0]
         alternatives = shown.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return frozenset(name.lower() for name in alternatives.get_values_for_type(x509.DNSName))
     except (OSError, ValueError, x509.ExtensionNotFound):  # OpenSSL accepts some files that `cryptography` can't read
@@ -161,7 +168,7 @@ def _end(file: Path | None, choose: Callable[[list[datetime]], datetime]) -> flo
     if file is None:
         return None
     try:
-        ends = [certificate.not_valid_after_utc for certificate in x509.load_pem_x509_certificates(file.read_bytes())]
+        ends = [certificate.not_valid_after_utc for certificate in x509.load_pem_x509_certificates(_read_pem(file))]
     except (OSError, ValueError):  # OpenSSL accepts some files that `cryptography` can't read
         return None
     return choose(ends).timestamp()

@@ -9,11 +9,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import ConfigError, InvalidError
+from coordd.limits.nesting import check_json
 from coordd.services.check_kinds import spec_of
 from coordd.services.service import SERVICE, describe
-from coordd.settings.config import load, read_text
-from coordd.settings.hcl import merge_pairs, read_hcl, read_json
+from coordd.settings.config import load, parse_consul_file, read_text
+from coordd.settings.hcl import merge_pairs, read_json
 from coordd_agent.services.consul_checks import Check, ConsulCheck, to_check
 from coordd_agent.services.consul_definitions import (
     FILE_ALIASES,
@@ -91,19 +93,22 @@ _PARTS: Mapping[str, type[ConsulService | ConsulCheck]] = {
     "checks": ConsulCheck,
 }
 
+_MAX_KEY_LENGTH = 256
+"""The line of a longer key is not searched, which would take quadratic time."""
 _NAMED = re.compile(r"\S+(?= = | is not a known)")
 
 
 def _read_json(path: Path) -> FileContent:
     try:
-        return _definitions(path, read_json(read_text(path, "JSON")))
-    except (ValueError, RecursionError) as error:
+        check_json(text := read_text(path, "JSON"), limits.CONFIGURATION_FILE)
+        return _definitions(path, read_json(text))
+    except ValueError as error:
         raise ConfigError(f"{path}: is not valid JSON: {error}") from error
 
 
 def _read_hcl(path: Path) -> FileContent:
     try:
-        return _definitions(path, read_hcl(read_text(path, "HCL"), join_lists=True))
+        return _definitions(path, parse_consul_file(read_text(path, "HCL")))
     except ValueError as error:
         raise ConfigError(f"{path}: is not valid HCL: {error}") from error
 
@@ -165,6 +170,8 @@ def _line(path: Path, message: str) -> str:
     """Return " (line 3)" if the key in the error message appears in only one line, or ""."""
     named = _NAMED.match(message)
     key = re.sub(r"\[\d*\]|_", "", named[0].rpartition(".")[2]).lower() if named else ""
+    if len(key) > _MAX_KEY_LENGTH:
+        return ""
     written = re.compile(rf"(?<![a-z]){re.escape(key)}[:={{]")
     lines = read_text(path, "text").lower().split("\n")
     numbers = [number for number, line in enumerate(lines, 1) if written.search(re.sub(r"[\"_\s]", "", line))]

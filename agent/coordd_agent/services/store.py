@@ -5,10 +5,10 @@ import fcntl
 import os
 from pathlib import Path
 
+from coordd import limits
 from coordd.errors import DiskFullError, InUseError, StorageError
+from coordd.limits.reader import TooLargeError, read_file
 from coordd.processes.data_dir import AGENT, make_private
-
-MAX_FILE_BYTES = 64 * 1024 * 1024
 
 
 class DirectoryLock:
@@ -35,15 +35,13 @@ class DirectoryLock:
 def read_small(path: Path) -> bytes | None:
     """Return a file's content, or None if there is none. Raises: StorageError."""
     try:
-        with path.open("rb") as file:
-            content = file.read(MAX_FILE_BYTES + 1)
+        return read_file(path, limits.AGENT_STATE_FILE)
     except FileNotFoundError:
         return None
+    except TooLargeError as error:
+        raise StorageError(f"{path}: {error}; it was not written by an agent") from error
     except OSError as error:
         raise StorageError(f"{path} can't be read: {_reason(error)}") from error
-    if len(content) > MAX_FILE_BYTES:
-        raise StorageError(f"{path} is larger than {MAX_FILE_BYTES} bytes; it was not written by an agent")
-    return content
 
 
 def write_durably(path: Path, content: bytes) -> None:

@@ -17,11 +17,14 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from coordd import limits
 from coordd.advice import shell_command
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
+from coordd.backups.tar_stream import GZIP_MAGIC
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
 from coordd.errors import CoorddError, InvalidError
+from coordd.limits.reader import as_regular_file
 from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of
 from coordd_cli.backups.groups import connected
@@ -99,7 +102,9 @@ def opened(file: Path) -> Iterator[Backup]:
     """Open a backup. Raises: CoorddError if it is not complete."""
     if is_directory(file):
         raise UsageError(f"{file} is a directory: name a file in it, or a point in time with --at")
-    with wrap_os_errors(f"{file} can't be read"), file.open("rb") as source, ExitStack() as stack:
+    with wrap_os_errors(f"{file} can't be read"), ExitStack() as stack:
+        seekable = stack.enter_context(as_regular_file(file, limits.BACKUP, GZIP_MAGIC))
+        source = stack.enter_context(seekable.open("rb"))
         with name_invalid(file):
             backup = read_backup(source, stack)
         yield backup

@@ -13,6 +13,7 @@ from coordd.errors import CoorddError, NotFoundError
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.parsing.command_groups import noun
+from coordd_cli.parsing.values import whole_number
 from coordd_cli.render import shortened
 
 if TYPE_CHECKING:
@@ -207,7 +208,7 @@ def _moment(text: str) -> "Moment":
     from coordd.backups.point_in_time import Moment
 
     if text.isdecimal():
-        return Moment(index=int(text))
+        return Moment(index=whole_number(text))
     try:
         time_ = _last(clock_time.fromisoformat(text)) if text[2:3] == ":" else datetime.fromisoformat(text)
     except ValueError as error:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 import msgspec
 import typer
 
+from coordd import limits
 from coordd.backoff import RetryPolicy
 from coordd.errors import (
     ConfigError,
@@ -30,6 +31,8 @@ from coordd.errors import (
     NotFoundError,
     RequestError,
 )
+from coordd.limits.nesting import check_json
+from coordd.limits.reader import read_file
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
 from coordd.messages.client import Servers, ServersRequest
 from coordd.messages.command import Done
@@ -57,7 +60,6 @@ app = noun("Join remote datacenters, and show the state of their WAN links.")
 
 _LINK_TIMEOUT_S = 30.0
 """How long `join` waits for the WAN link."""
-_LARGEST_FILE = 64 * 1024
 
 ServiceNames: TypeAlias = Annotated[
     list[str] | None,
@@ -232,11 +234,11 @@ def _own(call: Call) -> Servers:
 
 def _read(file: Path) -> Invitation:
     """Read an invitation. Raises: ConfigError."""
-    with file.open("rb") as opened:
-        content = opened.read(_LARGEST_FILE)
+    content = read_file(file, limits.CREDENTIAL_FILE)
     try:
+        check_json(content, limits.CREDENTIAL_FILE)
         invitation = msgspec.json.decode(content, type=Invitation)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, ValueError) as error:
         raise ConfigError(f"{file} is not an invitation from `coordctl datacenter invite`: {error}") from error
     if not all("@" in server for server in invitation.servers):
         raise ConfigError(f"{file}: each server must be given as ADDRESS@KEY")

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coordd import limits
 from coordd.access.token_file import secret_in
 from coordd.errors import DeniedError
+from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
 from coordd.settings.config import decode_text, is_ip
 from coordd_cli.call import Call, UsageError, command
@@ -105,7 +107,7 @@ def _secret(file: Path | None) -> str:
     if file is None:
         return os.environ.get("CONSUL_HTTP_TOKEN", "")
     try:
-        return secret_in(decode_text(file.read_bytes()))
+        return secret_in(decode_text(read_file(file, limits.CREDENTIAL_FILE)))
     except (OSError, ValueError) as error:
         raise UsageError(f"--from-token-file {file} can't be used: {error}") from error
 

@@ -16,6 +16,7 @@ import typer
 
 from coordd.advice import arguments_of, shell_command
 from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, TransportError
+from coordd.limits.reader import has_content
 from coordd.processes.file_access import exists, is_replaceable
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command
@@ -139,7 +140,7 @@ class _Target:
             self._written = content
             return True
         with suppress(OSError):
-            if self.path.read_bytes() == content:
+            if has_content(self.path, content):
                 return False
             if hidden:
                 raise DeniedError(f"the token may not read all of {hidden}, so {self.path} stays as it is")

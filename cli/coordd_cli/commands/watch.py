@@ -15,8 +15,11 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from coordd import limits
 from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
+from coordd.limits.nesting import check_json
+from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable
@@ -189,9 +192,10 @@ class _Watch:
         if not exists(self._state):
             return Seen()
         try:
-            self._kept = msgspec.json.decode(self._state.read_bytes(), type=Seen)
+            check_json(content := read_file(self._state, limits.WATCH_STATE), limits.WATCH_STATE)
+            self._kept = msgspec.json.decode(content, type=Seen)
             return self._kept
-        except (OSError, msgspec.MsgspecError) as error:
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise ConfigError(f"{self._state} is not a valid state file ({error}); delete it to start over") from error
 
     def _keep(self, seen: "Seen") -> bool:

@@ -9,10 +9,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coordd import limits
 from coordd.errors import ConfigError
+from coordd.limits.nesting import check_json
+from coordd.limits.reader import read_file
 from coordd.processes.file_access import is_directory, is_file
-from coordd.settings.config import read_text
-from coordd.settings.hcl import read_hcl
+from coordd.settings.config import parse_consul_file, read_text
 
 _PARTS = ("service", "services", "check", "checks")
 _ENDINGS = (".json", ".hcl")
@@ -87,8 +89,8 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
         for file in files:
             text = _read(file, encoding)
             try:
-                document = {name.lower(): value for name, value in read_hcl(text, join_lists=True).items()}
-            except (ValueError, RecursionError) as error:
+                document = {name.lower(): value for name, value in parse_consul_file(text).items()}
+            except ValueError as error:
                 raise ConfigError(f"{file}: can't be read: {error}") from error
             definitions = {name: value for name, value in document.items() if name in _PARTS}
             settings = {name: value for name, value in document.items() if name not in _PARTS}
@@ -106,7 +108,8 @@ def _add_kept_tokens(config: ConsulConfig) -> None:
         return
     file = Path(str(config.settings.get("data_dir"))) / "acl-tokens.json"
     try:
-        kept = json.loads(file.read_text(encoding="utf-8"))
+        check_json(text := read_file(file, limits.CREDENTIAL_FILE).decode(), limits.CREDENTIAL_FILE)
+        kept = json.loads(text)
         _merge(acl, {"tokens": {name: secret for name, secret in kept.items() if secret}})
     except FileNotFoundError:
         pass  # the agent has not been given any
@@ -147,13 +150,13 @@ def _merge(into: dict[str, Any], more: Mapping[str, Any], *, as_written: bool = 
         name = written if as_written else written.lower()
         known, blocks = into.get(name), _several(value)
         if name in _LISTS:
-            into[name] = [*(known or []), *blocks]
+            into.setdefault(name, []).extend(blocks)
         elif blocks and all(isinstance(block, dict) for block in blocks):
             into[name] = known if isinstance(known, dict) else {}
             for part in blocks:
                 _merge(into[name], part, as_written=name in _FREE)
         elif isinstance(value, list) and isinstance(known, list):
-            into[name] = [*known, *value]
+            known.extend(value)
         else:
             into[name] = value
 

@@ -14,7 +14,7 @@ TAKEN, DIFFERS, MISSING = "taken over", "meant differently", "not there"
 _FIRST_FREE_PORT = 1024
 """Binding a lower port requires root or CAP_NET_BIND_SERVICE."""
 HTTP_PORT, DNS_PORT, RAFT_PORT, CLIENT_PORT = 8500, 8600, 8310, 8311
-_ADDRESSES = re.compile(r"\{\{.*?\}\}|\S+")
+_ADDRESSES = re.compile(r"\{\{(?:(?!\{\{).)*?\}\}|\S+")
 """One of the addresses in a setting. A template among them may contain blanks."""
 _TEMPLATE_WITH_PORT = re.compile(r"(\{\{.*\}\})(?::(\d+))?", re.DOTALL)
 _OWN_ADDRESS = ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6", "bind_addr")

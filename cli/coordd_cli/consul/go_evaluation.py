@@ -10,6 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from coordd import limits
+from coordd.limits.nesting import LimitError
+from coordd_cli.consul.go_limits import Calls
 from coordd_cli.consul.go_template import (
     Action,
     Block,
@@ -26,9 +29,7 @@ from coordd_cli.consul.go_template import (
     Value,
 )
 from coordd_cli.consul.go_values import Record, Strings, shown
-
-_MAX_STEPS = 1_000_000
-"""Maximum total number of loop iterations, so that no template runs forever."""
+from coordd_cli.template_limits import Output
 
 _Scopes = list[dict[str, Any]]
 
@@ -50,7 +51,9 @@ def _at(line: int) -> Iterator[None]:
 
 def _describe_error(error: Exception) -> str:
     if isinstance(error, RecursionError):
-        return "templates include each other endlessly"
+        return "nesting is too deep: templates include each other endlessly, or a value contains itself"
+    if isinstance(error, MemoryError):
+        return "out of memory"
     return f"there is no {error}" if isinstance(error, KeyError) else str(error)
 
 
@@ -60,22 +63,36 @@ class Evaluation:
     def __init__(self, parsed: Parsed, functions: Mapping[str, Callable[..., Any]]) -> None:
         self._parsed = parsed
         self._functions = functions
-        self._steps = 0
+        self._calls = Calls()
+        self._output: Output | None = None
+        self._iterations = self._template_calls = 0
 
     def text(self) -> str:
-        return self._written(self._parsed.nodes, None)
+        try:
+            return self._written(self._parsed.nodes, None)
+        except (LimitError, RecursionError) as error:
+            raise TemplateError(_describe_error(error)) from error
 
     def _written(self, nodes: Sequence[Node], dot: Any) -> str:
-        out: list[str] = []
+        outer = self._output
+        self._output = out = Output(outer)
         self._nodes(nodes, dot, [{"$": dot}], out)
-        return "".join(out)
+        self._output = outer
+        return out.text()
 
     def _template(self, name: str, dot: Any = None) -> str:
+        return self._written(self._called(name), dot)
+
+    def _called(self, name: str) -> Sequence[Node]:
+        """Count the call of a template, and return its nodes."""
         if name not in self._parsed.templates:
             raise LookupError(f"there is no template {name}")
-        return self._written(self._parsed.templates[name], dot)
+        self._template_calls += 1
+        if self._template_calls > limits.TEMPLATE_CALLS.size:
+            raise LimitError(limits.TEMPLATE_CALLS.too_large)
+        return self._parsed.templates[name]
 
-    def _nodes(self, nodes: Sequence[Node], dot: Any, scopes: _Scopes, out: list[str]) -> None:
+    def _nodes(self, nodes: Sequence[Node], dot: Any, scopes: _Scopes, out: Output) -> None:
         for node in nodes:
             match node:
                 case Text():
@@ -89,7 +106,7 @@ class Evaluation:
                 case TemplateCall():
                     with _at(node.line):
                         inner = self._pipe(node.pipe, dot, scopes) if node.pipe else None
-                        out.append(self._template(node.name, inner))
+                        self._nodes(self._called(node.name), inner, [{"$": inner}], out)
                 case Block():
                     self._block(node, dot, scopes, out)
 
@@ -106,16 +123,17 @@ class Evaluation:
             where[name] = value
         return value
 
-    def _block(self, node: Block, dot: Any, scopes: _Scopes, out: list[str]) -> None:
+    def _block(self, node: Block, dot: Any, scopes: _Scopes, out: Output) -> None:
         inner = [*scopes, {}]
         if node.kind == "range":
             self._range(node, dot, inner, out)
             return
-        value = self._do(node.head, dot, inner)
+        while not (value := self._do(node.head, dot, inner)) and (following := _else_if(node)):
+            node = following
         chosen, its_dot = (node.body, value if node.kind == "with" else dot) if value else (node.otherwise, dot)
         self._nodes(chosen, its_dot, inner, out)
 
-    def _range(self, node: Block, dot: Any, scopes: _Scopes, out: list[str]) -> None:
+    def _range(self, node: Block, dot: Any, scopes: _Scopes, out: Output) -> None:
         collection = self._do(node.head._replace(variables=()), dot, scopes)
         names = node.head.variables
         with _at(node.head.line):
@@ -123,9 +141,9 @@ class Evaluation:
         is_empty = True
         for key, value in items:
             is_empty = False
-            self._steps += 1
-            if self._steps > _MAX_STEPS:
-                raise TemplateError(f"line {node.head.line}: the loops have more than {_MAX_STEPS} iterations")
+            self._iterations += 1
+            if self._iterations > limits.TEMPLATE_ITERATIONS.size:
+                raise TemplateError(f"line {node.head.line}: {limits.TEMPLATE_ITERATIONS.too_large}")
             scope = dict(zip(names, (key, value) if len(names) > 1 else (value,), strict=False))
             try:
                 self._nodes(node.body, value, [*scopes, scope], out)
@@ -147,7 +165,7 @@ class Evaluation:
             return self._logic(first.name, others, piped, dot, scopes)
         arguments = [self._value(other, dot, scopes) for other in others] + piped
         if isinstance(first, Name) and first.name[0] not in "$.":
-            return self._function(first.name)(*arguments)
+            return self._calls.call(first.name, self._function(first.name), arguments)
         value = self._value(first, dot, scopes)
         if callable(value):
             return value(*arguments)
@@ -183,6 +201,14 @@ class Evaluation:
 
     def _function(self, name: str) -> Callable[..., Any]:
         return self._template if name == "executeTemplate" else self._functions[name]
+
+
+def _else_if(block: Block) -> Block | None:
+    """Return the next branch of a chain of `else if` or `else with`."""
+    match block.otherwise:
+        case (Block(kind="if" | "with") as following,):
+            return following
+    return None
 
 
 def _items(collection: Any) -> Iterator[tuple[Any, Any]]:

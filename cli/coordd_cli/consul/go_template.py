@@ -7,14 +7,18 @@
 """
 
 import re
+from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
+from coordd import limits
 from coordd.errors import CoorddError
 from coordd_cli.consul.go_values import to_text
 
 _ACTION = re.compile(
-    r"""\{\{ (?P<trim>-(?=\s))? (?: \s*/\*.*?\*/ )?
+    r"""\{\{ (?P<trim>-(?=\s))? (?> \s*+/\*.*?\*/ | (?!\s*+/\*) )
     (?P<code>(?: "(?:[^"\\]|\\.)*" | `[^`]*` | '(?:[^'\\]|\\.)+' | (?!\s-\}\}|\}\})[^"`'] |(?!))*+)
     (?P<after>\s-)? \}\}""",
     re.DOTALL | re.VERBOSE,
@@ -131,7 +135,9 @@ class _Parser:
         self._loops = 0
         """The current loop nesting depth."""
         self._line = 1
-        self._tokens: list[Token] = []
+        self._tokens: deque[Token] = deque()
+        self._depth = 0
+        """The number of open blocks and parentheses."""
 
     def whole(self) -> Parsed:
         nodes, end = self._body()
@@ -141,6 +147,14 @@ class _Parser:
 
     def _error(self, what: str) -> TemplateError:
         return TemplateError(f"line {self._line}: {what}")
+
+    @contextmanager
+    def _nested(self) -> Iterator[None]:
+        self._depth += 1
+        if self._depth > limits.TEMPLATE.depth:
+            raise self._error(limits.TEMPLATE.too_deep)
+        yield
+        self._depth -= 1
 
     def _body(self) -> tuple[tuple[Node, ...], str]:
         """Parse up to the `end` or `else` that closes this part. Returns the nodes and that word.
@@ -163,13 +177,15 @@ class _Parser:
         line, first = self._line, self._tokens[0].value
         if first in ("if", "with", "range"):
             self._take()
-            return [self._block(first)]
+            with self._nested():
+                return [self._block(first)]
         if first in ("define", "block"):
             self._take()
             name = str(_literal(self._take().value))
             pipe = self._pipe() if first == "block" else None
             loops, self._loops = self._loops, 0
-            body, end = self._body()
+            with self._nested():
+                body, end = self._body()
             self._loops = loops
             if end != "end":
                 raise self._error(f"{{{{ {first} }}}} has no end")
@@ -186,32 +202,37 @@ class _Parser:
         return [action]
 
     def _block(self, kind: str) -> Block:
-        line = self._line
-        head = self._statement()
-        self._require_end()
-        self._loops += kind == "range"
-        body, end = self._body()
-        self._loops -= kind == "range"
-        otherwise: tuple[Node, ...] = ()
-        if end == "else" and self._tokens:  # `else if …` has no end of its own
+        """Parse a block. Each `else if` becomes a block in `otherwise`, but is no level of nesting."""
+        branches: list[tuple[str, Action, tuple[Node, ...]]] = []
+        while True:
+            head = self._statement()
+            self._require_end()
+            self._loops += kind == "range"
+            body, end = self._body()
+            self._loops -= kind == "range"
+            branches.append((kind, head, body))
+            if end != "else" or not self._tokens:
+                break
             following = self._take().value
             if following not in ("if", "with") or kind == "range":
                 raise self._error(f"{following} can't follow else here")
-            otherwise = (self._block(following),)
-        elif end == "else":
+            kind = following
+        otherwise: tuple[Node, ...] = ()
+        if end == "else":
             otherwise, end = self._body()
-            if end != "end":
-                end = ""
-        if not end:
-            self._line = line
+        if end != "end":
+            self._line = head.line
             raise self._error(f"{{{{ {kind} }}}} has no end")
-        return Block(kind, head, body, otherwise)
+        for branch in reversed(branches):
+            block = Block(*branch, otherwise)
+            otherwise = (block,)
+        return block
 
     def _statement(self) -> Action:
         """Parse `$a, $b := pipe`, `$a = pipe`, or only a pipe."""
         variables: list[str] = []
-        signs = [token.value for token in self._tokens]
-        sign = next((sign for sign in (":=", "=") if sign in signs[:4]), "")
+        signs = [token.value for token in islice(self._tokens, 4)]
+        sign = next((sign for sign in (":=", "=") if sign in signs), "")
         while sign and self._tokens[0].value != sign:
             token = self._take()
             if token.kind == "variable":
@@ -241,7 +262,8 @@ class _Parser:
         token = self._take()
         operand: Expression
         if token.value == "(":
-            operand = self._pipe()
+            with self._nested():
+                operand = self._pipe()
             if not self._tokens or self._take().value != ")":
                 raise self._error("a bracket is not closed")
         elif token.kind in ("text", "number") or token.value in _CONSTANTS:
@@ -261,14 +283,14 @@ class _Parser:
     def _take(self) -> Token:
         if not self._tokens:
             raise self._error("something is missing")
-        return self._tokens.pop(0)
+        return self._tokens.popleft()
 
     def _require_end(self) -> None:
         if self._tokens:
             raise self._error(f"{self._tokens[0].value} is not allowed here")
 
-    def _split(self, code: str) -> list[Token]:
-        tokens, at = [], 0
+    def _split(self, code: str) -> deque[Token]:
+        tokens, at = deque[Token](), 0
         code = code.rstrip()
         while at < len(code):
             matched = _TOKEN.match(code, at)
@@ -283,16 +305,16 @@ class _Parser:
 def _pieces(text: str) -> Iterator[tuple[int, str | None, str]]:
     """Split a template into literal text and actions. Yield the line number, the action's code or
     None, and the text. A dash, as in `{{- name -}}`, trims the white space on that side."""
-    at, trims = 0, False
-    for action in _ACTION.finditer(text):
-        before = text[at : action.start()]
-        before = before.lstrip(_SPACE) if trims else before
-        yield text.count("\n", 0, at) + 1, None, before.rstrip(_SPACE) if action["trim"] else before
-        yield text.count("\n", 0, action.start()) + 1, action["code"], ""
-        at, trims = action.end(), bool(action["after"])
-    if "{{" in text[at:]:
-        raise TemplateError(f"line {text.count(chr(10), 0, text.index('{{', at)) + 1}: an action is not closed")
-    yield text.count("\n", 0, at) + 1, None, text[at:].lstrip(_SPACE) if trims else text[at:]
+    at, line, trims = 0, 1, False
+    while (start := text.find("{{", at)) >= 0:
+        before = text[at:start].lstrip(_SPACE) if trims else text[at:start]
+        action_line = line + text.count("\n", at, start)
+        if (action := _ACTION.match(text, start)) is None:
+            raise TemplateError(f"line {action_line}: an action is not closed")
+        yield line, None, before.rstrip(_SPACE) if action["trim"] else before
+        yield action_line, action["code"], ""
+        at, line, trims = action.end(), action_line + action[0].count("\n"), bool(action["after"])
+    yield line, None, text[at:].lstrip(_SPACE) if trims else text[at:]
 
 
 _SPACE = " \t\r\n"
@@ -327,6 +349,8 @@ def _literal(text: str) -> Any:
 
 
 def _number(text: str) -> int | float:
+    if len(text) > limits.NUMBER.size:
+        raise TemplateError(limits.NUMBER.too_large)
     if re.fullmatch("[+-]?0[0-7]+", text):
         return int(text, 8)
     try:

@@ -4,13 +4,19 @@ Text may contain bytes that are not UTF-8. Python keeps them as surrogates, and 
 them back into bytes.
 """
 
+import json
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from decimal import Decimal
+from functools import partial
 from itertools import pairwise
 from typing import Any
+
+from coordd import limits
+from coordd.limits.nesting import check_json
+from coordd_cli.template_limits import require_printable, require_size
 
 
 class Record(dict[str, Any]):
@@ -25,6 +31,12 @@ class JsonNumber(int):
     """A whole number from JSON. Go programs treat it as a float, which matters when it is divided."""
 
 
+def from_json(text: str, whole: Callable[[str], int] = JsonNumber) -> Any:
+    """Parse JSON. Raises: ValueError."""
+    check_json(text, limits.TEMPLATE_VALUE)
+    return json.loads(text, parse_int=whole)
+
+
 def to_text(content: bytes) -> str:
     return content.decode(errors="surrogateescape")
 
@@ -34,7 +46,13 @@ def to_bytes(text: str) -> bytes:
 
 
 def shown(value: Any) -> str:
-    """Return a value as Go's `print` writes it."""
+    """Return a value as Go's `print` writes it. Raises: LimitError."""
+    if isinstance(value, dict | list | tuple | range):
+        require_printable(value)
+    return _shown(value)
+
+
+def _shown(value: Any) -> str:
     match value:
         case None:
             return "<nil>"
@@ -43,9 +61,9 @@ def shown(value: Any) -> str:
         case float():
             return _float(value)
         case Mapping():
-            return f"map[{' '.join(f'{shown(key)}:{shown(item)}' for key, item in sorted(value.items()))}]"
+            return f"map[{' '.join(f'{_shown(key)}:{_shown(item)}' for key, item in sorted(value.items()))}]"
         case list() | tuple() | range():
-            return f"[{' '.join(map(shown, value))}]"
+            return f"[{' '.join(map(_shown, value))}]"
     return str(value)
 
 
@@ -70,7 +88,6 @@ def printed(*values: Any) -> str:
 # --- printf ---------------------------------------------------------------------------------------------------------------
 
 _VERB = re.compile(r"%([-+ #0]*)(?:\[(\d+)\])?(\*|\d*)(?:\.(\*|\d*))?(?:\[(\d+)\])?(.?)", re.DOTALL)
-_LONGEST = 1_000_000
 _QUOTED = {
     "\a": r"\a",
     "\b": r"\b",
@@ -87,7 +104,7 @@ _QUOTED = {
 def format_values(form: str, *values: Any) -> str:
     """Format values like Go's `printf`. Raises: ValueError in cases where Go would write a note
     such as `%!d(string=a)` into the text."""
-    at = 0
+    at = size = 0
 
     def take() -> Any:
         nonlocal at
@@ -97,7 +114,7 @@ def format_values(form: str, *values: Any) -> str:
         return values[at - 1]
 
     def expand(match: re.Match[str]) -> str:
-        nonlocal at
+        nonlocal at, size
         flags, first, width, precision, second, verb = match.groups()
         if verb == "%":
             return "%"
@@ -106,16 +123,31 @@ def format_values(form: str, *values: Any) -> str:
         exact = None if precision is None else int(take() if precision == "*" else precision or 0)
         if wide < 0:
             flags, wide = flags + "-", -wide
-        if max(wide, exact or 0) > _LONGEST:
-            raise ValueError(f"{match[0]} is too wide")
-        return _formatted(take(), verb, flags, wide, exact, match[0])
+        if max(wide, exact or 0) > limits.TEMPLATE_WIDTH.size:
+            raise ValueError(f"{match[0][:40]} is too wide: {limits.TEMPLATE_WIDTH.too_large}")
+        if isinstance(value := take(), list | tuple | range):
+            require_printable(value)
+        parts = []
+        for part in _formatted(value, verb, flags, wide, exact, match[0]):
+            require_size(size := size + len(part))
+            parts.append(part)
+        return "".join(parts)
 
     return _VERB.sub(expand, form)
 
 
-def _formatted(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> str:
-    if isinstance(value, list | tuple | range) and verb != "T":
-        return f"[{' '.join(_formatted(item, verb, flags, width, precision, written) for item in value)}]"
+def _formatted(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> Iterator[str]:
+    """Yield the parts of the text. The verb applies to each item of a list."""
+    if not isinstance(value, list | tuple | range) or verb == "T":
+        yield _padded(value, verb, flags, width, precision, written)
+        return
+    for number, item in enumerate(value):
+        yield " " if number else "["
+        yield from _formatted(item, verb, flags, width, precision, written)
+    yield "]" if value else "[]"
+
+
+def _padded(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> str:
     text = _by_verb(value, verb, flags, precision)
     if text is None:
         raise ValueError(f"{written} can't show {shown(value)[:40]}")
@@ -164,8 +196,13 @@ def _by_verb(value: Any, verb: str, flags: str, precision: int | None) -> str | 
     return None
 
 
+def translated(text: str, escape: Callable[[str], str]) -> str:
+    """Replace each character, without an object for each of them."""
+    return text.translate({ord(sign): escape(sign) for sign in set(text)})
+
+
 def quoted(text: str) -> str:
-    return f'"{"".join(map(_quoted, text))}"'
+    return f'"{translated(text, _quoted)}"'
 
 
 def _quoted(sign: str) -> str:
@@ -186,6 +223,7 @@ _ESCAPED_IN_PAGES = re.compile('[\0-\x1f"\\\\\u2028\u2029\ud800-\udfff<>&]')
 
 def to_json(value: Any, *, pretty: bool = False, in_pages: bool = True) -> str:
     """Return a value as JSON. `in_pages` escapes `<`, `>` and `&` for a web page."""
+    require_printable((value,))
     escaped = _ESCAPED_IN_PAGES if in_pages else _ESCAPED
     return "".join(_json(value, escaped, "\n" if pretty else ""))
 
@@ -198,7 +236,7 @@ def _json(value: Any, escaped: re.Pattern[str], line: str) -> Iterator[str]:
         case None:
             yield "null"
         case str():
-            yield f'"{escaped.sub(_json_escape, value)}"'
+            yield f'"{translated(value, partial(escaped.sub, _json_escape)) if escaped.search(value) else value}"'
         case float() if math.isfinite(value):
             yield _json_float(value)
         case bool() | int():

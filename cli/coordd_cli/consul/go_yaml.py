@@ -10,12 +10,12 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from coordd_cli.consul.go_values import shown, to_bytes
+from coordd_cli.consul.go_values import shown, to_bytes, translated
 
 _OF_ANOTHER_KIND = re.compile(
     r"""~|null|Null|NULL|[yYnN]|yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF
     |\.(nan|NaN|NAN)|[-+]?\.(inf|Inf|INF)
-    |[-+]?(0x[0-9a-fA-F_]+|0b[01_]+|0o[0-7_]+|[0-9][0-9_]*\.?[0-9_]*([eE][-+]?[0-9]+)?|\.[0-9_]+([eE][-+]?[0-9]+)?)
+    |[-+]?(0x[0-9a-fA-F_]+|0b[01_]+|0o[0-7_]+|[0-9][0-9_]*+\.?[0-9_]*([eE][-+]?[0-9]+)?|\.[0-9_]+([eE][-+]?[0-9]+)?)
     |[-+]?[0-9][0-9_]*(:[0-5]?[0-9])+(\.[0-9_]*)?
     |[0-9]{4}-[0-9]{1,2}-[0-9]{1,2}([Tt\ ][0-9:.]+(Z|[-+][0-9:]+)?)?|""",
     re.VERBOSE,
@@ -117,7 +117,7 @@ def _quoted(text: str) -> str:
     is_odd = _ODD.search(text) is not None
     if not is_odd and not _OF_ANOTHER_KIND.fullmatch(text):
         return text if _PLAIN.fullmatch(text) and not _LINES.search(text) else "'" + text.replace("'", "''") + "'"
-    return f'"{"".join(map(_escaped, text))}"'
+    return f'"{translated(text, _escaped)}"'
 
 
 def _escaped(sign: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from coordd.advice import shell_command
 from coordd.errors import ConfigError
+from coordd.limits.reader import has_content
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists
 from coordd_cli.consul.config_files import Definitions
@@ -66,7 +67,7 @@ def write_file(file: NewFile, *, dry_run: bool = False) -> str:
     ConfigError."""
     try:
         if exists(file.path):
-            same = file.path.read_text(encoding="utf-8", errors="replace") == file.content
+            same = has_content(file.path, file.content.encode())
             return "unchanged" if same else "left alone: it is there already, and differs"
         if dry_run:
             return "would be written"

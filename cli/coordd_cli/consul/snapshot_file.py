@@ -10,15 +10,16 @@ into bytes.
 
 import hashlib
 import struct
-import tarfile
-import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
+from coordd import limits
 from coordd.advice import shell_command
+from coordd.backups.tar_stream import UNREADABLE, Budget, TarStream
 from coordd.errors import ConfigError
+from coordd.limits.nesting import LimitError, check_depth
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli.consul.source_state import Document, Key, OldState
 
@@ -40,44 +41,50 @@ _NEVER = 1
 
 def from_file(path: Path) -> OldState:
     """Read the state from a snapshot. Raises: ConfigError."""
+    try:
+        with path.open("rb") as file:
+            return _from_archive(path, file)
+    except UNREADABLE as error:
+        raise ConfigError(f"{path} can't be read as a file of `consul snapshot save`: {error}") from error
+
+
+def _from_archive(path: Path, file: IO[bytes]) -> OldState:
+    budget = Budget(limits.CONSUL_SNAPSHOT)
+    archive = TarStream(file, budget)
+    state, digest, sums = None, "", None
+    for member in archive.members():
+        if member.name == _STATE:
+            decoder = _Decoder(archive.pieces(member.size), budget)
+            state, digest = _decode_state(path, decoder), decoder.sha256.hexdigest()
+        elif member.name in (_SUMS, "meta.json"):
+            content = archive.read(min(member.size, limits.BACKUP_METADATA.size))
+            if b'"Format": "coordd' in content:
+                raise ConfigError(f"{path} is a backup of coordd: {shell_command('coordctl backup restore {}', path)}")
+            sums = content if member.name == _SUMS else sums
+    archive.finish()
+    if state is None or sums is None:
+        raise ConfigError(f"{path} is not a file from `consul snapshot save`: it has no {_STATE}")
+    if digest.encode() not in sums:
+        raise ConfigError(f"{path} is damaged: the checksum of its {_STATE} does not match")
+    return state
+
+
+def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
     state, nodes = OldState(), dict[str, Document]()
     try:
-        for kind, record in records(_content(path)):
+        for kind, record in decoder.records():
             _add(kind, record, state, nodes)
-    except (struct.error, IndexError, KeyError, TypeError, ValueError, RecursionError) as error:
+        state.nodes = [
+            node for node in nodes.values() if all(check["CheckID"] != NODE_CHECK for check in node["Checks"])
+        ]
+    except LimitError:
+        raise
+    except (struct.error, AttributeError, KeyError, TypeError, ValueError, OverflowError) as error:
         raise ConfigError(
             f"{path}: its state can't be read, by {type(error).__name__} {error}; try --from http://…"
         ) from error
     state.has_acl = bool(state.tokens)
-    state.nodes = [node for node in nodes.values() if all(check["CheckID"] != NODE_CHECK for check in node["Checks"])]
     return state
-
-
-def _content(path: Path) -> bytes:
-    """Return the content of `state.bin`, after checking its checksum. Raises: ConfigError."""
-    try:
-        with tarfile.open(path, "r:gz") as archive:
-            files = {
-                member.name: file.read() for member in archive if (file := archive.extractfile(member)) is not None
-            }
-    except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
-        raise ConfigError(f"{path} can't be read as a file of `consul snapshot save`: {error}") from error
-    if _STATE not in files or _SUMS not in files:
-        raise ConfigError(f"{path} is not a file from `consul snapshot save`: it has no {_STATE}")
-    if b'"Format": "coordd' in files.get("meta.json", b""):
-        raise ConfigError(f"{path} is a backup of coordd: {shell_command('coordctl backup restore {}', path)}")
-    if hashlib.sha256(files[_STATE]).hexdigest() not in files[_SUMS].decode(errors="replace"):
-        raise ConfigError(f"{path} is damaged: the checksum of its {_STATE} does not match")
-    return files[_STATE]
-
-
-def records(content: bytes) -> Iterator[tuple[int, Document]]:
-    """Yield kind and content of each record. Raises: ValueError and others for broken data."""
-    _, at = _value(content, 0)
-    while at < len(content):
-        kind = content[at] & ~_IGNORABLE
-        record, at = _value(content, at + 1)
-        yield kind, record
 
 
 def _add(kind: int, record: Document, state: OldState, nodes: dict[str, Document]) -> None:
@@ -139,48 +146,71 @@ _SIZED = {
     0xDF: (">I", "map"),
 }
 _PLAIN = {0xC0: None, 0xC2: False, 0xC3: True}
+_ITEM_BYTES = 64
+"""About the memory of an item in a list or map."""
+_VALUES_PER_RECORD = 8
+"""A record takes about as long as this many values, even if it is empty."""
 
 
-def _value(content: bytes, at: int) -> tuple[Any, int]:
-    """Return the MessagePack value at an offset, and its end offset. msgspec decodes only complete
-    buffers."""
-    first = content[at]
-    at += 1
-    if first in _PLAIN:
-        return _PLAIN[first], at
-    if first < 0x80 or first >= 0xE0:
-        return first if first < 0x80 else first - 0x100, at
-    if form := _NUMBERS.get(first):
-        return struct.unpack_from(form, content, at)[0], at + struct.calcsize(form)
-    if first in _SIZED:
-        form, kind = _SIZED[first]
-        return _READERS[kind](content, at + struct.calcsize(form), struct.unpack_from(form, content, at)[0])
-    if first < 0xC0:
-        kind, mask = ("map", 0x0F) if first < 0x90 else ("list", 0x0F) if first < 0xA0 else ("text", 0x1F)
-        return _READERS[kind](content, at, first & mask)
-    raise ValueError(f"byte {at - 1} is 0x{first:02x}, which is not valid MessagePack")
+class _Decoder:
+    """Decodes `state.bin` as a stream. msgspec decodes only complete buffers."""
 
+    def __init__(self, pieces: Iterator[bytes], budget: Budget) -> None:
+        self.sha256 = hashlib.sha256()
+        self._pieces, self._budget = pieces, budget
+        self._buffer, self._at = b"", 0
+        self._record_bytes = 0
 
-def _text(content: bytes, at: int, size: int) -> tuple[str, int]:
-    if at + size > len(content):
-        raise ValueError("it ends inside a string")
-    return content[at : at + size].decode("utf-8", "surrogateescape"), at + size
+    def records(self) -> Iterator[tuple[int, Document]]:
+        """Yield kind and content of each record. Raises: ValueError and others for broken data."""
+        self._value(1)
+        while self._at < len(self._buffer) or self._fill(1):
+            self._record_bytes = 0
+            self._budget.add_values(_VALUES_PER_RECORD)
+            yield self._take(1)[0] & ~_IGNORABLE, self._value(1)
 
+    def _value(self, depth: int) -> Any:
+        first = self._take(1)[0]
+        if first in _PLAIN:
+            return _PLAIN[first]
+        if first < 0x80 or first >= 0xE0:
+            return first if first < 0x80 else first - 0x100
+        if form := _NUMBERS.get(first):
+            return self._number(form)
+        if first in _SIZED:
+            form, kind = _SIZED[first]
+            return self._sized(kind, self._number(form), depth)
+        if first < 0xC0:
+            kind, mask = ("map", 0x0F) if first < 0x90 else ("list", 0x0F) if first < 0xA0 else ("text", 0x1F)
+            return self._sized(kind, first & mask, depth)
+        raise ValueError(f"the byte 0x{first:02x} is not valid MessagePack")
 
-def _list(content: bytes, at: int, size: int) -> tuple[list[Any], int]:
-    items = []
-    for _ in range(size):
-        item, at = _value(content, at)
-        items.append(item)
-    return items, at
+    def _number(self, form: str) -> Any:
+        return struct.unpack(form, self._take(struct.calcsize(form)))[0]
 
+    def _sized(self, kind: str, size: int, depth: int) -> Any:
+        self._record_bytes += size if kind == "text" else size * _ITEM_BYTES
+        if self._record_bytes > limits.CONSUL_RECORD.size:
+            raise LimitError(limits.CONSUL_RECORD.too_large)
+        if kind == "text":
+            return self._take(size).decode("utf-8", "surrogateescape")
+        check_depth(depth, limits.CONSUL_RECORD)
+        self._budget.add_values(size)
+        if kind == "list":
+            return [self._value(depth + 1) for _ in range(size)]
+        return {self._value(depth + 1): self._value(depth + 1) for _ in range(size)}
 
-def _map(content: bytes, at: int, size: int) -> tuple[Mapping[str, Any], int]:
-    entries = {}
-    for _ in range(size):
-        key, at = _value(content, at)
-        entries[key], at = _value(content, at)
-    return entries, at
+    def _take(self, size: int) -> bytes:
+        if self._at + size > len(self._buffer) and not self._fill(size):
+            raise ValueError("it ends inside a record")
+        self._at += size
+        return self._buffer[self._at - size : self._at]
 
-
-_READERS: Mapping[str, Callable[[bytes, int, int], tuple[Any, int]]] = {"text": _text, "list": _list, "map": _map}
+    def _fill(self, size: int) -> bool:
+        """Read until this many bytes are buffered. Returns False if the file ends before."""
+        parts = [self._buffer[self._at :]]
+        while sum(map(len, parts)) < size and (piece := next(self._pieces, b"")):
+            self.sha256.update(piece)
+            parts.append(piece)
+        self._buffer, self._at = b"".join(parts), 0
+        return len(self._buffer) >= size

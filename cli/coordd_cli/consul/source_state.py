@@ -13,8 +13,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
+from coordd import limits
 from coordd.client.http_client import Tls
 from coordd.errors import ConfigError, DeniedError, TransportError
+from coordd.limits.nesting import LimitError, check_json
+from coordd.limits.reader import TooLargeError, read_stream
 from coordd.services.check_kinds import NODE_CHECK
 
 Document = dict[str, Any]
@@ -74,7 +77,12 @@ class _Consul:
         try:
             self._connection.request("GET", f"{self._path}/v1/{path}", headers=self._headers)
             reply = self._connection.getresponse()
-            content = reply.read()
+            content = read_stream(reply, limits.CONSUL_RESPONSE, path)
+            if reply.length:
+                raise http.client.IncompleteRead(content, reply.length)
+            check_json(content, limits.CONSUL_RESPONSE)
+        except (TooLargeError, LimitError) as error:
+            raise TransportError(f"{self._address}/v1/{path} can't be read: {error}") from error
         except (OSError, http.client.HTTPException) as error:
             raise TransportError(f"Consul can't be reached at {self._address}: {error}") from error
         if reply.status in absent:
@@ -85,7 +93,7 @@ class _Consul:
         try:
             if reply.status == http.client.OK:
                 return json.loads(content)
-        except ValueError:
+        except (ValueError, RecursionError):
             text = "no JSON"
         raise TransportError(f"{self._address}/v1/{path} answered {reply.status} {text}: is it Consul?")
 
@@ -93,7 +101,10 @@ class _Consul:
 def from_http(address: str, token: str, tls: Tls) -> OldState:
     """Read the state from a running Consul. Raises: CoorddError."""
     with closing(_Consul(address, token, tls)) as consul:
-        return _read(consul)
+        try:
+            return _read(consul)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise TransportError(f"unexpected response from {address} ({error!r:.200}): is it Consul?") from error
 
 
 def _read(consul: _Consul) -> OldState:

@@ -5,7 +5,6 @@ The value to work on is the last argument, so that it can come out of a pipe.
 
 import base64
 import hashlib
-import json
 import math
 import operator
 import os
@@ -20,8 +19,10 @@ from functools import partial, reduce
 from itertools import chain
 from typing import Any
 
+from coordd import limits
 from coordd.expressions.patterns import compile_pattern
-from coordd_cli.consul.go_values import JsonNumber, quoted, shown, to_bytes, to_json, to_text
+from coordd.limits.nesting import LimitError, check_number
+from coordd_cli.consul.go_values import from_json, quoted, shown, to_bytes, to_json, to_text
 
 pattern = partial(compile_pattern, max_seconds=2.0)
 """Compiles a regular expression, which may take long: users write templates for themselves. Raises:
@@ -38,7 +39,11 @@ def _whole(value: Any) -> int:
     """Convert a value to an integer, or to 0 if that fails."""
     with suppress(ValueError, OverflowError):
         if isinstance(value, str):
-            return int(value.strip(), 0) if re.fullmatch("[+-]?(0[xXbBoO])?[0-9a-fA-F]+", value) else 0
+            return (
+                int(value.strip(), 0)
+                if len(value) <= limits.NUMBER.size and re.fullmatch("[+-]?(0[xXbBoO])?[0-9a-fA-F]+", value)
+                else 0
+            )
         return int(value or 0)
     return 0
 
@@ -52,6 +57,11 @@ def _float(value: Any) -> float:
     with suppress(ValueError, OverflowError):
         return float(value or 0)
     return 0.0
+
+
+def _product(value: int, by: int) -> int:
+    check_number(product := value * by)
+    return product
 
 
 def _quotient(value: int, by: int) -> int:
@@ -117,6 +127,8 @@ def _merged(override: bool) -> Callable[..., dict[str, Any]]:
 
 
 def _distinct(values: Iterable[Any]) -> list[Any]:
+    with suppress(TypeError):  # lists and maps have no hash
+        return list(dict.fromkeys(values))
     unique: list[Any] = []
     for value in values:
         if value not in unique:
@@ -139,9 +151,12 @@ def _fail(message: str) -> str:
 
 
 def _read_json(text: str) -> Any:
-    with suppress(ValueError):
-        return json.loads(text, parse_int=JsonNumber)
-    return None
+    try:
+        return from_json(text)
+    except LimitError:
+        raise
+    except ValueError:
+        return None
 
 
 def _each(combine: Callable[[Iterable[Any]], bool]) -> Callable[..., bool]:
@@ -172,6 +187,8 @@ def _ending(path: str) -> str:
 
 def _round(value: Any, digits: int, up_from: float = 0.5) -> float:
     """Round up if the fraction is at least `up_from`, else down. As in Sprig, -2.3 becomes -3."""
+    if abs(digits) > limits.NUMBER.size:
+        raise LimitError(limits.NUMBER.too_large)
     scaled = _float(value) * 10**digits
     rest = math.modf(scaled)[0]
     return float((math.ceil(scaled) if rest >= up_from else math.floor(scaled)) / 10**digits)
@@ -233,7 +250,7 @@ _FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "add": lambda *values: sum(map(_whole, values)),
     "add1": lambda value: _whole(value) + 1,
     "sub": lambda value, by: _whole(value) - _whole(by),
-    "mul": lambda *values: math.prod(map(_whole, values)),
+    "mul": lambda *values: reduce(_product, map(_whole, values), 1),
     "div": lambda value, by: _quotient(_whole(value), _whole(by)),
     "mod": lambda value, by: _whole(value) - _whole(by) * _quotient(_whole(value), _whole(by)),
     "addf": lambda *values: _reckoned(operator.add, 0, *values),
@@ -334,5 +351,5 @@ SPRIG: Mapping[str, Callable[..., Any]] = {
     **{f"sprig_{name}": function for name, function in _FUNCTIONS.items()},
     **{f"sprig_must{name[0].upper()}{name[1:]}": _FUNCTIONS[name] for name in _MUST},
     **{f"sprig_os{name[0].upper()}{name[1:]}": _FUNCTIONS[name] for name in ("base", "dir", "clean", "ext", "isAbs")},
-    "sprig_mustFromJson": json.loads,
+    "sprig_mustFromJson": lambda text: from_json(text, int),
 }

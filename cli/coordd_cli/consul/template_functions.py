@@ -7,7 +7,6 @@ import base64
 import hashlib
 import hmac
 import html
-import json
 import operator
 import os
 import re
@@ -27,12 +26,14 @@ from coordd_cli.consul.go_values import (
     Record,
     Strings,
     format_values,
+    from_json,
     go_time,
     printed,
     shown,
     to_bytes,
     to_json,
     to_text,
+    translated,
 )
 from coordd_cli.consul.go_yaml import to_yaml
 from coordd_cli.consul.sprig_functions import SPRIG, merged, pattern
@@ -219,7 +220,7 @@ def _script(*values: Any) -> str:
             return "\\" + sign
         return sign if sign.isprintable() and sign not in "<>&=" else f"\\u{ord(sign):04X}"
 
-    return "".join(map(escaped, printed(*values)))
+    return translated(printed(*values), escaped)
 
 
 # --- numbers and texts ----------------------------------------------------------------------------------------------------
@@ -390,10 +391,10 @@ _PLAIN: Mapping[str, Callable[..., Any]] = {
     "sha256Hex": _digest("sha256"),
     "hmacSHA256Hex": lambda text, key: hmac.new(to_bytes(key), to_bytes(text), "sha256").hexdigest(),
     # values
-    "parseJSON": lambda text: json.loads(text, parse_int=JsonNumber) if text else {},
+    "parseJSON": lambda text: from_json(text) if text else {},
     "parseInt": _number(int, "[+-]?[0-9]+"),
     "parseUint": _number(int, "[0-9]+"),
-    "parseFloat": _number(float, r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|[+-]?inf(inity)?|nan"),
+    "parseFloat": _number(float, r"[+-]?([0-9]++\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|[+-]?inf(inity)?|nan"),
     "parseBool": _truth,
     "toJSON": to_json,
     "toJSONPretty": partial(to_json, pretty=True),

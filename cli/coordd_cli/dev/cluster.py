@@ -19,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from coordd.access.token_file import read_secret
 from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
 from coordd.processes.children import (
@@ -241,7 +242,7 @@ def _wait_for_node(place: _DevCluster, running: list[LocalProgram]) -> None:
     from coordd.messages.query import Catalog, NodeCatalog
 
     file = dev_acl.agent_token_file(place.folder)
-    token = file.read_text(encoding="ascii").strip() if exists(file) else ""
+    token = read_secret(file, str(file)) if exists(file) else ""
     with Client(agent=str(place.agent.socket), token=token, timeout=1.0, name="coordctl dev") as client:
 
         def look() -> bool:

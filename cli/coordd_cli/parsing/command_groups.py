@@ -20,6 +20,7 @@ from coordd.advice import shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions
+from coordd_cli.parsing.values import in_range
 
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
@@ -116,8 +117,22 @@ def complete(command: click.Command) -> None:
                 parameter.hidden = True
     else:
         _leave_out_shared(command)
+    for parameter in command.params:
+        if isinstance(parameter.type, click.types.IntParamType | click.types.FloatParamType):
+            _bound_number(parameter)
     _explain_arguments(command)
     explain_options(command)
+
+
+def _bound_number(parameter: click.Parameter) -> None:
+    """Refuse NaN, infinity and huge numbers, which click accepts even in a range."""
+    convert = parameter.type_cast_value
+
+    def bounded(ctx: click.Context, value: object) -> object:
+        number = convert(ctx, value)
+        return in_range(number) if isinstance(number, int | float) else number
+
+    parameter.type_cast_value = bounded  # type: ignore[method-assign]
 
 
 def _leave_out_shared(command: click.Command) -> None:

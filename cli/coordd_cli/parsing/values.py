@@ -9,11 +9,16 @@ from typing import Any
 
 import typer
 
+from coordd import limits
+from coordd.limits.limit import Limit
+from coordd.limits.reader import read_file, read_stream
 from coordd.messages.command import Fence
 from coordd.processes.file_access import is_file
 from coordd.settings.config import decode_text
 
 _UNITS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
+_MAX_DIGITS = len(str(2**64)) + 1
+_DAY_MS = 24 * _UNITS["h"]
 
 
 def milliseconds(text: str | int) -> int:
@@ -23,7 +28,22 @@ def milliseconds(text: str | int) -> int:
     parsed = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
     if parsed is None:
         raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m or 1h")
-    return round(float(parsed[1]) * _UNITS[parsed[2] or "s"])
+    value = float(parsed[1]) * _UNITS[parsed[2] or "s"]
+    if value > limits.DURATION_OPTION.size * _DAY_MS:
+        raise typer.BadParameter(limits.DURATION_OPTION.too_large)
+    return round(value)
+
+
+def in_range(number: Any) -> Any:
+    """Return a number if it is finite and fits into 64 bits, like the numbers in requests."""
+    if not abs(number) < 2**64:  # written so that NaN fails too
+        raise typer.BadParameter("expected a finite number below 2^64")
+    return number
+
+
+def whole_number(digits: str) -> int:
+    """Convert decimal digits. `int` raises ValueError for thousands of them."""
+    return int(in_range(int(digits.lstrip("0")[:_MAX_DIGITS] or 0)))
 
 
 def duration(help: str, *names: str, default: str | bool = False) -> Any:
@@ -46,25 +66,25 @@ def parse_fence(text: str) -> Fence:
     name, colon, token = text.rpartition(":")
     if not colon or not name or not token.isascii() or not token.isdigit():
         raise typer.BadParameter(f"{text!r} is not NAME:TOKEN, a lock's name and the number from COORD_LOCK_TOKEN")
-    return Fence(name, int(token))
+    return Fence(name, whole_number(token))
 
 
-def read_bytes(value: str) -> bytes:
+def read_bytes(value: str, limit: Limit = limits.COMMAND_INPUT) -> bytes:
     """Return the bytes of standard input for `-` and `@-`, of a file for `@PATH`, or the text."""
     try:
         if value in ("-", "@-"):
-            return sys.stdin.buffer.read()
-        return Path(value[1:]).read_bytes() if value.startswith("@") else value.encode("utf-8", "surrogateescape")
+            return read_stream(sys.stdin.buffer, limit, "-")
+        return read_file(Path(value[1:]), limit) if value.startswith("@") else value.encode("utf-8", "surrogateescape")
     except (OSError, ValueError) as error:
         raise _unreadable(value, error) from error
 
 
-def read_text(value: str) -> str:
+def read_text(value: str, limit: Limit = limits.COMMAND_INPUT) -> str:
     """Return the text that an argument stands for, as `read_bytes` does."""
     if value != "-" and not value.startswith("@"):
         return value
     try:
-        return decode_text(read_bytes(value))
+        return decode_text(read_bytes(value, limit))
     except UnicodeDecodeError as error:
         raise _unreadable(value, "it is not UTF-8; save it as UTF-8") from error
 
@@ -80,7 +100,8 @@ def read_document(value: str) -> str:
 
 def _unreadable(value: str, reason: object) -> typer.BadParameter:
     shown = reason.strerror if isinstance(reason, OSError) else reason
-    return typer.BadParameter(f"{value.removeprefix('@')} can't be read: {shown}")
+    name = "standard input" if value in ("-", "@-") else value.removeprefix("@")
+    return typer.BadParameter(f"{name} can't be read: {shown}")
 
 
 def about_file(value: str) -> str:

@@ -1,6 +1,6 @@
 """Parse JSON, TOML and YAML into a `Tree`, keeping each number, date and boolean as it was written.
 
-Each parser raises ValueError, with the line where it is known, or RecursionError.
+Each parser raises ValueError, with the line where it is known.
 """
 
 import json
@@ -9,7 +9,9 @@ import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from coordd.settings.config import describe_toml_error
+from coordd import limits
+from coordd.limits.nesting import check_json
+from coordd.settings.config import parse_toml
 from coordd.settings.hcl import describe_json_error
 from coordd_cli.sync.tree import Bare, Tree, unique_table
 
@@ -24,6 +26,7 @@ _TOML_TOKEN = re.compile(
 
 
 def _parse_json(text: str) -> Tree:
+    check_json(text, limits.SYNC_FILE)
     try:
         document = json.loads(
             text, object_pairs_hook=unique_table, parse_int=Bare, parse_float=Bare, parse_constant=Bare
@@ -43,10 +46,7 @@ def _with_bare_constants(value: Any) -> Tree:
 
 
 def _parse_toml(text: str) -> Tree:
-    try:
-        tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ValueError(describe_toml_error(error, text)) from error
+    parse_toml(text, limits.SYNC_FILE)
     masked, originals = _mask_bare_values(text)
     return tomllib.loads(masked, parse_float=originals.__getitem__)
 

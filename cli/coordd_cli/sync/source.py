@@ -5,15 +5,15 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from coordd import limits
 from coordd.errors import ConfigError
+from coordd.limits.limit import Limit
+from coordd.limits.nesting import check_depth
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.settings.config import read_bytes, read_text
 from coordd_cli.render import shortened
 from coordd_cli.sync.formats import FORMATS
-from coordd_cli.sync.tree import MAX_DEPTH, TOO_DEEP, leaves
-
-MAX_ENTRIES = 100_000
-MAX_SOURCE_BYTES = 64 << 20
+from coordd_cli.sync.tree import leaves
 
 
 def read_source(path: Path) -> dict[str, bytes]:
@@ -28,8 +28,8 @@ def read_source(path: Path) -> dict[str, bytes]:
                 raise ValueError(f"duplicate key {key!r}")
             if len(value) > MAX_VALUE_BYTES:
                 raise ValueError(f"the value of {shortened(key)} exceeds {MAX_VALUE_BYTES >> 10} KiB")
-            if size > MAX_SOURCE_BYTES or len(values) >= MAX_ENTRIES:
-                raise ValueError(f"exceeds {MAX_ENTRIES} keys or {MAX_SOURCE_BYTES >> 20} MiB; sync it in parts")
+            _require_within(size, limits.SYNC_BYTES)
+            _require_within(len(values) + 1, limits.SYNC_ENTRIES)
             values[key] = value
     except OSError as error:
         raise ConfigError(
@@ -38,16 +38,21 @@ def read_source(path: Path) -> dict[str, bytes]:
     except UnicodeEncodeError as error:
         # Without a cause, because `call.py` blames a UnicodeEncodeError on an argument.
         raise ConfigError(f"{path}: {shortened(error.object)} is not valid UTF-8") from None
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path}: {error if isinstance(error, ValueError) else TOO_DEEP}") from error
+    except ValueError as error:
+        raise ConfigError(f"{path}: {error}") from error
     return values
+
+
+def _require_within(amount: int, limit: Limit) -> None:
+    if amount > limit.size:
+        raise ValueError(f"{limit.too_large}; sync it in parts")
 
 
 def _document(path: Path) -> Iterator[tuple[str, bytes]]:
     if path.suffix.lower() not in FORMATS:
         raise ValueError(f"expected a directory, or a file that ends in one of {', '.join(FORMATS)}")
     name, parse = FORMATS[path.suffix.lower()]
-    text = read_text(path, name)
+    text = read_text(path, name, limit=limits.SYNC_FILE)
     tree = parse(text) if text.strip() else {}
     if isinstance(tree, list):
         raise ValueError("the top level is a list, not keys with values; `kv import` reads the output of `kv export`")
@@ -80,12 +85,10 @@ class _Directory:
         real = os.path.realpath(directory)
         if real in ancestors:
             raise ConfigError(f"{directory}: symbolic links form a loop")
-        if len(ancestors) >= MAX_DEPTH:
-            raise ValueError(TOO_DEEP)
+        check_depth(len(ancestors) + 1, limits.SYNC_ENTRIES)
         for path in sorted(path for path in directory.iterdir() if not path.name.startswith(".")):
             self._entries += 1
-            if self._entries > MAX_ENTRIES:
-                raise ValueError(f"exceeds {MAX_ENTRIES} files and directories; sync it in parts")
+            _require_within(self._entries, limits.SYNC_ENTRIES)
             if stat.S_ISLNK(path.lstat().st_mode):
                 self._check_link(path)
             status = path.stat()
@@ -96,7 +99,7 @@ class _Directory:
             elif status.st_size > MAX_VALUE_BYTES:
                 raise ConfigError(f"{path}: has {status.st_size} bytes; a value has at most {MAX_VALUE_BYTES}")
             else:
-                yield path.relative_to(self._root).as_posix(), read_bytes(path, MAX_VALUE_BYTES)
+                yield path.relative_to(self._root).as_posix(), read_bytes(path, limits.COMMAND_INPUT)
 
     def _check_link(self, link: Path) -> None:
         target = self._targets[link] = Path(os.path.realpath(link))

@@ -8,8 +8,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
-MAX_DEPTH = 64
-TOO_DEEP = f"nesting exceeds {MAX_DEPTH} levels"
+from coordd import limits
+from coordd.limits.nesting import check_depth
+
 _JSON_LITERAL = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 
 
@@ -33,20 +34,23 @@ def unique_table(pairs: Iterable[tuple[str, Tree]]) -> dict[str, Tree]:
 def leaves(table: dict[str, Tree], path: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
     """Yield the key and value of everything but tables. A list is one value, in JSON, so a list
     that shrinks leaves no stale keys. Raises: ValueError."""
-    if len(path) >= MAX_DEPTH:
-        raise ValueError(TOO_DEEP)
+    check_depth(len(path) + 1, limits.SYNC_FILE)
     for name, value in table.items():
         if isinstance(value, dict):
             yield from leaves(value, (*path, name))
         else:
-            yield "/".join((*path, name)), value if isinstance(value, str) else _as_json(value)
+            yield "/".join((*path, name)), value if isinstance(value, str) else _as_json(value, len(path) + 2)
 
 
-def _as_json(value: Tree) -> str:
+def _as_json(value: Tree, depth: int) -> str:
+    if not isinstance(value, str):
+        check_depth(depth, limits.SYNC_FILE)  # YAML's aliases nest deeper than their text
     if isinstance(value, list):
-        return f"[{','.join(map(_as_json, value))}]"
+        return f"[{','.join(_as_json(item, depth + 1) for item in value)}]"
     if isinstance(value, dict):
-        members = (f"{json.dumps(name, ensure_ascii=False)}:{_as_json(item)}" for name, item in value.items())
+        members = (
+            f"{json.dumps(name, ensure_ascii=False)}:{_as_json(item, depth + 1)}" for name, item in value.items()
+        )
         return f"{{{','.join(members)}}}"
     if isinstance(value, Bare) and _JSON_LITERAL.fullmatch(value):
         return value

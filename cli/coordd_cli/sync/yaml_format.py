@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import yaml
 
+from coordd import limits
 from coordd.settings.confusables import explain_character
-from coordd_cli.sync.tree import MAX_DEPTH, TOO_DEEP, Bare, Tree
+from coordd_cli.sync.tree import Bare, Tree
 
-MAX_ALIAS_SIZE = 16 << 20
-"""How many characters all aliases may expand to. Each node counts as `_NODE_SIZE` more."""
 _NODE_SIZE = 16
+"""What each node adds to the size of an alias, besides its characters."""
 _STANDARD = "tag:yaml.org,2002:"
 _STRING_TAGS = ("!", f"{_STANDARD}str")
 _TAGS = {
@@ -104,8 +104,8 @@ class _Builder:
         if isinstance(event, yaml.AliasEvent):
             return self._alias(event)
         assert isinstance(event, yaml.ScalarEvent | yaml.CollectionStartEvent)
-        if depth > MAX_DEPTH:
-            raise _error(event, TOO_DEEP)
+        if depth > limits.SYNC_FILE.depth:
+            raise _error(event, limits.SYNC_FILE.too_deep)
         if event.tag not in _TAGS:
             tag = str(event.tag).replace(_STANDARD, "!!")
             raise _error(event, f"unsupported tag {tag}; quote the value if the tag is part of it")
@@ -133,8 +133,8 @@ class _Builder:
         value, size = self._anchors[event.anchor]
         self._size += size
         self._alias_size += size
-        if self._alias_size > MAX_ALIAS_SIZE:
-            raise _error(event, f"aliases expand to more than {MAX_ALIAS_SIZE >> 20} MiB")
+        if self._alias_size > limits.SYNC_ALIASES.size:
+            raise _error(event, f"aliases expand to more than {limits.SYNC_ALIASES.amount}")
         return value
 
     def _mapping(self, depth: int) -> dict[str, Tree]:

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, get_args
 import jinja2
 from jinja2.loaders import split_template_path
 
+from coordd import limits
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages import query as q
 from coordd.messages.command import CheckStatus
@@ -30,6 +31,7 @@ from coordd.services.server_instances import SERVERS
 from coordd.settings.config import decode_text, read_bytes, read_text
 from coordd_cli.documents import Document
 from coordd_cli.watching.changes import items_of
+from coordd_cli.watching.jinja_limits import apply_limits, join_output
 from coordd_cli.watching.remote import AnyQuery
 from coordd_cli.watching.topology import ServerInstances
 
@@ -37,8 +39,6 @@ Lookup = Callable[[AnyQuery], QueryResult | None]
 """Returns the result of a query, or None if it has not arrived yet."""
 
 
-_MAX_BYTES = 16 * 1024 * 1024
-"""Largest file that a template may include."""
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _STATES = ("any", *get_args(CheckStatus))
 
@@ -86,6 +86,7 @@ class Template:
             trim_blocks=True,
             lstrip_blocks=True,
         )
+        apply_limits(environment)
         try:
             self._template = environment.get_template(path.name)
         except jinja2.TemplateNotFound as error:
@@ -93,10 +94,21 @@ class Template:
         except jinja2.TemplateSyntaxError as error:
             hint = "; --consul reads those of consul-template" if path.suffix == ".ctmpl" else ""
             raise ConfigError(f"{error.filename or path}, line {error.lineno}: {error.message}{hint}") from error
+        except (RecursionError, SyntaxError, MemoryError, ValueError) as error:  # from Python's compiler
+            raise ConfigError(f"{path}: {_describe_error(error)}") from error
 
     def render(self, lookup: Lookup) -> Rendering:
         dependencies = _Dependencies(lookup)
-        return dependencies.rendering(self._path, lambda: self._template.render(_Functions(dependencies).table()))
+        return dependencies.rendering(
+            self._path, lambda: join_output(self._template.generate(_Functions(dependencies).table()))
+        )
+
+
+def _describe_error(error: Exception) -> str:
+    """Jinja compiles a template to Python, whose limits on nesting depend on its version."""
+    if isinstance(error, RecursionError | SyntaxError):
+        return "nesting is too deep: use fewer nested blocks, brackets, includes or elif branches"
+    return "it is too large, or its nesting is too deep" if isinstance(error, MemoryError) else str(error)
 
 
 def _load(directory: Path, name: str) -> tuple[str, str, Callable[[], bool]] | None:
@@ -105,7 +117,7 @@ def _load(directory: Path, name: str) -> tuple[str, str, Callable[[], bool]] | N
     before = stamp(path)
     if before is None:
         return None
-    return read_text(path, "text"), str(path), lambda: stamp(path) == before
+    return read_text(path, "text", limit=limits.TEMPLATE), str(path), lambda: stamp(path) == before
 
 
 class ConsulTemplate:
@@ -119,7 +131,7 @@ class ConsulTemplate:
         self._path = path
         self._about_agent = about_agent
         try:
-            self._parsed = parse(read_text(path, "text"))
+            self._parsed = parse(read_text(path, "text", limit=limits.TEMPLATE))
             require_known(self._parsed.functions)
         except TemplateError as error:
             raise ConfigError(f"{path}, {error}") from error
@@ -150,7 +162,7 @@ class _Dependencies:
         """Return a file's content as UTF-8 without a byte order mark. Raises: ConfigError."""
         path = Path(name)
         self.files.setdefault(path, stamp(path))
-        content = read_bytes(path, _MAX_BYTES)
+        content = read_bytes(path, limits.TEMPLATE_INCLUDE)
         with suppress(UnicodeDecodeError):
             return decode_text(content).encode() if content.startswith(_MARKS) else content
         return content
@@ -160,7 +172,7 @@ class _Dependencies:
         try:
             text = render()
         except Exception as error:  # a template may call any method of any value
-            fault = f"{path} can't be rendered: {error}"
+            fault = f"{path} can't be rendered: {_describe_error(error)}"
         return Rendering(text, frozenset(self.queries), self.whole, fault, self.files)
 
 

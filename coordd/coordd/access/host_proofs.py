@@ -8,6 +8,9 @@ the publicly readable **mark**.
 from hashlib import sha256
 from pathlib import Path
 
+from coordd import limits
+from coordd.limits.reader import read_file
+
 FIELD = "host_marks"
 """The node extension field that holds the host's marks, separated by spaces."""
 SOURCES = (Path("/etc/machine-id"), Path("/proc/sys/kernel/random/boot_id"))
@@ -19,7 +22,7 @@ def proofs_of_host(sources: tuple[Path, ...] = SOURCES) -> tuple[str, ...]:
     proofs = []
     for path in sources:
         try:
-            text = path.read_text("ascii").strip()
+            text = read_file(path, limits.CREDENTIAL_FILE).decode("ascii").strip()
         except (OSError, UnicodeDecodeError):
             continue
         if len(text) >= _MIN_LENGTH and len(set(text)) > 2:  # an image may have an empty or invalid id

@@ -4,12 +4,14 @@ output."""
 import re
 from pathlib import Path
 
+from coordd import limits
 from coordd.errors import ConfigError
+from coordd.limits.reader import read_file
 from coordd.settings.config import decode_text
 
-_MAX_BYTES = 64 * 1024
 _NAMED = re.compile(
-    r"""(?:^|[{,])[\s"']*(?:export\ +)?(?:secret|secretid|coord_token|consul_http_token)["']?[\ \t]*[:=\ \t][\ \t]*([^\s,}]+)""",
+    r"""(?:^|[{,]) (?:[^\S\n]|["']|(?!))*+ (?:export\ +)? (?:secret|secretid|coord_token|consul_http_token) ["']?
+    (?: [\ \t]*+[:=][\ \t]*+ | [\ \t]++ ) ([^\s,}]+)""",
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )
 """Matches the secret in the output of `acl token create`, as a table or JSON, from coordd or
@@ -20,8 +22,7 @@ _AROUND = "\"',;"
 def read_secret(path: Path, named: str) -> str:
     """Return the secret in a file. `named` is what errors call the file. Raises: ConfigError."""
     try:
-        with path.open("rb") as file:
-            text = decode_text(file.read(_MAX_BYTES))
+        text = decode_text(read_file(path, limits.CREDENTIAL_FILE))
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a text file"
         raise ConfigError(f"{named} can't be read: {reason}") from error

@@ -24,32 +24,37 @@ import shutil
 import struct
 import tarfile
 import tempfile
-import zlib
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack
 from dataclasses import dataclass
+from itertools import chain
 from typing import IO, Annotated, Any, NamedTuple, cast
 
 import msgspec
 
+from coordd import limits
+from coordd.backups.tar_stream import GZIP_MAGIC, UNREADABLE, Budget, Member, TarStream
 from coordd.errors import InvalidError, NotFoundError
+from coordd.limits.limit import Limit
+from coordd.limits.nesting import LimitError, check_json
 from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, Portion
 from coordd.messages.groups import Groups
 from coordd.messages.timeline import BringPast
+from coordd.messages.value_count import has_too_many_values
 from coordd.state.backups.archived_rows import deletes_its_keys, past, require_readable
 
 FORMAT = "coordd-1"
 FORMAT_WITH_GROUPS = "coordd-2"
 """The format of a file whose `state.bin` includes archives of groups."""
-MAX_BYTES = 16 * 1024**3
-"""Maximum size of the unpacked state. A small file may claim a huge one."""
-_META_BYTES = 512 * 1024
 _PIECE = 1024 * 1024
 _LENGTH = struct.Struct(">I")
 ETCD_BLOCK_BYTES, DIGEST_BYTES = 512, 32
+_VALUES_PER_TABLE = 64
+"""Decoding a chunk or a table in it takes about as long as this many values."""
 _LEVEL = 1
-"""gzip level. Level 6 would be a tenth smaller, and take twice as long."""
+"""gzip level. Level 6 would be a tenth smaller, and take twice as long. It could also exceed
+`limits.BACKUP_EXPANSION`."""
 
 
 class GroupArchive(msgspec.Struct, frozen=True, rename="pascal"):
@@ -219,7 +224,7 @@ def _without_digest(source: IO[bytes]) -> IO[bytes]:
     """Return a view of the archive in a file from `append_digest`, and any other file as it is."""
     position, size = source.tell(), source.seek(0, io.SEEK_END) - DIGEST_BYTES
     source.seek(max(0, size - len(_SEAL_END)))
-    tail = source.read()
+    tail = source.read(len(_SEAL_END) + DIGEST_BYTES)
     source.seek(position)
     has_digest = not size % ETCD_BLOCK_BYTES and tail.startswith(_SEAL_END) and not tail.endswith(_SEAL_END)
     return cast(IO[bytes], _Head(source, size)) if has_digest else source
@@ -305,6 +310,10 @@ class Archive:
 
         return past(rows_of)
 
+    def extract(self, extent: range) -> IO[bytes]:
+        """Copy a part of `state.bin` to a temporary file."""
+        return _extract(_pieces(self._state, extent))
+
     def _read(self, begin: int, end: int) -> Iterator[bytes]:
         while begin < end:
             self._state.seek(begin)  # another iterator may be reading the same file
@@ -354,58 +363,65 @@ class Archive:
         return ((key.key, key.value) for key in self.keys())
 
 
-def read(source: IO[bytes], spool: IO[bytes]) -> Archive:
+def new_budget(total: Limit | None = None) -> Budget:
+    """Return the budget for reading one backup file. `total` limits the sum of its archives."""
+    return Budget(total, limits.BACKUP_EXPANSION)
+
+
+def read(source: IO[bytes], spool: IO[bytes], budget: Budget | None = None) -> Archive:
     """Unpack an archive into `spool` and verify all of it. Raises: InvalidError, with Consul's text
     where Consul has one."""
     packed = _without_digest(source)
     try:
-        sums, meta_text, size = _unpack(packed, spool)
-    except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
+        archive = _unpack(packed, spool, budget or new_budget())
+    except UNREADABLE as error:
         raise InvalidError(f"failed to read snapshot file: {error}") from error
-    digests = {"meta.json": hashlib.sha256(meta_text).hexdigest(), "state.bin": _sum_of(spool)}
-    for name, digest in digests.items():
-        if f"{digest}  {name}" not in sums.splitlines():
-            raise InvalidError(f'failed checking integrity of snapshot: hash check failed for "{name}"')
-    try:
-        meta = msgspec.json.decode(meta_text, type=Meta)
-    except msgspec.DecodeError as error:
-        raise InvalidError(f"meta.json of the snapshot can't be read: {error}") from error
-    if meta.format not in (FORMAT, FORMAT_WITH_GROUPS):
-        raise InvalidError(
-            "unknown snapshot format: not coordd's, or from a later version; for Consul's use `coordctl import consul --from FILE`"
-        )
-    if meta.state_size != size:
-        raise InvalidError("the snapshot is truncated")
     _check_seal(packed)
-    if packed is not source and bytes.fromhex(_sum_of(packed)) != source.read():
+    if packed is not source and bytes.fromhex(_sum_of(packed)) != source.read(DIGEST_BYTES):
         raise InvalidError("failed checking integrity of snapshot: the file does not match its SHA-256")
-    return Archive(meta, spool, _check_chunks(Archive(meta, spool)))
+    return archive
 
 
 def read_meta(source: IO[bytes]) -> Meta:
     """Return an archive's metadata without verifying it. Raises: InvalidError."""
     try:
-        with (
-            gzip.GzipFile(fileobj=_without_digest(source), mode="rb") as unpacked,
-            closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
-        ):
-            first = tar.next()
-            content = tar.extractfile(first) if first is not None and first.name == "meta.json" else None
-            return msgspec.json.decode(content.read(_META_BYTES) if content is not None else b"", type=Meta)
-    except (tarfile.TarError, zlib.error, EOFError, OSError, msgspec.DecodeError) as error:
+        tar = TarStream(_without_digest(source), new_budget())
+        first = next(tar.members(), None)
+        return _decode_meta(_read_small(tar, first) if first is not None and first.name == "meta.json" else b"")
+    except UNREADABLE as error:
         raise InvalidError(f"failed to read snapshot file: {error}") from error
 
 
-def archive_of(backup: IO[bytes], group: str = "") -> IO[bytes]:
-    """Return the root cluster's archive from a backup, or a group's. Raises: InvalidError,
-    NotFoundError if the backup lacks the group."""
+def _read_small(tar: TarStream, member: Member) -> bytes:
+    if member.size > limits.BACKUP_METADATA.size:
+        raise LimitError(limits.BACKUP_METADATA.too_large)
+    return tar.read(member.size)
+
+
+def _decode_meta(text: bytes) -> Meta:
+    check_json(text, limits.BACKUP_METADATA)
+    try:
+        meta = msgspec.json.decode(text, type=Meta)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidError(f"meta.json of the snapshot can't be read: {error}") from error
+    if len(meta.groups) > limits.BACKUP_GROUPS.size:
+        raise LimitError(limits.BACKUP_GROUPS.too_large)
+    return meta
+
+
+def archive_of(backup: IO[bytes], group: str = "", root: Archive | None = None) -> IO[bytes]:
+    """Return the root cluster's archive from a backup, or a group's. With the `root` archive, the
+    backup is not unpacked again. Raises: InvalidError, NotFoundError if the backup lacks the group."""
     meta = _root_meta(backup, group)
     if meta.format == FORMAT_WITH_GROUPS:
-        return _extract_from_state(backup, _extent(meta, meta.state_size, group)) if group else backup
+        if not group:
+            return backup
+        extent = _extent(meta, meta.state_size, group)
+        return _extract_from_state(backup, extent) if root is None else root.extract(extent)
     size = backup.seek(0, io.SEEK_END)
     extent = _extent(meta, size, group)
     backup.seek(extent.start)
-    return backup if len(extent) == size else _extract(backup, len(extent))
+    return backup if len(extent) == size else _extract(_pieces(backup, extent))
 
 
 def meta_of(backup: IO[bytes], group: str = "") -> Meta:
@@ -435,7 +451,7 @@ def _extent(meta: Meta, end: int, group: str) -> range:
     extents = {}
     for archive in reversed(meta.groups):
         extents[archive.name], end = range(end - archive.size, end), end - archive.size
-    if end < 0:
+    if end < 0 or meta.state_size >= 2**63:
         raise InvalidError("the snapshot is truncated")
     if group and not extents.get(group):
         raise NotFoundError(f"the backup has no keys of the group {group}")
@@ -445,69 +461,131 @@ def _extent(meta: Meta, end: int, group: str) -> range:
 def _extract_from_state(backup: IO[bytes], extent: range) -> IO[bytes]:
     """Copy a part of `state.bin` to a temporary file. Raises: InvalidError."""
     try:
-        with (
-            gzip.GzipFile(fileobj=_without_digest(backup), mode="rb") as unpacked,
-            closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
-        ):
-            state = next((tar.extractfile(member) for member in tar if member.name == "state.bin"), None)
-            if state is None:
-                raise InvalidError("the snapshot is incomplete")
-            for offset in range(0, min(extent.start, MAX_BYTES), _PIECE):
-                state.read(min(_PIECE, extent.start - offset))
-            return _extract(state, len(extent))
-    except (tarfile.TarError, zlib.error, EOFError, OSError) as error:
+        tar = TarStream(_without_digest(backup), new_budget(limits.BACKUP))
+        state = next((member for member in tar.members() if member.name == "state.bin"), None)
+        if state is None or state.size < extent.stop:
+            raise InvalidError("the snapshot is incomplete")
+        tar.skip(extent.start)
+        return _extract(tar.pieces(len(extent)))
+    except UNREADABLE as error:
         raise InvalidError(f"failed to read snapshot file: {error}") from error
 
 
-def _extract(source: IO[bytes], size: int) -> IO[bytes]:
-    """Copy the next bytes to a temporary file."""
-    file = tempfile.TemporaryFile()  # noqa: SIM115  the caller closes it
-    while piece := source.read(min(size, _PIECE)):
-        file.write(piece)
-        size -= len(piece)
-    file.seek(0)
+def _pieces(file: IO[bytes], extent: range) -> Iterator[bytes]:
+    file.seek(extent.start)
+    for offset in extent[::_PIECE]:
+        yield file.read(min(_PIECE, extent.stop - offset))
+
+
+def _extract(pieces: Iterator[bytes]) -> IO[bytes]:
+    """Return a temporary file with this content, which the caller closes."""
+    with ExitStack() as stack:
+        file = stack.enter_context(tempfile.TemporaryFile())
+        file.writelines(pieces)
+        file.seek(0)
+        stack.pop_all()
     return file
 
 
-def _unpack(source: IO[bytes], spool: IO[bytes]) -> tuple[str, bytes, int]:
-    """Unpack the files. Returns the checksums, meta.json, and the size of the state in the spool."""
-    start = source.read(2)
-    if start != b"\x1f\x8b":
+def _unpack(source: IO[bytes], spool: IO[bytes], budget: Budget) -> Archive:
+    """Unpack the state into the spool, and verify it. Raises: InvalidError, UNREADABLE."""
+    if (start := source.read(len(GZIP_MAGIC))) != GZIP_MAGIC:
         raise InvalidError(f"failed to decompress snapshot: {'gzip: invalid header' if start else 'EOF'}")
     source.seek(0)
+    tar = TarStream(source, budget)
     parts: dict[str, bytes] = {}
-    size = -1
-    with (
-        gzip.GzipFile(fileobj=source, mode="rb") as unpacked,
-        closing(tarfile.open(fileobj=unpacked, mode="r|")) as tar,
-    ):
-        for member in tar:
-            content = tar.extractfile(member)
-            if content is None or member.name in parts or member.size > MAX_BYTES:
-                raise InvalidError(f'unexpected file "{member.name[:64]}" in snapshot')
-            if member.name == "state.bin":
-                size = _copy(content, spool)
-                parts[member.name] = b""
-            elif member.name in ("meta.json", "SHA256SUMS") and member.size <= _META_BYTES:
-                parts[member.name] = content.read()
-            else:
-                raise InvalidError(f'unexpected file "{member.name[:64]}" in snapshot')
-        while unpacked.read(_PIECE):  # read to the end, because gzip verifies its checksum there
-            pass
-    if len(parts) < 3:
+    state: _State | None = None
+    for member in tar.members():
+        if member.is_file and member.name == "state.bin" and "meta.json" in parts and state is None:
+            state = _State(_decode_meta(parts["meta.json"]), spool, budget)
+            state.unpack(tar, member.size)
+        elif member.is_file and member.name in ("meta.json", "SHA256SUMS") and member.name not in parts:
+            parts[member.name] = _read_small(tar, member)
+        else:
+            raise InvalidError(f'unexpected file "{member.name[:64]}" in snapshot')
+    tar.finish()
+    if state is None or "SHA256SUMS" not in parts:
         raise InvalidError("the snapshot is incomplete")
-    return parts["SHA256SUMS"].decode("ascii", "replace"), parts["meta.json"], size
+    sums = parts["SHA256SUMS"].decode("ascii", "replace").splitlines()
+    for name, digest in {"meta.json": hashlib.sha256(parts["meta.json"]), "state.bin": state.sha256}.items():
+        if f"{digest.hexdigest()}  {name}" not in sums:
+            raise InvalidError(f'failed checking integrity of snapshot: hash check failed for "{name}"')
+    return state.archive()
 
 
-def _copy(content: IO[bytes], spool: IO[bytes]) -> int:
-    size = 0
-    while piece := content.read(_PIECE):
-        spool.write(piece)
-        size += len(piece)
-    return size
+class _State:
+    """Unpacks `state.bin`. Each chunk is verified as it arrives, so that junk is refused at once."""
+
+    def __init__(self, meta: Meta, spool: IO[bytes], budget: Budget) -> None:
+        self._meta, self._spool, self._budget = meta, spool, budget
+        self._out = _Hashed(spool)
+        self.sha256 = self._out.sha256
+        self._rows: dict[str, int] = {}
+        self._holders: set[str] = set()
+        self._sessions: set[str] = set()
+
+    def unpack(self, tar: TarStream, size: int) -> None:
+        meta = self._meta
+        if size > limits.BACKUP.size:
+            raise LimitError(limits.BACKUP.too_large)
+        if meta.format not in (FORMAT, FORMAT_WITH_GROUPS):
+            raise InvalidError(
+                "unknown snapshot format: not coordd's, or from a later version;"
+                " for Consul's use `coordctl import consul --from FILE`"
+            )
+        if meta.state_size != size or not 0 <= meta.others <= meta.size:
+            raise InvalidError("the snapshot is truncated")
+        try:
+            for chunk in self._chunks(tar, meta.size - meta.others):
+                self._check_rows(chunk)
+            for _ in self._chunks(tar, meta.others):
+                pass
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, TypeError) as error:
+            raise InvalidError(f"state.bin of the snapshot can't be read: {error}") from error
+        for piece in tar.pieces(size - meta.size):
+            self._out.write(piece)
+
+    def archive(self) -> Archive:
+        if self._rows != self._meta.rows:
+            raise InvalidError("the snapshot's row counts differ from its metadata")
+        return Archive(self._meta, self._spool, frozenset(self._holders - self._sessions))
+
+    def _chunks(self, tar: TarStream, left: int) -> Iterator[Portion]:
+        """Copy the next bytes to the spool, and yield their chunks."""
+        while left:
+            (length,) = _LENGTH.unpack(head := tar.read(_LENGTH.size))
+            if length > limits.BACKUP_CHUNK.size:
+                raise LimitError(limits.BACKUP_CHUNK.too_large)
+            if (left := left - len(head) - length) < 0:
+                raise InvalidError("the snapshot is truncated")
+            self._out.write(head + (content := tar.read(length)))
+            if has_too_many_values(content, limits.BACKUP_CHUNK_VALUES.size):
+                raise LimitError(limits.BACKUP_CHUNK_VALUES.too_large)
+            chunk = _chunk(content)
+            self._budget.add_values(_count_values(chunk, length))
+            yield chunk
+
+    def _check_rows(self, chunk: Portion) -> None:
+        """Verify the rows, unless they are of a later feature level, whose format is unknown."""
+        if self._meta.feature_level <= levels.SUPPORTED:
+            require_readable(chunk)
+        for table, rows in chunk:
+            self._rows[table] = self._rows.get(table, 0) + len(rows)
+            if table == "kv":
+                self._holders.update(filter(None, map(_holder, rows)))
+            elif table == "sessions":
+                self._sessions.update(str(row[0]) for row in rows if row)
 
 
-def _sum_of(file: IO[bytes], size: int = MAX_BYTES) -> str:
+def _count_values(chunk: Portion, length: int) -> int:
+    """Return about how many values a chunk of this length has. Columns are scalars; if they are
+    not, the length is an upper bound."""
+    rows = [row for _, table_rows in chunk for row in table_rows]
+    is_flat = {list, dict}.isdisjoint(map(type, chain.from_iterable(rows)))
+    return _VALUES_PER_TABLE * (1 + len(chunk)) + (len(rows) + sum(map(len, rows)) if is_flat else length)
+
+
+def _sum_of(file: IO[bytes], size: int = 2**63) -> str:
     """Return the SHA-256 of the first `size` bytes."""
     file.seek(0)
     total = hashlib.sha256()
@@ -518,34 +596,10 @@ def _sum_of(file: IO[bytes], size: int = MAX_BYTES) -> str:
 
 
 def _check_seal(source: IO[bytes]) -> None:
-    packed = source.seek(0, io.SEEK_END) - _SEAL_BYTES
+    packed = max(0, source.seek(0, io.SEEK_END) - _SEAL_BYTES)
     digest = _sum_of(source, packed)
-    if source.read() != _seal(digest):
+    if source.read(_SEAL_BYTES) != _seal(digest):
         raise InvalidError("failed checking integrity of snapshot: the file is damaged")
-
-
-def _check_chunks(archive: Archive) -> frozenset[str]:
-    """Verify the rows, unless they are of a later feature level, whose format is unknown. Return
-    the sessions that hold keys but are missing. Raises: InvalidError."""
-    known = archive.meta.feature_level <= levels.SUPPORTED
-    rows: dict[str, int] = {}
-    holders: set[str] = set()
-    sessions: set[str] = set()
-    try:
-        for chunk in map(_chunk, archive.chunks()):
-            if known:
-                require_readable(chunk)
-            for table, table_rows in chunk:
-                rows[table] = rows.get(table, 0) + len(table_rows)
-                if table == "kv":
-                    holders.update(filter(None, map(_holder, table_rows)))
-                elif table == "sessions":
-                    sessions.update(str(row[0]) for row in table_rows if row)
-    except (msgspec.DecodeError, struct.error) as error:
-        raise InvalidError(f"state.bin of the snapshot can't be read: {error}") from error
-    if rows != archive.meta.rows:
-        raise InvalidError("the snapshot's row counts differ from its metadata")
-    return frozenset(holders - sessions)
 
 
 def _holder(key: tuple[Any, ...]) -> str:

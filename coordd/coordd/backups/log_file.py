@@ -29,12 +29,13 @@ import zlib
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
-from typing import IO, NamedTuple, TypeAlias
+from typing import IO, Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import InvalidError
-from coordd.messages.entry import COMMAND, decode_command
+from coordd.messages.entry import COMMAND, UNREADABLE, decode_command
 from coordd.types import Index, Term
 
 _FORMAT = "coordd-log-1"
@@ -44,7 +45,6 @@ before it."""
 _MARK = struct.Struct(">QQ")
 """The content of `NAME.complete`, before its CRC-32: the last index, and the time."""
 _LENGTH_BYTES = 4
-_MAX_BYTES = 64 * 1024 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
 Entries: TypeAlias = Sequence[tuple[Term, bytes]]
@@ -62,7 +62,7 @@ class Start(msgspec.Struct, frozen=True):
 
 class _Batch(msgspec.Struct, frozen=True, array_like=True):
     lag: int
-    entries: tuple[tuple[Term, bytes], ...]
+    entries: Annotated[tuple[tuple[Term, bytes], ...], msgspec.Meta(min_length=1)]
 
 
 class LoggedEntry(NamedTuple):
@@ -74,7 +74,7 @@ class LoggedEntry(NamedTuple):
 
 
 _start = msgspec.msgpack.Decoder(Start).decode
-_decode_batch = msgspec.msgpack.Decoder(_Batch).decode
+_batch = msgspec.msgpack.Decoder(_Batch).decode
 
 
 def log_of(backup: Path, group: str = "") -> Path:
@@ -91,7 +91,8 @@ def complete_until(log: Path, last: Index) -> int:
     """Return the time before which nothing was written after the log's last entry, or 0 if that is
     unknown. Raises: OSError."""
     try:
-        content = mark_of(log).read_bytes()
+        with mark_of(log).open("rb") as file:
+            content = file.read(_MARK.size + _LENGTH_BYTES + 1)
     except FileNotFoundError:
         return 0
     index, time = _MARK.unpack(content[: _MARK.size].ljust(_MARK.size))
@@ -131,7 +132,7 @@ class BackupLog:
         self._chain, end = b"", 0
         for number, (record, chain) in enumerate(_records(self._file, self.path)):
             if number:
-                entries = _decode_batch(record).entries
+                entries = _decode_batch(record, self.path).entries
                 self.index, self.term = self.index + len(entries), entries[-1][0]
             else:
                 stored = _decode_start(record, self.path)
@@ -209,7 +210,7 @@ def _batches(file: IO[bytes], path: Path) -> Iterator[tuple[Index, _Batch]]:
     index = 0
     for number, (record, _) in enumerate(_records(file, path)):
         if number:
-            batch = _decode_batch(record)
+            batch = _decode_batch(record, path)
             yield index + 1, batch
             index += len(batch.entries)
         else:
@@ -221,8 +222,10 @@ def _records(file: IO[bytes], path: Path) -> Iterator[tuple[bytes, bytes]]:
     chain = b""
     while len(head := file.read(_HEAD.size)) == _HEAD.size:
         length, check, expected = _HEAD.unpack(head)
-        if zlib.crc32(head[:_LENGTH_BYTES]) != check or length > _MAX_BYTES:
+        if zlib.crc32(head[:_LENGTH_BYTES]) != check:
             raise InvalidError(f"{path} is damaged")
+        if length > limits.BACKUP_LOG_RECORD.size:
+            raise InvalidError(f"{path} is damaged: {limits.BACKUP_LOG_RECORD.too_large}")
         record = file.read(length)
         if len(record) < length:
             return
@@ -236,10 +239,17 @@ def _chained(before: bytes, record: bytes) -> bytes:
     return blake2b(before + record, digest_size=16).digest()
 
 
+def _decode_batch(record: bytes, path: Path) -> _Batch:
+    try:
+        return _batch(record)
+    except UNREADABLE as error:
+        raise InvalidError(f"{path} is damaged") from error
+
+
 def _decode_start(record: bytes, path: Path) -> Start:
     try:
         start = _start(record)
-    except msgspec.DecodeError as error:
+    except UNREADABLE as error:
         raise InvalidError(f"{path} is not a backup log") from error
     if start.format != _FORMAT:
         raise InvalidError(f"{path} was written by a later version of coordd")

@@ -32,8 +32,10 @@ from coordd.backups.archive_file import (
     Meta,
     archive_of,
     groups_with_keys,
+    new_budget,
     read,
 )
+from coordd.backups.tar_stream import Budget
 from coordd.client import archives, request_types
 from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
@@ -46,6 +48,7 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
+from coordd.limits.limit import Limit
 from coordd.messages import levels
 from coordd.messages.archive import ArchiveInfo, FinishRestore, SaveRequest, StateChunk
 from coordd.messages.client import Consistency, Servers, ServersRequest
@@ -123,18 +126,22 @@ class Backup(NamedTuple):
             yield from (archived for archived in keys if owner(archived.key) == name)
 
 
-def read_backup(source: IO[bytes], stack: ExitStack) -> Backup:
-    """Unpack and verify a backup file. It is usable until `stack` closes. Raises: InvalidError."""
-    first = read_archive(source, stack)
-    names = [group.name for group in first.meta.groups if group.size]
-    return Backup(first, {name: read_archive(source, stack, name) for name in names})
+def read_backup(source: IO[bytes], stack: ExitStack, total: Limit | None = None) -> Backup:
+    """Unpack and verify a backup file. It is usable until `stack` closes. `total` limits the
+    unpacked size of all its archives. Raises: InvalidError."""
+    budget = new_budget(total)
+    first = read_archive(source, stack, budget=budget)
+    names = dict.fromkeys(group.name for group in first.meta.groups if group.size)
+    return Backup(first, {name: read_archive(source, stack, name, first, budget) for name in names})
 
 
-def read_archive(source: IO[bytes], stack: ExitStack, group: str = "") -> Archive:
+def read_archive(
+    source: IO[bytes], stack: ExitStack, group: str = "", root: Archive | None = None, budget: Budget | None = None
+) -> Archive:
     """Like `read_backup`, for the archive of one cluster."""
-    packed = archive_of(source, group)
+    packed = archive_of(source, group, root)
     try:
-        return read(packed, stack.enter_context(TemporaryFile()))
+        return read(packed, stack.enter_context(TemporaryFile()), budget)
     finally:
         if packed is not source:
             packed.close()

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
+from coordd import limits
 from coordd.client import request_types
 from coordd.client.calls import policy_of, require_forwardable
 from coordd.client.request_types import ClientRequest
@@ -29,6 +30,7 @@ from coordd.errors import (
     OutcomeUnknownError,
     TransportError,
 )
+from coordd.limits.reader import as_regular_file, read_file
 from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
@@ -65,16 +67,17 @@ class Tls:
         if not self.verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         elif self.ca_file or self.ca_dir:
-            _load(self.ca_file, context.load_verify_locations)
+            _load_pem(self.ca_file, context.load_verify_locations)
             for file in _files(self.ca_dir):
-                _load(file, context.load_verify_locations)
+                _load_pem(file, context.load_verify_locations)
         else:
             context.load_default_certs()
         if self.key_file and not self.cert_file:
             raise ConfigError(f"{self.key_file} is a client key, but no client certificate was given")
-        _load(self.key_file, Path.read_bytes)  # `load_cert_chain` would name the certificate in its error
+        # `load_cert_chain` would name the certificate in its error.
+        _load(self.key_file, lambda file: read_file(file, limits.CERTIFICATE_FILE))
         # Without a password, OpenSSL would ask for one on the terminal if the key is encrypted.
-        _load(self.cert_file, lambda file: context.load_cert_chain(file, self.key_file, password=""))
+        _load_pem(self.cert_file, lambda file: context.load_cert_chain(file, self.key_file, password=""))
         return context
 
 
@@ -159,6 +162,17 @@ def _files(directory: Path | None) -> list[Path]:
     files: list[Path] = []
     _load(directory, lambda path: files.extend(sorted(path.iterdir())))
     return files
+
+
+def _load_pem(path: Path | None, load: Callable[[Path], object]) -> None:
+    """Like `_load`, for a function of OpenSSL, which would read an endless file forever."""
+
+    def load_bounded(file: Path) -> None:
+        with as_regular_file(file, limits.CERTIFICATE_FILE) as regular:
+            read_file(regular, limits.CERTIFICATE_FILE)
+            load(regular)
+
+    _load(path, load_bounded)
 
 
 def _load(path: Path | None, load: Callable[[Path], object]) -> None:

@@ -25,7 +25,7 @@ class ResourceUsage:
         }
         with contextlib.suppress(OSError):
             metrics["process_open_fds"] = self._open_descriptors(limit)
-            metrics["process_virtual_memory_bytes"], metrics["process_resident_memory_bytes"] = _memory_bytes()
+            metrics["process_virtual_memory_bytes"], metrics["process_resident_memory_bytes"] = memory_bytes()
         return metrics
 
     def _open_descriptors(self, limit: int) -> int:
@@ -44,7 +44,7 @@ class ResourceUsage:
         return self._listed
 
 
-def _memory_bytes() -> tuple[int, int]:
+def memory_bytes() -> tuple[int, int]:
     """Return the virtual and the resident memory. Raises: OSError."""
     with open("/proc/self/statm", "rb") as file:
         virtual, resident, *_ = map(int, file.read().split())

@@ -37,13 +37,19 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar, dataclass_transform
 
+from coordd import limits
 from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
+from coordd.limits.limit import Limit
+from coordd.limits.nesting import LimitError, check_document, check_json, check_toml
+from coordd.limits.reader import TooLargeError, read_file
 from coordd.settings.confusables import explain_character
 from coordd.settings.formats import *  # noqa: F403  # programs import them from here
 from coordd.settings.formats import Format
 
-MAX_FILE_BYTES = 1024 * 1024
+_MAX_NUMBER = 2**64
+_MAX_SHOWN = 512
+"""Longer keys and values are shortened in errors, and while their line is searched."""
 UNSET: Any = dataclasses.MISSING
 """Sentinel default that marks a setting as required."""
 
@@ -246,12 +252,34 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 def _parse(text: str, path: Path) -> dict[str, Any]:
     try:
+        return parse_toml(text, limits.CONFIGURATION_FILE)
+    except LimitError as error:
+        raise ConfigError(f"{path}: {error}") from error
+    except ValueError as error:
+        raise ConfigError(f"{path}: is not valid TOML: {error}") from error
+
+
+def parse_toml(text: str, limit: Limit) -> dict[str, Any]:
+    """Parse TOML within the limit on nesting. Raises: ValueError."""
+    check_toml(text, limit)
+    try:
         return tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{path}: is not valid TOML: {describe_toml_error(error, text)}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(_describe_toml_error(error, text)) from error
 
 
-def describe_toml_error(error: Exception, text: str) -> str:
+def parse_consul_file(text: str) -> dict[str, Any]:
+    """Parse a configuration file of Consul, in HCL or JSON. Raises: ValueError."""
+    from coordd.settings.hcl import read_hcl  # most programs start without it
+
+    if text.lstrip().startswith("{"):
+        check_json(text, limits.CONFIGURATION_FILE)
+    document = read_hcl(text, join_lists=True)
+    check_document(document, limits.CONFIGURATION_FILE)
+    return document
+
+
+def _describe_toml_error(error: Exception, text: str) -> str:
     """Return the parser's message, with a hint if a confusable character caused the error."""
     message = str(error)
     location = re.search(r"at line (\d+), column (\d+)", message)
@@ -263,10 +291,10 @@ def describe_toml_error(error: Exception, text: str) -> str:
     return f"{message}: {hint}" if hint else message
 
 
-def read_text(path: Path, form: str, encoding: str = "") -> str:
+def read_text(path: Path, form: str, encoding: str = "", limit: Limit = limits.CONFIGURATION_FILE) -> str:
     """Read a text file in UTF-8, UTF-16 or `encoding`, with or without a byte order mark. `form`
     names the expected format in errors. Raises: ConfigError."""
-    content = read_bytes(path, MAX_FILE_BYTES)
+    content = read_bytes(path, limit)
     try:
         return decode_text(content)
     except UnicodeDecodeError as error:
@@ -277,16 +305,14 @@ def read_text(path: Path, form: str, encoding: str = "") -> str:
         raise ConfigError(f"{path}: is not valid {form}: line {line} has {byte}; save the file as UTF-8") from error
 
 
-def read_bytes(path: Path, maximum: int) -> bytes:
-    """Read a file. Raises: ConfigError if it is unreadable or larger than `maximum` bytes."""
+def read_bytes(path: Path, limit: Limit) -> bytes:
+    """Read a file. Raises: ConfigError if it is unreadable or exceeds the limit."""
     try:
-        with path.open("rb") as file:
-            content = file.read(maximum + 1)
+        return read_file(path, limit)
+    except TooLargeError as error:
+        raise ConfigError(f"{path}: {error}; check the path") from error
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {os.strerror(error.errno or 0).lower()}") from error
-    if len(content) > maximum:
-        raise ConfigError(f"{path}: is larger than {maximum} bytes; check the path")
-    return content
 
 
 def decode_text(content: bytes) -> str:
@@ -379,7 +405,7 @@ class _Builder:
     def table(self, cls: type[T], values: Any, prefix: str) -> T:
         fields = _fields(cls)
         if not isinstance(values, Mapping):
-            raise self._error(prefix.rstrip("."), f"= {values!r}: must be a table")
+            raise self._error(prefix.rstrip("."), f"= {_shown(values)}: must be a table")
         values = {
             key if key in fields or key.lower() in values else key.lower(): value for key, value in values.items()
         }
@@ -424,18 +450,19 @@ class _Builder:
         if not many:
             return self.table(inner, value, key + ".")
         if not isinstance(value, list):
-            raise self._error(key, f"= {value!r}: must be a list of tables, written [[{key}]]")
+            raise self._error(key, f"= {_shown(value)}: must be a list of tables, written [[{key}]]")
         return tuple(self.table(inner, item, f"{key}[{number}].") for number, item in enumerate(value))
 
     def _plain(self, kind: Any, spec: Setting, value: Any, key: str) -> Any:
         converted = _convert(_without_none(kind), value)
         problem = "" if converted is UNSET else spec.find_error(converted)
         if problem is not None:
-            shown = "…" if spec.secret else repr(value)
+            shown = "…" if spec.secret else _shown(value)
             raise self._error(key, f"= {shown}: must be {spec.allowed(kind)}{problem}")
         return self._directory / os.path.expanduser(converted) if isinstance(converted, Path) else converted
 
     def _unknown(self, prefix: str, key: str, fields: Mapping[str, object]) -> ConfigError:
+        key = key[:_MAX_SHOWN]
         here = [prefix + name for name in fields]
         near = _nearest(key, here, 0.6) or _nearest(key, [row.key for row in describe(self._root)], 0.7)
         near = near or _nearest(key, here, 0.0)
@@ -456,8 +483,13 @@ class _Builder:
         return ConfigError(f"{self._source}: {key} {sentence}{f' (line {line})' if line else ''}")
 
 
+def _shown(value: Any) -> str:
+    text = repr(value)
+    return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}…"
+
+
 _HEADER = re.compile(r"\s*(\[\[?)([^][]+)\]")
-_KEY = re.compile(r"\s*([\w.\"' -]+?)\s*=")
+_KEY = re.compile(r"([\w.\"'\s-]++)=")
 
 
 def _line_of(key: str, text: str) -> int:
@@ -491,7 +523,7 @@ def _line_of(key: str, text: str) -> int:
 
 
 def _names(dotted: str) -> list[str]:
-    return [part.strip(" \"'") for part in dotted.split(".")]
+    return [part.strip(" \t\"'") for part in dotted[:_MAX_SHOWN].split(".")]
 
 
 def _nearest(key: str, known: Iterable[str], cutoff: float) -> str | None:
@@ -508,6 +540,8 @@ def _convert(kind: Any, value: Any) -> Any:
     numbers."""
     if kind is Path:
         return Path(value) if isinstance(value, str | Path) and str(value) and "\0" not in str(value) else UNSET
+    if isinstance(value, int | float) and not abs(value) < _MAX_NUMBER:  # also infinity and NaN
+        return UNSET
     if kind is float:
         return float(value) if isinstance(value, int | float) and not isinstance(value, bool) else UNSET
     if kind is int:

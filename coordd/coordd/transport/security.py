@@ -24,7 +24,6 @@ import secrets
 import struct
 import threading
 import time
-import tomllib
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -34,9 +33,11 @@ from typing import Literal, TypeAlias
 import zmq
 from zmq.utils import z85
 
+from coordd import limits
 from coordd.errors import ConfigError, TransportError
+from coordd.limits.reader import read_file, read_stream
 from coordd.processes.file_access import exists, exposure
-from coordd.settings.config import decode_text
+from coordd.settings.config import decode_text, parse_toml
 from coordd.transport.guard import Guard, Limits, OnDisconnect
 from coordd.transport.poller import Poller, Wakeup
 from coordd.transport.sockets import Context, Socket
@@ -114,13 +115,13 @@ def load_key_file(path: Path) -> KeyPair:
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            text = file.read(4096)
+            text = read_stream(file, limits.CREDENTIAL_FILE, path)
     except OSError as error:
         raise ConfigError(f"key file {path} can't be read: {error.strerror}") from error
     if problem := exposure(path, status):
         raise ConfigError(f"key file {problem}")
     try:
-        keys = tomllib.loads(decode_text(text))
+        keys = parse_toml(decode_text(text), limits.CREDENTIAL_FILE)
         pair = KeyPair(check_key(str(keys["public"])), check_key(str(keys["secret"])))
     except (ValueError, KeyError, ConfigError) as error:
         raise ConfigError(
@@ -134,7 +135,7 @@ def load_key_file(path: Path) -> KeyPair:
 def read_cluster_secret(path: Path) -> "ClusterSecret":
     """Read the secret of a cluster from a file. Raises: ConfigError, which names the file."""
     try:
-        return ClusterSecret(path.read_text(encoding="utf-8").strip())
+        return ClusterSecret(read_file(path, limits.CREDENTIAL_FILE).decode().strip())
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"secret_file {path} can't be read: {getattr(error, 'strerror', error)}") from error
     except ConfigError as error:

@@ -160,7 +160,7 @@ def test_unreadable_file_is_reported(tmp_path: Path) -> None:
         ("missing", None, "can't be read: no such file or directory"),
         ("broken", b"a = ", "is not valid TOML: Invalid value (at end of document)"),
         ("latin", b'a = "\xe4"', "is not valid TOML: line 1 has the byte 0xe4; save the file as UTF-8"),
-        ("large", b"#" * 2_000_000, "is larger than 1048576 bytes"),
+        ("large", b"#" * 2_000_000, "a configuration file exceeds 1 MiB"),
     ]:
         path = tmp_path / name
         if content is not None:

@@ -12,7 +12,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from coordd import limits
 from coordd.errors import ConfigError
+from coordd.limits.reader import read_file
 from coordd_cli.files import write_new
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?(\.[A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?)*")
@@ -49,8 +51,8 @@ def create_certificate(
     if invalid := [host for host in names if not _HOST.fullmatch(host)]:
         raise ConfigError(f"{invalid[0]!a} is not a valid host name, such as web1.example.com or *.example.com")
     try:
-        issuer = x509.load_pem_x509_certificate(authority.certificate.read_bytes())
-        signing = serialization.load_pem_private_key(authority.key.read_bytes(), None)
+        issuer = x509.load_pem_x509_certificate(read_file(authority.certificate, limits.CERTIFICATE_FILE))
+        signing = serialization.load_pem_private_key(read_file(authority.key, limits.CERTIFICATE_FILE), None)
         alt_names: list[x509.GeneralName] = [x509.DNSName(host) for host in names]
         alt_names += [x509.IPAddress(ipaddress.ip_address(address)) for address in addresses]
     except OSError as error:

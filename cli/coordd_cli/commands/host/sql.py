@@ -51,6 +51,7 @@ def sql(
     path = call.settings.data_dir if file is None else file
     if file is None and not exists(path):
         raise NotFoundError(f"there is no {path}: name the data directory of a server on this host with --file")
+    inspection.limit_heap()
     with (inspection.open_log if log else inspection.open_state)(path) as opened:
         if schema:
             print(opened.schema())

@@ -8,7 +8,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from coordd import limits
 from coordd.errors import ConflictError, InvalidError, NotFoundError
+from coordd.limits.nesting import check_json
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Done, Fence, KvDelete, KvDeleteTree, KvPut
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs, ListLocks, Locks
@@ -215,6 +217,7 @@ def _pairs_in(text: str) -> list[_Pair] | list[_HttpPair]:
     if not text.strip():
         raise InvalidError("there is nothing to import: the file or text is empty")
     try:
+        check_json(text, limits.KV_IMPORT)
         document = read_json(text)
         entries = [entry for entry in document if isinstance(entry, dict)] if isinstance(document, list) else []
         for entry in entries:
@@ -223,7 +226,7 @@ def _pairs_in(text: str) -> list[_Pair] | list[_HttpPair]:
                     entry[name] = entry[name].replace("\n", "").replace("\r", "")
         is_answer = any("Key" in entry for entry in entries)
         return msgspec.convert(document, list[_HttpPair]) if is_answer else msgspec.convert(document, list[_Pair])
-    except (ValueError, RecursionError) as error:  # also msgspec's
+    except ValueError as error:  # also msgspec's
         raise InvalidError(f"this is not the JSON of `kv export`: {error}") from error
 
 
@@ -265,7 +268,7 @@ def import_(
     if prefix and directory is not None:
         raise UsageError("--prefix and -prefix can't be combined")
     try:
-        pairs = _pairs_in(read_text(data))
+        pairs = _pairs_in(read_text(data, limits.KV_IMPORT))
     except InvalidError as error:
         raise InvalidError(f"{error.text}{about_file(data)}. Nothing was written") from error
     names = {pair.key: prefix + pair.key if directory is None else _in_directory(directory, pair.key) for pair in pairs}

@@ -1,7 +1,6 @@
 """`coordctl txn`: apply several changes atomically."""
 
 import re
-import shlex
 from collections.abc import Sequence
 from typing import Annotated, TypeAlias
 
@@ -12,7 +11,7 @@ from coordd.messages.command import Done, Fence, Step
 from coordd.messages.query import Transacted
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import key_document
-from coordd_cli.parsing.values import parse_fence, read_text
+from coordd_cli.parsing.values import parse_fence, read_text, whole_number
 from coordd_cli.render import shortened
 
 State: TypeAlias = tuple[bool | None, int | None]
@@ -22,6 +21,7 @@ _MAX_NAMED = 200
 
 _WORD = re.compile(r"""(?=["'])(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|[^\s'"\\])+(?!\S)|\S+""", re.DOTALL)
 """One word of a step. One in quotes ends as in a shell, any other at the next blank."""
+_QUOTED = re.compile(r"""'([^']*)'|"((?:\\.|[^"\\]|(?!))*+)"|\\(.)|(['"\\])""", re.DOTALL)
 _ESCAPED = re.compile(r"\\[^\w\s\\]")
 """A backslash that a shell would remove, but that a regular expression needs."""
 
@@ -132,7 +132,7 @@ def _state(line: str, text: str) -> State:
     if text in ("exists", "absent"):
         return text == "exists", None
     if text.isascii() and text.isdigit():
-        return None, int(text)
+        return None, whole_number(text)
     raise UsageError(f"{_named(line)}: {text!r} must be exists, absent or a modify index")
 
 
@@ -150,14 +150,24 @@ def _named(line: str) -> str:
 def _words(line: str) -> list[str]:
     """Split a step into words. Raises: UsageError."""
     words = []
-    for word in _WORD.findall(line):
+    for word in (match[0] for match in _WORD.finditer(line)):
         if word[0] not in "\"'":
             if _ESCAPED.search(word):
                 raise UsageError(f"{_named(line)}: put {_named(word)} in single quotes to keep its backslashes")
             words.append(word)
             continue
-        try:
-            words += shlex.split(word)
-        except ValueError as error:
-            raise UsageError(f"{_named(line)}: {str(error).lower()}") from error
+        words.append(_unquoted(word, line))
     return words or [""]
+
+
+def _unquoted(word: str, line: str) -> str:
+    """Remove quotes and backslashes as a shell does. `shlex` takes quadratic time."""
+
+    def content(part: re.Match[str]) -> str:
+        single, double, escaped, stray = part.groups()
+        if stray:
+            problem = "no escaped character" if stray == "\\" else "no closing quotation"
+            raise UsageError(f"{_named(line)}: {problem}")
+        return re.sub(r'\\(["\\])', r"\1", double) if double else single or escaped or ""
+
+    return _QUOTED.sub(content, word)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coordd import limits
 from coordd.advice import shell_command
 from coordd.errors import NoLeaderError
 from coordd.messages.client import (
@@ -298,7 +299,7 @@ def recover(
         call.render.note(text)
     call.render.note(f"This server leaves its cluster, with {', '.join(decided.lost)}, and begins a new one.")
     call.render.note(f"Type the cluster's name, {cluster}, to continue:")
-    if sys.stdin.readline().strip() != cluster:
+    if sys.stdin.readline(limits.COMMAND_INPUT.size).strip() != cluster:
         raise UsageError("wrong cluster name: nothing was changed")
     kept = force_new_cluster(content)
     call.render.done(f"Start the server now. Its previous files are in {kept}.", copy=kept)

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from coordd import limits
 from coordd.errors import ConfigError
 from coordd.messages import query as q
 from coordd.messages.command import CheckDefinition, ServiceDefinition
-from coordd_cli.consul import go_evaluation
 from coordd_cli.consul.go_evaluation import Evaluation
 from coordd_cli.consul.go_template import TemplateError, parse
 from coordd_cli.consul.go_values import go_time
@@ -353,7 +353,7 @@ def test_random_time_layouts_match_go() -> None:
     ],
 )
 def test_template_error_names_its_line(template: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(go_evaluation, "_MAX_STEPS", 100)
+    monkeypatch.setattr(limits, "TEMPLATE_ITERATIONS", limits.TEMPLATE_ITERATIONS._replace(size=100))
     with pytest.raises(Exception, match=reason) as error:
         text_of(template)
     assert isinstance(error.value, TemplateError)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from coordd import limits
 from coordd.errors import ConfigError
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd_cli.sync import source
@@ -160,7 +161,7 @@ def test_versions_are_not_mixed_if_a_link_is_switched_during_the_read(
             (tmp_path / version / name).write_text(version)
     (tmp_path / link).symlink_to("..1")
 
-    def read_then_switch(file: Path, _maximum: int) -> bytes:
+    def read_then_switch(file: Path, _limit: object) -> bytes:
         content = file.read_bytes()
         (tmp_path / link).unlink()
         (tmp_path / link).symlink_to("..2")
@@ -184,8 +185,8 @@ def test_file_that_cannot_be_a_key_is_refused(root: Path) -> None:
         read_source(root)
 
 
-@pytest.mark.parametrize("limit", ["MAX_ENTRIES", "MAX_SOURCE_BYTES"])
+@pytest.mark.parametrize("limit", ["SYNC_ENTRIES", "SYNC_BYTES"])
 def test_source_size_is_bounded(root: Path, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    monkeypatch.setattr(source, limit, 1)
+    monkeypatch.setattr(limits, limit, getattr(limits, limit)._replace(size=1))
     with pytest.raises(ConfigError, match="sync it in parts"):
         read_source(root)

@@ -1,0 +1,70 @@
+"""Bounds what a Jinja template builds with `*`, `**` and `range`, and the text that it writes.
+
+A template can call any method of a value, so these limits catch mistakes, and are no sandbox.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import jinja2
+from jinja2 import nodes
+from jinja2.compiler import CodeGenerator, Frame
+from jinja2.visitor import NodeTransformer
+
+from coordd import limits
+from coordd.limits.nesting import LimitError, check_number
+from coordd_cli.template_limits import ITEM_BYTES, Output, require_size
+
+
+def apply_limits(environment: jinja2.Environment) -> None:
+    environment.code_generator_class = _Generator
+    environment.filters |= {"_multiply": _multiply, "_power": _power}
+    environment.globals["range"] = _range
+
+
+def join_output(parts: Iterable[str]) -> str:
+    output = Output()
+    for part in parts:
+        output.append(part)
+    return output.text()
+
+
+class _Operators(NodeTransformer):
+    """Replaces operators by filters, before Jinja computes constants."""
+
+    def generic_visit(self, node: nodes.Node, *args: Any, **kwargs: Any) -> nodes.Node:
+        node = super().generic_visit(node)
+        if not isinstance(node, nodes.Mul | nodes.Pow):
+            return node
+        name = "_multiply" if isinstance(node, nodes.Mul) else "_power"
+        return nodes.Filter(
+            node.left, name, [node.right], [], None, None, lineno=node.lineno, environment=node.environment
+        )
+
+
+class _Generator(CodeGenerator):
+    def visit_Template(self, node: nodes.Template, frame: Frame | None = None) -> None:  # noqa: N802
+        _Operators().visit(node)
+        super().visit_Template(node, frame)
+
+
+def _multiply(left: Any, right: Any) -> Any:
+    for items, times in ((left, right), (right, left)):
+        if isinstance(items, str | list | tuple) and isinstance(times, int):
+            require_size(len(items) * times * (1 if isinstance(items, str) else ITEM_BYTES))
+    if isinstance(product := left * right, int):
+        check_number(product)
+    return product
+
+
+def _power(base: Any, exponent: Any) -> Any:
+    if isinstance(base, int) and isinstance(exponent, int) and exponent > 0:
+        check_number(1 << min((base.bit_length() - 1) * exponent, 4 * limits.NUMBER.size) if base else 0)
+    return base**exponent
+
+
+def _range(*bounds: int) -> range:
+    numbers = range(*bounds)
+    if numbers[limits.TEMPLATE_ITERATIONS.size :]:
+        raise LimitError(limits.TEMPLATE_ITERATIONS.too_large)
+    return numbers

@@ -1,0 +1,98 @@
+"""Checks the nesting of documents against a limit.
+
+JSON and TOML are scanned before they are parsed: the depth at which their parsers fail depends on
+the version of Python, and `tomllib` needs quadratic memory for a dotted key. The parsers that are
+written here call `check_depth` as they descend. The top level of a document is level 1.
+"""
+
+import re
+from typing import Any
+
+from coordd import limits
+from coordd.limits.limit import Limit
+
+_JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?|[\[{]|[\]}]', re.DOTALL)
+"""A string, even without its closing quote, or a bracket."""
+_JSON_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
+_TOML_TOKEN = re.compile(
+    r"""
+      "{3} (?: [^"\\]++ | \\.? | "(?!"") |(?!))*+ "{0,5} | '{3} .*? (?: '{3,5} | \Z )
+    | " (?: [^"\\\n]++ | \\.? |(?!))*+ "? | ' [^'\n]*+ '? | \# [^\n]*+
+    | \w++ | [][{}=,.\n]
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_NUMBER_BOUND = 10**limits.NUMBER.size
+
+
+class LimitError(ValueError):
+    """Input exceeds a limit. The message names the limit, and the caller adds the file."""
+
+
+def check_depth(depth: int, limit: Limit) -> None:
+    if depth > limit.depth:
+        raise LimitError(limit.too_deep)
+
+
+def check_number(number: int) -> None:
+    if abs(number) >= _NUMBER_BOUND:
+        raise LimitError(limits.NUMBER.too_large)
+
+
+def is_json_deeper(text: str, levels: int) -> bool:
+    """Return whether JSON has more levels. For invalid JSON this may be false, because parsing
+    will fail anyway."""
+    if text.count("[") + text.count("{") <= levels:
+        return False
+    depth = 0
+    for match in _JSON_TOKEN.finditer(text):
+        depth += _JSON_STEPS.get(match[0], 0)
+        if depth > levels:
+            return True
+    return False
+
+
+def check_json(text: str | bytes, limit: Limit) -> None:
+    if is_json_deeper(text if isinstance(text, str) else text.decode("latin-1"), limit.depth):
+        raise LimitError(limit.too_deep)
+
+
+def check_toml(text: str, limit: Limit) -> None:
+    """Check arrays, inline tables, dotted keys and table headers, and the length of numbers."""
+    table = depth = 1
+    opened: list[tuple[str, int]] = []  # each open bracket, with the depth inside it
+    in_key = True
+    for match in _TOML_TOKEN.finditer(text):
+        lexeme = match[0]
+        if lexeme == "." and in_key:
+            depth += 1
+        elif lexeme == "=":
+            in_key = False
+        elif lexeme == "[" and in_key and not opened:
+            depth = 2
+        elif lexeme in ("[", "{"):
+            depth, in_key = depth + 1, lexeme == "{"
+            opened.append((lexeme, depth))
+        elif lexeme in ("]", "}") and opened:
+            depth, in_key = opened.pop()[1] - 1, False
+        elif lexeme == "]":
+            table = depth
+        elif lexeme == "," and opened:
+            depth, in_key = opened[-1][1], opened[-1][0] == "{"
+        elif lexeme == "\n" and not opened:
+            depth, in_key = table, True
+        elif not in_key and lexeme[0].isdigit() and len(lexeme) > limits.NUMBER.size:
+            raise LimitError(limits.NUMBER.too_large)
+        check_depth(depth, limit)
+
+
+def check_document(document: Any, limit: Limit) -> None:
+    """Check parsed dicts and lists, and the length of their numbers."""
+    pending = [(document, 1)]
+    while pending:
+        value, depth = pending.pop()
+        if isinstance(value, dict | list):
+            check_depth(depth, limit)
+            pending += ((item, depth + 1) for item in (value.values() if isinstance(value, dict) else value))
+        elif isinstance(value, int):
+            check_number(value)
