@@ -215,7 +215,9 @@ def _read_directory(directory: str) -> str:
     """Return the concatenated contents of all files in a directory. Raises: UsageError."""
     try:
         files = sorted(file for file in Path(directory).iterdir() if is_file(file)) if directory else []
-        return "".join(f"{file.read_text(encoding='ascii').strip()}\n" for file in files).rstrip()
+        return "".join(
+            f"{read_file(file, limits.CERTIFICATE_FILE).decode('ascii').strip()}\n" for file in files
+        ).rstrip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"the certificates in {directory} can't be read: {error}") from error
 

@@ -55,6 +55,8 @@ def parse_yaml(text: str) -> Tree:
 def _describe(error: yaml.MarkedYAMLError, text: str) -> str:
     mark = error.problem_mark
     assert mark is not None
+    if "maximum nesting depth" in str(error.problem):  # libyaml has a limit too, and reads ahead
+        return f"line {mark.line + 1}: {limits.SYNC_FILE.too_deep}"
     problem = error.problem
     lines = text.splitlines()
     if "".join(lines[mark.line : mark.line + 1]).lstrip(" ").startswith("\t"):
@@ -134,7 +136,7 @@ class _Builder:
         self._size += size
         self._alias_size += size
         if self._alias_size > limits.SYNC_ALIASES.size:
-            raise _error(event, f"aliases expand to more than {limits.SYNC_ALIASES.amount}")
+            raise _error(event, limits.SYNC_ALIASES.too_large)
         return value
 
     def _mapping(self, depth: int) -> dict[str, Tree]:

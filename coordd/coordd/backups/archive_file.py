@@ -25,7 +25,7 @@ import struct
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import chain
 from typing import IO, Annotated, Any, NamedTuple, cast
@@ -308,7 +308,8 @@ class Archive:
             for chunk in self._read(self.meta.size - self.meta.others, self.meta.size):
                 yield from (row for name, rows in _chunk(chunk) if name == table for row in rows)
 
-        return past(rows_of)
+        with _expected_rows():
+            yield from past(rows_of)
 
     def extract(self, extent: range) -> IO[bytes]:
         """Copy a part of `state.bin` to a temporary file."""
@@ -332,7 +333,7 @@ class Archive:
             tables = []
             for table, rows in _chunk(chunk):
                 if table == "kv":
-                    rows = tuple(row for row in rows if wanted(row[0]) and _holder(row) not in ephemeral)
+                    rows = tuple(row for row in map(_key_row, rows) if wanted(row[0]) and _holder(row) not in ephemeral)
                     rows = rows if others else tuple((*row[:-2], "", row[-1]) for row in rows)
                 if rows and (others or table == "kv"):
                     tables.append((table, rows))
@@ -342,12 +343,13 @@ class Archive:
     def keys(self) -> Iterator[ArchivedKey]:
         """Yield all keys, from the table `kv`. SQLite stores the flags as a signed number."""
         ephemeral = self._ephemeral_sessions()
-        for row in self._rows("kv"):
+        for row in map(_key_row, self._rows("kv")):
             yield ArchivedKey(row[0], row[1] % 2**64, row[-1], _holder(row) not in ephemeral)
 
     def _ephemeral_sessions(self) -> frozenset[str]:
         """Return the sessions that delete their keys when they end."""
-        return frozenset(str(row[0]) for row in self._rows("sessions") if deletes_its_keys(row))
+        with _expected_rows():
+            return frozenset(str(row[0]) for row in self._rows("sessions") if deletes_its_keys(row))
 
     def _rows(self, table: str) -> Iterator[tuple[Any, ...]]:
         """Yield the rows of one table."""
@@ -361,6 +363,24 @@ class Archive:
     def values(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key with its value."""
         return ((key.key, key.value) for key in self.keys())
+
+
+@contextmanager
+def _expected_rows() -> Iterator[None]:
+    """Report rows that `read` did not verify: those of a later feature level, or of tables that
+    are not restored."""
+    try:
+        yield
+    except (TypeError, ValueError, IndexError) as error:
+        raise InvalidError(f"the snapshot has a row of an unknown form: {error}") from error
+
+
+def _key_row(row: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return a `kv` row if it has a key, flags and a value, whatever its feature level."""
+    match row:
+        case (str(), int(), *_, bytes()):
+            return row
+    raise InvalidError("the snapshot has a key of an unknown form")
 
 
 def new_budget(total: Limit | None = None) -> Budget:

@@ -35,7 +35,7 @@ import msgspec
 
 from coordd import limits
 from coordd.errors import InvalidError
-from coordd.messages.entry import COMMAND, UNREADABLE, decode_command
+from coordd.messages.entry import COMMAND, COMMAND_BEGIN, UNREADABLE, decode_command
 from coordd.types import Index, Term
 
 _FORMAT = "coordd-log-1"
@@ -241,9 +241,12 @@ def _chained(before: bytes, record: bytes) -> bytes:
 
 def _decode_batch(record: bytes, path: Path) -> _Batch:
     try:
-        return _batch(record)
+        batch = _batch(record)
     except UNREADABLE as error:
         raise InvalidError(f"{path} is damaged") from error
+    if not all(entry and (entry[0] != COMMAND or len(entry) >= COMMAND_BEGIN) for _, entry in batch.entries):
+        raise InvalidError(f"{path} is damaged")
+    return batch
 
 
 def _decode_start(record: bytes, path: Path) -> Start:

@@ -108,7 +108,7 @@ def test_yaml_merges_yield_to_own_keys_and_earlier_merges(tmp_path: Path) -> Non
         ("a.yaml", "<<: 1", "<< requires a mapping"),
         ("a.yaml", "a=1", "the single value 'a=1'"),
         ("a.yaml", "[" * 100, "nesting exceeds"),
-        ("a.yaml", ALIAS_BOMB, "aliases expand to more than"),
+        ("a.yaml", ALIAS_BOMB, "the expansion of YAML aliases exceeds"),
         ("a.ini", "a=1", "expected a directory, or a file"),
     ],
     ids=lambda value: value[:24],
