@@ -273,7 +273,7 @@ def _duration(value: Any, *, strict: bool) -> Any:
             return parse_duration(value)
         except JsonError as error:
             raise JsonError(str(error), f' = "{value}": must be a duration such as "10s" or "1m30s"') from error
-    if isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value):
+    if type(value) is int or (isinstance(value, float) and isfinite(value)):
         return int(value)
     if strict:
         raise JsonError(f"strconv.ParseFloat: parsing {json.dumps(json.dumps(value))}: invalid syntax")
