@@ -76,7 +76,7 @@ def test_endless_certificate_is_refused() -> None:
         ("a.toml", "[" + "services." * 5000 + "a]", "nest"),
         ("a.hcl", 'service { name = "a", port = 0x' + "f" * 5000 + "}", "digits"),
         ("a.hcl", 'service { name = "a", port = 1e999 }', "port"),
-        ("a.json", '{"check": {"name": "a", "ttl": ' + "9" * 400 + "}}", "ttl"),
+        ("a.json", '{"check": {"name": "a", "ttl": ' + "9" * 400 + "}}", "int64"),
     ],
     ids=range(8),
 )
