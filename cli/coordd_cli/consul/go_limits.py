@@ -5,6 +5,8 @@ arguments and the result. The others have an entry in `_RESULT_SIZES`, which pre
 before the function runs. Functions that write a nested value call `require_printable`.
 """
 
+import os
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -15,6 +17,7 @@ from coordd.processes.resource_usage import memory_bytes
 from coordd_cli.consul.sprig_functions import pattern
 from coordd_cli.template_limits import ITEM_BYTES, require_printable, require_size
 
+_MAP_BYTES = 256
 _BYTES_BETWEEN_CHECKS = 4 * MIB
 _MIN_RESULT_BYTES = MIB // 16
 """A short list may hold large values that are new."""
@@ -78,8 +81,10 @@ def _repeated(first: Any, second: Any) -> int:
     )
 
 
-def _indented(by: int, text: str) -> int:
-    return len(text) + by * (text.count("\n") + 1) if isinstance(by, int) else 0
+def _indented(by: Any, text: Any) -> int:
+    """The spaces are made before a text of the wrong type is noticed."""
+    lines = text.count("\n") + 1 if isinstance(text, str) else 1
+    return _size(text) + by * lines if isinstance(by, int) else 0
 
 
 def _replaced(old: str, new: str, text: str) -> int:
@@ -108,6 +113,14 @@ def _parsed(text: str) -> int:
     return ITEM_BYTES * sum(map(text.count, ",[{"))
 
 
+def _expanded(text: str) -> int:
+    return sum(len(os.environ.get(match[1], "")) for match in re.finditer(r"\$\{?(\w+)", text))
+
+
+def _exploded(values: Mapping[str, Any]) -> int:
+    return _MAP_BYTES * sum(key.count("/") for key in values)
+
+
 def _nested(*values: Any) -> int:
     """Lists that share their items are small, but take exponential time to compare or write."""
     if not all(isinstance(value, str | int | float) for value in values):
@@ -117,6 +130,9 @@ def _nested(*values: Any) -> int:
 
 _RESULT_SIZES: Mapping[str, Callable[..., int]] = {
     "sprig_repeat": _repeated,
+    "sprig_expandenv": _expanded,
+    "sprig_dict": lambda *pairs: _nested(*pairs[::2]),
+    "explodeMap": _exploded,
     **dict.fromkeys(("indent", "sprig_indent", "sprig_nindent"), _indented),
     **dict.fromkeys(("replaceAll", "sprig_replace"), _replaced),
     "regexReplaceAll": _regex_replaced,

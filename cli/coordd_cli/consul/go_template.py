@@ -223,9 +223,9 @@ class _Parser:
         if end != "end":
             self._line = head.line
             raise self._error(f"{{{{ {kind} }}}} has no end")
-        for branch in reversed(branches):
-            block = Block(*branch, otherwise)
-            otherwise = (block,)
+        block = Block(kind, head, body, otherwise)
+        for kind, head, body in reversed(branches[:-1]):
+            block = Block(kind, head, body, (block,))
         return block
 
     def _statement(self) -> Action:

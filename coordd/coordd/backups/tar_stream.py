@@ -163,7 +163,7 @@ class TarStream:
                     self._gzip = zlib.decompressobj(_GZIP_WINDOW_BITS)
                 continue
             content = self._gzip.decompress(packed, size)
-            self._input = self._gzip.unused_data if self._gzip.eof else self._gzip.unconsumed_tail
+            self._input = self._gzip.unused_data or self._gzip.unconsumed_tail
             self._budget.add_bytes(len(packed) - len(self._input), len(content))
             if content:
                 return content

@@ -29,7 +29,7 @@ SYNC_ENTRIES = Limit("the source of `kv sync`", 100_000, "entries", depth=64, no
 SYNC_ALIASES = Limit("the expansion of YAML aliases", 16 * MIB)
 
 TEMPLATE = Limit(
-    "a template", MIB, depth=100, note="Jinja allows about 20 nested loops and 300 `elif` branches.", is_stream=True
+    "a template", MIB, depth=100, note="Python's compiler limits Jinja's nesting, to about 20 loops.", is_stream=True
 )
 TEMPLATE_INCLUDE = Limit("a file that a template reads", 16 * MIB, is_stream=True)
 TEMPLATE_OUTPUT = Limit("a template's output", 128 * MIB)

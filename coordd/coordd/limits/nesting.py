@@ -6,14 +6,17 @@ written here call `check_depth` as they descend. The top level of a document is 
 """
 
 import re
+from itertools import accumulate
 from typing import Any
 
 from coordd import limits
 from coordd.limits.limit import Limit
 
-_JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?|[\[{]|[\]}]', re.DOTALL)
-"""A string, even without its closing quote, or a bracket."""
-_JSON_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
+_JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?', re.DOTALL)
+"""A string, even without its closing quote."""
+_JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+"""Turns each bracket into the signed byte by which it changes the depth."""
+_NO_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
 _TOML_TOKEN = re.compile(
     r"""
       "{3} (?: [^"\\]++ | \\.? | "(?!"") |(?!))*+ "{0,5} | '{3} .*? (?: '{3,5} | \Z )
@@ -44,12 +47,8 @@ def is_json_deeper(text: str, levels: int) -> bool:
     will fail anyway."""
     if text.count("[") + text.count("{") <= levels:
         return False
-    depth = 0
-    for match in _JSON_TOKEN.finditer(text):
-        depth += _JSON_STEPS.get(match[0], 0)
-        if depth > levels:
-            return True
-    return False
+    steps = _JSON_STRING.sub("", text).encode("ascii", "ignore").translate(_JSON_STEPS, _NO_BRACKETS)
+    return max(accumulate(memoryview(steps).cast("b")), default=0) > levels
 
 
 def check_json(text: str | bytes, limit: Limit) -> None:
