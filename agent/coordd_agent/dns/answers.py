@@ -157,8 +157,8 @@ class Resolution:
             self.views.cacheable &= not self.client
             if client_ip.is_loopback:
                 return self.here.node
-        nodes = self.views.nodes() or ()
-        return next((node.name for node in nodes if make.ip_of(node.address) == client_ip), "")
+        node = (self.views.nodes_by_address() or {}).get(client_ip)
+        return node.name if node else ""
 
     def _answer_from_instances(self, instances: list[Instance], ttl: int) -> DnsAnswer:
         if self.qtype == SRV:
@@ -196,13 +196,12 @@ class Resolution:
     def _reverse(self, lookup: ReverseLookup) -> DnsAnswer:
         if lookup.address is None:
             return self._unknown_address()
-        nodes = self.views.nodes()
+        nodes = self.views.nodes_by_address()
         if nodes is None:
             return DnsAnswer(SERVFAIL)
-        candidates = (*nodes, *(server.node for server in self.views.servers()))
-        target = next(
-            (self._node_name(node) for node in candidates if make.ip_of(node.address) == lookup.address), None
-        )
+        servers = (server.node for server in self.views.servers() if make.ip_of(server.node.address) == lookup.address)
+        node = nodes.get(lookup.address) or next(servers, None)
+        target = self._node_name(node) if node else None
         if target is None:
             services = self.views.instances_at(str(lookup.address))
             if services is None:

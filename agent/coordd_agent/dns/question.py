@@ -10,12 +10,24 @@ from struct import Struct
 from struct import error as _StructError  # noqa: N812
 from typing import NamedTuple
 
-from coordd_agent.dns.records import CLIENT_SUBNET, FORMERR, NOTIFY, NOTIMP, OPT, OPTION_FIELDS, QUERY, RECORD_FIELDS
+from coordd_agent.dns.records import (
+    CLIENT_SUBNET,
+    FORMERR,
+    MAX_NAME,
+    NOTIFY,
+    NOTIMP,
+    OPT,
+    OPTION_FIELDS,
+    QUERY,
+    RECORD_FIELDS,
+)
 
 BADVERS = 16
 """An extended RCODE. Its upper eight bits are in the OPT record."""
 _ADVERTISED_UDP_SIZE = 1232
 """The UDP payload size that this server advertises in EDNS."""
+_MAX_OPTIONS = 32
+"""Later options of an OPT record are ignored. Clients send a cookie, a subnet and padding."""
 
 _HEADER = Struct("!HHHHHH")
 _TYPE_CLASS = Struct("!HH")
@@ -128,11 +140,12 @@ def _edns(packet: bytes, offset: int, records: int) -> tuple[Edns | None, bytes 
 
 
 def _skip_name(packet: bytes, offset: int) -> int:
+    end = offset + MAX_NAME
     while length := packet[offset]:
         if length >= 0xC0:
             return offset + 2
-        if length > 63:
-            raise ValueError("not a label")
+        if length > 63 or offset >= end:
+            raise ValueError("not a name")
         offset += length + 1
     return offset + 1
 
@@ -140,7 +153,9 @@ def _skip_name(packet: bytes, offset: int) -> int:
 def _subnet(options: bytes) -> bytes:
     """Return the value of the client subnet option, or b"" without one. Raises: _OptionsError."""
     offset = 0
-    while offset < len(options):
+    for _ in range(_MAX_OPTIONS):
+        if offset == len(options):
+            break
         if len(options) < offset + OPTION_FIELDS.size:
             raise _OptionsError("option without its length")
         code, length = OPTION_FIELDS.unpack_from(options, offset)

@@ -6,11 +6,11 @@ can't represent their names, as with `a..b` or a label of 64 characters.
 
 import ipaddress
 import re
-from collections.abc import Iterator, Mapping
-from functools import lru_cache
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address
 from struct import Struct
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from coordd.settings.config import is_host
 from coordd_agent.settings import SoaSettings
@@ -32,7 +32,12 @@ MAX_NAME = 255
 _SRV = Struct("!HHH")
 _SOA = Struct("!IIIII")
 
+_MAX_MEMO_BYTES = 8 * 1024 * 1024
+"""For each memoized function. It holds about 30,000 ordinary names or addresses."""
+_MEMO_ENTRY_BYTES = 128
+
 Name: TypeAlias = bytes
+_T = TypeVar("_T")
 
 
 class ResourceRecord(NamedTuple):
@@ -44,7 +49,28 @@ class ResourceRecord(NamedTuple):
     """The name at the end of the data, if there is one. It is stored separately because it may be compressed."""
 
 
-@lru_cache(maxsize=32_768)
+class _Memo(dict[str, _T]):
+    """A function's results, which are cleared once they exceed `_MAX_MEMO_BYTES`. Unlike with `LruCache`, a hit
+    runs no Python code, and an answer may need thousands."""
+
+    def __init__(self, function: Callable[[str], _T]) -> None:
+        self._function = function
+        self._bytes = 0
+
+    def __missing__(self, text: str) -> _T:
+        if self._bytes > _MAX_MEMO_BYTES:
+            self.clear()
+            self._bytes = 0
+        result = self[text] = self._function(text)
+        self._bytes += sys.getsizeof(text) + sys.getsizeof(result) + _MEMO_ENTRY_BYTES
+        return result
+
+
+def _memoized(function: Callable[[str], _T]) -> Callable[[str], _T]:
+    return _Memo(function).__getitem__
+
+
+@_memoized
 def ip_of(address: str) -> IPv4Address | IPv6Address | None:
     try:
         return numeric_address(address)
@@ -59,7 +85,7 @@ def numeric_address(text: str) -> IPv4Address | IPv6Address:
     return getattr(address, "ipv4_mapped", None) or address
 
 
-@lru_cache(maxsize=32_768)
+@_memoized
 def domain_name(text: str) -> Name | None:
     """Encode a name such as `web.service.coord`, or return None if DNS can't represent it."""
     if not text.isascii():
@@ -71,7 +97,7 @@ def domain_name(text: str) -> Name | None:
     return name if len(name) <= MAX_NAME else None
 
 
-@lru_cache(maxsize=32_768)
+@_memoized
 def host_name(text: str) -> Name | None:
     """Encode the host name in an address field, or return None if it is invalid. Registrations that
     predate validation may have invalid names."""

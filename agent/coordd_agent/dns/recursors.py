@@ -14,6 +14,7 @@ import secrets
 import socket
 import time
 from collections.abc import Iterable
+from typing import TypeAlias
 
 from coordd.lru import LruCache
 from coordd.settings.config import split_address
@@ -22,10 +23,18 @@ from coordd_agent.dns.views import HostLookup
 from coordd_agent.settings import DnsSettings
 
 _MAX_REPLY = 65_535
-_MAX_HOSTS = 1_024
+_MAX_CACHE_BYTES = 4 * 1024 * 1024
+_RECORD_BYTES = 256
+"""Memory for the objects of a cached record or host, beyond its names and data."""
 _MAX_HOST_RECORDS = 64
+"""Later records of an answer are not read."""
+_MAX_POINTERS = 127
+"""A name has at most this many labels, and needs no more compression pointers."""
 _RETRY_S = 5
 """Seconds before a failed host lookup is retried."""
+
+_CachedHost: TypeAlias = tuple[float, float, tuple[ResourceRecord, ...]]
+"""The times at which a host's records were fetched and expire, and the records."""
 
 
 class Recursors:
@@ -37,8 +46,7 @@ class Recursors:
         self._networks = [ipaddress.ip_network(network) for network in settings.recursion_networks]
         self.serves_other_hosts = not all(network.is_loopback for network in self._networks)
         self._in_flight: dict[tuple[bytes, bool], asyncio.Task[bytes | None]] = {}
-        self._hosts = LruCache[HostLookup, tuple[float, float, tuple[ResourceRecord, ...]]](_MAX_HOSTS)
-        """Cached records per host, with the times at which they were fetched and expire."""
+        self._hosts = LruCache[HostLookup, _CachedHost](_MAX_CACHE_BYTES, _cached_size)
 
     def allows(self, client: str) -> bool:
         address = numeric_address(client.partition("%")[0])
@@ -72,7 +80,7 @@ class Recursors:
     async def _resolve_host(self, lookup: HostLookup) -> None:
         question = lookup.host + lookup.qtype.to_bytes(2, "big") + b"\0\1"
         reply = await self.forward(b"\0\0\1\0\0\1\0\0\0\0\0\0" + question, question, over_tcp=False)
-        records = _addresses(reply, 12 + len(question))[:_MAX_HOST_RECORDS] if reply else []
+        records = _addresses(reply, 12 + len(question)) if reply else []
         ttl_s = max(1, min((record.ttl for record in records), default=_RETRY_S))
         now = time.monotonic()
         self._hosts.put(lookup, (now, now + ttl_s, tuple(records)))
@@ -94,6 +102,11 @@ class Recursors:
             if reply[3] & 15 in (NOERROR, NXDOMAIN):
                 return reply
         return None
+
+
+def _cached_size(lookup: HostLookup, cached: _CachedHost) -> int:
+    records = sum(_RECORD_BYTES + len(record.owner) + len(record.data) + len(record.target) for record in cached[2])
+    return 2 * _RECORD_BYTES + len(lookup.host) + records
 
 
 async def _over_udp(server: tuple[str, int], packet: bytes, question: bytes) -> bytes:
@@ -176,7 +189,7 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
     """Return the CNAME, A and AAAA records of the answer, or none if it is malformed."""
     records = []
     try:
-        for _ in range(int.from_bytes(reply[6:8], "big")):
+        for _ in range(min(int.from_bytes(reply[6:8], "big"), _MAX_HOST_RECORDS)):
             owner, offset = _name(reply, offset)
             kind = int.from_bytes(reply[offset : offset + 2], "big")
             ttl = int.from_bytes(reply[offset + 4 : offset + 8], "big") & 0x7FFFFFFF
@@ -194,13 +207,14 @@ def _addresses(reply: bytes, offset: int) -> list[ResourceRecord]:
 def _name(message: bytes, offset: int) -> tuple[Name, int]:
     """Return the decompressed name at `offset`, and the offset after it. Pointers must point
     backwards, which rules out loops."""
-    name, end, lowest = b"", 0, offset
+    name, end, lowest, pointers = b"", 0, offset, 0
     while length := message[offset]:
         if length >= 0xC0:
             target = (length & 0x3F) << 8 | message[offset + 1]
             end = end or offset + 2
-            if target >= lowest:
-                raise ValueError("pointer forwards")
+            pointers += 1
+            if target >= lowest or pointers > _MAX_POINTERS:
+                raise ValueError("pointer forwards, or too many pointers")
             offset = lowest = target
             continue
         if length > 63 or len(name) + length > 253:

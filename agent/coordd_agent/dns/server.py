@@ -11,6 +11,7 @@ import asyncio
 import random
 import resource
 import socket
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
@@ -31,6 +32,9 @@ size of the cache, so that a burst does not evict the views that it is waiting f
 MAX_QUEUED_S = 5.0
 """A stub resolver's default timeout. A queued query is dropped after this time, or after
 `max_wait_ms` if that is longer."""
+SLICE_S = 0.01
+"""CPU time after which the rest of a UDP batch waits for the next loop iteration. The answer for a service with
+thousands of instances takes about as long."""
 _UDP_BUFFER_BYTES = 4 << 20
 _TCP_BACKLOG = 64
 _DESCRIPTORS_PER_CONNECTION = 16
@@ -102,6 +106,8 @@ class DnsServer:
         self._datagrams = Datagrams(self._udp)
         self._start_task = start_task
         self._fetching, self._forwarding = _Lane(MAX_FETCHING), _Lane(MAX_FORWARDING)
+        self._misses: deque[tuple[bytes, Sender, Transport]] = deque()
+        """The queries of the last batch that are not in the packet cache, and are not answered yet."""
         self._connections: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._is_closed = False
@@ -125,6 +131,7 @@ class DnsServer:
         self._is_closed = True
         asyncio.get_running_loop().remove_reader(self._udp.fileno())
         self._udp.close()
+        self._misses.clear()
         self._fetching.queue.clear()
         self._forwarding.queue.clear()
         if self._server is not None:
@@ -136,6 +143,8 @@ class DnsServer:
     # --- UDP ----------------------------------------------------------------------------------------------------------
 
     def _answer_batch(self) -> None:
+        if self._misses:
+            return
         datagrams, resolver = self._datagrams, self._resolver
         questions = datagrams.receive()
         if not questions:
@@ -149,9 +158,23 @@ class DnsServer:
         replies = list(map(itemgetter(variant), cached))
         resolver.counters.dropped += datagrams.answer(replies)
         misses = [] if all(replies) else [slot for slot, reply in enumerate(replies) if not reply]
-        for slot in misses:
-            self._answer(datagrams.packet(slot), datagrams.sender(slot), _transport(from_loopback[slot]))
+        if misses:
+            self._misses += [
+                (datagrams.packet(slot), datagrams.sender(slot), _transport(from_loopback[slot])) for slot in misses
+            ]
+            self._answer_misses()
         resolver.record_hits(len(replies) - len(misses), questions[0], _transport(from_loopback[0]))
+
+    def _answer_misses(self) -> None:
+        end = time.thread_time() + SLICE_S
+        try:
+            while self._misses:
+                self._answer(*self._misses.popleft())
+                if self._misses and time.thread_time() >= end:
+                    break
+        finally:
+            if self._misses:
+                asyncio.get_running_loop().call_soon(self._answer_misses)
 
     def _answer(self, packet: bytes, sender: Sender, transport: Transport) -> None:
         reply = self._resolver.reply(packet, transport, self._datagrams.host(sender))
@@ -228,6 +251,7 @@ class DnsServer:
                 writer.write(len(reply).to_bytes(2, "big") + reply)
                 async with asyncio.timeout(idle_s):
                     await writer.drain()
+                await asyncio.sleep(0)  # nothing above yields while thousands of pipelined queries are buffered
         except (asyncio.IncompleteReadError, OSError, TimeoutError):
             return  # the client has closed the connection, or is too slow
         finally:

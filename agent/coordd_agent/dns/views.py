@@ -6,6 +6,7 @@ a method adds the query to `missing` and returns None.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from ipaddress import IPv4Address, IPv6Address
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
@@ -37,7 +38,7 @@ from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.cluster.remote import AnyQuery, JoinedNames, JoinedServers, RemoteQuery
-from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord
+from coordd_agent.dns.records import AAAA, A, Name, ResourceRecord, ip_of
 
 _R = TypeVar("_R")
 _T = TypeVar("_T")
@@ -201,6 +202,18 @@ class Views:
         if not result.nodes:
             return ()
         return self._conversions.get(query, result, lambda: self._conversions.each(query, result.nodes, _node))
+
+    def nodes_by_address(self) -> dict[IPv4Address | IPv6Address | None, NodeView] | None:
+        """Return the first node with each IP address, so that a lookup does not scan all nodes."""
+        query = self._in_datacenter(ListNodes())
+        result = self._lookup(query)
+        if not isinstance(result, Nodes):
+            return None
+        if not result.nodes:
+            return {}
+        return self._conversions.get(
+            query, result, lambda: {ip_of(node.address): node for node in reversed(self.nodes() or ())}, "addresses"
+        )
 
     def coordinates(self) -> dict[str, Coordinate]:
         query = self._in_datacenter(ListCoordinates())
