@@ -17,9 +17,10 @@ from coordd.errors import InvalidError, TimedOutError, TransportError
 
 _RETRY_S = 1.0
 _EDNS_BYTES = 1232
-_MALFORMED = (dnslib.DNSError, RecursionError, UnicodeDecodeError)
-"""What dnslib raises for malformed responses. A loop of compression pointers causes
-RecursionError."""
+_MAX_LABELS = 127
+_MAX_READS = 200_000
+"""Reads of fields and labels for one response. 64 KiB of ordinary records need less than half, but chains of
+compression pointers can need millions."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ def query(host: str, port: int, name: str, record_type: str, timeout: float) -> 
             tuple(_record(extra) for extra in record.ar if extra.rtype != dnslib.QTYPE.OPT),
             tcp,
         )
-    except _MALFORMED as error:  # dnslib decodes some data only when they are printed
+    except Exception as error:  # dnslib decodes some data only when they are printed; see `_parse`
         raise TransportError(f"invalid DNS response from {host}:{port}: {error}") from error
 
 
@@ -94,10 +95,9 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
         channel.connect((host, port))
         packet = question.pack()
         while (left := deadline - time.monotonic()) > 0:
-            channel.settimeout(min(left, _RETRY_S))
             try:
                 channel.send(packet)
-                return _receive_matching(channel, question)
+                return _receive_matching(channel, question, time.monotonic() + min(left, _RETRY_S))
             except TimeoutError:
                 continue
             except ConnectionRefusedError as error:
@@ -105,16 +105,18 @@ def _over_udp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
     raise TimedOutError(f"no DNS answer from {host}:{port}")
 
 
-def _receive_matching(channel: socket.socket, question: dnslib.DNSRecord) -> dnslib.DNSRecord:
+def _receive_matching(channel: socket.socket, question: dnslib.DNSRecord, deadline: float) -> dnslib.DNSRecord:
     """Return the first datagram that answers `question`. Raises: TimeoutError."""
-    while True:
+    while (left := deadline - time.monotonic()) > 0:
+        channel.settimeout(left)
         packet = channel.recv(65_535)
         try:
-            record = dnslib.DNSRecord.parse(packet)
-        except _MALFORMED:
+            record = _parse(packet)
+        except ValueError:
             continue
         if _answers(record, question):
             return record
+    raise TimeoutError
 
 
 def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float) -> dnslib.DNSRecord:
@@ -123,10 +125,10 @@ def _over_tcp(host: str, port: int, question: dnslib.DNSRecord, deadline: float)
             packet = question.pack()
             channel.sendall(len(packet).to_bytes(2, "big") + packet)
             size = int.from_bytes(_receive_exactly(channel, 2, deadline), "big")
-            record = dnslib.DNSRecord.parse(_receive_exactly(channel, size, deadline))
+            record = _parse(_receive_exactly(channel, size, deadline))
     except TimeoutError as error:
         raise TimedOutError(f"no DNS answer from {host}:{port} over TCP") from error
-    except (OSError, *_MALFORMED) as error:
+    except (OSError, ValueError) as error:
         raise TransportError(f"invalid DNS response from {host}:{port} over TCP: {error}") from error
     if not _answers(record, question):
         raise TransportError(f"{host}:{port} answered a different DNS question over TCP")
@@ -142,6 +144,34 @@ def _receive_exactly(channel: socket.socket, size: int, deadline: float) -> byte
             raise OSError("connection closed unexpectedly")
         data += part
     return data
+
+
+class _BoundedBuffer(dnslib.DNSBuffer):  # type: ignore[misc]
+    reads = 0
+
+    def get(self, length: int) -> bytes:
+        self.reads += 1
+        if self.reads > _MAX_READS:
+            raise ValueError("too many compression pointers")
+        return bytes(super().get(length))
+
+    def decode_name(self, last: int = -1) -> dnslib.DNSLabel:
+        name = super().decode_name(last)
+        if len(name.label) > _MAX_LABELS:
+            raise ValueError("a name has too many labels")
+        return name
+
+
+def _parse(packet: bytes) -> dnslib.DNSRecord:
+    """Parse a response like `DNSRecord.parse`, with bounded work. Raises: ValueError."""
+    buffer = _BoundedBuffer(packet)
+    try:
+        header = dnslib.DNSHeader.parse(buffer)
+        questions = [dnslib.DNSQuestion.parse(buffer) for _ in range(header.q)]
+        rr, auth, ar = ([dnslib.RR.parse(buffer) for _ in range(count)] for count in (header.a, header.auth, header.ar))
+        return dnslib.DNSRecord(header, questions, rr, auth=auth, ar=ar)
+    except Exception as error:  # each record type of dnslib has its own errors, and a pointer loop is a RecursionError
+        raise ValueError(str(error)) from error
 
 
 def _answers(record: dnslib.DNSRecord, question: dnslib.DNSRecord) -> bool:

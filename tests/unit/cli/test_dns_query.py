@@ -1,6 +1,8 @@
 """The DNS client and `coordctl resolve`: retries, TCP fallback, and spoofed or malformed responses."""
 
 import struct
+from itertools import count
+from unittest.mock import MagicMock
 
 import dns.flags
 import dns.message
@@ -14,6 +16,7 @@ from coordd.messages.client import DnsTrace, InstanceTrace, Read, ReadResult
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import ListLocalServices, TraceQuestion
 from coordd.messages.query import Health, HealthEntry, NodeInfo, Registered, RegisteredService, ServiceInfo
+from coordd.resolver import dns_query
 from coordd.resolver.dns_query import query
 from tests.support.name_server import name_server, reply
 from tests.support.ports import own_ports
@@ -43,6 +46,42 @@ def test_lost_query_is_retried() -> None:
     with name_server(answer) as port:
         assert query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S).answers
     assert len(ids) > 1
+
+
+@pytest.mark.slow
+def test_chain_of_compression_pointers_costs_bounded_work() -> None:
+    def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
+        packet = reply(question).to_wire()[:12] + question.question[0].name.to_wire() + b"\0\1\0\1"
+        if not tcp:
+            return [packet[:2] + b"\x82\0\0\1" + bytes(6) + packet[12:]]
+        start = len(packet) + 11
+        chain = b"\xc0\x0c" + b"".join((0xC000 + start + 2 * link).to_bytes(2) for link in range(200))
+        unknown = b"\0\xff\0\0\1\0\0\0\0" + len(chain).to_bytes(2) + chain
+        addresses = 4000 * (chain[-2:] + b"\0\1\0\1\0\0\0\0\0\4\x0a\0\0\1")
+        return [packet[:6] + (4001).to_bytes(2) + bytes(4) + packet[12:] + unknown + addresses]
+
+    with name_server(answer) as port, pytest.raises(TransportError, match="too many compression pointers"):
+        query("127.0.0.1", port, "web.service.coord", "A", TIMEOUT_S)
+
+
+@pytest.mark.slow
+def test_largest_ordinary_response_is_parsed() -> None:
+    def answer(question: dns.message.Message, tcp: bool) -> list[bytes]:
+        response = reply(question, *(f"10.0.{number >> 8}.{number & 255}" for number in range(4000 * tcp)))
+        response.flags |= 0 if tcp else dns.flags.TC
+        return [response.to_wire(max_size=65_535)]
+
+    with name_server(answer) as port:
+        assert len(query("127.0.0.1", port, "v1.web.service.dc1.dc.coord", "A", TIMEOUT_S).answers) == 4000
+
+
+def test_endless_unrelated_datagrams_do_not_extend_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    channel, clock = MagicMock(), count()
+    channel.__enter__().recv.side_effect = [b"unrelated"] * 100
+    monkeypatch.setattr(dns_query, "socket", MagicMock(socket=lambda *_: channel))
+    monkeypatch.setattr(dns_query, "time", MagicMock(monotonic=lambda: next(clock) / 4))
+    with pytest.raises(TimedOutError):
+        query("127.0.0.1", 53, "web.service.coord", "A", 5)
 
 
 def test_truncated_response_is_retried_over_tcp() -> None:
