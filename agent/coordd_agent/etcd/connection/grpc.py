@@ -104,7 +104,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
     code: int = CANCELLED
     """The status code. It is final when `gone` is called."""
     _buffer: bytearray = msgspec.field(default_factory=bytearray)
-    """Received bytes that do not form a complete message yet."""
+    """Received bytes that are not in `_messages` yet."""
     _messages: deque[bytes] = msgspec.field(default_factory=deque)
     _ended: bool = False
     _is_gone: bool = False
@@ -180,13 +180,14 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
             stream.connection.add_backlog(stream, self._held.count)
 
     def _split(self, data: bytes) -> None:
-        """Extract the complete messages from the received data. Raises: EtcdError."""
+        """Extract complete messages until more than `MAX_WAITING` wait: a frame may hold thousands.
+        Raises: EtcdError."""
         buffer = self._buffer
         if not buffer and len(data) >= 5 and _PREFIX.unpack_from(data) == (0, len(data) - 5):
             self._messages.append(data[5:])  # a frame is smaller than the largest message
             return
         buffer += data
-        while len(buffer) >= 5:
+        while len(buffer) >= 5 and len(self._messages) <= MAX_WAITING:
             is_compressed, size = _PREFIX.unpack_from(buffer)
             if is_compressed:
                 raise EtcdError(UNIMPLEMENTED, "coordd: compressed messages are not supported")
@@ -202,6 +203,8 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
         count = 0
         while True:
             while self._messages:
+                if self._buffer:
+                    self._split(b"")
                 await self._cluster.budget.acquire(len(self._messages[0]), self._token)
                 if not self._messages:  # the call has ended meanwhile
                     return

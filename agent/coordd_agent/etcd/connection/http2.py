@@ -12,7 +12,8 @@ Backpressure keeps a busy client below that quota. The connection stops reading
 
 - while the client does not read its replies,
 - while it has a large backlog of unanswered calls, and
-- for one loop iteration after `FRAMES_PER_ITERATION`, so a flood of resets delays only its sender.
+- for one loop iteration for each `FRAMES_PER_ITERATION`, so a flood of resets delays only its sender.
+  A frame that makes the connection visit many streams counts once for each.
 
 While memory is scarce, only a few large requests at a time receive window updates.
 """
@@ -127,7 +128,8 @@ class Http2(asyncio.Protocol):
         self._uploads: set[int] = set()
         self._queued_uploads: dict[int, Stream] = {}
         self._budget = FRAMES_PER_ITERATION
-        """Frames that may still be handled before yielding to other connections."""
+        """Frames that may still be handled before yielding to other connections. Later iterations repay an
+        overdraft."""
         self._is_paused = self._will_resume = False
         self._last_stream_id = 0
         self._window_grew = self._initial_window_grew = False
@@ -218,7 +220,7 @@ class Http2(asyncio.Protocol):
     def _resume(self) -> None:
         """Handle the buffered frames, and resume reading unless backpressure still applies."""
         self._will_resume = False
-        self._budget = FRAMES_PER_ITERATION
+        self._budget = min(self._budget, 0) + FRAMES_PER_ITERATION
         self.data_received(b"")
         if self._closed or self._will_resume or self._is_congested or self._transport is None:
             return
@@ -449,6 +451,7 @@ class Http2(asyncio.Protocol):
     def _flush_all(self) -> None:
         """Flush all streams after a shared window has grown. Raises: Http2ConnectionError."""
         if self._initial_window_grew:
+            self._budget -= len(self._streams)
             for stream in self._streams.values():
                 stream.require_window()
         self._window_grew = self._initial_window_grew = False
@@ -459,6 +462,7 @@ class Http2(asyncio.Protocol):
         for stream_id, stream in list(self._blocked.items()):
             if self.is_slow or self.window <= 0:
                 return
+            self._budget -= 1
             stream.flush()
             if stream_id in self._blocked:
                 self._blocked[stream_id] = self._blocked.pop(stream_id)

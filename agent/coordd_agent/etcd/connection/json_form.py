@@ -80,8 +80,10 @@ def read_all(kind: str, text: bytes) -> Iterator[Message]:
         body = text.decode()
     except UnicodeDecodeError as error:
         raise JsonFormError(f"the request is not valid UTF-8: {error}") from error
-    position = _skip_whitespace(body, 0)
+    position, count = _skip_whitespace(body, 0), 0
     while position < len(body):
+        if (count := count + 1) > MAX_MESSAGES:  # `null` is a message too
+            raise JsonFormError(f"the request has more than {MAX_MESSAGES} messages")
         try:
             value, position = _decoder.raw_decode(body, position)
         except (ValueError, RecursionError) as error:
