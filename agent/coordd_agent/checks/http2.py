@@ -26,7 +26,9 @@ _ALPN = "h2"
 _HEADER_BYTES = 9
 _MAX_BYTES = 16_384
 """Largest frame that the server may send, without its header."""
-_GOAWAY = 7
+_MAX_FRAMES, _MAX_TOTAL_BYTES = 256, 128 * 1024
+"""Limits for all that a server sends during one check. A response needs about six frames."""
+_GOAWAY, _CONTINUATION = 7, 9
 
 
 async def h2ping(spec: CheckSpec, network: Network) -> Outcome:
@@ -129,6 +131,7 @@ async def events(connection: H2Connection, stream: Stream, call: int = 0) -> Asy
     """Send pending data, and yield incoming events. `call` is the HTTP/2 stream on which a response
     is expected, or 0. Raises: OSError, h2.exceptions.H2Error."""
     buffer, closed = b"", "the connection was closed"
+    frames = total = 0
     while True:
         stream.writer.write(connection.data_to_send())
         received = await stream.reader.read(65536)
@@ -137,14 +140,22 @@ async def events(connection: H2Connection, stream: Stream, call: int = 0) -> Asy
         buffer += received
         while len(buffer) >= (size := _size_of_first(buffer)):
             frame, buffer = buffer[:size], buffer[size:]
+            frames, total = frames + 1, total + size
+            if frames > _MAX_FRAMES or total > _MAX_TOTAL_BYTES:
+                raise ConnectionError(f"the response exceeds {_MAX_FRAMES} frames or {_MAX_TOTAL_BYTES // 1024} KiB")
             if frame[3] != _GOAWAY:
-                for event in connection.receive_data(frame):
+                for event in connection.receive_data(_as_unknown(frame) if frame[3] > _CONTINUATION else frame):
                     yield event
                 continue
             last, error = (int.from_bytes(frame[at : at + 4]) for at in (_HEADER_BYTES, _HEADER_BYTES + 4))
             closed = f"the server ended the connection: error {error}"
             if last & 0x7FFF_FFFF < call:
                 raise ConnectionError(closed)
+
+
+def _as_unknown(frame: bytes) -> bytes:
+    """Change the type of an extension frame, so that h2 ignores it. h2 raises KeyError for ORIGIN (RFC 8336)."""
+    return frame[:3] + b"\xff" + frame[4:]
 
 
 def _size_of_first(data: bytes) -> int:
