@@ -245,7 +245,8 @@ def _normalize_struct(value: dict[str, Any], shape: type, rules: _Rules, depth: 
         if known is None:
             if rules.strict and not getattr(shape, "takes_unknown_fields", is_typeddict(shape)):
                 raise JsonError(
-                    f'json: unknown field "{spelling}"', unknown_field_message(spelling, item, names, rules.aliases)
+                    f'json: unknown field "{_unicode(spelling)}"',
+                    unknown_field_message(spelling, item, names, rules.aliases),
                 )
             continue
         if item is not None or type(None) in get_args(known[1]):
