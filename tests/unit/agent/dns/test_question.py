@@ -1,14 +1,11 @@
 """Parsing of untrusted DNS queries."""
 
-import os
-
 import dns.edns
 import dns.message
 import dns.opcode
 import pytest
 
 from coordd_agent.dns.question import MalformedQuery, read_question
-from tests.unit.agent.dns.random_packets import MAX_GROWTH, run
 
 PLAIN = dns.message.make_query("Web.service.coord", "SRV", id=7).to_wire()
 
@@ -117,10 +114,3 @@ def test_malformed_options_are_a_format_error(options: bytes) -> None:
     message = dns.message.from_wire(reply)
     assert (message.rcode(), message.id, message.edns) == (dns.rcode.FORMERR, 7, 0)
     assert message.question[0].name.to_text() == "a.coord."
-
-
-@pytest.mark.slow
-def test_mutated_packets_cause_no_error() -> None:
-    outcome = run(8_000, seed=int.from_bytes(os.urandom(4), "big"))
-    assert outcome.growth < MAX_GROWTH
-    assert outcome.replies["NOERROR"] > 500

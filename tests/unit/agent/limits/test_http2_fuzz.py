@@ -1,17 +1,14 @@
 """Invalid HTTP/2 gets a protocol error, and never causes an exception, a hang or unbounded memory.
 
-`COORDD_HTTP2_SEEDS=2000` runs more inputs.
+`tests/fuzz` has the random inputs.
 """
 
 import asyncio
-from random import Random
 
-import hpack
 import pytest
 
 from coordd_agent.etcd.connection import wire
-from coordd_agent.etcd.connection.headers import Headers
-from coordd_agent.etcd.connection.http2 import MAX_FRAME, MAX_HEAD_BYTES, PREFACE
+from coordd_agent.etcd.connection.http2 import PREFACE
 from coordd_agent.etcd.connection.stream import frame
 from coordd_agent.httpserver.reply import Reply
 from tests.unit.agent.etcd.grpc_client import framed
@@ -30,13 +27,11 @@ from tests.unit.agent.limits.link import (
     PRIORITY,
     PUSH,
     RESET,
-    SEEDS,
     SETTINGS,
     WINDOW,
     Frame,
     Http2Link,
     header_block,
-    request_headers,
 )
 
 PROTOCOL, FLOW_CONTROL, STREAM_CLOSED, FRAME_SIZE, COMPRESSION, CALM = 1, 3, 5, 6, 9, 11
@@ -144,113 +139,6 @@ async def test_rest_of_a_refused_body_is_not_run_as_a_request(monkeypatch: pytes
     await link.settle()
     assert not answered
     await link.disconnect()
-
-
-def random_frame(random: Random, next_stream: int) -> bytes:
-    """Return a frame that is usually valid, so that sessions get far."""
-    stream = random.randrange(1, next_stream, 2) if next_stream > 1 else 1
-    block = random.choice((ECHO, COUNT, JSON, header_block("none")))
-    block += random.choice((b"", b"\0\x09hasleader\4true", b"\0\x0cgrpc-timeout\0021n", b"\x40\5token\1t"))
-    message = random.choice(
-        (MESSAGE, MESSAGE[:4], framed(wire.PutRequest(lease=9, value=bytes(16_000))), b"\1\0\0\0\0")
-    )
-    return random.choice(
-        [
-            *3 * [frame(HEADERS, random.choice((END_HEADERS, END_HEADERS, WHOLE)), next_stream, block)],
-            frame(HEADERS, 0, next_stream, block[:9]) + frame(CONTINUATION, END_HEADERS, next_stream, block[9:]),
-            *4 * [frame(DATA, random.choice((0, END_STREAM)), stream, message)],
-            frame(DATA, PADDED, stream, b"\2" + message + bytes(2)),
-            frame(HEADERS, WHOLE, stream, b""),
-            frame(RESET, 0, stream, bytes(4)),
-            frame(WINDOW, 0, random.choice((0, stream)), random.choice((1, 70_000, 1 << 29)).to_bytes(4)),
-            setting(random.choice((1, 3, 4, 4, 6, 99)), random.choice((0, 1, 70_000))),
-            frame(random.choice((PING, GOAWAY, 0xFA)), 0, 0, bytes(8)),
-        ]
-    )
-
-
-def mutate(random: Random, data: bytes) -> bytes:
-    position = min(random.randrange(len(data)), random.choice((9, 40, len(data))))
-    removed, inserted = random.choice(((1, 1), (1, 1), (1, 1), (0, 1), (1, 0), (4, 4), (len(data), 0)))
-    return (
-        data[:position] + random.choice((random.randbytes(inserted), b"\xff" * inserted)) + data[position + removed :]
-    )
-
-
-def missing_bytes(data: bytes) -> int:
-    """Return how many zero bytes complete the last frame."""
-    position = 0
-    while position < len(data):
-        position += 9 + min(MAX_FRAME, int.from_bytes(data[position : position + 3].ljust(3, b"\0")))
-    return position - len(data)
-
-
-def check_output(frames: list[Frame]) -> None:
-    """Check that each stream gets headers first, and only a reset after its end."""
-    begun, ended, decoder = set(), set(), hpack.Decoder()
-    for kind, flags, stream, payload in frames:
-        assert len(payload) <= MAX_FRAME or kind == DATA
-        if kind in (HEADERS, DATA):
-            assert stream not in ended
-            assert (stream not in begun) == (kind == HEADERS and ":status" in dict(decoder.decode(payload)))
-            begun.add(stream)
-        if kind == RESET or (kind in (HEADERS, DATA) and flags & END_STREAM):
-            ended.add(stream)
-
-
-async def has_leader() -> bool:
-    return True
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
-async def test_mutated_sessions_close_cleanly_or_continue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    random = Random(seed)
-    for _ in range(10):
-        link, sent, received, next_stream = Http2Link(), b"", [], 1
-        monkeypatch.setattr(link.backend.health, "has_leader", has_leader)
-        link.backend.memory.maximum = random.choice((30_000, 100_000, 1 << 28))
-        link.to_server += GREETING
-        error_rate = random.choice((0.0, 0.03, 0.2))
-        for _ in range(40):
-            data = random_frame(random, next_stream) if sent else OPEN
-            next_stream += 2 * (data[3] == HEADERS and int.from_bytes(data[5:9]) == next_stream)
-            data = mutate(random, data) if random.random() < error_rate else data
-            sent += data
-            link.to_server += data
-            link.deliver(random.choice((1, 50, 1 << 18)))
-            if random.random() < 0.2:
-                received += await link.settle()
-        link.to_server += bytes(missing_bytes(sent)) + frame(PING, 0, 0, b"12345678")
-        received += await link.settle()
-        check_output(received)
-        if link.closed:
-            assert received[-1].kind == GOAWAY
-            assert received[-1].payload[4:] != bytes(4)
-        else:
-            assert Frame(PING, 1, 0, b"12345678") in received
-        await link.disconnect()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
-def test_cached_header_blocks_decode_as_without_the_cache(seed: int) -> None:
-    random = Random(seed)
-    cached, plain, encoder = Headers(MAX_HEAD_BYTES), hpack.Decoder(MAX_HEAD_BYTES), hpack.Encoder()
-    blocks = [b"\xbe", b"\xbf", b"\x20", b"\x20\x3f\xe1\x1f", b"\x40\1a\1b", b"\x40\1a\1c"]
-    for _ in range(200):
-        if random.random() < 0.2:
-            blocks.append(encoder.encode([*request_headers("echo"), ("x", "v" * random.choice((1, 2, 200)))]))
-        block = random.choice(blocks[-random.choice((1, 2, 99)) :])
-        block = mutate(random, block) if random.random() < 0.05 else block
-        try:
-            expected = dict(plain.decode(block))
-        except hpack.HPACKError:
-            with pytest.raises(hpack.HPACKError):
-                cached.read(block)
-            cached, plain, encoder = Headers(MAX_HEAD_BYTES), hpack.Decoder(MAX_HEAD_BYTES), hpack.Encoder()
-        else:
-            assert cached.read(block).fields == expected
 
 
 FLOODS = {
