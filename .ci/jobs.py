@@ -122,7 +122,7 @@ JOBS = (
         "no input makes a parser crash, hang or exhaust its memory",
         # Not a dependency of the project, because it lacks wheels for some versions of Python and some CPUs.
         "pip install --quiet --upgrade --only-binary :all: --target build/atheris atheris==3.0.0",
-        f"{NEW_SEED} PYTHONPATH=build/atheris python -m tests.fuzz --seed $seed --seconds 55 --jobs 2",
+        "PYTHONPATH=build/atheris python -m tests.fuzz --seconds 50 --jobs 2",
     ),
     extended("bad-links", "leaders on bad and on saturated links", "pytest -q -n 2 -m extended tests/unit/raft"),
     extended(

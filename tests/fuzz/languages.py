@@ -2,7 +2,9 @@
 
 import json
 import re
+from contextlib import suppress
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +23,7 @@ from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.etcd.connection.json_form import read_all, read_one, to_json
 from coordd_agent.services.consul_json import decode
 from coordd_cli.consul.go_evaluation import Evaluation
-from coordd_cli.consul.go_template import parse
+from coordd_cli.consul.go_template import TemplateError, parse
 from coordd_cli.consul.template_functions import functions
 from tests.fuzz.target import encoded, text_of, words
 
@@ -164,7 +166,7 @@ def _pure_functions() -> dict[str, Any]:
 GO_TEMPLATE_WORDS = [
     *words(r"""{{ }} {{- -}} {{end}} {{else}} {{break}} ( ) | := = , $ $a . .A " ` ' \x \u /* */ nil -1 1e99 0x7f"""),
     *encoded("{{if 1}}", "{{else if 0}}", "{{with .}}", "{{range loop 2}}", '{{define "t"}}', '{{template "t" .}}'),
-    *encoded(' "%9999999999d" ', " 9999999999 ", ' "a" ', *(f" {name} " for name in _pure_functions())),
+    *encoded(' "%9999999999d" ', " 9999999999 ", ' "a" ', " print ", " and ", " index ", " len ", " executeTemplate "),
 ]
 
 
@@ -183,6 +185,49 @@ def run_go_template(data: bytes) -> None:
     if not _LONG_LOOP.match(text):
         rendered = Evaluation(parsed, _pure_functions()).text()
         assert "{{" in text or rendered == text
+
+
+_ARGUMENTS = (
+    *("0", "1", "-1", "2.5", "1e308", "99999999999", "-99999999999", "0x" + "f" * 99, "true", "nil", '""', '"a,b"'),
+    *(
+        '"%99999999999d"',
+        '"%*.*f"',
+        '"(a*)*$1"',
+        '"\\xff"',
+        '"1e999"',
+        '"[[[{}]]]"',
+        '"{\\"a/b\\": NaN}"',
+        '"9999999999"',
+    ),
+    *("(loop 3)", "(loop 99999999999)", '(sprig_list "a" 1 nil)', '(sprig_dict "Key" "a/b" "Value" 1)', "scratch"),
+    *("scratch.Set", "$self", "(sprig_list $self)"),
+)
+"""Each is either small or far beyond a limit, because work just below the limits takes longer than the cap."""
+_FUNCTION_NAMES = sorted(_pure_functions())
+GO_CALL_WORDS = [bytes([number]) for number in range(len(_ARGUMENTS))]
+
+
+def go_call_seeds() -> list[bytes]:
+    """Return a call of each function, with the first of some simple argument lists that it accepts."""
+    simple = [bytes([_ARGUMENTS.index(text)]) for text in ('"a,b"', "1", "(loop 3)")]
+    choices = [b"".join(arguments) for count in (1, 2, 3) for arguments in product(simple, repeat=count)]
+
+    def first_valid(function: bytes) -> bytes:
+        for arguments in choices:
+            with suppress(TemplateError):
+                run_go_call(function + arguments)
+                return function + arguments
+        return function
+
+    return [first_valid(bytes([number])) for number in range(len(_FUNCTION_NAMES))]
+
+
+def run_go_call(data: bytes) -> None:
+    """The first byte selects a function of Go templates, and each other byte an argument."""
+    name = _FUNCTION_NAMES[int.from_bytes(data[:1]) % len(_FUNCTION_NAMES)]
+    call = " ".join([name, *(_ARGUMENTS[byte % len(_ARGUMENTS)] for byte in data[1:])])
+    cycle = '{{$self := sprig_dict}}{{$_ := sprig_set $self "a" $self}}' if "$self" in call else ""
+    Evaluation(parse(f"{cycle}{{{{{call}}}}}"), _pure_functions()).text()
 
 
 # --- JSON requests ----------------------------------------------------------------------------------------------------

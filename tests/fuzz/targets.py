@@ -21,6 +21,7 @@ _ROWS = (
     Target("hcl", t.run_hcl, (ValueError,), t.hcl_seeds, t.HCL_WORDS),
     Target("acl-rules", t.run_rules, (InvalidError,), t.rule_seeds, t.RULE_WORDS),
     Target("go-template", t.run_go_template, (TemplateError,), t.go_template_seeds, t.GO_TEMPLATE_WORDS),
+    Target("go-call", t.run_go_call, (TemplateError,), t.go_call_seeds, t.GO_CALL_WORDS, max_bytes=6),
     Target("consul-json", t.run_consul_json, (JsonError,), t.consul_json_seeds, t.JSON_WORDS),
     Target("etcd-json", t.run_etcd_json, (JsonFormError,), t.etcd_json_seeds, t.JSON_WORDS),
     Target("dns-query", d.run_query, (), d.query_seeds, d.DNS_WORDS, max_bytes=1024, quick_runs=1500),
