@@ -11,6 +11,7 @@ class Finding(NamedTuple):
 
 FINDINGS = (
     Finding("consul-json", "unknown field with a lone surrogate", b'\x05{"\\ud800": 1}'),
+    Finding("consul-json", "error that is its own cause", b'\x05{"CreateIndex": 118446744073709551616}'),
     Finding(
         "dns-client",
         "HTTPS record with a truncated ALPN",

@@ -44,10 +44,13 @@ def check_message(message: str, data: bytes) -> None:
     message.encode(errors="surrogateescape")
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
+def _causes(error: BaseException | None) -> list[BaseException]:
+    """Return an error and its chain of causes, which may be a cycle."""
+    chain: list[BaseException] = []
+    while error is not None and error not in chain:
+        chain.append(error)
         error = error.__cause__
+    return chain
 
 
 class TooSlow(BaseException):
