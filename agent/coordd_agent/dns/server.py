@@ -34,7 +34,7 @@ MAX_QUEUED_S = 5.0
 `max_wait_ms` if that is longer."""
 SLICE_S = 0.01
 """CPU time after which the rest of a UDP batch waits for the next loop iteration. The answer for a service with
-thousands of instances takes about as long."""
+thousands of instances takes longer than that."""
 _UDP_BUFFER_BYTES = 4 << 20
 _TCP_BACKLOG = 64
 _DESCRIPTORS_PER_CONNECTION = 16
@@ -108,6 +108,8 @@ class DnsServer:
         self._fetching, self._forwarding = _Lane(MAX_FETCHING), _Lane(MAX_FORWARDING)
         self._misses: deque[tuple[bytes, Sender, Transport]] = deque()
         """The queries of the last batch that are not in the packet cache, and are not answered yet."""
+        self._turn = asyncio.Lock()
+        """Held into the next loop iteration after a slow answer, so that many connections can't each add one."""
         self._connections: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._is_closed = False
@@ -220,7 +222,11 @@ class DnsServer:
             self._send(reply, queued.sender)
 
     async def _resolve(self, packet: bytes, transport: Transport, client: str) -> bytes | None:
-        reply = self._resolver.reply(packet, transport, client)
+        async with self._turn:
+            began = time.thread_time()
+            reply = self._resolver.reply(packet, transport, client)
+            if time.thread_time() - began >= SLICE_S / 10:
+                await asyncio.sleep(0)
         return await self._resolver.complete(reply) if isinstance(reply, PendingQuery) else reply
 
     def _send(self, reply: bytes, sender: Sender) -> None:

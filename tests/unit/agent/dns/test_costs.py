@@ -5,6 +5,8 @@ import socket
 import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
+from itertools import cycle
 from typing import Any
 
 import dns.message
@@ -117,15 +119,23 @@ async def test_cached_hosts_are_bounded_in_bytes() -> None:
     assert cost.retained < 6 * MIB
 
 
-@pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM], ids=["UDP", "TCP"])
-async def test_burst_of_queries_yields_to_the_event_loop(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "SLICE_S", 0, raising=False)
+@pytest.mark.parametrize(
+    ("kind", "clients", "slice_s"),
+    [(socket.SOCK_DGRAM, 1, 0), (socket.SOCK_STREAM, 1, 60), (socket.SOCK_STREAM, 10, 0)],
+    ids=["slow over UDP", "pipelined over TCP", "slow over many connections"],
+)
+async def test_burst_of_queries_yields_to_the_event_loop(
+    kind: int, clients: int, slice_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_module, "SLICE_S", slice_s)
     per_iteration = Counter[int]()
     async with serving(large(3), DnsSettings()) as (server, port):
         counters = server._resolver.counters
-        with socket.socket(socket.AF_INET, kind) as client:
-            client.connect((HOST, port))
-            for number in range(50):
+        with ExitStack() as stack:
+            sockets = [stack.enter_context(socket.socket(socket.AF_INET, kind)) for _ in range(clients)]
+            for client in sockets:
+                client.connect((HOST, port))
+            for number, client in zip(range(50), cycle(sockets)):
                 client.send(question(f"t{number}.big.service.coord").to_wire(prepend_length=kind == socket.SOCK_STREAM))
             async with asyncio.timeout(TIMEOUT_S):
                 while (before := counters.built) < 50:
