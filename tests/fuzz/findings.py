@@ -38,6 +38,7 @@ FINDINGS = (
     Finding("consul-snapshot", "record that is no map", b"\x80\0\x13"),
     Finding("consul-snapshot", "check without an id", b"\x80\0" + encode(_NODE)),
     Finding("consul-snapshot", "expiry after the year 9999", b"\x80\x11" + encode(_TOKEN)),
+    Finding("filter", "invalid pattern with a lone surrogate", rb'Name matches "[\ud800"'),
     Finding("go-template", "huge indent of a number", b"{{indent 99999999999 1}}"),
     Finding("tar", "header that claims 7 GiB", _tar_header(7 << 30)),
     Finding("consul-json", "unknown field with a lone surrogate", b'\x05{"\\ud800": 1}'),

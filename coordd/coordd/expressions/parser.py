@@ -61,10 +61,15 @@ def parse(expression: str, shape: Shape) -> tuple[Test, int]:
     except UnexpectedInput as error:
         raise InvalidError(_where(error, expression)) from error
     except VisitError as error:
-        raise InvalidError(str(error.orig_exc)) from error
+        raise InvalidError(_encodable(error.orig_exc)) from error
     except _FilterError as error:
-        raise InvalidError(str(error)) from error
+        raise InvalidError(_encodable(error)) from error
     return test, budget.memory
+
+
+def _encodable(error: Exception) -> str:
+    """Return an error's text. It may quote a literal whose escapes have become lone surrogates."""
+    return str(error).encode(errors="backslashreplace").decode()
 
 
 def _where(error: UnexpectedInput, expression: str) -> str:
