@@ -2,6 +2,7 @@
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import TransportError
 from coordd.messages.client import PROTOCOL_VERSION, Body, Reply, ReplyBody, Request
 from coordd.messages.datacenter import Elsewhere
@@ -12,12 +13,10 @@ from coordd.messages.query import QueryResult
 PEER_VERSION = 1
 MAX_FRAME_BYTES = 8 * 1024 * 1024
 """Largest frame on any socket (ZeroMQ's MAXMSGSIZE). Appends and snapshot chunks are far smaller."""
-MAX_LARGE_VALUE_BYTES = 1536 * 1024
+MAX_LARGE_VALUE_BYTES = limits.ETCD_VALUE.size
 """Largest value that may be written with etcd's semantics: the size of etcd's largest request."""
-MAX_COMMAND_BYTES = MAX_LARGE_VALUE_BYTES + 32 * 1024
-"""Leaves room for the key and the encoding, even when a restore writes the row. Servers below
-feature level 11 disconnect a client whose request exceeds 1600 KiB."""
-MAX_VALUE_BYTES = 512 * 1024
+MAX_COMMAND_BYTES = limits.NATIVE_COMMAND.size
+MAX_VALUE_BYTES = limits.KV_VALUE.size
 """Largest value of a key, as in Consul."""
 
 

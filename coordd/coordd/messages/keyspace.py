@@ -29,10 +29,11 @@ from typing import Annotated, Literal, TypeAlias, final
 
 import msgspec
 
+from coordd import limits
 from coordd.messages.shapes import CommandOfLevel5, RecordShape, Row, Wire
 from coordd.types import Index
 
-MAX_OPERATIONS = 128
+MAX_OPERATIONS = limits.ETCD_TRANSACTION_LIST.size
 """Limit for each list of a `Choice`, as in etcd."""
 READ_FROM_HISTORY = "read them from the history after the change"
 """Ends the error for previous values that are too large for a reply, if the history can hold them."""

@@ -16,11 +16,12 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
+from coordd import limits
 from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel5, RecordShape, Row, Wire
 from coordd.messages.versioned_fields import since
 from coordd.types import Index
 
-MAX_LOCKS = 32
+MAX_LOCKS = limits.LOCKS_PER_REQUEST.size
 """Limit for one request."""
 
 

@@ -1,10 +1,11 @@
 """The parts of a batch of session renewals (`client.RenewSession.batch`), and of its reply."""
 
+from coordd import limits
 from coordd.messages.lock import LostLock
 from coordd.messages.results import SessionInfo
 from coordd.messages.shapes import Row
 
-MAX_SESSIONS = 1001
+MAX_SESSIONS = limits.RENEWED_SESSIONS.size
 """Maximum sessions per request. Each is looked up in the state."""
 GONE, DENIED = 0, -1
 """Values of `RenewalResult.ttls_ms` for a session that was not renewed."""

@@ -13,20 +13,23 @@ from typing import NamedTuple, ParamSpec
 
 import msgspec
 
+from coordd import limits
 from coordd.messages import levels
 from coordd.messages.command import CheckDefinition, CheckDetails, LaterFields, ServiceDefinition, ServiceDetails
 from coordd.messages.refusals import Invalid, Refused
 from coordd.settings.formats import is_host
 
-NAME_LENGTH = 128
-TEXT_LENGTH = 8 * 1024
-MAX_OUTPUT = 8 * 1024
+NAME_LENGTH = limits.OBJECT_NAME.size
+TEXT_LENGTH = limits.CHECK_NOTES.size
+MAX_OUTPUT = limits.STORED_CHECK_OUTPUT.size
 """Characters of a check's output."""
-MAX_META = 128
-TAGS_LENGTH = 64 * 1024
+MAX_META = limits.METADATA.size
+TAGS_LENGTH = limits.SERVICE_TAGS_TEXT.size
 """Characters of all tags of a service together."""
 MAX_PORT = MAX_WEIGHT = 65_535
-ADDRESS_LENGTH = 256
+ADDRESS_LENGTH = limits.CATALOG_ADDRESS.size
+_JSON_LENGTH = limits.REGISTRATION_JSON.size
+_KEY_LENGTH, _VALUE_LENGTH = limits.METADATA_KEY.size, limits.METADATA_VALUE.size
 _STRICT = re.compile(r"[A-Za-z0-9._-]+", re.ASCII)
 _LABEL = re.compile(r"[A-Za-z0-9_-]{1,63}", re.ASCII)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -35,15 +38,16 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 class _Bounds(NamedTuple):
     service_id: int
     check_id: int
-    """Longer than a service's id, because the check of a service has that id in its own by default."""
     tags: int
     tag: int
-    """Characters of one tag. Programs such as Traefik keep their settings in tags."""
+    """Characters of one tag."""
 
 
 _BOUNDS = {
     levels.FIRST: _Bounds(NAME_LENGTH, NAME_LENGTH, 128, 256),
-    levels.LONG_NAMES: _Bounds(512, 640, 512, TEXT_LENGTH),
+    levels.LONG_NAMES: _Bounds(
+        limits.SERVICE_ID.size, limits.CHECK_ID.size, limits.SERVICE_TAGS.size, limits.SERVICE_TAG.size
+    ),
 }
 """Limits by the feature level from which on they apply."""
 _PRESENT = max(_BOUNDS)
@@ -106,7 +110,8 @@ def map_refusal(entries: Mapping[str, str]) -> Refused | None:
     if len(entries) > MAX_META:
         return Refused(Invalid.MAP_TOO_LARGE, MAX_META)
     for name, value in entries.items():
-        refusal = text_refusal("name of a map's entry", name, 128) or text_refusal("value of a map's entry", value, 512)
+        refusal = text_refusal("name of a map's entry", name, _KEY_LENGTH)
+        refusal = refusal or text_refusal("value of a map's entry", value, _VALUE_LENGTH)
         if refusal is not None:
             return refusal
     return None
@@ -134,7 +139,7 @@ def _service_refusals(service: ServiceDefinition, bounds: _Bounds) -> Iterator[R
     if len(service.tagged_addresses) > MAX_META:
         yield Refused(Invalid.TOO_MANY_TAGGED_ADDRESSES, MAX_META)
     for name, (address, port) in service.tagged_addresses.items():
-        yield text_refusal("name of a tagged address", name, 128)
+        yield text_refusal("name of a tagged address", name, _KEY_LENGTH)
         yield address_refusal("tagged address", address)
         yield _port_refusal(port)
 
@@ -146,14 +151,14 @@ def _port_refusal(port: int) -> Refused | None:
 def details_refusal(details: ServiceDetails | LaterFields | CheckDetails) -> Refused | None:
     if isinstance(details, LaterFields):
         return text_refusal(
-            f"JSON of the later fields of a {details.thing}", msgspec.json.encode(details.values).decode()
+            f"JSON of the later fields of a {details.thing}", msgspec.json.encode(details.values).decode(), _JSON_LENGTH
         )
     if isinstance(details, CheckDetails):
-        return text_refusal("check definition", details.definition)
+        return text_refusal("check definition", details.definition, _JSON_LENGTH)
     return (
         text_refusal("service kind", details.kind, 128)
         or text_refusal("name of the service in the mesh", details.mesh_for, NAME_LENGTH)
-        or text_refusal("mesh definition of a service", details.mesh)
+        or text_refusal("mesh definition of a service", details.mesh, _JSON_LENGTH)
     )
 
 
@@ -163,7 +168,7 @@ def check_refusal(check: CheckDefinition, level: int = _PRESENT) -> Refused | No
 
 def _check_refusals(check: CheckDefinition, bounds: _Bounds) -> Iterator[Refused | None]:
     yield name_refusal("check id", check.id, length=bounds.check_id)
-    yield text_refusal("check name", check.name, 512)
+    yield text_refusal("check name", check.name, limits.CHECK_NAME.size)
     yield text_refusal("check output", check.output, MAX_OUTPUT)
     yield text_refusal("check notes", check.notes, TEXT_LENGTH)
     for text in (check.type, check.interval, check.timeout):

@@ -8,11 +8,11 @@ from sys import getsizeof
 
 import msgspec
 
+from coordd import limits
+
 FREE_BYTES = 4 * 1024
 """The memory allowance per request that is covered by the limit on the request count."""
-MAX_VALUES = 32 * 1024
-"""Limit for one request, counting arrays, maps and everything in them. An agent registers 64
-services and checks at once, each with 10 to 50 values."""
+MAX_VALUES = limits.NATIVE_VALUES.size
 
 _LONG_STRUCTURES = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
 """For the first byte of an array or map: how many bytes its length has, and the values of an item."""

@@ -6,6 +6,7 @@ new feature level.
 
 import msgspec
 
+from coordd import limits
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES, MAX_VALUE_BYTES
 from coordd.messages.refusals import Refused
 from coordd.messages.validation import NAME_LENGTH, TEXT_LENGTH, name_refusal, text_refusal
@@ -21,7 +22,7 @@ class Limits(msgspec.Struct, frozen=True):
     value_bytes: int = MAX_VALUE_BYTES
     large_value_bytes: int = MAX_LARGE_VALUE_BYTES
     large_value_bytes_below_11: int = 1520 * 1024
-    key_bytes: int = 2_048
+    key_bytes: int = limits.KV_KEY.size
     key_bytes_below_3: int = 512
     rows_for_one_command: int = 10_000
     keys_deleted_at_once: int = 100_000

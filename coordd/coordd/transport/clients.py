@@ -30,8 +30,9 @@ from pathlib import Path
 
 import zmq
 
+from coordd import limits
 from coordd.errors import ConfigError, InUseError, TransportError
-from coordd.messages.codec import MAX_COMMAND_BYTES, MAX_FRAME_BYTES
+from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.transport import batches, tcp
 from coordd.transport.guard import Listener, Port
 from coordd.transport.poller import Poller, Wakeup
@@ -63,7 +64,7 @@ __all__ = [
     "open_context",
 ]
 
-MAX_REQUEST_BYTES = MAX_COMMAND_BYTES + 64 * 1024
+MAX_REQUEST_BYTES = limits.NATIVE_REQUEST.size
 """Largest request that a server reads. A connection that sends a larger one is closed."""
 
 _QUEUE = 1024

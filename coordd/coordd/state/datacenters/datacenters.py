@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import GROUP
 from coordd.errors import DeniedError
@@ -39,7 +40,7 @@ from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import DatacenterRow, DatacenterTokenRow, InvitationRow, OfferRow
 from coordd.state.topics import fold
 
-MAX_DATACENTERS, MAX_INVITATIONS, MAX_SERVERS = 64, 64, 32
+MAX_DATACENTERS, MAX_INVITATIONS, MAX_SERVERS = 64, 64, limits.DATACENTER_SERVERS.size
 _HASH_BYTES, _KEY_LENGTH, _TEXT_LENGTH = 32, 40, 256
 _POLICY = "datacenter-"
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import ALLOW_ALL, EVERYTHING, Authorizer, Span
 from coordd.errors import InvalidError
 from coordd.messages import command as c
@@ -27,7 +28,7 @@ from coordd.state.services.catalog import spelled
 from coordd.state.topics import KV, KV_PREFIX, Topic, fold
 from coordd.types import Index
 
-MAX_STEPS = 256
+MAX_STEPS = limits.TRANSACTION_STEPS.size
 _MAX_BYTES = MAX_FRAME_BYTES // 4
 """Maximum bytes of keys and values that one transaction returns."""
 _ROW_BYTES = 64
@@ -63,9 +64,9 @@ def apply(
         raise Refused(Invalid.TXN_TOO_MANY_STEPS, MAX_STEPS)
     shown = _Reads(transaction.readable)
     errors: dict[int, Refused] = {}
-    limits = rows.limits
+    whole = rows.limits
     large = sum(isinstance(step.change, c.KvDeleteTree | c.Deregister | c.DestroySession) for step in transaction.steps)
-    rows.limits = msgspec.structs.replace(limits, rows_for_one_command=limits.rows_for_one_command // max(1, large))
+    rows.limits = msgspec.structs.replace(whole, rows_for_one_command=whole.rows_for_one_command // max(1, large))
     try:
         with rows.all_or_nothing():
             for number, step in enumerate(transaction.steps):
@@ -80,7 +81,7 @@ def apply(
         if errors:
             return _failed(rows.index, errors)
     finally:
-        rows.limits = limits
+        rows.limits = whole
     return shown.result(rows.index)
 
 

@@ -20,6 +20,7 @@ before it runs. From level 13 on, commands that use keys leave that to the next 
 (`locks/keys.py`). Before level 5 locks are exclusive, and a request names one lock.
 """
 
+from coordd import limits
 from coordd.messages import levels
 from coordd.messages.command import Done, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import MAX_LOCKS, AcquiredLocks, AcquireLocks, LockEnd, ReleaseLocks, WantedLock
@@ -61,7 +62,11 @@ def acquire_several(rows: Rows, command: AcquireLocks) -> AcquiredLocks:
         if not 0 <= wanted.places <= maximum or (wanted.shared and wanted.places):
             raise Refused(Invalid.LOCK_LIMIT_RANGE, maximum)
     user = command.user
-    for what, text, longest in (("host", user.host, 128), ("user", user.user, 128), ("purpose", user.purpose, 512)):
+    for what, text, longest in (
+        ("host", user.host, 128),
+        ("user", user.user, 128),
+        ("purpose", user.purpose, limits.LOCK_PURPOSE.size),
+    ):
         check_text(f"{what} of a lock's holder", text, longest)
     return _take(rows, command, to_json(user))
 

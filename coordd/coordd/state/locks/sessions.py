@@ -17,6 +17,7 @@ commands that end sessions continue that work, so it never shares the revision o
 from collections.abc import Iterable, Set
 from typing import NamedTuple
 
+from coordd import limits
 from coordd.messages import levels
 from coordd.messages.command import CreateSession, DestroySession, Done, ExpireSessions
 from coordd.messages.keyspace import LEASE, MAX_LEASE_TTL_S
@@ -33,7 +34,7 @@ from coordd.types import Index
 _SHORTEST_TTL_MS = 1_000
 _MAX_TTL_MS = 24 * 3600 * 1_000
 _MAX_TTL_TEXT = 64
-_MAX_CHECKS = 64
+_MAX_CHECKS = limits.SESSION_CHECKS.size
 _MAX_DELAY_MS = 1 << 53
 _UNAWARE_MS = 15_000
 """How long the holder of a session without a TTL may take to notice that it was ended early."""
@@ -51,7 +52,7 @@ class SessionAlive(NamedTuple):
 
 def create(rows: Rows, command: CreateSession) -> Done:
     check_name("session id", command.id, strict=True)
-    check_text("session name", command.name, 512)
+    check_text("session name", command.name, limits.SESSION_NAME.size)
     is_lease = rows.feature_level >= levels.ETCD_LIMITS and command.id.startswith(LEASE) and not command.node
     max_ttl_ms = MAX_LEASE_TTL_S * 1_000 if is_lease else _MAX_TTL_MS
     if command.ttl_ms and not _SHORTEST_TTL_MS <= command.ttl_ms <= max_ttl_ms:

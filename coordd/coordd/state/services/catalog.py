@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
+from coordd import limits
 from coordd.messages import levels
 from coordd.messages.command import (
     CreateSession,
@@ -43,7 +44,7 @@ from coordd.state.services.check_rows import touch_instance
 from coordd.state.topics import fold
 
 T = TypeVar("T", Register, Deregister)
-MAX_PARTS = 512
+MAX_PARTS = limits.REGISTRATION_PARTS.size
 
 
 def register(rows: Rows, command: Register) -> Done:
