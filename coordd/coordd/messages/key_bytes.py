@@ -142,8 +142,14 @@ def longest_prefix(key: str, end: str) -> str:
 
 
 def _common_length(first: Sequence[object], end: Sequence[object]) -> int:
-    differing = (place for place, (low, high) in enumerate(zip(first, end, strict=False)) if low != high)
-    return next(differing, len(end))
+    """Return the first position at which the two differ, or the length of `end` if there is none."""
+    same, differing = 0, min(len(first), len(end))
+    if first[:differing] == end[:differing]:
+        return len(end)
+    while differing - same > 1:  # slices are compared far faster than their items in a loop
+        middle = (same + differing) // 2
+        same, differing = (middle, differing) if first[same:middle] == end[same:middle] else (same, middle)
+    return same
 
 
 def ordered_part(text: str) -> str:

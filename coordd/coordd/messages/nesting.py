@@ -2,10 +2,16 @@
 deeply nested input is rejected first."""
 
 import re
+from itertools import accumulate
 
-MAX_DEPTH = 64
-_MARK = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?|[\[{]|[\]}]', re.DOTALL)
-"""A string, even without its closing quote, or a bracket."""
+from coordd import limits
+
+MAX_DEPTH = limits.REGISTRATION_JSON.depth
+_STRING = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?', re.DOTALL)
+"""A string, even without its closing quote."""
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+"""Turns each bracket into the signed byte by which it changes the depth."""
+_NO_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
 
 
 def is_nested_deeply(text: str) -> bool:
@@ -13,9 +19,5 @@ def is_nested_deeply(text: str) -> bool:
     false, because parsing will fail anyway."""
     if text.count("[") + text.count("{") <= MAX_DEPTH:
         return False
-    depth = 0
-    for match in _MARK.finditer(text):
-        depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(match[0], 0)
-        if depth > MAX_DEPTH:
-            return True
-    return False
+    steps = _STRING.sub("", text).encode("ascii", "ignore").translate(_STEPS, _NO_BRACKETS)
+    return max(accumulate(memoryview(steps).cast("b")), default=0) > MAX_DEPTH

@@ -115,6 +115,8 @@ def _shown(name: str, value: object) -> str:
         value = [type(step.change).__name__ for step in value if step.change is not None]
     if name == "operation":
         value = [f"{type(part).__name__} {part.key}" for part in parts(value)]  # type: ignore[arg-type]  # an `Operation`
+    if isinstance(value, str | tuple | list):
+        value = value[:_LONGEST]
     # Readers of the log may lack permission to read keys or events, so only the length is shown.
     return shortened(f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value))
 

@@ -114,8 +114,8 @@ _HELD_ENTRIES, _HELD_BYTES, _HELD_WORK = 1024, 4 << 20, 20_000
 _NEVER_SPILL = 2**31 - 1
 """A number of dirty pages that SQLite's cache never reaches."""
 _ROLLED_BACK = "SQLite has rolled back applied entries, probably for lack of memory: restart the server"
-_MANY_CHANGES = 4_096
-"""After more changed topics, the cached indexes of prefixes are dropped instead of updated."""
+_MANY_CHANGES, _MANY_STEPS = 4_096, 131_072
+"""After more changed topics or steps, the cached indexes of prefixes are dropped instead of updated."""
 _UNREADABLE = (struct.error, *UNREADABLE)
 """Errors from decoding an entry. `struct.error` means a truncated command header."""
 _UNDO_THEMSELVES = (Transaction, PrepareTransaction, DecideTransaction, FinishRestore)
@@ -275,7 +275,7 @@ class Machine(LeaderQueries):
         if rows.touches:
             rows.changelog.record(touch for touch in rows.touches if touch.index >= first)
             rows.touches.clear()
-        if len(self.changes) > _MANY_CHANGES:
+        if len(self.changes) > _MANY_CHANGES or len(self.changes) * rows.prefix_indexes.steps_per_key > _MANY_STEPS:
             rows.prefix_indexes.forget()
         elif rows.prefix_indexes.known:
             for topic in self.changes:

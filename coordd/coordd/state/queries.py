@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, get_args
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.errors import invariant
 from coordd.messages import query as q
@@ -46,7 +47,7 @@ from coordd.state.topics import KV, KV_PREFIX, PERMISSIONS, Topic, fold, topic_t
 
 _FEW = 8
 """Up to this many instances, checks are looked up individually."""
-_MAX_IDS = 100
+_FEW_IDS, _MAX_IDS = 2, limits.QUERY_CHECK_IDS.size
 _ALL_INSTANCES: tuple[Topic, ...] = (("services",), ("instances",), ("nodes",))
 
 
@@ -106,7 +107,7 @@ def is_common(query: q.Query, authorizer: Authorizer) -> bool:
 
 # --- catalog and health -----------------------------------------------------------------------------------------------
 
-_MAX_LATER_FIELDS = 8
+_MAX_LATER_FIELDS = limits.QUERY_NODE_FIELDS.size
 _NODE_FIELDS = (
     "later_fields AS later, json_each(later.fields) AS field WHERE later.node = nodes.node AND thing = 'node'"
 )
@@ -303,8 +304,10 @@ def _check_conditions(query: q.ListChecks, restricted: bool) -> tuple[list[str],
         raise Refused(Invalid.TOO_MANY_CHECK_IDS, _MAX_IDS)
     if query.ids:
         conditions += [] if restricted else ["node IN (SELECT node FROM nodes)"]
-        conditions.append(f"id IN ({', '.join('?' * len(query.ids))})")
-        values += query.ids
+        # Each length of the list is a prepared statement of its own, which SQLite's cache keeps.
+        count = len(query.ids) if len(query.ids) <= _FEW_IDS else _MAX_IDS
+        conditions.append(f"id IN ({', '.join('?' * count)})")
+        values += query.ids + (min(query.ids, key=len),) * (count - len(query.ids))
     return conditions, values
 
 

@@ -122,6 +122,11 @@ class PrefixIndexes:
             if not self._lengths[len(oldest)]:
                 del self._lengths[len(oldest)]
 
+    @property
+    def steps_per_key(self) -> int:
+        """How many prefixes of a key `changed` tries at most."""
+        return len(self._lengths)
+
     def changed(self, key: str, index: int) -> None:
         for length in self._lengths:
             if length <= len(key) and self.known.get(key[:length], index) < index:

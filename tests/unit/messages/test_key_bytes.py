@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from coordd.messages.key_bytes import BYTES, bytes_of, spelled, text_of
+from coordd.messages.key_bytes import BYTES, bytes_of, common_prefix, longest_prefix, spelled, text_of
 
 
 def test_only_nul_invalid_bytes_and_escape_characters_are_escaped() -> None:
@@ -23,3 +23,9 @@ def test_escaping_makes_no_call_for_each_byte(part: bytes) -> None:
     with cProfile.Profile() as profile:
         text_of(part * 1000)
     assert sum(entry.callcount for entry in profile.getstats()) < 1000
+
+
+def test_common_prefix_ends_at_the_first_difference() -> None:
+    for length in (*range(40), 60_000):
+        stem = "k" * length
+        assert common_prefix(f"{stem}a-tail", f"{stem}c-tail") == longest_prefix(f"{stem}a", f"{stem}c-tail") == stem

@@ -25,6 +25,7 @@ from itertools import islice
 from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
 from coordd.messages.client import Read, Subscribe
+from coordd.messages.key_index import KeyIndex, Selector
 from coordd.messages.query import Query
 from coordd.messages.timeline import ListTimeline
 from coordd.quotas import Caller
@@ -179,9 +180,8 @@ class Watches:
         self._all: dict[Watch, None] = {}
         self._backlog: dict[Watch, None] = {}
         """Watches that a later slice wakes."""
-        self._prefix_lengths: dict[int, int] = {}
-        """Number of watches for each length of a watched key prefix. Only these lengths have to be
-        tried when a key changes."""
+        self._prefixes: KeyIndex[Topic] = KeyIndex()
+        """The topics of the watched key prefixes."""
         self._blocked: Waits[BlockedRead] = Waits()
         self._timeouts: dict[int, dict[BlockedRead, None]] = {}
         """The blocking reads by the second in which they time out."""
@@ -331,10 +331,9 @@ class Watches:
         self.quota.admit(_caller(watch), watch.waiter.size, trusted=watch.trust_level == "management")
         self._all[watch] = None
         for topic in watch.topics:
+            if topic[0] == KV_PREFIX and not self._is_watched(topic):
+                self._prefixes.add(Selector(topic[1], True), topic)
             self._table_of(watch, topic).setdefault(topic, {})[watch] = None
-            if topic[0] == KV_PREFIX:
-                length = len(topic[1])
-                self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
 
     def _remove(self, watch: Watch) -> None:
         self.quota.finish(_caller(watch), watch.waiter.size)
@@ -354,10 +353,11 @@ class Watches:
             table[topic].pop(watch, None)
             if not table[topic]:
                 del table[topic]
-            if topic[0] == KV_PREFIX:
-                self._prefix_lengths[len(topic[1])] -= 1
-                if not self._prefix_lengths[len(topic[1])]:
-                    del self._prefix_lengths[len(topic[1])]
+            if topic[0] == KV_PREFIX and not self._is_watched(topic):
+                self._prefixes.remove(Selector(topic[1], True), topic)
+
+    def _is_watched(self, topic: Topic) -> bool:
+        return topic in self._by_topic or topic in self._timeline_by_topic
 
     def _table_of(self, watch: Watch, topic: Topic) -> dict[Topic, dict[Watch, None]]:
         return self._timeline_by_topic if watch.is_timeline and topic[0] != TOKEN else self._by_topic
@@ -384,11 +384,9 @@ class Watches:
             changed = topics if isinstance(topics, set) else set(topics)
             watched = (*self._by_topic, *self._timeline_by_topic)
             return [topic for topic in watched if topic[0] == KV_PREFIX or topic in changed]
-        if not self._prefix_lengths:
+        if not self._prefixes.has_prefixes:
             return topics
-        keys = [topic[1] for topic in topics if topic[0] == KV]
-        prefixes = (key[:length] for key in keys for length in self._prefix_lengths if length <= len(key))
-        return [*topics, *((KV_PREFIX, prefix) for prefix in dict.fromkeys(prefixes))]
+        return [*topics, *self._prefixes.find_by_prefix([topic[1] for topic in topics if topic[0] == KV])]
 
     def wake_all(self) -> None:
         self._wake_groups((self._all,))

@@ -13,9 +13,11 @@ from typing import Any, TypeAlias, final
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.messages import levels
 from coordd.messages.command import KvPut
+from coordd.messages.key_bytes import ByteRange
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
     Choice,
@@ -39,7 +41,7 @@ from coordd.state.datacenters.read_only import require_own, require_own_range
 from coordd.state.keys import kv
 from coordd.state.keys.mvcc import position
 from coordd.state.keys.mvcc_reads import PAIR_BYTES, ResponseBudget, check_revision, read_range
-from coordd.state.keys.ranges import is_within, keys_within, narrow_events
+from coordd.state.keys.ranges import keys_within, narrow_events, sort_key, sort_range
 from coordd.state.keys.schema import KvRow
 from coordd.state.locks import locks
 from coordd.state.locks import wait_queue as lock_waits
@@ -47,10 +49,7 @@ from coordd.state.rows import Rows
 from coordd.state.topics import Topic, topic_to_watch
 from coordd.types import Index
 
-_MAX_IN_ALL = 1024
-"""Maximum operations and comparisons across all branches."""
-_MAX_DEPTH, _MAX_DEPTH_BELOW_11 = 64, 8
-"""How deep transactions may be nested. The limit stays well within Python's recursion limit."""
+_MAX_DEPTH_BELOW_11 = 8
 _MAX_PREVIOUS_BYTES = 4 << 20
 _MAX_SCANNED = 100_000
 """Keys, and events of old revisions, in a transaction's ranges: up to 0.3 s of reading."""
@@ -79,7 +78,10 @@ class _Taken(msgspec.Struct, frozen=True):
 
 
 _Step: TypeAlias = ReadRange | Put | DeleteRange | _Taken
-_Ranges: TypeAlias = list[tuple[str, str | None]]
+_Puts: TypeAlias = dict[str, bytes]
+"""Keys, each with its `sort_key`."""
+_Ranges: TypeAlias = list[str | ByteRange]
+"""Single keys and ranges."""
 
 
 def change(rows: Rows, command: KvChange) -> KvOutcome:
@@ -136,13 +138,22 @@ def only_deletes(operation: Operation) -> bool:
     return Put not in map(type, parts(operation))
 
 
+def checked_parts(
+    choice: Choice, max_depth: int = limits.ETCD_TRANSACTION.depth
+) -> list[ReadRange | Put | DeleteRange | Compare]:
+    """Return `parts(choice)`. Raises: Refused if the transaction is too large or too deep."""
+    _check_depth(choice, 1, max_depth)
+    all_parts = parts(choice)
+    if len(all_parts) > limits.ETCD_TRANSACTION.size:
+        raise Refused(Invalid.TXN_TOO_LARGE, limits.ETCD_TRANSACTION.size)
+    return all_parts
+
+
 def _check_transaction(rows: Rows, choice: Choice) -> None:
     """Raises: Refused if a transaction is too large or too deep, could change a key twice, or
     would take too much work."""
-    _check_depth(choice, 1, _MAX_DEPTH if rows.feature_level >= levels.ETCD_LIMITS else _MAX_DEPTH_BELOW_11)
-    all_parts = parts(choice)
-    if len(all_parts) > _MAX_IN_ALL:
-        raise Refused(Invalid.TXN_TOO_LARGE, _MAX_IN_ALL)
+    max_depth = limits.ETCD_TRANSACTION.depth if rows.feature_level >= levels.ETCD_LIMITS else _MAX_DEPTH_BELOW_11
+    all_parts = checked_parts(choice, max_depth)
     if len([part for part in all_parts if type(part) not in _READING]) > 1:
         _changed(rows, choice)
     _check_work(rows, choice, all_parts)
@@ -193,7 +204,7 @@ def _check_depth(choice: Choice, depth: int, max_depth: int) -> None:
             _check_depth(nested, depth + 1, max_depth)
 
 
-def _changed(rows: Rows, operation: Operation) -> tuple[set[str], _Ranges]:
+def _changed(rows: Rows, operation: Operation) -> tuple[_Puts, _Ranges]:
     """Return the keys that may be put, and the ranges that may be deleted. Raises: Refused if a key
     could be changed twice in one run."""
     if type(operation) is Choice:
@@ -202,23 +213,34 @@ def _changed(rows: Rows, operation: Operation) -> tuple[set[str], _Ranges]:
         )
         return puts | others, ranges + more
     if type(operation) is Put:
-        return {operation.key}, []
-    return set(), [(operation.key, operation.end)] if type(operation) is DeleteRange else []
+        return {operation.key: sort_key(rows, operation.key)}, []
+    if type(operation) is not DeleteRange:
+        return {}, []
+    return {}, [operation.key if operation.end is None else sort_range(rows, operation.key, operation.end)]
 
 
-def _changed_by_all(rows: Rows, operations: Iterable[Operation]) -> tuple[set[str], _Ranges]:
-    puts, ranges = set[str](), _Ranges()
+def _changed_by_all(rows: Rows, operations: Iterable[Operation]) -> tuple[_Puts, _Ranges]:
+    puts, ranges = _Puts(), _Ranges()
     for operation in operations:
         new, deleted = _changed(rows, operation)
-        if (puts or ranges) and (twice := puts & new or _within(rows, new, ranges) or _within(rows, puts, deleted)):
+        if (puts or ranges) and (
+            twice := puts.keys() & new or _within(rows, new, ranges) or _within(rows, puts, deleted)
+        ):
             raise Refused(Invalid.TXN_DUPLICATE_KEY, min(twice)[:64])
         puts |= new
         ranges += deleted
     return puts, ranges
 
 
-def _within(rows: Rows, keys: set[str], ranges: _Ranges) -> set[str]:
-    return {key for key in keys for first, end in ranges if is_within(rows, key, first, end)}
+def _within(rows: Rows, puts: _Puts, ranges: _Ranges) -> set[str]:
+    within = set[str]()
+    for deleted in ranges if puts else ():
+        rows.meter.spend(1 + len(puts) // 4)  # up to 512 puts meet 512 deletions
+        if isinstance(deleted, str):
+            within |= puts.keys() & {deleted}
+        else:
+            within |= {key for key, encoded in puts.items() if deleted.has(encoded)}
+    return within
 
 
 # --- before the first change --------------------------------------------------------------------------------------------

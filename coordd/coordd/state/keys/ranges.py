@@ -10,7 +10,7 @@ from `events_by_index` or `narrow_events`.
 from typing import Any, NamedTuple
 
 from coordd.messages import levels
-from coordd.messages.key_bytes import behind, byte_range, bytes_of, common_prefix, first_text, ordered_part
+from coordd.messages.key_bytes import ByteRange, behind, byte_range, bytes_of, common_prefix, first_text, ordered_part
 from coordd.messages.keyspace import prefix_end
 from coordd.state.file.indexes import HAS_BYTES, byte_order
 from coordd.state.file.tables import SqlValue, Table
@@ -49,6 +49,8 @@ def keys_within(rows: Rows, key: str, end: str | None, table: Table[Any] | None 
         return Keys(*key_range(column, key, end), column)
     if table is None:
         return _in_byte_order(key, end, column, byte_order(f"+{column}"))
+    if not (key.isascii() and end.isascii()):  # converting such bounds takes far longer than the statement
+        rows.meter.spend((len(key) + len(end)) // 2)
     where, values = _enclosing_text_range(column, key, end)
     if table.column("1", f"WHERE {HAS_BYTES} AND {where} LIMIT 1", values):
         return keys_by_index(rows, key, end)
@@ -98,8 +100,16 @@ def _enclosing_text_range(column: str, key: str, end: str) -> tuple[str, tuple[s
 
 
 def is_within(rows: Rows, candidate: str, key: str, end: str | None) -> bool:
-    if end is None:
-        return candidate == key
+    return candidate == key if end is None else sort_range(rows, key, end).has(sort_key(rows, candidate))
+
+
+def sort_key(rows: Rows, key: str) -> bytes:
+    """Return the bytes by which ranges compare a key. UTF-8 has the order of strings."""
+    return key.encode() if rows.feature_level < levels.BYTE_ORDER_RANGES else bytes_of(key)
+
+
+def sort_range(rows: Rows, key: str, end: str) -> ByteRange:
+    """Return the range that has the `sort_key` of each key from `key` on and below `end`."""
     if rows.feature_level < levels.BYTE_ORDER_RANGES:
-        return candidate >= key and (not end or candidate < end)
-    return byte_range(key, end).has(bytes_of(candidate))
+        return ByteRange(key.encode(), end.encode())
+    return byte_range(key, end)

@@ -63,10 +63,8 @@ class TopicHistory:
         if len(changes) > MAX_MATCHED:
             self._any_prefix.record(index)
             return
-        for topic in changes:
-            if topic[0] == KV:
-                for tracked in self._prefixes.find(topic[1]):
-                    tracked.record(index)
+        for tracked in self._prefixes.find_by_prefix([topic[1] for topic in changes if topic[0] == KV]):
+            tracked.record(index)
 
     def changed_at_most_once(self, topics: Iterable[Topic], after: Index) -> bool:
         """Return whether it is certain that at most one entry after an index has changed any of

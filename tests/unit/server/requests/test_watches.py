@@ -101,7 +101,7 @@ def test_prefixes_are_found_while_any_watch_of_their_length_is_left(watches: Wat
     watches.changed([("kv", "bb1")])
     assert due(watches) == [2]
     watches.unsubscribe(b"c", 2)
-    assert not watches._prefix_lengths
+    assert not watches._prefixes.has_prefixes
     assert not watches._by_topic
 
 
@@ -365,7 +365,7 @@ def test_finished_watches_leave_no_state() -> None:
     assert not any(
         [
             watches._by_topic,
-            watches._prefix_lengths,
+            watches._prefixes.has_prefixes,
             watches._blocked._of,
             watches._clients,
             watches.quota._used_by,

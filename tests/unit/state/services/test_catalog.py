@@ -150,6 +150,7 @@ def test_checks_are_filtered_by_node_service_and_status(state: StateHarness) -> 
     assert listed(q.ListChecks(service="web")) == [("n1", "alive")]
     assert listed(q.ListChecks(status="warning")) == [("n2", "disk")]
     assert listed(q.ListChecks(ids=("disk", "none"))) == [("n1", "disk"), ("n2", "disk")]
+    assert listed(q.ListChecks(ids=("none", "x", "disk"))) == [("n1", "disk"), ("n2", "disk")]
     assert listed(q.ListChecks(ids=("disk",), after="")) == [("n1", "disk"), ("n2", "disk")]
     assert listed(q.ListChecks(output="ok")) == [("n1", "alive")]
     with pytest.raises(InvalidError, match="the limit is 100"):
