@@ -1,6 +1,6 @@
 """Decode, authorize and dispatch client requests.
 
-1. `Api.handle` decodes a request, checks its lengths, and computes its deadline from its timeout.
+1. `Api.handle` decodes a request, checks its size (`rpc/sizes.py`), and computes its deadline.
 2. `_handle` authorizes the token against the applied state, and calls the handler from `_handlers`.
 3. If the token is denied, `_answer` retries `_handle` once the state is known to be up to date.
 
@@ -59,8 +59,9 @@ from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
 from coordd.server.rpc.delegated_acl import DelegatedAcl
-from coordd.server.rpc.quotas import check_lengths, is_short, memory_of
+from coordd.server.rpc.quotas import memory_of
 from coordd.server.rpc.replies import ForwardedConnection, Waiter, error_body
+from coordd.server.rpc.sizes import check_request, is_short
 from coordd.server.runtime.time_slices import SLICE_S
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
 from coordd.types import server_name
@@ -208,15 +209,16 @@ class Api:
 
     def _admit(self, connection: bytes, request: wire.Request, size: int, now: float) -> None:
         deadline = now + min(request.budget_ms, _MAX_BUDGET_MS) / 1000
-        waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
         source = self.inbox.sender() if self._audit else ""
         try:
-            check_lengths(request.token, request.body, size)
+            check_request(request.token, request.body, size)
             if type(request.body) is Elsewhere and (forwarded := unwrap_forwarded(request.body)) is not None:
-                check_lengths("", forwarded, size)
+                check_request("", forwarded, size)
         except InvalidError as error:
+            waiter = Waiter(connection, request.id, deadline)
             self._replies.send_to(self._with_audit(waiter, request, source), error_body(error))
             return
+        waiter = Waiter(connection, request.id, deadline, None, None, None, request.token, memory_of(request, size))
         if request.forward_to and self._is_follower_of(request.forward_to, connection):
             if (local := self._detour(request, waiter, now)) is None:
                 return

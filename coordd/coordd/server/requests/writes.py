@@ -1,8 +1,8 @@
 """Validate client writes, and pass them to `proposals` as log entries.
 
-The leader validates a write against its applied state, and fills in leader-only fields such as the
-time. An ordinary write, such as a key put, is logged with the client's bytes unchanged. All methods
-require a ready leader.
+The leader checks the size of a write (`rpc/sizes.py`), authorizes it against its applied state, and
+only then parses its strings and fills in leader-only fields such as the time. An ordinary write, such
+as a key put, is logged with the client's bytes unchanged. All methods require a ready leader.
 """
 
 import math
@@ -24,7 +24,6 @@ from coordd.messages.acl_query import Login
 from coordd.messages.archive import FinishRestore
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import (
-    AclBootstrap,
     Command,
     CreateSession,
     DecideTransaction,
@@ -39,11 +38,9 @@ from coordd.messages.command import (
     Register,
     RegisterClient,
     Transaction,
-    UpdateCoordinates,
     command_decoder,
     encode,
 )
-from coordd.messages.datacenter import JoinDatacenter
 from coordd.messages.entry import UNREADABLE, CommandHeader, encode_command, pack_header
 from coordd.messages.footprint import footprint
 from coordd.messages.groups import AddGroup
@@ -68,12 +65,11 @@ from coordd.server.requests.proposals import Proposals, refusal_error
 from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.rpc import validation
 from coordd.server.rpc.replies import Waiter, error_body
+from coordd.server.rpc.sizes import changes_of, check_command
 from coordd.server.settings import MIB
 from coordd.state.access.permissions import OPERATOR_WRITE, SOME_WRITE
 from coordd.state.access.scopes import narrowed
 from coordd.state.commands import frees_space
-from coordd.state.keys import transactions
-from coordd.state.services.catalog import MAX_PARTS, parts_of
 from coordd.types import Index
 
 _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
@@ -81,11 +77,6 @@ _ORDINARY = frozenset((KvPut, KvDelete, KvChange, AcquireLocks, ReleaseLocks))
 _MAX_NUMBER = (1 << 63) - 1
 _MAX_ADDED_BYTES = 64 * 1024
 """Bytes that the leader may add to a client's command without exceeding the size limit."""
-_MAX_OPEN_COMMAND_BYTES = 64 * 1024
-"""Limit for commands that need no permission. Valid ones are far smaller."""
-_MAX_PARTS = 2 * MAX_PARTS
-"""Maximum services, checks and coordinates per command. The loop looks each one up before
-proposing, which takes about 50 ms at this limit."""
 
 
 class _Checked(NamedTuple):
@@ -138,11 +129,10 @@ class Writes:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
             raise InvalidError(f"unreadable command: {error}") from error
+        check_command(command, len(raw))
         if self._admit_ordinary(token, (command,)):
             self._add(body, raw, waiter, now)
             return None
-        if len(raw) > _MAX_OPEN_COMMAND_BYTES and _is_open(command):
-            raise InvalidError(f"{type(command).__name__} has {len(raw)} bytes, {_MAX_OPEN_COMMAND_BYTES} are allowed")
         return self._handle_special(token, body, command, waiter, now)
 
     def count_ordinary(self, batch: WriteBatch, until: float) -> int:
@@ -155,7 +145,8 @@ class Writes:
             for write in batch.writes[: max(0, self._proposals.limit - len(self._proposals))]:
                 if not 0 <= write.number <= _MAX_NUMBER:
                     break
-                commands.append(command_decoder.decode(write.command))
+                check_command(command := command_decoder.decode(write.command), len(write.command))
+                commands.append(command)
         return self._admit_ordinary(batch.token, commands, until)
 
     def _admit_ordinary(self, token: str, commands: Iterable[Command], until: float = math.inf) -> int:
@@ -195,7 +186,6 @@ class Writes:
         machine = self._node.machine
         if type(command) not in features.fully_known(machine.feature_level):
             command = without_dispensable(command, machine.feature_level)
-        _require_few_parts(command)
         requested = command  # clients route by this, hidden reads included
         if isinstance(command, Transaction):
             command = narrowed(command.steps, self._authority.of(token)[1])
@@ -206,7 +196,7 @@ class Writes:
                 return wire.Written(Transacted(machine.applied, refused))
         accessor, authorizer = self._authority.require(token, command)
         self._levels.require(command)
-        for change in _changes(command):
+        for change in changes_of(command):
             validation.require_readable(change)
         command = self._stamped(command, authorizer)
         # Encode the command again. The client's bytes may contain unused fields that older servers
@@ -232,7 +222,7 @@ class Writes:
         if body.client and not special.allows_client:
             raise InvalidError("a client registration must not have a client ID")
         if not self._is_duplicate_or_expired(body) and not OPERATOR_WRITE.permission.granted(authorizer):
-            self._duties.charge_quota(_changes(command), accessor)
+            self._duties.charge_quota(changes_of(command), accessor)
         if special.filters_result:
             waiter = waiter._replace(authorizer=authorizer)
         before = self._preceding(command, body, waiter, now)
@@ -256,7 +246,7 @@ class Writes:
 
     def _propose_plain(self, write: _Checked) -> None:
         self._add(write.body, write.raw, write.waiter, write.now, write.before)
-        for change in _changes(write.command):
+        for change in changes_of(write.command):
             if isinstance(change, Register):
                 self._duties.registered(change.node, write.now)
 
@@ -482,31 +472,6 @@ def _require_length(command: bytes, *, added: int = 0) -> bytes:
     if len(command) > MAX_COMMAND_BYTES + added:
         raise InvalidError(f"the command has {len(command)} bytes, {MAX_COMMAND_BYTES} are allowed")
     return command
-
-
-def _is_open(command: Command) -> bool:
-    """Return whether the command needs no permission, and is only checked when it is applied."""
-    is_invited = isinstance(command, JoinDatacenter) and bool(command.secret)
-    return is_invited or isinstance(command, AclBootstrap | AclStart | AclEnrol)
-
-
-def _changes(command: Command) -> Iterable[Command | None]:
-    """Return the changes in a transaction's steps, or the command itself."""
-    return [step.change for step in command.steps] if isinstance(command, Transaction) else [command]
-
-
-def _require_few_parts(command: Command) -> None:
-    """Raise InvalidError if the command has too many steps or parts."""
-    if isinstance(command, Transaction):
-        transactions.check_length(command.steps)
-    parts = 0
-    for change in _changes(command):
-        if isinstance(change, Register):
-            parts += parts_of(change)
-        elif isinstance(change, UpdateCoordinates):
-            parts += len(change.coordinates)
-    if parts > _MAX_PARTS:
-        raise InvalidError(f"more than {_MAX_PARTS} services, checks or coordinates in one command: split it")
 
 
 RESET_FILE = "acl-bootstrap-reset"

@@ -1,28 +1,20 @@
-"""Limits on request size, and on the memory held by waiting requests.
+"""Limits on the memory held by waiting requests.
 
 A waiting request takes one quota slot, which covers its first `FREE_BYTES` of memory. The rest
 counts against a byte quota that is divided in the same way. So a few large requests can neither
 exhaust the server's memory nor starve small ones.
 """
 
-from collections.abc import Iterable, Iterator
-from typing import Any, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
-import msgspec
-
-from coordd.errors import BusyError, InvalidError
+from coordd.errors import BusyError
 from coordd.messages import client as wire
 from coordd.messages.coordinate import DIMENSIONS
-from coordd.messages.query import ReadTransaction
 from coordd.messages.value_count import FREE_BYTES, decoded_size
 from coordd.quotas import OF_CONNECTION, OF_TOKEN, UNAUTHENTICATED, Caller, Quota
 from coordd.server.rpc.replies import Waiter
-from coordd.state.keys import transactions
-from coordd.state.limits import Limits
 
 MAX_BYTES = 64 * 1024 * 1024
-_MAX_STRING_BYTES = Limits().key_bytes
-"""Limit for a name, key or token."""
 _SMALL_FRAME_BYTES = 96
 """A frame up to this size is not measured: decoded, it takes about `FREE_BYTES` at most."""
 _SMALL_HEARTBEAT_BYTES = 512
@@ -73,30 +65,3 @@ def memory_of(request: wire.Request, frame_bytes: int) -> int:
         if coordinate is None or len(coordinate.vector) == DIMENSIONS:
             return frame_bytes
     return max(frame_bytes, decoded_size(request))
-
-
-def is_short(token: str) -> bool:
-    """Return whether `check_lengths` accepts this token."""
-    return len(token.encode()) <= _MAX_STRING_BYTES
-
-
-def check_lengths(token: str, body: wire.Body, frame_bytes: int) -> None:
-    """Raise InvalidError if a token, or a name or key in the request or its query, is too long.
-    The state checks commands. Strings in nested structs only count against quotas."""
-    query = body.query if type(body) is wire.Read or type(body) is wire.Subscribe else None
-    if type(query) is ReadTransaction:
-        transactions.check_length(query.steps)
-    if frame_bytes <= _MAX_STRING_BYTES:
-        return
-    fields = (token, msgspec.structs.astuple(body), msgspec.structs.astuple(query) if query is not None else ())
-    for text in _flat(fields):
-        if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
-            raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
-
-
-def _flat(values: Iterable[Any]) -> Iterator[Any]:
-    for value in values:
-        if isinstance(value, tuple):
-            yield from _flat(value)
-        else:
-            yield value

@@ -512,14 +512,15 @@ def test_overlong_name_is_refused(server: RequestHarness, kind: type, make_body:
 def test_error_text_is_bounded(server: RequestHarness) -> None:
     assert code(server.request(Read(q.KvGet("a")), token="x" * 2_049)) == "invalid"
     server.send(write(c.AclBootstrap("root", hashed(ROOT))))
-    denied = expect(Error, server.request(write(c.KvPut("k" * 1_000_000, b""))))
+    denied = expect(Error, server.request(write(c.KvPut("k" * 60_000, b""))))
     assert denied.code == "denied"
     assert len(denied.text) < 5000
 
 
 def test_command_that_grows_when_reencoded_has_the_same_limit(guarded: RequestHarness) -> None:
     numbers = [0] * 30_000
-    raw = msgspec.msgpack.encode(["co", [["n" * (MAX_COMMAND_BYTES - 31_000), [numbers, 0, 0, 0]]]])
+    others = [["n" * 60_000, [[], 0, 0, 0]]] * 26
+    raw = msgspec.msgpack.encode(["co", [*others, ["n", [numbers, 0, 0, 0]]]])
     assert len(raw) < MAX_COMMAND_BYTES
     body = expect(Error, guarded.request(Write(msgspec.Raw(raw)), token=ROOT))
     assert (body.code, str(MAX_COMMAND_BYTES) in body.text) == ("invalid", True)

@@ -26,7 +26,8 @@ def large(number: int) -> ListServices:
 
 
 def nested(number: int) -> ReadTransaction:
-    return ReadTransaction((c.Step(look=c.Look("key", f"mine/{number}" + "x" * 1_500_000, prefix=True)),))
+    prefixes = (f"mine/{number}/{step}" + "x" * 60_000 for step in range(25))
+    return ReadTransaction(tuple(c.Step(look=c.Look("key", prefix, prefix=True)) for prefix in prefixes))
 
 
 def retained_mib(send: Callable[[int], object]) -> float:

@@ -1,0 +1,163 @@
+"""The size checks that a request passes before it is authorized.
+
+Authorizing a request takes work for each of its locks, operations or services. These checks need no
+state and no token, and take at most one pass over the request. A command that fails them never
+reaches the log. The state has the same limits, with the same errors, for entries of older leaders.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from coordd import limits
+from coordd.errors import InvalidError
+from coordd.limits.limit import Limit
+from coordd.messages import client as wire
+from coordd.messages import command as c
+from coordd.messages.acl import AclEnrol, AclSetPolicy, AclStart
+from coordd.messages.archive import RestoreRows
+from coordd.messages.datacenter import JoinDatacenter, Offer, RenewDatacenter
+from coordd.messages.keyspace import Choice, KvChange, KvRead
+from coordd.messages.query import ReadPart, ReadTransaction
+from coordd.messages.refusals import Invalid, Refused
+from coordd.messages.value_count import has_too_many_values
+from coordd.state.keys import etcd_operations, transactions
+from coordd.state.services.catalog import parts_of
+
+_MAX_STRING_BYTES, _MAX_TEXT = limits.NATIVE_STRING.size, limits.NATIVE_TEXT.size
+_WITH_RULES = frozenset((c.AclPutPolicy, AclSetPolicy, Offer))
+_RULES = ("rules", "text")
+"""The fields of these messages that have the limit of a policy."""
+_MAX_INDEX = (1 << 63) - 1
+
+
+def is_short(token: str) -> bool:
+    """Return whether `check_request` accepts this token."""
+    return len(token.encode()) <= _MAX_STRING_BYTES
+
+
+def check_request(token: str, body: wire.Body, frame_bytes: int) -> None:
+    """Raise InvalidError if a request or its query is too large. A command is still encoded here."""
+    query = body.query if type(body) is wire.Read or type(body) is wire.Subscribe else None
+    if check := _COUNTS.get(type(query)):
+        check(query)
+    if frame_bytes <= _MAX_STRING_BYTES:
+        return
+    tokens = tuple(part.token for part in body.batch) if type(body) is wire.RenewSession else ()
+    fields = (token, tokens, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
+    for text in _flat(fields):
+        if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
+            raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
+    if frame_bytes > _MAX_TEXT:
+        _check_texts(body)
+
+
+def check_command(command: c.Command, size: int) -> None:
+    """Raise InvalidError if a command is too large. `size` is the length of its encoding."""
+    if check := _COUNTS.get(type(command)):
+        check(command)
+    if size > limits.OPEN_COMMAND.size and _is_open(command):
+        raise InvalidError(f"{type(command).__name__} has {size} bytes, {limits.OPEN_COMMAND.size} are allowed")
+    if size > _MAX_TEXT:
+        _check_texts(command)
+
+
+def changes_of(command: c.Command) -> Iterable[c.Command | None]:
+    """Return the changes in a transaction's steps, or the command itself."""
+    return [step.change for step in command.steps] if isinstance(command, c.Transaction) else [command]
+
+
+def _flat(values: Iterable[Any]) -> Iterator[Any]:
+    for value in values:
+        if isinstance(value, tuple):
+            yield from _flat(value)
+        else:
+            yield value
+
+
+def _check_texts(message: msgspec.Struct) -> None:
+    """Refuse a long string at any depth. Even a lookup that finds nothing leaves its key in the row
+    cache and in SQLite's prepared statement."""
+    pending: list[Any] = [message]
+    while pending:
+        kind = type(value := pending.pop())
+        if kind is str:
+            if len(value) > _MAX_TEXT:
+                raise InvalidError(limits.NATIVE_TEXT.too_large)
+        elif kind is tuple:
+            pending += value
+        elif kind is dict:
+            pending += (*value, *value.values())
+        elif kind in _WITH_RULES:
+            pending += (getattr(value, name) for name in value.__struct_fields__ if name not in _RULES)
+        elif hasattr(kind, "__struct_fields__"):
+            pending += filter(None, msgspec.structs.astuple(value))
+
+
+def _is_open(command: c.Command) -> bool:
+    """Return whether the command needs no permission, and is only checked when it is applied."""
+    is_invited = isinstance(command, JoinDatacenter) and bool(command.secret)
+    return is_invited or isinstance(command, c.AclBootstrap | AclStart | AclEnrol)
+
+
+def _at_most(field: str, limit: Limit, reason: Invalid) -> Callable[[Any], None]:
+    def check(command: Any) -> None:
+        if len(getattr(command, field)) > limit.size:
+            raise Refused(reason, limit.size).as_error()
+
+    return check
+
+
+def _steps(message: ReadTransaction | ReadPart | c.PrepareTransaction) -> None:
+    transactions.check_length(message.steps)
+
+
+def _operations(message: KvChange | KvRead) -> None:
+    if type(message.operation) is Choice:
+        try:
+            etcd_operations.checked_parts(message.operation)
+        except Refused as refusal:
+            raise refusal.as_error() from None
+
+
+def _changes(command: c.Transaction | c.Register | c.UpdateCoordinates) -> None:
+    if isinstance(command, c.Transaction):
+        transactions.check_length(command.steps)
+    parts = 0
+    for change in changes_of(command):
+        if isinstance(change, c.Register):
+            details = len(change.service_details) + len(change.check_details)
+            parts += max(parts_of(change), details, len(change.later_fields) - 1)  # the node has such fields too
+        elif isinstance(change, c.UpdateCoordinates):
+            parts += len(change.coordinates)
+        elif isinstance(change, c.KvDeleteTree):
+            _deletion(change)
+    if parts > (maximum := limits.COMMAND_PARTS.size):
+        raise InvalidError(f"more than {maximum} services, checks or coordinates in one command: split it")
+
+
+def _deletion(command: c.KvDeleteTree) -> None:
+    if command.until > _MAX_INDEX:  # SQLite can't compare it
+        raise InvalidError(f"invalid index {command.until}: expected at most 2^63 - 1")
+
+
+def _chunk(command: RestoreRows) -> None:
+    if has_too_many_values(command.data, limits.RESTORE_CHUNK.size):
+        raise InvalidError(limits.RESTORE_CHUNK.too_large)
+
+
+_COUNTS: Mapping[type, Callable[[Any], None]] = {
+    **dict.fromkeys((ReadTransaction, ReadPart, c.PrepareTransaction), _steps),
+    **dict.fromkeys((KvChange, KvRead), _operations),
+    **dict.fromkeys((c.Transaction, c.Register, c.UpdateCoordinates), _changes),
+    **dict.fromkeys(
+        (JoinDatacenter, RenewDatacenter),
+        _at_most("servers", limits.DATACENTER_SERVERS, Invalid.DATACENTER_SERVER_COUNT),
+    ),
+    c.AcquireLocks: _at_most("locks", limits.LOCKS_PER_REQUEST, Invalid.LOCK_COUNT),
+    c.ReleaseLocks: _at_most("names", limits.LOCKS_PER_REQUEST, Invalid.TOO_MANY_LOCKS),
+    c.KvDeleteTree: _deletion,
+    RestoreRows: _chunk,
+}
+"""The messages whose parts each take work before the state counts them."""
