@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from coordd.errors import ConfigError, InUseError, TransportError
-from coordd.transport.clients import MAX_REQUEST_BYTES, ClientSocket, Connection, Poller
+from coordd.transport.clients import ClientSocket, Connection, Poller
 from coordd.transport.security import Gate, generate, secure_client
 from coordd.transport.sockets import Context, open_socket, writable
 from tests.support.descriptors import no_descriptors
@@ -279,16 +279,6 @@ def test_descriptor_signals_connect_message_and_loss(clients: ClientSocket, outs
     while connection.up:
         assert poller.poll(60) == {connection}
     connection.close()
-
-
-def test_oversized_request_closes_only_its_connection(clients: ClientSocket, outside: Context) -> None:
-    greedy, modest = connect(outside, clients), connect(outside, clients)
-    assert greedy.send(b"x" * (MAX_REQUEST_BYTES + 1))
-    wait_for(lambda: not greedy.up)
-    assert modest.send(b"small")
-    assert [data for _, data in take(clients)] == [b"small"]
-    for opened in (greedy, modest):
-        opened.close()
 
 
 def test_unix_socket_is_private_to_its_owner(tmp_path: Path, outside: Context) -> None:

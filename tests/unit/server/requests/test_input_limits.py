@@ -1,0 +1,155 @@
+"""A server accepts input at each of its limits, and refuses more with an error that names the limit."""
+
+import json
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+
+from coordd import limits
+from coordd.limits.limit import Limit
+from coordd.messages import client as wire
+from coordd.messages import command as c
+from coordd.messages import keyspace as k
+from coordd.messages import query as q
+from coordd.messages.archive import ArchiveInfo, BeginRestore, RestoreRows
+from coordd.messages.coordinate import Coordinate
+from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
+from coordd.messages.lock import LockUser, WantedLock
+from coordd.messages.renewals import Renewal
+from tests.support.costs import DEEP, LARGE, memory_cap
+from tests.support.server.builders import key, write
+from tests.support.server.harness import RequestHarness
+from tests.unit.server.requests.costs import answer_of, body_of
+from tests.unit.server.requests.crafted import in_lists, nested
+
+pytestmark = pytest.mark.slow
+
+
+class Case(NamedTuple):
+    limit: Limit
+    excess: str
+    build: Callable[[int], Any]
+    """Returns a command, query or request of this size or depth."""
+    is_valid: bool = True
+    """Whether the input at the limit is accepted. Otherwise it fails for another reason."""
+    is_counted_first: bool = False
+    """Whether the excess is refused before the token is looked at."""
+
+
+def service(**fields: Any) -> c.Register:
+    return c.Register("n1", "10.0.0.1", services=(c.ServiceDefinition(**{"id": "web", "name": "web"} | fields),))
+
+
+def check(definition: str = "", **fields: Any) -> c.Register:
+    checks = (c.CheckDefinition(**{"id": "up", "name": "up"} | fields),)
+    return c.Register("n1", "10.0.0.1", checks=checks, check_details=(c.CheckDetails("up", definition),))
+
+
+def padded(build: Callable[[bytes], c.Command], size: int) -> c.Command:
+    """Return a command whose encoding has this size, which must be above 64 KiB or just at it."""
+    return build(bytes(size - (len(c.encode(build(bytes(size - 100)))) - (size - 100))))
+
+
+def servers(count: int) -> tuple[ServerElsewhere, ...]:
+    return tuple(ServerElsewhere(f"10.2.0.{number}:8311", key(f"s{number}x")) for number in range(count))
+
+
+def chunk(values: int) -> RestoreRows:
+    return RestoreRows("r", 0, msgspec.msgpack.encode([["unknown", [[0] * (values - 5)]]]))
+
+
+CASES = (
+    Case(limits.KV_KEY, LARGE, lambda n: c.KvPut("k" * n, b"")),
+    Case(limits.KV_VALUE, LARGE, lambda n: c.KvPut("k", bytes(n))),
+    Case(limits.ETCD_VALUE, LARGE, lambda n: k.KvChange(k.Put("k", bytes(n)))),
+    Case(limits.TRANSACTION_STEPS, LARGE, lambda n: c.Transaction((c.Step(change=c.KvPut("k", b"")),) * n), True, True),
+    Case(limits.TRANSACTION_STEPS, LARGE, lambda n: q.ReadTransaction((c.Step(),) * n), True, True),
+    Case(limits.ETCD_TRANSACTION, LARGE, lambda n: k.KvChange(in_lists([k.ReadRange("k")] * n)), True, True),
+    Case(limits.ETCD_TRANSACTION, LARGE, lambda n: k.KvRead(in_lists([k.ReadRange("k")] * n)), True, True),
+    Case(limits.ETCD_TRANSACTION, DEEP, lambda n: k.KvChange(nested(n)), True, True),
+    Case(limits.ETCD_TRANSACTION, DEEP, lambda n: k.KvRead(nested(n)), True, True),
+    Case(limits.ETCD_TRANSACTION_LIST, LARGE, lambda n: k.KvChange(k.Choice((), (k.ReadRange("k"),) * n)), True, True),
+    Case(
+        limits.LOCKS_PER_REQUEST,
+        LARGE,
+        lambda n: c.AcquireLocks("s", tuple(WantedLock(f"l{number}") for number in range(n))),
+        is_counted_first=True,
+    ),
+    Case(limits.LOCKS_PER_REQUEST, LARGE, lambda n: c.ReleaseLocks("s", ("l",) * n), is_counted_first=True),
+    Case(limits.LOCK_PURPOSE, LARGE, lambda n: c.AcquireLocks("s", (WantedLock("l"),), user=LockUser(purpose="p" * n))),
+    Case(limits.SESSION_NAME, LARGE, lambda n: c.CreateSession("t", "n1", "s" * n, node_checks=())),
+    Case(limits.SESSION_CHECKS, LARGE, lambda n: c.CreateSession("t", "n1", node_checks=("up",) * n)),
+    Case(limits.OBJECT_NAME, LARGE, lambda n: c.Register("n" * n, "10.0.0.1")),
+    Case(limits.OBJECT_NAME, LARGE, lambda n: service(name="s" * n)),
+    Case(limits.OBJECT_NAME, LARGE, lambda n: c.LockAcquire("l" * n, "s")),
+    Case(limits.CATALOG_ADDRESS, LARGE, lambda n: c.Register("n2", "a" * n, run=c.AgentRun("run"))),
+    Case(limits.SERVICE_ID, LARGE, lambda n: service(id="s" * n)),
+    Case(limits.SERVICE_TAGS, LARGE, lambda n: service(tags=("t",) * n)),
+    Case(limits.SERVICE_TAG, LARGE, lambda n: service(tags=("t" * n,))),
+    Case(limits.SERVICE_TAGS_TEXT, LARGE, lambda n: service(tags=("t" * 1000,) * (n // 1000) + ("t" * (n % 1000),))),
+    Case(limits.CHECK_ID, LARGE, lambda n: check(id="c" * n)),
+    Case(limits.CHECK_NAME, LARGE, lambda n: check(name="c" * n)),
+    Case(limits.CHECK_NOTES, LARGE, lambda n: check(notes="c" * n)),
+    Case(limits.STORED_CHECK_OUTPUT, LARGE, lambda n: check(output="c" * n)),
+    Case(limits.METADATA, LARGE, lambda n: service(meta={f"k{number}": "" for number in range(n)})),
+    Case(limits.METADATA_KEY, LARGE, lambda n: service(meta={"k" * n: ""})),
+    Case(limits.METADATA_VALUE, LARGE, lambda n: service(meta={"k": "v" * n})),
+    Case(limits.REGISTRATION_JSON, LARGE, lambda n: check(json.dumps({"a": "b" * (n - 9)}))),
+    Case(limits.REGISTRATION_JSON, DEEP, lambda n: check('{"a":' * n + "1" + "}" * n)),
+    Case(limits.REGISTRATION_PARTS, LARGE, lambda n: c.Register("n1", "10.0.0.1", removed_checks=("c",) * n)),
+    Case(limits.DATACENTER_SERVERS, LARGE, lambda n: JoinDatacenter("dc2", "c2", servers(n), "test"), True, True),
+    Case(limits.NATIVE_COMMAND, LARGE, lambda n: padded(lambda data: c.KvPut("k", data), n), False, True),
+    Case(limits.NATIVE_VALUES, LARGE, lambda n: wire.RemoveServersRequest(("s9",) * (n - 10)), False, True),
+    Case(limits.NATIVE_STRING, LARGE, lambda n: q.KvGet("k" * n), True, True),
+    Case(limits.NATIVE_STRING, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("t" * n, ("s",)),)), True, True),
+    Case(limits.NATIVE_TEXT, LARGE, lambda n: c.KvDeleteTree("k" * n), True, True),
+    Case(limits.NATIVE_TEXT, LARGE, lambda n: k.KvRead(k.ReadRange("k" * n)), True, True),
+    Case(limits.OPEN_COMMAND, LARGE, lambda n: padded(lambda data: c.AclBootstrap("a", data), n), False, True),
+    Case(limits.COMMAND_PARTS, LARGE, lambda n: c.UpdateCoordinates((("n1", Coordinate()),) * n), True, True),
+    Case(
+        limits.COMMAND_PARTS,
+        LARGE,
+        lambda n: c.Register("n1", "10.0.0.1", check_details=(c.CheckDetails("up", "{}"),) * n),
+        is_counted_first=True,
+    ),
+    Case(limits.RENEWED_SESSIONS, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("", ("s",) * n),)), True, True),
+    Case(limits.QUERY_CHECK_IDS, LARGE, lambda n: q.ListChecks(ids=("up",) * n)),
+    Case(limits.QUERY_NODE_FIELDS, LARGE, lambda n: q.ListNodes(later=(("zone", "a"),) * n)),
+    Case(limits.RESTORE_CHUNK, LARGE, chunk, False, True),
+)
+
+
+def send(server: RequestHarness, message: Any, token: str = "") -> tuple[str, str]:
+    with memory_cap():
+        return answer_of(server.request(body_of(message), token=token))
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.limit.subject} {case.excess}")
+def test_input_beyond_a_limit_is_refused(upgraded: RequestHarness, case: Case) -> None:
+    upgraded.write_all(
+        check(status="passing"),
+        c.CreateSession("s", "", ttl_ms=60_000, node_checks=()),
+        k.SetHistory(),
+        BeginRestore("r", ArchiveInfo(1, 1, 0, 1, False)),
+    )
+    maximum = case.limit.depth if case.excess == DEEP else case.limit.size
+    before = upgraded.last_index
+    code, text = send(upgraded, case.build(maximum + 1))
+    assert (code, str(maximum) in text.replace(",", "")) == ("invalid", True), text
+    assert not case.is_counted_first or upgraded.last_index == before
+    answer = send(upgraded, case.build(maximum))
+    if case.is_valid:
+        assert answer[1] == ""
+    assert str(maximum) not in answer[1].replace(",", "")
+    if case.is_counted_first:
+        upgraded.write_all(c.AclBootstrap("root", bytes(32)))
+        assert send(upgraded, case.build(maximum + 1), "unknown") == (code, text)
+
+
+def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(upgraded: RequestHarness) -> None:
+    deletion, before = c.KvDeleteTree("k", until=1 << 63), upgraded.last_index
+    for command in (deletion, c.Transaction((c.Step(change=deletion),))):
+        assert answer_of(upgraded.request(write(command)))[0] == "invalid"
+    assert upgraded.last_index == before
