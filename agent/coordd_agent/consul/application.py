@@ -26,6 +26,7 @@ from typing import TypeVar
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, NoLeaderError, NoPathError, invariant
@@ -62,8 +63,6 @@ from coordd_agent.requests.dispatch import Requests
 
 T = TypeVar("T")
 
-UNROUTED_BODY_LIMIT = 64 * 1024
-"""Body limit in bytes for a request that matches no endpoint."""
 _VALUE_BYTES = 256
 """What decoding one value of a JSON body costs, in the bytes of `LoopBudget`."""
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
@@ -213,7 +212,7 @@ class Application:
         if self._kv_put is not None and _plain_put_key(incoming):
             return self._kv_put.body_limit
         endpoint = self._endpoint(incoming)
-        return endpoint.body_limit if endpoint else UNROUTED_BODY_LIMIT
+        return endpoint.body_limit if endpoint else limits.HTTP_UNROUTED_BODY.size
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
         """Return the 413 reply. `size` is the number of bytes received or announced."""

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
 import msgspec
 
+from coordd import limits
 from coordd.access.authorizer import Authorizer
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import Query
@@ -208,7 +209,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     summary: str
     access: Access = CLUSTER
     parameters: tuple[Parameter, ...] = ()
-    body_limit: int = 512 * 1024
+    body_limit: int = limits.HTTP_BODY.size
     """Longest body in bytes. The reply to a longer one is 413."""
     options: Answer | None = None
     """The reply to OPTIONS, if Consul's endpoint has one of its own. Then the `Allow` header of a

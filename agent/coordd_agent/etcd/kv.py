@@ -13,6 +13,7 @@ from typing import Literal, TypeAlias
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.client.request_types import expect
 from coordd.errors import CompactedError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, ReplyBody, Written
@@ -54,7 +55,7 @@ from coordd_agent.keys.replicas import Replica
 
 Operator: TypeAlias = Literal["=", "!=", ">", "<"]
 
-MAX_PARTS = 2048
+MAX_PARTS = limits.ETCD_TRANSACTION_PARTS.size
 """Maximum total of operations, comparisons and nested transactions in a transaction. The cluster
 allows 1,024 operations and comparisons, and does not count nested transactions."""
 DELETE_S = 30.0

@@ -27,6 +27,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from coordd import limits
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client.request_types import expect
 from coordd.client.routing import cluster_of
@@ -46,8 +47,7 @@ from coordd_agent.future import Future
 from coordd_agent.keys import pacer
 from coordd_agent.limits import record_refusal
 
-MAX_WATCHES = 100_000
-"""Maximum number of watches on one stream."""
+MAX_WATCHES = limits.ETCD_WATCHES.size
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
 MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024

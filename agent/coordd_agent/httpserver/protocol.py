@@ -25,6 +25,7 @@ from typing import Protocol, cast
 
 import httptools
 
+from coordd import limits
 from coordd.errors import BusyError
 from coordd.quotas import OverShareError
 from coordd_agent.access.quotas import memory_caller
@@ -38,8 +39,8 @@ from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import LoggedQuota
 from coordd_agent.metrics.api_requests import CLIENT_CLOSED
 
-MAX_HEAD_BYTES = 16 * 1024
-MAX_HEADERS = 100
+MAX_HEAD_BYTES = limits.HTTP_HEAD.size
+MAX_HEADERS = limits.HTTP_HEADERS.size
 HEAD_S = 10.0
 """Timeout for the request head, counted from its first byte."""
 BODY_S, MIN_BYTES_PER_S = 60.0, 16 * 1024

@@ -2,10 +2,11 @@
 
 from urllib.parse import unquote_plus
 
+from coordd import limits
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import KEEP_BYTES, has_broken_escape
 
-MAX_PARAMETERS = 256
+MAX_PARAMETERS = limits.HTTP_PARAMETERS.size
 _OF_KEYS = frozenset(("key", "prefix"))
 """Parameters that name keys, which may contain any bytes."""
 

@@ -31,6 +31,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_ori
 
 import msgspec
 
+from coordd import limits
 from coordd.messages import durations
 
 T = TypeVar("T")
@@ -41,12 +42,11 @@ StrictDuration = Annotated[Duration, "strict"]
 """A duration that must be a string or a number."""
 Unsigned = Annotated[int, "unsigned", msgspec.Meta(extra_json_schema={"minimum": 0})]
 
-MAX_VALUES = 16 * 1024
-"""Limit on the lists, objects and commas in one document. The largest valid service needs about
-1,000."""
+MAX_VALUES = limits.HTTP_JSON.size
+"""Limit on the lists, objects and commas in one document."""
 _MARK = re.compile(rb'"(?:[^"\\]++|\\.?|(?!))*+"?|[,\[{]', re.DOTALL)
 """Matches a string, even an unterminated one, or a character that precedes a value."""
-_MAX_DEPTH = 64
+_MAX_DEPTH = limits.HTTP_JSON.depth
 _DECODER = json.JSONDecoder()
 _INT64, _UINT64 = range(-(1 << 63), 1 << 63), range(1 << 64)
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")

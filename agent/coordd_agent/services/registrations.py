@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from coordd import limits
 from coordd.errors import BusyError, ConflictError, InvalidError, NotFoundError, RequestError, StorageError
 from coordd.messages.command import FieldValue, LaterFields, ServiceDefinition
 from coordd.messages.local import CheckSpec
@@ -34,9 +35,9 @@ from coordd.messages.validation import (
 from coordd.services.check_kinds import RESERVED_CHECKS, find_error
 from coordd.services.service import SERVICE, value_error
 
-MAX_SERVICES = 4096
-MAX_CHECKS = 16_384
-_MAX_CHECKS_PER_SERVICE = 64
+MAX_SERVICES = limits.AGENT_SERVICES.size
+MAX_CHECKS = limits.AGENT_CHECKS.size
+_MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
 
 
 class ServiceWithChecks(msgspec.Struct, frozen=True):

@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 
+from coordd import limits
 from coordd.client import request_types
 from coordd.client.routing import cluster_of
 from coordd.errors import CoorddError, request_error
@@ -25,8 +26,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.reply import REASON
 from coordd_agent.services.consul_json import JsonError, decode
 
-MAX_OPERATIONS = 128
-MAX_BYTES = 512 * 1024
+MAX_OPERATIONS = limits.CONSUL_TRANSACTION.size
 _MAX_REASON = 1024
 _ATTEMPTS = 3
 _SESSION = re.compile(r"invalid session '(.*)'")
@@ -171,7 +171,6 @@ ENDPOINTS = (
             Parameter("stale", "Allow a stale read, if read-only", "boolean"),
             Parameter("consistent", "Require a linearizable read, if read-only", "boolean"),
         ),
-        body_limit=MAX_BYTES,
         limit_help="https://www.consul.io/docs/agent/options.html#txn_max_req_len",
         takes=list[TxnOp],
     ),
