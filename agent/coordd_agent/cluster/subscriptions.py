@@ -54,6 +54,7 @@ from coordd.messages.query import (
     ServiceHealth,
 )
 from coordd.messages.stream import has_deltas
+from coordd.messages.value_count import decoded_size
 from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.access.authorizers import HELD_S, Authorizers
@@ -75,6 +76,8 @@ LINGER_S, KEPT_S = 5.0, 600.0
 """How long a subscription is kept after its last use, and how long if it has answered `latest`."""
 MAX_UNUSED, _UNUSED_BYTES = 2_048, 16 * 1024
 """Limit for subscriptions without followers. A large one counts once for each `_UNUSED_BYTES`."""
+_KEY_COPIES = 4
+"""A query's memory counts this often, because the client library and a server keep it too."""
 MAX_FOR_CALLERS = 12_288
 """Limit for the subscriptions that callers follow, together with their reads that wait at a server."""
 MAX_REMOTE = 1_792
@@ -153,6 +156,8 @@ class SharedView:
     unused_at: float = 0.0
     held: Held | None = None
     """The quota that the subscription uses while callers follow it."""
+    key_bytes: int = 0
+    """The memory of the query and the token, once the view has been without followers."""
     _bytes: int = 0
     _sized: QueryResult | None = None
 
@@ -443,7 +448,8 @@ class Subscriptions:
         view = shared.view
         token = key.token if key.token in self._authorizers.accepted else ""
         is_useful = shared.is_kept and view is not None and not is_empty(view.value)
-        self._unused.add(key, _Group(token, is_useful), encoded_size(key) + shared.value_bytes)
+        shared.key_bytes = shared.key_bytes or _KEY_COPIES * decoded_size(key)
+        self._unused.add(key, _Group(token, is_useful), shared.key_bytes + shared.value_bytes)
         self._evict()
         if not self._is_sweeping:
             self._sweep()

@@ -16,7 +16,7 @@ from functools import lru_cache
 
 from coordd.settings.config import is_ip
 
-_CACHE_SIZE = 256
+_CACHE_SIZE, _MAX_CACHED_LENGTH = 256, 300
 
 
 class CrossOriginGuard:
@@ -31,7 +31,8 @@ class CrossOriginGuard:
     def rejection_reason(self, headers: Mapping[str, str]) -> str:
         """Return why the request is refused, or "" if it is not."""
         host = headers.get("host", "")
-        if host and not self._is_ours(host, self._present()):
+        is_ours = self._is_ours if len(host) <= _MAX_CACHED_LENGTH else self._is_allowed_host
+        if host and not is_ours(host, self._present()):
             return f"host {host[:128]!a} is not allowed; add it to the setting http.hosts"
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():

@@ -101,16 +101,17 @@ class Listener(Protocol):
 
 
 class Refusals:
-    """A bounded set of things that are not to be tried again for a while."""
+    """A bounded set of things that are not to be tried again for a while. It keeps only their hashes,
+    because clients choose their size."""
 
     def __init__(self) -> None:
-        self._until = LruCache[object, float](_MAX_REFUSALS)
+        self._until = LruCache[int, float](_MAX_REFUSALS)
 
     def __contains__(self, item: object) -> bool:
-        return item in self._until.entries and time.monotonic() < self._until.entries[item]
+        return (until := self._until.entries.get(hash(item))) is not None and time.monotonic() < until
 
     def add(self, item: object, seconds: float) -> None:
-        self._until.put(item, time.monotonic() + seconds)
+        self._until.put(hash(item), time.monotonic() + seconds)
 
 
 class Feed:

@@ -3,7 +3,6 @@ Invalid definitions raise `InvalidError` with Consul's messages, which clients m
 
 import re
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, get_args
 
 import msgspec
@@ -16,6 +15,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.services.check_kinds import IN_CONTAINER, SETTINGS, kinds_of, without_unused_options
 from coordd.services.service import Field
 from coordd_agent.services.consul_json import Duration, JsonError, decode
+from coordd_agent.text_cache import cached_if_short
 
 STATUSES: tuple[CheckStatus, ...] = get_args(CheckStatus)
 MS = 10**6
@@ -241,7 +241,7 @@ def definition_json(text: str) -> msgspec.Raw | dict[str, Any]:
         return _known_fields(text)
 
 
-@lru_cache(512)
+@cached_if_short(512, 4096)
 def _known_fields(text: str) -> msgspec.Raw | dict[str, Any]:
     try:
         known = definition_text(decode(text.encode(), Definition))

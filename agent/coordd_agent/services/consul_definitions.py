@@ -89,7 +89,7 @@ def to_service(consul_service: ConsulService) -> ServiceWithChecks:
     if consul_service.kind in MESH_KINDS:
         raise InvalidError(f"Kind {consul_service.kind} can't be registered: coordd has no service mesh")
     if consul_service.connect:
-        log.warning("service %s is registered without its Connect settings: coordd has no service mesh", service.id)
+        log.warning("service %.256s is registered without its Connect settings: coordd has no service mesh", service.id)
     single = consul_service.check
     checks = [single] if single and msgspec.structs.replace(single, service_id="") != ServiceCheck() else []
     checks += consul_service.checks
@@ -103,14 +103,16 @@ def with_default_port(service: ServiceDefinition, ports: list[NamedPort]) -> Ser
     if not ports:
         return service
     port = service.port or next((named for named in ports if named.default), ports[0]).port
-    log.warning("service %s is registered with port %d only: named ports (Ports) are not stored", service.name, port)
+    log.warning(
+        "service %.256s is registered with port %d only: named ports (Ports) are not stored", service.name, port
+    )
     return msgspec.structs.replace(service, port=port)
 
 
 def with_valid_ports(service: ServiceDefinition) -> ServiceDefinition:
     """Replace invalid ports with 0. Some clients send -1 for "no port"."""
     if not 0 <= service.port <= MAX_PORT:
-        log.warning("service %s: invalid port %d; registered without a port", service.name, service.port)
+        log.warning("service %.256s: invalid port %d; registered without a port", service.name, service.port)
     tagged = {name: (address, _valid_or_zero(port)) for name, (address, port) in service.tagged_addresses.items()}
     return msgspec.structs.replace(service, port=_valid_or_zero(service.port), tagged_addresses=tagged)
 

@@ -24,7 +24,6 @@ import re
 import types
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
-from itertools import islice
 from math import isfinite
 from types import UnionType
 from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints, is_typeddict
@@ -33,6 +32,7 @@ import msgspec
 
 from coordd import limits
 from coordd.messages import durations
+from coordd_agent.json_size import has_more_values, is_deeper
 
 T = TypeVar("T")
 
@@ -44,9 +44,9 @@ Unsigned = Annotated[int, "unsigned", msgspec.Meta(extra_json_schema={"minimum":
 
 MAX_VALUES = limits.HTTP_JSON.size
 """Limit on the lists, objects and commas in one document."""
-_MARK = re.compile(rb'"(?:[^"\\]++|\\.?|(?!))*+"?|[,\[{]', re.DOTALL)
-"""Matches a string, even an unterminated one, or a character that precedes a value."""
 _MAX_DEPTH = limits.HTTP_JSON.depth
+_TOO_DEEP = f"json: exceeded max depth: {limits.HTTP_JSON.too_deep}"
+_MAX_SUGGESTED_LENGTH = 100
 _DECODER = json.JSONDecoder()
 _INT64, _UINT64 = range(-(1 << 63), 1 << 63), range(1 << 64)
 _TRUE, _FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
@@ -61,7 +61,7 @@ _SYNTAX = {
     "Invalid \\": "in string escape code",
 }
 """Go's wording, by the prefix of Python's message."""
-_STRINGS = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
+_ALL_BUT_BRACKETS = re.compile(r'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.|(?!))*+"|(?!))++', re.DOTALL)
 _TYPE_ERROR = re.compile(r"Expected `(.*)`, got `\w+`(?: - at `\$(.+)`)?")
 _TYPE_DESCRIPTIONS = {
     "int": "a whole number",
@@ -92,6 +92,8 @@ class JsonError(ValueError):
 
 def parse_duration(text: str) -> int:
     """Parse a duration such as "1h2m" or "300ms" into nanoseconds. Raises: JsonError."""
+    if len(text) > limits.HTTP_DURATION.size:
+        raise JsonError(f"time: invalid duration: {limits.HTTP_DURATION.too_large}")
     try:
         return durations.parse_duration(text)
     except ValueError as error:
@@ -119,24 +121,19 @@ def decode(body: bytes, shape: type[T], *, strict: bool = True, aliases: Mapping
     spellings to field names. Raises: JsonError."""
     if not body.strip():
         raise JsonError("EOF")
-    if _has_too_many_values(body):
+    if has_more_values(body, MAX_VALUES):
         raise JsonError(f"more than {MAX_VALUES} values in one document")
     try:
         document, _ = _DECODER.raw_decode(body.decode(errors="replace").lstrip())
     except json.JSONDecodeError as error:
         raise JsonError(syntax_error_message(error)) from error
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise JsonError(f"invalid JSON: {error}") from error
+    except RecursionError as error:
+        raise JsonError(_TOO_DEEP) from error
+    if body.count(b"[") + body.count(b"{") > _MAX_DEPTH and is_deeper(document, _MAX_DEPTH):
+        raise JsonError(_TOO_DEEP)
     return convert({} if document is None else document, shape, strict=strict, aliases=aliases)
-
-
-def _has_too_many_values(body: bytes) -> bool:
-    """Check the value limit without parsing. Parsing half a megabyte of `{}` would block all other
-    requests for a second."""
-    if sum(map(body.count, (b",", b"[", b"{"))) <= MAX_VALUES:
-        return False
-    marks = (mark for mark in _MARK.finditer(body) if mark[0][:1] != b'"')  # not counting those inside strings
-    return next(islice(marks, MAX_VALUES, None), None) is not None
 
 
 class _Rules(NamedTuple):
@@ -169,9 +166,11 @@ def convert(
 def _normalize(value: Any, shape: Any, rules: _Rules, depth: int) -> Any:
     """Normalize a value's names and numbers to what msgspec expects for this type."""
     if depth > _MAX_DEPTH:
-        raise JsonError("json: exceeded max depth")
+        raise JsonError(_TOO_DEEP)
     if shape is str and type(value) is str:  # most values of a large document, which is decoded in one step
         return _unicode(value)
+    if shape is int and type(value) is int:
+        return _in_range(value, _INT64, "int")
     if value is None and (zero := _zero_value(get_origin(shape) or shape)) is not None:
         return zero
     if isinstance(value, str):
@@ -294,7 +293,7 @@ def syntax_error_message(error: json.JSONDecodeError) -> str:
 def _is_in_object(before: str) -> bool:
     """Return whether the innermost open bracket belongs to an object."""
     opened = 0
-    for char in reversed(_STRINGS.sub("", before)):
+    for char in reversed(_ALL_BUT_BRACKETS.sub("", before)):
         opened += (char in "{[") - (char in "}]")
         if opened > 0:
             return char == "{"
@@ -351,7 +350,7 @@ def unknown_field_message(key: str, value: Any, names: Iterable[str], aliases: M
     if isinstance(value, Mapping) and "name" in names:  # service "web" { … }
         return f'{key} is not a known setting; put the name inside the block, as in name = "{key}"'
     known = {*aliases, *names} - {name.lower() for name in aliases.values()}
-    near = difflib.get_close_matches(key.lower(), sorted(known), n=1, cutoff=0.6)
+    near = difflib.get_close_matches(key[:_MAX_SUGGESTED_LENGTH].lower(), sorted(known), n=1, cutoff=0.6)
     return f"{key} is not a known setting{f'; the nearest is {near[0]}' if near else ''}"
 
 

@@ -178,11 +178,11 @@ def _qualified_id(check_id: str, service_id: str) -> str:
 
 
 def unknown_service(service_id: str) -> NotFoundError:
-    return NotFoundError(f"no service with id {service_id} is registered at this agent")
+    return NotFoundError(f"no service with id {service_id:.2048} is registered at this agent")
 
 
 def unknown_check(check_id: str) -> NotFoundError:
-    return NotFoundError(f"no check with id {check_id} is registered at this agent")
+    return NotFoundError(f"no check with id {check_id:.2048} is registered at this agent")
 
 
 def deregister(known: Registrations, service_id: str) -> Registrations:

@@ -25,10 +25,11 @@ CONSUL_TRANSACTION = Limit("a transaction of Consul's API", 128, "operations")
 ETCD_MESSAGE = Limit("a gRPC message for etcd's API", 2 * MIB, is_stream=True)
 # A transaction has two fields for each of its parts. The `protobuf` package allows no deeper nesting.
 ETCD_MESSAGE_FIELDS = Limit("a gRPC message for etcd's API", 8192, "fields and list items", depth=100)
+ETCD_AUTH_REQUEST = Limit("a request about etcd's users or roles", 32 * KIB)
 # base64 makes a message a third longer.
 ETCD_JSON_BODY = Limit("the body of a request to etcd's JSON gateway", 2 * ETCD_MESSAGE.size, is_stream=True)
 ETCD_JSON_OBJECTS = Limit("the body of a request to etcd's JSON gateway", 32_768, "objects")
-ETCD_JSON_VALUES = Limit("the body of a request to etcd's JSON gateway", 131_072, "values")
+ETCD_JSON_VALUES = Limit("the body of a request to etcd's JSON gateway", 65_536, "values")
 ETCD_JSON_ITEMS = Limit("a request to etcd's JSON gateway", 4096, "list items", depth=ETCD_MESSAGE_FIELDS.depth)
 ETCD_TRANSACTION_PARTS = Limit(
     "a transaction of etcd's API", 2048, "parts", note="Operations, comparisons and nested transactions together."

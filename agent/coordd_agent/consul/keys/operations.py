@@ -20,7 +20,7 @@ from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_fields import NodeInput, read_node
 from coordd_agent.services.consul_json import JsonError, Unsigned
 
-_BASE64 = frozenset(f"{string.ascii_letters}{string.digits}+/")
+_BASE64 = f"{string.ascii_letters}{string.digits}+/"
 _NO_INDEX = -1
 
 
@@ -154,7 +154,7 @@ def _decoded(value: str) -> bytes:
 def _error_position(text: str) -> int:
     """Return the error position that Go reports. For an incomplete group of four, that is its first
     byte."""
-    end = next((place for place, sign in enumerate(text) if sign not in _BASE64), len(text))
+    end = len(text) - len(text.lstrip(_BASE64))
     if end == len(text):
         return end - end % 4
     padding = "=" * (4 - end % 4)

@@ -1,11 +1,11 @@
 """Writes nodes, services and checks as Consul's JSON, with `null` where Consul has it: clients
 compare documents."""
 
-from functools import lru_cache
 from typing import cast
 
 import msgspec
 
+from coordd import limits
 from coordd.messages.durations import format_duration, parse_duration
 from coordd.messages.entry import UNREADABLE
 from coordd.messages.query import CheckInfo, HealthEntry, NodeInfo, ServiceInfo
@@ -14,6 +14,7 @@ from coordd_agent.consul.endpoint import Json
 from coordd_agent.consul.schemas import CatalogService, Check, Mesh, Node, Service
 from coordd_agent.services.consul_checks import definition_json
 from coordd_agent.services.consul_fields import document
+from coordd_agent.text_cache import cached_if_short
 
 _NO_MESH: Mesh = {"Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}, "Connect": {}}
 _NO_DEFINITION = {
@@ -99,11 +100,15 @@ def check_of_health(info: CheckInfo) -> dict[str, Json]:
     return {**check(info), "ServiceTags": info.service_tags or None, **hidden}
 
 
-@lru_cache(512)
+@cached_if_short(512, 64)
 def _duration(text: str) -> str:
     """Return a duration as Consul shows it: 10000ms, as agents write it, is shown as 10s."""
     try:
-        return format_duration(parse_duration(text)) if text.endswith("ms") else text
+        return (
+            format_duration(parse_duration(text))
+            if text.endswith("ms") and len(text) <= limits.HTTP_DURATION.size
+            else text
+        )
     except ValueError:
         return text
 
