@@ -9,7 +9,7 @@ A request goes through these steps:
   3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
      redirected to its normalized form.
   4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
-     the endpoint's function.
+     the endpoint's function. A costly body is authorized first (`bodies.py`, `_upload_denial`).
   5. `_write` sends a command, `_planned` sends a simple query, and `_finish` handles all other
      outcomes. The result becomes a reply with Consul's headers (`rendering.py`).
 
@@ -36,7 +36,7 @@ from coordd.messages.command import Done, LockGrant
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import unwrap
-from coordd_agent.consul import filtering, rendering, replies, tenancy
+from coordd_agent.consul import bodies, filtering, rendering, replies, tenancy
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write
@@ -63,8 +63,6 @@ from coordd_agent.requests.dispatch import Requests
 
 T = TypeVar("T")
 
-_VALUE_BYTES = 256
-"""What decoding one value of a JSON body costs, in the bytes of `LoopBudget`."""
 _RATE_LIMITED = "rate limit exceeded, try again later or against a different server"
 _ACL_PATHS = ("/v1/acl/", "/v1/agent/token/")
 """Path prefixes that are rejected when ACLs are disabled."""
@@ -200,6 +198,8 @@ class Application:
             incoming.stats = _stats(endpoint)
             incoming.may_block = path == NATIVE_PATH or parameters.get("index", [""])[0] not in ("", "0")
             run = partial(self._run, endpoint, route.arguments(endpoint), path, parameters, incoming, moved)
+            if incoming.denial is not None:
+                return incoming.denial
             remote = self._remote(endpoint, parameters)
             return self._run_remote(remote, endpoint, run) if remote else run()
         if incoming.method == "OPTIONS":
@@ -212,7 +212,24 @@ class Application:
         if self._kv_put is not None and _plain_put_key(incoming):
             return self._kv_put.body_limit
         endpoint = self._endpoint(incoming)
-        return endpoint.body_limit if endpoint else limits.HTTP_UNROUTED_BODY.size
+        incoming.ignores_body = endpoint is None or endpoint.method == "GET"
+        if endpoint is None:
+            return limits.HTTP_UNROUTED_BODY.size
+        size = min(endpoint.body_limit, int(incoming.headers.get("content-length", endpoint.body_limit)))
+        if size > limits.HTTP_BODY.size and endpoint.access.resource and not endpoint.access.named:
+            incoming.authorize_upload = partial(self._upload_denial, endpoint, incoming)
+        return endpoint.body_limit
+
+    async def _upload_denial(self, endpoint: Endpoint, incoming: Incoming) -> Reply | None:
+        """Return the error reply if the token lacks the permission in `Endpoint.access`, or can't be verified."""
+        try:
+            caller = Caller(self._requests, incoming.token, self._authorizer, self._default_token())
+            if remote := self._remote(endpoint, parse_query(incoming.query)):
+                caller = caller.at(await self._find_datacenter(remote))
+            (await caller.authorizer()).require(endpoint.access.resource, self._agent.node, endpoint.access.verb)
+        except Exception as error:
+            return self._with_common_headers(_error_reply(endpoint, error))
+        return None
 
     def refuse_body(self, incoming: Incoming, size: int) -> Reply:
         """Return the 413 reply. `size` is the number of bytes received or announced."""
@@ -267,7 +284,10 @@ class Application:
                 raise HttpError(401, "ACL support disabled")
             if endpoint.access.resource:
                 return self._finish(endpoint, _run_if_allowed(endpoint, request), request, incoming)
-            if incoming.body and not self._requests.budget.try_acquire(_decoding_size(endpoint, request)):
+            if (body := incoming.body) and (
+                bodies.needs_permission(endpoint, body)
+                or not self._requests.budget.try_acquire(bodies.decoding_size(endpoint, body))
+            ):
                 return self._finish(endpoint, _run_within_budget(endpoint, request), request, incoming)
             outcome = endpoint.run(request)
             if isinstance(outcome, Write):
@@ -298,12 +318,15 @@ class Application:
         """Forward a request to the datacenter `name`. `run` is `_run` with all other arguments
         bound."""
         try:
-            if self._datacenters is None:
-                raise NoPathError("there is no other datacenter")
-            datacenter = await self._datacenters.find(name)
+            datacenter = await self._find_datacenter(name)
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error))
         return await await_reply(run(datacenter))
+
+    async def _find_datacenter(self, name: str) -> Datacenter:
+        if self._datacenters is None:
+            raise NoPathError("there is no other datacenter")
+        return await self._datacenters.find(name)
 
     async def _finish(
         self, endpoint: Endpoint, outcome: Outcome | Awaitable[Outcome], request: Request, incoming: Incoming
@@ -387,7 +410,7 @@ class Application:
                 return self._with_common_headers(await self._plans.written_in_thread(about, result, write, caller))
             show = partial(self._show, endpoint, outcome, request, keep)
             # The age of an outdated view is in the reply, and differs for each request.
-            if not judged and (not result.age_ms if caller.cache else options.index):
+            if not (judged or incoming.head_memory) and (not result.age_ms if caller.cache else options.index):
                 about = (_reply_key(request), *caller.cache_headers().items())
                 answer = self._plans.written(about, result, show)
                 if caller.cache and caller.cache.is_fresh_hit and not options.index:
@@ -431,7 +454,8 @@ class Application:
         body = ReadBody(outcome.query, caller.options.consistency, caller.options.max_stale_ms)
         plan = Plan(caller.requests, body, caller.token, partial(self._show, endpoint, outcome, request, keep))
         plan.stats = incoming.stats
-        self._plans.put(self._key(incoming), plan)
+        if not incoming.head_memory:  # a plan keeps its request, and the cache counts only replies
+            self._plans.put(self._key(incoming), plan)
         return plan.answer()
 
 
@@ -515,13 +539,9 @@ def _convert(
     return Answer(shown), about, keep
 
 
-def _decoding_size(endpoint: Endpoint, request: Request) -> int:
-    body = request.body
-    return len(body) if endpoint.takes is None else len(body) + _VALUE_BYTES * body.count(b",")
-
-
 async def _run_within_budget(endpoint: Endpoint, request: Request) -> Outcome:
-    await request.cluster.budget.acquire(_decoding_size(endpoint, request), request.token)
+    await request.cluster.budget.acquire(bodies.decoding_size(endpoint, request.body), request.token)
+    await bodies.require_permission(endpoint, request)
     return await _outcome(endpoint, request)
 
 

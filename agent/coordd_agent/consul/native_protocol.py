@@ -18,13 +18,14 @@ from coordd.messages.client import (
 )
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
-from coordd.messages.value_count import MAX_VALUES, has_too_many_values
+from coordd.messages.value_count import has_too_many_values
 from coordd_agent.cluster.relay import error_reply
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.consul.endpoint import Answer, Endpoint, Request
 from coordd_agent.consul.host.access import READ
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.httpserver.paths import NATIVE_PATH
+from coordd_agent.requests.local import TOO_MANY_VALUES, require_hashable
 
 MAX_S = 900.0
 _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
@@ -34,7 +35,7 @@ from agents."""
 
 async def _request(request: Request) -> Answer:
     if has_too_many_values(request.body):
-        raise HttpError(400, f"more than {MAX_VALUES} values in one request")
+        raise HttpError(400, TOO_MANY_VALUES)
     try:
         payload = decode_local_request(request.body)
     except TransportError as error:
@@ -52,6 +53,7 @@ async def _request(request: Request) -> Answer:
 
 async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
     """Answer the native request in the HTTP body. Raises: RequestError."""
+    require_hashable(call.body)
     request.cluster.allow(min(max(0, call.budget_ms) / 1000, MAX_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.

@@ -10,7 +10,7 @@ A request passes through three steps:
    `Application`).
 
 Memory per client is bounded: the request head and body have size limits and timeouts, and reading
-pauses while a request is queued. If the client disconnects, a GET in progress is cancelled. A write
+pauses while a request is queued or an upload is being authorized. If the client disconnects, a GET in progress is cancelled. A write
 continues, so that it is not left half applied.
 """
 
@@ -61,13 +61,18 @@ LARGE_REPLY_BYTES = 64 * 1024
 PIPELINED_BYTES = 1024
 """Memory charged for a queued pipelined request, in addition to its head. One read from a socket
 can contain thousands of requests."""
+_HEAD_COPIES, _HEAD_ITEM_BYTES = 8, 160
+"""The memory of a parsed head: for each of its bytes, which may take four in a string, and for each
+header and parameter."""
+_FREE_HEAD_MEMORY = 16 * 1024
+"""The limit on connections covers this much. A larger head counts against `BodyMemory`."""
 MAX_IGNORED_BYTES = 8 * 1024 * 1024
 """How many bytes beyond the limit are read and discarded from a rejected body. Many clients do not
 read the reply until they have sent the whole request."""
 
 
 class BodyMemory(LoggedQuota):
-    """A memory quota for request bodies and large replies, shared by all connections.
+    """A memory quota for request bodies, and for large heads and replies, shared by all connections.
 
     Bodies are charged before the request is authenticated, so only a token that is already in
     `accepted` gets its own share.
@@ -147,7 +152,10 @@ class Connection(asyncio.Protocol):
         self._between = True
         """Whether the parser is between two requests."""
         self._headers: dict[str, str] = {}
-        self._parts: list[bytes] = []
+        self._chunks: list[bytes] = []
+        """The parts of the body in the data that is being parsed."""
+        self._body: bytes | bytearray = b""
+        self._upload_check: asyncio.Task[None] | None = None
         self._size = self._limit = 0
         self._refusal: Reply | None = None
         """The error reply for the request being received. The rest of that request is discarded."""
@@ -186,6 +194,7 @@ class Connection(asyncio.Protocol):
         for incoming in (*self._ready, self._incoming, self._unread):
             self._memory.free(incoming)
         self._ready.clear()
+        self._end_upload_check()
         self._on_end(self)
 
     def data_received(self, data: bytes) -> None:
@@ -208,12 +217,17 @@ class Connection(asyncio.Protocol):
                 alone
                 and self._between
                 and len(self._ready) == 1
-                and not self._ready[0].body
+                and not (self._ready[0].body or self._ready[0].held)
                 and len(data) <= MAX_CACHED_REQUEST_BYTES
             ):
                 self._last = data, self._ready[0]
         except httptools.HttpParserError:
             self._refuse(plain(400, "400 Bad Request"))
+        if self._chunks:
+            self._take_chunks()
+        if self._incoming is not None and (authorize := self._incoming.authorize_upload) is not None:
+            self._incoming.authorize_upload = None
+            self._upload_check = asyncio.get_running_loop().create_task(self._check_upload(self._incoming, authorize))
         if self._head_bytes > MAX_HEAD_BYTES:
             self._refuse(plain(431, "the head of the request is too large"))
         self._answer_next()
@@ -308,6 +322,10 @@ class Connection(asyncio.Protocol):
             crowded=self.crowded,
         )
         headers, self._headers, self._url, self._head_bytes = self._headers, {}, b"", 0
+        memory = _HEAD_COPIES * self._kept_bytes + _HEAD_ITEM_BYTES * (len(headers) + query.count(b"&"))
+        if memory > _FREE_HEAD_MEMORY and not self._discarding:
+            incoming.head_memory = memory
+            self._refusal = self._refusal or self._memory.hold(incoming, memory)
         if headers.get("transfer-encoding", "chunked").lower() != "chunked":
             self._refusal = self._refusal or plain(501, "Unsupported transfer encoding")
         length = headers.get("content-length", "0")
@@ -338,34 +356,65 @@ class Connection(asyncio.Protocol):
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
-        self._size += len(body)
-        self.deadline += len(body) / MIN_BYTES_PER_S
-        if self._refusal is None and self._size > self._limit and self._incoming is not None:
-            self._refusal = self._answers.refuse_body(self._incoming, self._size)
-        if self._refusal is None and self._incoming is not None:
-            self._refusal = self._memory.hold(self._incoming, len(body))
-            if self._refusal is None:
-                self._parts.append(body)
-                return
-        self._memory.free(self._incoming)
-        self._parts.clear()
-        if self._refusal is not None and self._size > self._limit + MAX_IGNORED_BYTES:
-            self._refuse(self._refusal)
+        self._chunks.append(body)  # one read may have tens of thousands
+
+    def _take_chunks(self) -> None:
+        incoming, data = self._incoming, b"".join(self._chunks)
+        self._chunks.clear()
+        if incoming is None:
+            return
+        self._size += len(data)
+        self.deadline += len(data) / MIN_BYTES_PER_S
+        if self._refusal is None and self._size > self._limit:
+            self._refusal = self._answers.refuse_body(incoming, self._size)
+        if self._refusal is None and not incoming.ignores_body:
+            self._refusal = self._memory.hold(incoming, len(data))
+        if self._refusal is not None:
+            self._drop_body(incoming)
+            if self._size > self._limit + MAX_IGNORED_BYTES:
+                self._refuse(self._refusal)
+        elif not incoming.ignores_body:
+            # A list of small parts would take many times the memory that they are charged.
+            if self._body and type(self._body) is bytes:
+                self._body = bytearray(self._body)
+            self._body += data
+
+    def _drop_body(self, incoming: Incoming | None) -> None:
+        self._memory.free(incoming)
+        self._body = b""
+
+    async def _check_upload(
+        self, incoming: Incoming, authorize: Callable[[], Coroutine[None, None, Reply | None]]
+    ) -> None:
+        """Discard the body of a denied request. Its reply follows the body, as for any other request."""
+        if (denial := await authorize()) is not None:
+            incoming.denial, incoming.ignores_body = denial, True
+            self._drop_body(incoming)
+        self._upload_check = None
+        self._update_flow_control()
+
+    def _end_upload_check(self) -> None:
+        if self._upload_check is not None:
+            self._upload_check.cancel()
+            self._upload_check = None
 
     def on_message_complete(self) -> None:
+        if self._chunks:
+            self._take_chunks()
+        if self._upload_check is not None:
+            self._end_upload_check()
         incoming, self._incoming = self._incoming, None
         self._between, self._head_bytes = True, 0
         if incoming is None:
             return
-        if self._parts:
-            incoming.body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
-            self._parts = []
+        if self._body:
+            incoming.body, self._body = bytes(self._body), b""
+            incoming.authorize_upload = None  # it refers to the request, which would be a cycle
         self._size = 0
         if self._ready and self._refusal is None and not self._discarding:
             self._refusal = self._memory.hold(incoming, PIPELINED_BYTES + self._kept_bytes)
-            if self._refusal is not None:
-                self._memory.free(incoming)
         if self._refusal is not None:
+            self._memory.free(incoming)
             self._refuse(self._refusal)
         elif self._discarding:
             self._memory.free(incoming)
@@ -474,7 +523,7 @@ class Connection(asyncio.Protocol):
             return
         # Keep reading while a request is being answered, to detect a disconnect. Pause once another
         # request is queued.
-        if self._paused != bool(self._ready):
+        if self._paused != bool(self._ready or self._upload_check):
             self._paused = not self._paused
             (transport.pause_reading if self._paused else transport.resume_reading)()
         if self._writable is not None:
@@ -533,7 +582,7 @@ class Connection(asyncio.Protocol):
         """Queue an error reply, after which the connection is closed."""
         if not self._discarding:
             self._discarding = True
-            self._memory.free(self._incoming)
+            self._drop_body(self._incoming)
+            self._end_upload_check()
             self._incoming, self._refusal, self._head_bytes = None, None, 0
-            self._parts.clear()
             self._ready.append(Incoming("", b"", b"", refusal=reply, keep_alive=False))

@@ -1,5 +1,6 @@
 """A request as it was received: method, path, headers and body, not yet matched to an endpoint."""
 
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
@@ -20,8 +21,17 @@ class Incoming(msgspec.Struct):
     headers: dict[str, str] = {}
     """Keyed by lowercase name. If a header is repeated, the first value wins, as in Consul."""
     body: bytes = b""
+    head_memory: int = 0
+    """The approximate memory of the parsed head if that is unusually large, and otherwise 0."""
+    ignores_body: bool = False
+    """Whether the body is discarded as it arrives. The handler sets this in `body_limit`."""
+    authorize_upload: Callable[[], Coroutine[None, None, Reply | None]] | None = None
+    """Returns the `denial` of a request whose body is still arriving, or None. The handler sets this in
+    `body_limit`."""
+    denial: Reply | None = None
+    """The reply that the handler must give, because the body was discarded."""
     held: int = 0
-    """Bytes of the body, and of a large reply, that `BodyMemory` has counted for this request."""
+    """Bytes of the body, and of a large head or reply, that `BodyMemory` has counted for this request."""
     holder: Caller = ()
     """The quota buckets that `held` is charged to."""
     refusal: Reply | None = None

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from coordd.errors import CoorddError, TransportError
+from coordd.errors import CoorddError, InvalidError, TransportError
 from coordd.messages.client import (
     Credit,
     Info,
@@ -22,9 +22,10 @@ from coordd.messages.client import (
     Unsubscribe,
     Written,
 )
-from coordd.messages.codec import encode_reply
+from coordd.messages.codec import encode_reply, request_id
 from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, decode_local_request
+from coordd.messages.value_count import MAX_VALUES, has_too_many_values
 from coordd.transport.clients import ClientSocket, Context, close_context, open_context
 from coordd_agent.cluster.relay import Relay, error_reply, forwarding_timeout
 from coordd_agent.cluster.result_size import result_size
@@ -35,6 +36,16 @@ from coordd_agent.requests.dispatch import AnyBody, Requests
 _MESSAGES_PER_POLL, _BYTES_PER_POLL = 64, 4 * 1024 * 1024
 _MAX_BUDGET_S = 900.0
 SWEEP_S = 5.0
+TOO_MANY_VALUES = f"more than {MAX_VALUES} values in one request"
+
+
+def require_hashable(body: AnyBody) -> None:
+    """Raise InvalidError for a query that can't be the key of a shared read or view. Only commands have maps."""
+    if isinstance(body, Read | Subscribe):
+        try:
+            hash(body.query)
+        except TypeError:
+            raise InvalidError("a transaction that writes must be sent as a command") from None
 
 
 class LocalSocket:
@@ -99,6 +110,9 @@ class LocalSocket:
         received = self._socket.receive(_MESSAGES_PER_POLL, _BYTES_PER_POLL)
         for connection, frame in received:
             try:
+                if has_too_many_values(frame):
+                    self._send(connection, request_id(frame), error_reply(InvalidError(TOO_MANY_VALUES)))
+                    continue
                 request = decode_local_request(frame)
             except TransportError:
                 continue  # the sender could not read an answer either
@@ -114,18 +128,19 @@ class LocalSocket:
             self._poll_scheduled = True
             asyncio.get_running_loop().call_soon(self._poll)
 
-    def _send(self, connection: bytes, request_id: int, body: ReplyBody) -> bool:
+    def _send(self, connection: bytes, request: int, body: ReplyBody) -> bool:
         """Send a reply. Return False if it was dropped because the client is gone or too slow."""
         if self._closed:
             return False
         send = self._socket.send_soon if type(body) is Written or type(body) is ReadResult else self._socket.send
-        sent = send(connection, encode_reply(Reply(request_id, body)))
+        sent = send(connection, encode_reply(Reply(request, body)))
         self._poll_soon()
         return sent
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _handle(self, connection: bytes, request: LocalRequest) -> None:
+        require_hashable(request.body)
         match request.body:
             case InfoRequest():
                 self._send(connection, request.id, self._info())
