@@ -87,6 +87,8 @@ LEADER_CACHE_TTL_S = 5.0
 MAX_HELD_BYTES = 256 * 1024 * 1024
 """Memory for incomplete or waiting requests, and for unsent replies, over all connections.
 Keepalive streams have as much again, so that other calls can't starve them."""
+MAX_WATCH_BYTES = 2 * 1024 * 1024 * 1024
+"""Memory for the watches of all streams."""
 KEEP_ALIVE = "etcdserverpb.Lease/LeaseKeepAlive"
 _EVENT_LOOP_ITERATIONS = 5
 """Loop iterations that an event from the history needs to reach the client. Write responses
@@ -141,6 +143,9 @@ class Backend:
         )
         self.keepalive_memory: Quota = LoggedQuota(
             "etcd_keepalive_memory", MAX_HELD_BYTES, "bytes of keepalives", authorizers.is_management
+        )
+        self.watch_memory: Quota = LoggedQuota(
+            "etcd_watch_memory", MAX_WATCH_BYTES, "bytes of watches", authorizers.is_management
         )
         self.budget = budget or LoopBudget()
         self.prepared = asyncio.Event()

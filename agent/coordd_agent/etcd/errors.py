@@ -71,6 +71,7 @@ TTL_TOO_LARGE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: too large lease TTL")
 _PERMISSION_DENIED = _ErrorTemplate(DENIED, "etcdserver: permission denied")
 NO_LEADER = _ErrorTemplate(UNAVAILABLE, "etcdserver: no leader")
 TOO_MANY_REQUESTS = _ErrorTemplate(EXHAUSTED, "etcdserver: too many requests")
+REQUEST_TOO_LARGE = _ErrorTemplate(INVALID, "etcdserver: request is too large")
 NO_USER = _ErrorTemplate(INVALID, "etcdserver: user name is empty")
 WRONG_PASSWORD = _ErrorTemplate(INVALID, "etcdserver: authentication failed, invalid user ID or password")
 BAD_TOKEN = _ErrorTemplate(UNAUTHENTICATED, "etcdserver: invalid auth token")
@@ -81,8 +82,8 @@ _BY_TEXT = (
     ("it has neither value nor lease", _ErrorTemplate(INVALID, "etcdserver: key not found")),
     ("lease '", LEASE_NOT_FOUND),
     ("a session's TTL is", TTL_TOO_LARGE),
-    ("a value has at most", _ErrorTemplate(INVALID, "etcdserver: request is too large")),
-    ("the command has", _ErrorTemplate(INVALID, "etcdserver: request is too large")),
+    ("a value has at most", REQUEST_TOO_LARGE),
+    ("the command has", REQUEST_TOO_LARGE),
 )
 """State machine errors (`coordd/state/keys/etcd_operations.py`), matched by substring. They have no
 error codes, because only this API would use them."""

@@ -9,13 +9,15 @@ __all__ = ["ALL", "bytes_of", "key_of", "key_value", "lease_of", "range_of", "re
 
 ALL = b"\0"
 """An open bound: the first key as `key`, and no upper limit as `range_end`."""
+_SIGNIFICANT_BYTES = 8192
+"""No stored key is as long, so the rest of a key or bound changes no result. Converting it would be slow."""
 
 
 def key_of(key: bytes) -> str:
     """Convert a key to a string. Raises: EtcdError if it is empty."""
     if not key:
         raise EMPTY_KEY()
-    return text_of(key)
+    return text_of(key[:_SIGNIFICANT_BYTES])
 
 
 def range_of(key: bytes, end: bytes) -> tuple[str, str | None]:
@@ -25,6 +27,7 @@ def range_of(key: bytes, end: bytes) -> tuple[str, str | None]:
         return key_of(key), None
     if not key:
         raise EMPTY_KEY()
+    key, end = key[:_SIGNIFICANT_BYTES], end[:_SIGNIFICANT_BYTES]
     first, stop = "" if key == ALL else bound_of(key), "" if end == ALL else bound_of(end)
     prefix_stop = prefix_end(first)
     if prefix_stop and end == behind(key):

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from coordd_agent.etcd.caller import REQUEST_S, Caller
 from coordd_agent.etcd.connection.wire import Message, message_class
-from coordd_agent.etcd.errors import UNKNOWN, EtcdError, ReconnectError, record_limit
+from coordd_agent.etcd.errors import REQUEST_TOO_LARGE, UNKNOWN, EtcdError, ReconnectError, record_limit
 
 T = TypeVar("T")
 UnaryHandler: TypeAlias = Callable[[Caller, Message], Awaitable[Message]]
@@ -64,6 +64,8 @@ class Method(NamedTuple):
     """Requests of a stream that are read before other work on the event loop gets its turn."""
     start: Callable[[FastCall, Caller, Message], None] | None = None
     """Starts an admitted request on the fast path. It may raise the errors of `run`."""
+    max_bytes: int = 0
+    """A size limit for the requests of a unary method, below that of all messages."""
 
     async def answer(
         self,
@@ -90,6 +92,8 @@ class Method(NamedTuple):
             await caller.cluster.budget.acquire(len(request), caller.token)
             request = parse(self.request, request)
         try:
+            if self.max_bytes and request.ByteSize() > self.max_bytes:
+                raise REQUEST_TOO_LARGE()
             response = await (rest or self.run)(caller, request)
         except Exception as error:
             raise await self.failure(caller, error, request) from None  # it may be `error`, which would be a cycle

@@ -34,6 +34,7 @@ from coordd.client.routing import cluster_of
 from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedError, HistoryOffError, RequestError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents
+from coordd.quotas import Held
 from coordd.types import Index
 from coordd_agent.etcd.caller import LEADER_TIMEOUT_S, REQUEST_S, Caller
 from coordd_agent.etcd.connection import wire
@@ -48,6 +49,8 @@ from coordd_agent.keys import pacer
 from coordd_agent.limits import record_refusal
 
 MAX_WATCHES = limits.ETCD_WATCHES.size
+_WATCH_BYTES, _KEY_COPIES = 6 * 1024, 8
+"""The memory of a watch, and how often it keeps each byte of its range."""
 WAIT_MS = 30_000
 FRAGMENT_BYTES = 1536 * 1024
 MAX_PENDING_REQUESTS, _MAX_PENDING_REQUEST_BYTES = 128, 8 * 1024
@@ -138,8 +141,10 @@ class _Watch:
         query: ListKvEvents,
         timeline: _Timeline,
         reader: EventReader,
+        held: Held,
     ) -> None:
-        """Watch from the query's position, and close `reader` at the end."""
+        """Watch from the query's position. Close `reader` and release `held` at the end."""
+        self._held = held
         self.reader = reader
         self.watch_id = watch_id
         self.query = query
@@ -164,6 +169,7 @@ class _Watch:
         self._task = None  # its traceback refers to this watch, and collecting many cycles blocks the loop
         self._advanced.set()
         self.reader.close()
+        self._held.release(self._held.count)
         self._stream.release(self)
 
     async def _run(self) -> None:
@@ -335,7 +341,7 @@ class _Stream:
                 task.cancel()
             self.pacer.cancel(self._watch_tasks)
             for new in self._new_watches:
-                new.reader.close()
+                new.close()
 
     def start(self, work: Callable[[], Awaitable[None]], *, is_watch: bool = False) -> asyncio.Task[None]:
         """Run `work` until the stream ends. An exception in it ends the stream."""
@@ -434,7 +440,7 @@ class _Stream:
     async def _handle(self, request: Message) -> None:
         match request.WhichOneof("request_union"):
             case "create_request":
-                await self._begin_creation(request.create_request)
+                await self._begin_creation(_compacted(request.create_request))
             case "cancel_request" if self._is_established(request.cancel_request.watch_id):
                 await self._cancel(request.cancel_request.watch_id)
             case "cancel_request":
@@ -503,6 +509,7 @@ class _Stream:
             if isinstance(start, CoorddError):
                 raise start
             watch_id = self._allocate_id(request.watch_id)
+            new.hold(_WATCH_BYTES + _KEY_COPIES * (len(request.key) + len(request.range_end)))
         except (CoorddError, EtcdError) as error:
             self._discard(new)
             await self._refuse(request, error)
@@ -525,13 +532,13 @@ class _Stream:
         position = request.start_revision - 1 if request.start_revision else revision
         new.reader.skips_buffer = position < revision  # only the servers know whether past events are compacted
         query = replace(new.query, revision=position)
-        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader)
+        self._watches[watch_id] = _Watch(self, watch_id, request, query, timeline, new.reader, new.held)
         self._new_watches.remove(new)
         await self.enqueue([created])
 
     def _discard(self, new: NewWatch) -> None:
         self._new_watches.remove(new)
-        new.reader.close()
+        new.close()
 
     def _allocate_id(self, requested_id: int) -> int:
         """Return the id for a new watch: the requested id, or the next free one for 0. Raises:
@@ -646,6 +653,14 @@ async def _skip_idle_revisions(watches: Sequence[_Watch], revision: Index, *, ma
         watch.skip_idle_revisions()
         if not count % _IDLE_SLICE:
             await asyncio.sleep(0)
+
+
+def _compacted(request: Message) -> Message:
+    """Return a copy to keep. A decoded message holds all of its bytes, including unknown and repeated fields."""
+    request.DiscardUnknownFields()
+    copy = wire.WatchCreateRequest()
+    copy.CopyFrom(request)
+    return copy
 
 
 def _reason(error: EtcdError) -> str:

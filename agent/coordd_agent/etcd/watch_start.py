@@ -23,7 +23,9 @@ from coordd.client.request_types import expect
 from coordd.client.routing import cluster_of
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
+from coordd.quotas import Held
 from coordd.types import Index
+from coordd_agent.access.quotas import memory_caller
 from coordd_agent.cluster_client import suppress_transient
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.connection.wire import Message
@@ -54,7 +56,7 @@ class Start(NamedTuple):
 
 
 class NewWatch:
-    """A request to create a watch. Its `reader` must be closed."""
+    """A request to create a watch. It must be closed, unless a watch takes over `reader` and `held`."""
 
     def __init__(self, caller: Caller, request: Message) -> None:
         """Raises: EtcdError if the request is invalid."""
@@ -65,8 +67,21 @@ class NewWatch:
         self.request = request
         self.query = ListKvEvents(*range_of(request.key or ALL, request.range_end), previous=request.prev_kv)
         self.reader = EventReader(caller.cluster.events, caller.token, self.query, caller.next_page)
+        self.held = Held(caller.cluster.watch_memory, ())
         self._caller = caller
         self._requested_at, self._reported = time.monotonic(), caller.cluster.revision
+
+    def hold(self, size: int) -> None:
+        """Charge the memory of a watch that a server has authorized. Raises: BusyError."""
+        caller = self._caller
+        caller.cluster.accepted.add(caller.token)
+        party = memory_caller(caller.token, caller.host, caller.cluster.accepted)
+        self.held = Held(caller.cluster.watch_memory, party)
+        self.held.acquire(size)
+
+    def close(self) -> None:
+        self.reader.close()
+        self.held.release(self.held.count)
 
     def start_from_feed(self) -> Start | None:
         """Return the start, or None if a server must be asked."""
