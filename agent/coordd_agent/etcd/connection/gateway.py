@@ -8,6 +8,7 @@ from http import HTTPStatus
 
 import msgspec
 
+from coordd import limits
 from coordd_agent.access.budget import ORDINARY_BYTES
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, messages
@@ -24,8 +25,7 @@ from coordd_agent.httpserver.reply import Reply, plain
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.api_requests import ETCD_REQUESTS
 
-MAX_BODY_BYTES = 2 * MAX_MESSAGE_BYTES
-"""Largest body. It may be longer than a gRPC message, because base64 makes bytes a third longer."""
+MAX_BODY_BYTES = limits.ETCD_JSON_BODY.size
 _PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 _JSON = {"Content-Type": "application/json", "X-Content-Type-Options": "nosniff"}
 

@@ -19,6 +19,7 @@ from urllib.parse import quote
 import msgspec
 from google.protobuf.message import DecodeError
 
+from coordd import limits
 from coordd.errors import BusyError
 from coordd.quotas import Held
 from coordd_agent.access.budget import COPY_DIVISOR, SLICE_BYTES
@@ -32,19 +33,22 @@ from coordd_agent.etcd.errors import (
     CANCELLED,
     EXHAUSTED,
     INTERNAL,
+    INVALID,
     NO_LEADER,
     UNAVAILABLE,
     UNIMPLEMENTED,
     EtcdError,
     status_of,
 )
+from coordd_agent.etcd.message_size import has_more_fields
 from coordd_agent.etcd.method import FastCall, Method, UnaryHandler
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.limits import record_refusal
 from coordd_agent.metrics.api_requests import ETCD_REQUESTS
 
-MAX_MESSAGE_BYTES = 2 * 1024 * 1024
-"""Maximum message size, as in etcd: a 1.5 MiB request plus overhead."""
+MAX_MESSAGE_BYTES = limits.ETCD_MESSAGE.size
+_MAX_FIELDS = limits.ETCD_MESSAGE_FIELDS.size
+_TOO_MANY_FIELDS = f"coordd: {limits.ETCD_MESSAGE_FIELDS.too_large}"
 STREAM_BYTES = 4 * 1024
 """Memory charged for a streaming call, on top of the charge for every HTTP/2 stream."""
 _MAX_ERROR_LENGTH = 1024
@@ -200,7 +204,7 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
 
     async def _requests(self, method: Method) -> AsyncIterator[Message]:
         """Yield the requests of a streaming call as they arrive. Raises: EtcdError."""
-        count = 0
+        count = kept = 0
         while True:
             while self._messages:
                 if self._buffer:
@@ -209,8 +213,12 @@ class GrpcCall(msgspec.Struct, eq=False, weakref=True):
                 if not self._messages:  # the call has ended meanwhile
                     return
                 data = self._messages.popleft()
-                self._held.release(5 + len(data))
+                # The handler refers to a message until the next one arrives, so a large one stays charged.
+                size, released = 5 + len(data), kept
+                kept = size if size > STREAM_BYTES else 0
+                self._held.release(released + size - kept)
                 message = _decoded(method.request, data)
+                del data
                 if len(self._messages) < MAX_WAITING:
                     self._stream.replenish_window()
                 yield message
@@ -447,6 +455,9 @@ def _framed(message: Message | bytes) -> bytes:
 
 def _decoded(kind: str, data: bytes) -> Message:
     """Parse a message. Raises: EtcdError."""
+    if len(data) > _MAX_FIELDS and has_more_fields(kind, data, _MAX_FIELDS):
+        text = "etcdserver: too many operations in txn request" if kind == "TxnRequest" else _TOO_MANY_FIELDS
+        raise EtcdError(INVALID, text)
     try:
         return message_class(kind).FromString(data)
     except DecodeError as error:

@@ -27,6 +27,7 @@ from typing import cast
 
 import hpack
 
+from coordd import limits
 from coordd.errors import BusyError
 from coordd_agent.etcd.connection.headers import HeaderBlock, Headers
 from coordd_agent.etcd.connection.stream import (
@@ -68,7 +69,7 @@ FRAMES_PER_ITERATION = 1024
 _BYTES_PER_FRAME = 16
 """Parsing this many bytes of headers or settings costs about as much as handling one frame."""
 MAX_FRAME = 16 * 1024
-MAX_HEAD_BYTES = 16 * 1024
+MAX_HEAD_BYTES = limits.HTTP_HEAD.size
 CONNECTION_WINDOW = 4 * 1024 * 1024
 """The connection's flow-control window for incoming data."""
 WRITE_S = 60.0

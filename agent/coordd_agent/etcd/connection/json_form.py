@@ -13,17 +13,18 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, TypeAlias
 
+from coordd import limits
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.protocol import ENUMS, MESSAGES, Field, fields_of
+from coordd_agent.json_size import has_more_values
 
 Json: TypeAlias = Any
 
-MAX_ITEMS, MAX_MESSAGES = 4096, 32_768
+MAX_ITEMS, MAX_MESSAGES = limits.ETCD_JSON_ITEMS.size, limits.ETCD_JSON_OBJECTS.size
 """Maximum list items in one request, and maximum requests in one body. A transaction may have 1,024
 operations."""
-MAX_DEPTH = 100
-"""Maximum nesting depth. The `protobuf` package allows no more than 100."""
+MAX_DEPTH = limits.ETCD_JSON_ITEMS.depth
 _ITEM_BYTES = 256
 """What converting a message costs apart from its size, in the bytes of `LoopBudget`."""
 _BOUNDS = {"int64": (-(1 << 63), 1 << 63), "uint64": (0, 1 << 64), "uint32": (0, 1 << 32)}
@@ -76,6 +77,8 @@ def read_all(kind: str, text: bytes) -> Iterator[Message]:
     """Return one message for each JSON value. Raises: JsonFormError, after the valid ones."""
     if text.count(b"{") > MAX_MESSAGES:
         raise JsonFormError(f"the request has more than {MAX_MESSAGES} messages")
+    if has_more_values(text, limits.ETCD_JSON_VALUES.size):
+        raise JsonFormError(limits.ETCD_JSON_VALUES.too_large)
     try:
         body = text.decode()
     except UnicodeDecodeError as error:

@@ -4,6 +4,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 
+from coordd import limits
 from coordd.client.aio import AsyncClient
 from coordd_agent.access.authorizers import Authorizers
 from coordd_agent.access.tokens import Tokens
@@ -25,7 +26,7 @@ from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
 
 METHODS: tuple[Method, ...] = (
-    *auth.METHODS,
+    *(method._replace(max_bytes=limits.ETCD_AUTH_REQUEST.size) for method in auth.METHODS),
     *grpc_health.METHODS,
     *kv.METHODS,
     *lease.METHODS,
