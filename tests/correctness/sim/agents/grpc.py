@@ -3,6 +3,7 @@
 It ignores the server's flow control, so a call can send only about 64 KiB at once.
 """
 
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Self
 from urllib.parse import unquote
@@ -51,10 +52,19 @@ class Call:
         self._stream.close()
 
     def send(self, message: bytes, *, last: bool = False) -> None:
+        for _ in self.send_in_steps(message, last=last):
+            pass
+
+    def send_in_steps(self, message: bytes, *, last: bool = False) -> Iterator[None]:
+        """Send one frame in each step."""
         data = b"\x00" + len(message).to_bytes(4) + message
         for start in range(0, len(data), _MAX_FRAME_BYTES):
             end = start + _MAX_FRAME_BYTES
-            self._stream.write(frame(_DATA, END_STREAM if last and end >= len(data) else 0, 1, data[start:end]))
+            self.send_frame(data[start:end], last=last and end >= len(data))
+            yield
+
+    def send_frame(self, data: bytes, *, last: bool = False) -> None:
+        self._stream.write(frame(_DATA, END_STREAM if last else 0, 1, data))
 
     async def receive(self) -> bytes | None:
         """Return the next message, or None if the call has ended without an error. This is safe to cancel.
