@@ -10,8 +10,8 @@ A request passes through three steps:
    `Application`).
 
 Memory per client is bounded: the request head and body have size limits and timeouts, and reading
-pauses while a request is queued or an upload is being authorized. If the client disconnects, a GET in progress is cancelled. A write
-continues, so that it is not left half applied.
+pauses while a request is queued or an upload is being authorized. If the client disconnects, a GET in
+progress is cancelled. A write continues, so that it is not left half applied.
 """
 
 import asyncio
