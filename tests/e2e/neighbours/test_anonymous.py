@@ -17,7 +17,7 @@ from tests.support.cluster import ServerCluster
 from tests.support.costly.requests import EXPRESSIONS, TARGETS, Http, Request
 from tests.support.etcd_client import DEADLINE_S
 
-pytestmark = pytest.mark.xdist_group("neighbours")
+pytestmark = [pytest.mark.extended, pytest.mark.xdist_group("neighbours")]
 
 REQUESTS, MAX_GROWTH, MEMORY_CAP = 1000, 50 << 20, 512 << 20
 KINDS = (

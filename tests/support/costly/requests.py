@@ -30,6 +30,7 @@ _HEAD = limits.HTTP_HEAD.size - _SLACK
 _MAX_BODY = 16 << 20
 """Enough to notice that an upload is buffered."""
 _VARIABLE = re.compile(r"\{.*?\}")
+_ID = "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa"
 _GENERAL = ("filter", "dc", "index", "wait", "max_stale", "near", "node-meta", "token")
 _HEADERS = ("X-Consul-Token", "Authorization", "Cache-Control", "Accept-Encoding", "X-Forwarded-For", "Host")
 
@@ -96,11 +97,14 @@ def _documents(size: int, values: int) -> Mapping[str, Callable[[int], bytes]]:
     }
 
 
+def _path(endpoint: Endpoint, variable: str = "") -> str:
+    """Return the path with this text in its variable parts, by default with a valid name or id."""
+    return _VARIABLE.sub(lambda part: variable or (_ID if part[0].startswith(("{id", "{acc")) else "a"), endpoint.path)
+
+
 def _heads(endpoint: Endpoint, body: bytes) -> Iterator[tuple[str, Callable[[int], Request]]]:
-    def request(
-        variable: str = "a", query: str = "", headers: Mapping[str, str] = {}, content: bytes = body
-    ) -> Request:
-        return Http(endpoint.method, f"{_VARIABLE.sub(variable, endpoint.path)}?{query}", content, headers)
+    def request(variable: str = "", query: str = "", headers: Mapping[str, str] = {}, content: bytes = body) -> Request:
+        return Http(endpoint.method, f"{_path(endpoint, variable)}?{query}", content, headers)
 
     def text(kind: str, salt: int) -> str:
         return quote(TEXTS[kind](Room(_HEAD - 16, 0, salt)))
@@ -123,18 +127,18 @@ def _heads(endpoint: Endpoint, body: bytes) -> Iterator[tuple[str, Callable[[int
 
     def crowded(salt: int) -> Request:
         query = "&".join(f"{names[at % len(names)]}=a{salt}:{at}%C3%A9" for at in range(count))
-        return request("a", query, headers)
+        return request("", query, headers)
 
     yield "many parameters and headers", crowded
     for name in (*(parameter.name for parameter in endpoint.parameters), *_GENERAL):
         for kind in ("wide", "duration"):
-            yield f"field ?{name}: {kind}", lambda salt, n=name, k=kind: request("a", f"{n}={text(k, salt)}")  # type: ignore[misc]
+            yield f"field ?{name}: {kind}", lambda salt, n=name, k=kind: request("", f"{n}={text(k, salt)}")  # type: ignore[misc]
     for name in _HEADERS:
-        yield f"field {name}", lambda salt, n=name: request("a", "", {n: f"a{salt}" + ",a" * (_HEAD // 2)})  # type: ignore[misc]
+        yield f"field {name}", lambda salt, n=name: request("", "", {n: f"a{salt}" + ",a" * (_HEAD // 2)})  # type: ignore[misc]
 
 
 def _of_endpoint(endpoint: Endpoint) -> Inputs:
-    request = partial(Http, endpoint.method, _VARIABLE.sub("a", endpoint.path))
+    request = partial(Http, endpoint.method, _path(endpoint))
     size, values = min(endpoint.body_limit, _MAX_BODY), limits.HTTP_JSON.size
     if endpoint.takes is None:
         inputs = dict(_heads(endpoint, b""))

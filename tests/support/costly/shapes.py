@@ -168,7 +168,7 @@ class _Types:
         self._is_json = is_json
         self._records: dict[type, Record] = {}
 
-    def shape(self, info: inspect.Type, name: str = "") -> Shape:  # noqa: C901, PLR0911
+    def shape(self, info: inspect.Type, name: str = "") -> Shape:
         match info:
             case inspect.Metadata(extra_json_schema={"format": "duration"}):
                 return Leaf("10s", TEXTS)

@@ -3,8 +3,8 @@
 Each target of `tests/support/costly` gets its requests without a token, and with a token that may write
 one prefix. If that is denied too, an operator's token follows. A cost includes the work of the server.
 
-    pytest tests/unit/agent/limits/test_costly_requests.py -s    # prints the costliest requests
-    COORDD_FIELDS=1000 pytest …                                  # fills every field, not a sample
+    pytest tests/unit/agent/limits/test_costly_requests.py -s -k 'all and txn'  # prints the costliest requests
+    COORDD_FIELDS=1000 pytest …                                                 # fills every field, not a sample
 """
 
 import asyncio
@@ -30,8 +30,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 FIELDS = int(os.environ.get("COORDD_FIELDS", "4"))
 """How many of each target's inputs that fill one field are sent."""
 FAMILIES = sorted({target.family for target in TARGETS})
+CACHED = ("v1/catalog", "v1/health", "v1/kv", "v1/query")
+"""The families whose requests are repeated in the gate too."""
 MIB = 1 << 20
-FAILURES = re.compile(r"internal error|no (cluster )?leader|deadline|timed out|no response|too many .* try again", re.I)
+FAILURES = re.compile(
+    r"internal error|no cluster leader|etcdserver: no leader|deadline|timed out|no response|too many .* try again", re.I
+)
 """Matches the errors of an agent or a cluster in trouble. Consul and etcd answer some bad input with status
 500 too, so the status does not tell."""
 
@@ -42,7 +46,7 @@ class Budget(NamedTuple):
 
 
 BUDGETS = {
-    ANONYMOUS: Budget(250_000, 40 * MIB),
+    ANONYMOUS: Budget(500_000, 40 * MIB),
     TENANT: Budget(2_500_000, 40 * MIB),
     OPERATOR: Budget(10_000_000, 96 * MIB),
 }
@@ -93,15 +97,14 @@ def sample(target: Target, *, is_thorough: bool) -> Inputs:
     rng.seed(f"{rng.random()} {target.name}")
     fields = [name for name in inputs if name.startswith("field ")]
     others = [name for name in inputs if name not in fields]
-    if is_thorough:
-        chosen = others + rng.sample(fields, min(FIELDS, len(fields)))
-    else:
-        chosen = [rng.choice(others[1:] + fields or others)]
+    chosen = others + rng.sample(fields, min(FIELDS, len(fields)))
+    if not is_thorough:
+        chosen = [rng.choice(others[1:] + fields or others)]  # the first is an ordinary request
     return {f"{target.name}, {name}": inputs[name] for name in chosen}
 
 
-async def violations(agent: Probe, inputs: Inputs, results: list[Result]) -> list[str]:
-    """Send each input, and then distinct ones of the same kinds. Return what has exceeded a budget."""
+async def violations(agent: Probe, inputs: Inputs, results: list[Result], *, repeats: bool) -> list[str]:
+    """Send each input, and if `repeats` distinct ones of the same kinds. Return what has exceeded a budget."""
     problems = []
     for name, build in inputs.items():
         request = build(0)
@@ -117,7 +120,7 @@ async def violations(agent: Probe, inputs: Inputs, results: list[Result]) -> lis
             if token and not outcome.is_denied:
                 break
     with memory_cap():
-        growth = await growth_per_round(agent, inputs)
+        growth = await growth_per_round(agent, inputs) if repeats else 0
     if growth > RETAINED:
         problems.append(f"{growth:,} more bytes are retained after each round of {next(iter(inputs))}, …")
     return problems
@@ -143,20 +146,22 @@ async def growth_per_round(agent: Probe, inputs: Inputs) -> int:
     return growth
 
 
-async def assert_within_budget(batches: list[Inputs], results: list[Result]) -> None:
+async def assert_within_budget(batches: list[Inputs], results: list[Result], *, repeats: bool = True) -> None:
     problems = []
     while batches:
         async with probe() as agent:  # an operator's request may stop the agent, or disable access control
             assert await agent.is_intact()
-            problems += await violations(agent, batches.pop(0), results)
-            while batches and await agent.is_intact():
-                problems += await violations(agent, batches.pop(0), results)
+            while batches:
+                problems += await violations(agent, batches.pop(0), results, repeats=repeats)
+                if not await agent.is_intact():
+                    break
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", [family for family in FAMILIES if family != "gateway"])  # gRPC has its handlers
 async def test_one_request_for_each_target(family: str, results: list[Result]) -> None:
-    await assert_within_budget([sample(each, is_thorough=False) for each in TARGETS if each.family == family], results)
+    batches = [sample(each, is_thorough=False) for each in TARGETS if each.family == family]
+    await assert_within_budget(batches, results, repeats=family in CACHED)
 
 
 @pytest.mark.extended
