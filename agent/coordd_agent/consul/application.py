@@ -9,7 +9,7 @@ A request goes through these steps:
   3. `_route` finds the endpoint in the table of `routes.py`. A path such as `/v1//kv/a` is
      redirected to its normalized form.
   4. `_run` checks the common parameters, the datacenter and the token's permissions, and calls
-     the endpoint's function. A costly body is authorized first (`bodies.py`, `_upload_denial`).
+     the endpoint's function. A costly body is authorized first (`access/bodies.py`, `_upload_denial`).
   5. `_write` sends a command, `_planned` sends a simple query, and `_finish` handles all other
      outcomes. The result becomes a reply with Consul's headers (`rendering.py`).
 
@@ -36,7 +36,8 @@ from coordd.messages.command import Done, LockGrant
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import unwrap
-from coordd_agent.consul import bodies, filtering, rendering, replies, tenancy
+from coordd_agent.consul import filtering, rendering, replies, tenancy
+from coordd_agent.consul.access import bodies
 from coordd_agent.consul.cache import CachedReads
 from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Read, Request, Write

@@ -42,6 +42,7 @@ async def _request(request: Request) -> Answer:
         raise HttpError(400, str(error)) from error
     if isinstance(payload.body, _BOUND):
         raise HttpError(400, f"{type(payload.body).__name__} is not available over HTTP")
+    require_hashable(payload.body)
     try:
         reply = await _reply(request, payload)
         if type(reply) is ReadResult:
@@ -53,7 +54,6 @@ async def _request(request: Request) -> Answer:
 
 async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
     """Answer the native request in the HTTP body. Raises: RequestError."""
-    require_hashable(call.body)
     request.cluster.allow(min(max(0, call.budget_ms) / 1000, MAX_S))
     # The local socket skips this permission check: only the agent's own user can open it, and that
     # user may read all of this.

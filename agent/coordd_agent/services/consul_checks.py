@@ -15,7 +15,7 @@ from coordd.messages.entry import UNREADABLE
 from coordd.services.check_kinds import IN_CONTAINER, SETTINGS, kinds_of, without_unused_options
 from coordd.services.service import Field
 from coordd_agent.services.consul_json import Duration, JsonError, decode
-from coordd_agent.text_cache import cached_if_short
+from coordd_agent.services.text_cache import cached_if_short
 
 STATUSES: tuple[CheckStatus, ...] = get_args(CheckStatus)
 MS = 10**6

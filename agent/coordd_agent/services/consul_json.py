@@ -32,7 +32,7 @@ import msgspec
 
 from coordd import limits
 from coordd.messages import durations
-from coordd_agent.json_size import has_more_values, is_deeper
+from coordd_agent.services.json_size import has_more_values, is_deeper
 
 T = TypeVar("T")
 

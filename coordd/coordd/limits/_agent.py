@@ -1,3 +1,5 @@
+"""Limits on what clients send to an agent."""
+
 from coordd.limits.limit import CHARACTERS, KIB, MIB, Limit
 
 HTTP_HEAD = Limit("the head of an HTTP request", 16 * KIB, note="The URL and all headers.", is_stream=True)

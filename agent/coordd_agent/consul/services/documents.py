@@ -14,7 +14,7 @@ from coordd_agent.consul.endpoint import Json
 from coordd_agent.consul.schemas import CatalogService, Check, Mesh, Node, Service
 from coordd_agent.services.consul_checks import definition_json
 from coordd_agent.services.consul_fields import document
-from coordd_agent.text_cache import cached_if_short
+from coordd_agent.services.text_cache import cached_if_short
 
 _NO_MESH: Mesh = {"Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}, "Connect": {}}
 _NO_DEFINITION = {

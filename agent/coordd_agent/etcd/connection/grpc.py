@@ -26,6 +26,7 @@ from coordd_agent.access.budget import COPY_DIVISOR, SLICE_BYTES
 from coordd_agent.eager_task import EagerTask
 from coordd_agent.etcd.caller import Backend, Caller
 from coordd_agent.etcd.chunks import Chunk, encode
+from coordd_agent.etcd.connection.message_size import has_more_fields
 from coordd_agent.etcd.connection.stream import REQUEST_TIMEOUT_S, Receiver, Stream, head, header
 from coordd_agent.etcd.connection.web import Exchange
 from coordd_agent.etcd.connection.wire import Message, message_class
@@ -40,7 +41,6 @@ from coordd_agent.etcd.errors import (
     EtcdError,
     status_of,
 )
-from coordd_agent.etcd.message_size import has_more_fields
 from coordd_agent.etcd.method import FastCall, Method, UnaryHandler
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.limits import record_refusal

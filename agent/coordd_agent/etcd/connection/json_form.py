@@ -17,7 +17,7 @@ from coordd import limits
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.etcd.connection.wire import Message, message_class
 from coordd_agent.etcd.protocol import ENUMS, MESSAGES, Field, fields_of
-from coordd_agent.json_size import has_more_values
+from coordd_agent.services.json_size import has_more_values
 
 Json: TypeAlias = Any
 

@@ -13,7 +13,7 @@ from coordd.errors import DeniedError
 from coordd_agent.consul.endpoint import Endpoint, Request
 from coordd_agent.consul.services.failover import joined_names
 from coordd_agent.httpserver.errors import HttpError
-from coordd_agent.json_size import has_more_values
+from coordd_agent.services.json_size import has_more_values
 
 _VALUE_BYTES = 256
 """What decoding one value of a JSON body costs, in the bytes of `LoopBudget`."""
