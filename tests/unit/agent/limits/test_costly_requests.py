@@ -34,7 +34,8 @@ CACHED = ("v1/catalog", "v1/health", "v1/kv", "v1/query")
 """The families whose requests are repeated in the gate too."""
 MIB = 1 << 20
 FAILURES = re.compile(
-    r"internal error|no cluster leader|etcdserver: no leader|deadline|timed out|no response|has not authorized|too many .* try again",
+    r"internal error|no cluster leader|etcdserver: no leader|deadline|timed out"
+    r"|no response|has not authorized|too many .* try again",
     re.I,
 )
 """Matches the errors of an agent or a cluster in trouble. Consul and etcd answer some bad input with status
