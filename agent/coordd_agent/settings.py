@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from coordd import limits
 from coordd.processes.audit_file import AuditSettings
 from coordd.processes.data_dir import AGENT, find_data
 from coordd.services.check_kinds import ABOUT_HOST, CheckTable
@@ -268,14 +269,14 @@ class HttpSettings:
     )
     connections: int = setting(
         "maximum concurrent connections; all APIs together use at most three quarters of the file descriptors",
-        default=20_000,
+        default=limits.HTTP_CONNECTIONS.size,
         unit="connections",
         minimum=16,
         maximum=1_000_000,
     )
     connections_per_address: int = setting(
         "maximum connections per remote host; with the default, etcd's API allows three quarters of `connections`",
-        default=200,
+        default=limits.HTTP_HOST_CONNECTIONS.size,
         unit="connections",
         minimum=1,
         maximum=1_000_000,

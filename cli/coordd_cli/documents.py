@@ -3,10 +3,10 @@
 import base64
 from typing import Any, TypeAlias
 
-from coordd.advice import shell_command
 from coordd.messages.durations import moment
 from coordd.messages.lock import LockHolder, LockUser, PastHolder
 from coordd.messages.query import CheckInfo, HealthEntry, KvPair, LockInfo, LockWaiter, NodeInfo, SessionInfo
+from coordd.processes.advice import shell_command
 from coordd.services.service import NODE, with_defaults
 
 Document: TypeAlias = dict[str, Any]

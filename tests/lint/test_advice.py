@@ -1,4 +1,4 @@
-"""Only `coordd.advice` puts values into a command that a message prints."""
+"""Only `coordd.processes.advice` puts values into a command that a message prints."""
 
 import ast
 import re

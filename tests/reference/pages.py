@@ -2,7 +2,14 @@
 
 from pathlib import Path
 
-from tests.reference import cli, http, metrics, python, settings
+from tests.reference import cli, http, limits, metrics, python, settings
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "reference"
-PAGES = {"settings": settings.page, "cli": cli.page, "http": http.page, "metrics": metrics.page, "python": python.page}
+PAGES = {
+    "settings": settings.page,
+    "cli": cli.page,
+    "http": http.page,
+    "limits": limits.page,
+    "metrics": metrics.page,
+    "python": python.page,
+}

@@ -116,7 +116,7 @@ async function removeAll(path, done, signal) {
   }
 }
 
-/** Quote a command's last operand for a shell, as `coordd.advice` does. */
+/** Quote a command's last operand for a shell, as `coordd.processes.advice` does. */
 function quoted(text) {
   const octal = (letter) => Array.from(new TextEncoder().encode(letter), (byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
   const separator = text.startsWith("-") ? "-- " : "";

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordd import limits
-from coordd.advice import shell_command
 from coordd.backups.archive_file import Meta, read_meta
 from coordd.backups.log_file import log_of, mark_of
 from coordd.backups.tar_stream import GZIP_MAGIC
 from coordd.backups.with_groups import Backup, missing_groups, read_backup, save
 from coordd.errors import CoorddError, InvalidError
 from coordd.limits.reader import as_regular_file
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_replaceable
 from coordd_cli.backups.clusters import Origin, cluster_of
 from coordd_cli.backups.groups import connected

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coordd.advice import arguments_of, shell_command
 from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, TransportError
 from coordd.limits.reader import has_content
+from coordd.processes.advice import arguments_of, shell_command
 from coordd.processes.file_access import exists, is_replaceable
 from coordd.processes.terminal import print_bytes
 from coordd_cli.call import Call, UsageError, command

@@ -16,10 +16,10 @@ import msgspec
 import typer
 
 from coordd import limits
-from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
 from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable

@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from coordd.advice import shell_command
 from coordd.errors import ConfigError
 from coordd.limits.reader import has_content
+from coordd.processes.advice import shell_command
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists
 from coordd_cli.consul.config_files import Definitions

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import IO, Any
 
 from coordd import limits
-from coordd.advice import shell_command
 from coordd.backups.tar_stream import UNREADABLE, Budget, TarStream
 from coordd.errors import ConfigError
 from coordd.limits.nesting import LimitError, check_depth
+from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_cli.consul.source_state import Document, Key, OldState
 

@@ -4,7 +4,7 @@ command does differently. Pure."""
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from coordd.advice import arguments_of, shell_command
+from coordd.processes.advice import arguments_of, shell_command
 
 _KINDS = {
     "key": ("kv", "key", ""),

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, TypeAlias
 
-from coordd.advice import command_line
+from coordd.processes.advice import command_line
 
 Status: TypeAlias = Literal["ok", "failed", "skipped"]
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from coordd.advice import command_line, shell_command
+from coordd.processes.advice import command_line, shell_command
 from coordd.processes.children import (
     PYTHON,
     Daemon,

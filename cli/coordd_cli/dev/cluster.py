@@ -20,8 +20,8 @@ from types import FrameType
 from typing import Any
 
 from coordd.access.token_file import read_secret
-from coordd.advice import shell_command
 from coordd.errors import ConfigError, CoorddError
+from coordd.processes.advice import shell_command
 from coordd.processes.children import (
     READY_S,
     SINGLE_SERVER_RAFT,

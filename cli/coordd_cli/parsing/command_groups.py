@@ -16,7 +16,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup
 from typer.models import ArgumentInfo
 
-from coordd.advice import shell_command
+from coordd.processes.advice import shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions

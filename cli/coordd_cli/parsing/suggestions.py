@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 
-from coordd.advice import command_line
+from coordd.processes.advice import command_line
 
 CONSUL: Mapping[str, str] = {
     "acl auth-method": "acl; over HTTP: /v1/acl/auth-method",

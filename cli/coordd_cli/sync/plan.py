@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple
 
+from coordd import limits
 from coordd.errors import ConfigError, ConflictError
 from coordd.messages.codec import MAX_LARGE_VALUE_BYTES
 from coordd.messages.command import KvDelete, KvPut, Step
@@ -11,8 +12,8 @@ from coordd.messages.query import KvPair
 from coordd_cli.key_writes import records_holders
 from coordd_cli.render import shortened
 
-MAX_KEY_BYTES = 2048
-MAX_STEPS = 256
+MAX_KEY_BYTES = limits.KV_KEY.size
+MAX_STEPS = limits.TRANSACTION_STEPS.size
 MAX_TRANSACTION_BYTES = MAX_LARGE_VALUE_BYTES
 _STEP_BYTES = 64
 """An upper bound for the encoding of a step, without its key and value."""

@@ -22,11 +22,11 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
-from coordd.advice import shell_command
 from coordd.errors import ConflictError, DamagedError, InvalidError, NotFoundError, StorageError
 from coordd.messages import levels
 from coordd.messages.command import RaiseFeatureLevel, encode
 from coordd.messages.entry import COMMAND, CommandHeader, decode_command, encode_command, encode_configuration
+from coordd.processes.advice import shell_command
 from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.raft.quorum import has_quorum, voter_sets_of
 from coordd.server.groups.settings import DIRECTORY, GroupSettings

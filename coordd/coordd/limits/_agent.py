@@ -41,3 +41,8 @@ ETCD_WATCHES = Limit("a watch stream of etcd's API", 100_000, "watches")
 AGENT_SERVICES = Limit("an agent's registry", 4096, "services")
 AGENT_CHECKS = Limit("an agent's registry", 16_384, "checks")
 SERVICE_CHECKS = Limit("a service at an agent", 64, "checks")
+
+HTTP_CONNECTIONS = Limit("an agent's HTTP API", 20_000, "connections", setting="http.connections")
+HTTP_HOST_CONNECTIONS = Limit(
+    "an agent's HTTP API", 200, "connections from one other host", setting="http.connections_per_address"
+)

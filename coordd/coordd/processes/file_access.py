@@ -10,7 +10,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from coordd.advice import shell_command
+from coordd.processes.advice import shell_command
 
 _NOT_FOUND = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 

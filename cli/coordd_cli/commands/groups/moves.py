@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from coordd.advice import shell_command
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client.request_types import ClientRequest
@@ -32,6 +31,7 @@ from coordd.messages.groups import AddGroup, GroupInfo, Groups, ListGroups, Move
 from coordd.messages.keyspace import SetHistory
 from coordd.messages.mirror import FollowKeys, ListCopies, MirrorInfo, Mirrors, UnfollowKeys
 from coordd.messages.query import Query
+from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
 from coordd_cli.connect import SERVER_TIMEOUT_S
 

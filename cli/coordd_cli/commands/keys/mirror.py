@@ -5,7 +5,6 @@ from typing import Annotated
 
 import typer
 
-from coordd.advice import shell_command
 from coordd.errors import ConflictError
 from coordd.messages.command import Command, Done
 from coordd.messages.mirror import (
@@ -20,6 +19,7 @@ from coordd.messages.mirror import (
     PromoteKeys,
     UnfollowKeys,
 )
+from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, command
 from coordd_cli.commands.keys.kv import app
 from coordd_cli.documents import text_or_base64

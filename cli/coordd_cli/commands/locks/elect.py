@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coordd.advice import shell_command
 from coordd.errors import DeniedError, NotFoundError
 from coordd.messages.keyspace import LEASE
 from coordd.messages.query import ListLocks, Locks
+from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.locks.lock import PASS_EXIT, TTL
 from coordd_cli.documents import Document, text_or_base64

@@ -13,11 +13,11 @@ import click
 import typer
 from typer.core import TyperCommand
 
-from coordd.advice import shell_command
 from coordd.errors import ConflictError, DeniedError, NotFoundError
 from coordd.messages.command import Done
 from coordd.messages.lock import ForceLockRelease, GetLockGraph, LockGraph, WantedLock
 from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
+from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
 from coordd_cli.parsing import completion

@@ -5,12 +5,12 @@ from typing import Annotated
 
 import typer
 
-from coordd.advice import shell_command
 from coordd.errors import NotFoundError, RequestError
 from coordd.messages.client import Info, InfoRequest, ServerInfo, Servers, ServersRequest
 from coordd.messages.command import Deregister, Done
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.query import Catalog, Checks, ListChecks, ListNodes, NodeCatalog, NodeInfo, Nodes
+from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, REFUSED_CHECK, SCRIPTS_OFF
 from coordd.types import server_name
 from coordd_cli.call import Call, command

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coordd import limits
-from coordd.advice import shell_command
 from coordd.errors import NoLeaderError
 from coordd.messages.client import (
     AddServerRequest,
@@ -27,6 +26,7 @@ from coordd.messages.client import (
 )
 from coordd.messages.command import Done
 from coordd.messages.keyspace import GetHistory, HistoryInfo, SetHistory
+from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import upgrade

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from coordd.advice import shell_command
+from coordd.processes.advice import shell_command
 from coordd.server.settings import ServerSettings
 from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId

@@ -10,8 +10,8 @@ directory does not know, and exits if the leader reports that key as wrong (`ser
 
 from collections.abc import Iterable, Sequence
 
-from coordd.advice import shell_command
 from coordd.errors import ConfigError, InUseError
+from coordd.processes.advice import shell_command
 from coordd.processes.data_dir import UNNAMED_HOSTS, server_in
 from coordd.processes.file_access import exists
 from coordd.server.peers.key_rotation import keys_of

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.advice import arguments_of, command_line, shell_command
+from coordd.processes.advice import arguments_of, command_line, shell_command
 from coordd.processes.file_access import exposure
 from tests.support.seeds import seeded_rng
 from tests.support.shells import ODD_NAMES, operands, pasted
