@@ -52,7 +52,7 @@ class Policy:
 
     @property
     def digest(self) -> str:
-        self._digest = self._digest or digest_of(self.text)
+        self._digest = self._digest or sha256(self.text.encode()).hexdigest()[:32]
         return self._digest
 
 
@@ -81,10 +81,6 @@ def with_acl_read(text: str) -> str:
     if whole.get("operator") not in ("read", "write") or "acl" in whole:
         return text
     return text.rstrip().removesuffix("}") + ', "acl": "read"}'
-
-
-def digest_of(text: str) -> str:
-    return sha256(text.encode()).hexdigest()[:32]
 
 
 def string_size(text: str) -> int:

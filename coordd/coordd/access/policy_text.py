@@ -1,12 +1,15 @@
 """Fits large policies into commands and responses, whose size is limited."""
 
 import zlib
+from base64 import b64encode
 from collections.abc import Callable
+from hashlib import blake2b
 
+import msgspec
 from msgspec.structs import replace
 
 from coordd import limits
-from coordd.access.policy import LARGE_LENGTH, digest_of
+from coordd.access.policy import LARGE_LENGTH
 from coordd.access.rules import byte_length
 from coordd.errors import InvalidError
 from coordd.messages.acl import AclSetPolicy
@@ -43,11 +46,18 @@ def shown_text(policy: PolicyInfo) -> str:
     return policy.text or ("" if policy.rules == "{}" else policy.rules)
 
 
+def content_hash(policy: PolicyInfo) -> str:
+    """Return the `Hash` that Consul's API shows for a policy. Clients store it, so it must not change."""
+    fields = {"ID": policy.id, "Name": policy.name, "Description": policy.description, "Rules": shown_text(policy)}
+    content = msgspec.json.encode(fields | ({"Datacenters": policy.datacenters} if policy.datacenters else {}))
+    return b64encode(blake2b(content, digest_size=32).digest()).decode()
+
+
 def brief(policy: PolicyInfo) -> PolicyInfo:
     """Return a large policy with a digest in place of its rules, and any other policy unchanged."""
     if max(len(policy.text), len(policy.rules)) <= LARGE_LENGTH:
         return policy
-    return replace(policy, rules="", text="", digest=digest_of(shown_text(policy)))
+    return replace(policy, rules="", text="", digest=content_hash(policy))
 
 
 def read_policies(read: Callable[[ListPolicies, type[Policies]], Policies], name: str = "") -> list[PolicyInfo]:

@@ -14,7 +14,7 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.access.builtin import GLOBAL_MANAGEMENT, as_hcl, as_stored, builtin, identity_rules
 from coordd.access.policy import load_policy
-from coordd.access.policy_text import brief, shown_text
+from coordd.access.policy_text import content_hash, shown_text
 from coordd.access.rules import Rules
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens, RoleInfo
@@ -25,20 +25,16 @@ from coordd_agent.consul.endpoint import Json, Request
 
 
 def policy_document(policy: PolicyInfo) -> AclPolicy:
-    """Return a policy's document. The hash of a large one covers its digest, which lists have too."""
-    document = with_hash(
-        AclPolicy(
-            policy.id,
-            policy.name,
-            policy.description,
-            brief(policy).digest or shown_text(policy),
-            policy.datacenters,
-            create_index=policy.create_index,
-            modify_index=policy.modify_index,
-        )
+    return AclPolicy(
+        policy.id,
+        policy.name,
+        policy.description,
+        shown_text(policy),
+        policy.datacenters,
+        policy.digest or content_hash(policy),
+        policy.create_index,
+        policy.modify_index,
     )
-    document.rules = shown_text(policy)
-    return document
 
 
 def built_in(name_or_id: str) -> PolicyInfo | None:

@@ -34,6 +34,18 @@ async def test_lists_and_tokens_work_with_more_policies_than_fit_into_a_frame(ac
     assert sorted(len(policy["Rules"]) for policy in expanded["ExpandedPolicies"]) == [len(as_json), *[1_200_000] * 8]
 
 
+@pytest.mark.parametrize(
+    ("datacenters", "released"),
+    [((), "e76oY9W1XdKBxDuWwUx/3fjJ2y6bgAFq8ByEJY5RZn0="), (("dc1",), "Os1if0gnCnDfkcGIZzaIVnJF6Z8JFZVZklOg2BD88K4=")],
+)
+async def test_hash_of_a_large_policy_is_the_released_one(
+    acl_api: AclApi, datacenters: tuple[str, ...], released: str
+) -> None:
+    acl_api.cluster.state.done(AclSetPolicy("id", "p", "{}", '# "é" <\n' * 2000, "ä\n", datacenters))
+    listed = (await acl_api.as_root("GET", "/v1/acl/policies")).json[-1]
+    assert listed["Hash"] == (await acl_api.as_root("GET", "/v1/acl/policy/name/p")).json["Hash"] == released
+
+
 async def test_rules_are_not_parsed_for_an_unauthorized_caller(
     acl_api: AclApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
