@@ -25,7 +25,7 @@ from copy import copy
 from typing import Literal, NamedTuple, TypeAlias
 
 from coordd.access import name_table
-from coordd.access.builtin import ANONYMOUS
+from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING
 from coordd.access.name_table import Access, NameTable, Span, Spend, level_of, longest_prefix
 from coordd.access.policy import FOLDED, TO_LOWER, Policy, load_policy
 from coordd.access.rules import RESOURCES, WHOLES, Level, Rules
@@ -56,6 +56,7 @@ _TOKEN = "token"  # noqa: S105  the word for a resource
 _OF_OPERATORS = frozenset(("mesh", "peering"))
 _MANAGED = frozenset((*RESOURCES, *WHOLES, _ANYTHING, _TOKEN))
 ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
+_LIMIT_HINT = ". Its policies exceed a total limit, so it is denied everything: remove or shorten a large policy"
 _GRANTING: dict[Access, tuple[Level, ...]] = {"read": ("read", "list", "write"), "write": ("write",)}
 _MIN_SHARED_RULES, _MAX_SHARED_TABLES = 256, 8
 """Smaller and further tables of a resource are merged, because a check looks into each table."""
@@ -215,15 +216,17 @@ class Authorizer:
             resource, name = reported_as
         anonymous = self.accessor == ANONYMOUS
         token = "permission denied: " + ("anonymous token" if anonymous else f"token with AccessorID '{self.accessor}'")
+        hint = _LIMIT_HINT if self.texts == (DENY_EVERYTHING,) else ""
         if resource == _ANYTHING:
-            raise DeniedError(f"{token} may {access} nothing")
+            raise DeniedError(f"{token} may {access} nothing{hint}")
         if resource == _TOKEN:
             raise DeniedError(f"{token} did not make this session: it belongs to another token")
         if resource not in _MANAGED:
             raise DeniedError("permission denied: only a leader may propose this command")
         beneath = " and all beneath" if prefix else ""
         on = f' on "{name}"{beneath}' if resource not in WHOLES and (name or prefix) else ""
-        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{ANONYMOUS_HINT if anonymous else ''}")
+        hint += ANONYMOUS_HINT if anonymous else ""
+        raise DeniedError(f"{token} lacks permission '{resource}:{access}'{on}{hint}")
 
     def deciding(self, resource: str, name: str) -> Deciding:
         """Return the rule that applies to a name, for explaining a decision."""

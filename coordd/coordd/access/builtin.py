@@ -41,6 +41,7 @@ def _all(level: str) -> str:
 
 
 DENY_EVERYTHING = _all("deny")
+"""The only rules of a token whose policies exceed a total limit (`state/access/token_size.py`)."""
 
 BUILTIN = (
     BuiltinPolicy(

@@ -7,14 +7,17 @@ POLICY = Limit("a policy", 1536 * KIB, note="As written, and as translated into 
 POLICY_BELOW_15 = Limit("a policy below feature level 15", 64 * KIB, CHARACTERS)
 POLICY_RULES = Limit("a policy", 20_000, "rules")
 RULE_NAME = Limit("a name in a rule", 512, CHARACTERS)
-# A token's rules are sent in one frame, and parsed in one turn of a loop.
+# A token's rules are sent in one frame, and parsed in one turn of a loop. Any one policy must fit.
 TOKEN_POLICIES = Limit(
-    "the total of a token's policies",
-    6 * MIB,
-    note="In JSON, with those of its roles. A token that outgrows this or the next limit is denied everything.",
+    "the total of a token's large policies",
+    3 * MIB,
+    note="Policies of more than 65,536 characters in JSON count, including those of its roles.",
 )
 TOKEN_RULES = Limit(
-    "the total of a token's policies", 65_536, "rules", note="The rules of a policy with key ranges count three times."
+    "the total of a token's large policies",
+    40_960,
+    "rules",
+    note="The rules of a policy with key ranges count twice.",
 )
 AUTH_METHOD_CONFIG = Limit("the configuration of an auth method", 64 * KIB, CHARACTERS)
 

@@ -106,7 +106,7 @@ CASES = (
     Case(limits.POLICY_RULES, LARGE, lambda size: write_policy(short_rules(size))),
     Case(limits.RULE_NAME, LARGE, lambda size: write_policy(f'key "{"a" * size}" {{ policy = "read" }}'), "than 512"),
     Case(limits.TOKEN_POLICIES, LARGE, lambda size: token_with(padded, size, 1 << 20)),
-    Case(limits.TOKEN_RULES, LARGE, lambda size: token_with(short_rules, size, 16_384)),
+    Case(limits.TOKEN_RULES, LARGE, lambda size: token_with(short_rules, size, 8_192)),
     Case(limits.TRANSACTION_RULES, LARGE, read_tree),
     Case(limits.POLICY_BODY, LARGE, put_body, "max size: 3145728 bytes"),
     Case(limits.AUTH_METHOD_CONFIG, LARGE, lambda size: check_config(config().ljust(size))),

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coordd.access.authorizer import ALLOW_ALL, DENY_ALL, Authorizer, Default
 from coordd.access.builtin import ANONYMOUS, DENY_EVERYTHING, GLOBAL_MANAGEMENT, GROUP, builtin, identity_rules
 from coordd.access.cache import AuthorizerCache
-from coordd.access.policy import with_acl_read
+from coordd.access.policy import LARGE_LENGTH, with_acl_read
 from coordd.messages.acl import Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from coordd.messages.acl_query import Source
 from coordd.messages.results import TokenRules
@@ -91,10 +91,13 @@ def _policy_rules(rows: Rows, name: str) -> str:
     if row is None:
         built_in = builtin(name)
         return built_in.rules if built_in is not None else ""
-    details = rows.policy_details.get(name)
-    if details is None:
+    if len(row.rules) > LARGE_LENGTH:  # the whole row has the written text, which is longer still
+        here = next(iter(rows.policy_details.column("here", "WHERE name = ?", (name,))), None)
+    else:
+        here = details.here if (details := rows.policy_details.get(name)) is not None else None
+    if here is None:
         return with_acl_read(row.rules)
-    return row.rules if details.here else ""
+    return row.rules if here else ""
 
 
 def has_expired(rows: Rows, accessor: str, date: int) -> bool:

@@ -1,4 +1,6 @@
-"""The limits on the total size of a token's policies, from feature level 15 on.
+"""The limits on the total size of a token's policies.
+
+Only policies that need feature level 15 count. So raising the level changes no token's permissions.
 
 A token that would exceed them can't be written. A change of a policy or role is not checked against
 all of its tokens, so a token can still outgrow them. It is then denied everything (`authorizers.py`).
@@ -15,17 +17,18 @@ from coordd.messages.refusals import Invalid, Refused
 from coordd.state.rows import Rows, from_json
 
 _MIN_RULE_BYTES = len('"":"read",')
-_RANGE_WEIGHT = 3
+_RANGE_WEIGHT = 2
 """Key ranges take longer to parse and to index than other rules."""
 
 
 def exceeded_limit(rows: Rows, policies: Iterable[str]) -> Limit | None:
-    """Return the limit that the policies with these names exceed together, or None. No more of
-    them are read than fit."""
+    """Return the limit that the policies with these names exceed together, or None."""
     if rows.feature_level < levels.LARGE_POLICIES:
         return None
     texts, size = [], 0
     for policy in filter(None, map(rows.policies.get, dict.fromkeys(policies))):
+        if len(policy.rules) <= limits.POLICY_BELOW_15.size:
+            continue
         texts.append(policy.rules)
         if (size := size + byte_length(policy.rules)) > limits.TOKEN_POLICIES.size:
             return limits.TOKEN_POLICIES

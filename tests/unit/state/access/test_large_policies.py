@@ -12,15 +12,17 @@ from coordd.access.consul_rules import rules_of
 from coordd.access.explain import explain, losses
 from coordd.access.policy import load_policy
 from coordd.access.policy_text import fitted, read_policies
-from coordd.errors import InvalidError
+from coordd.errors import DeniedError, InvalidError
 from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages import query as q
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
+from coordd.messages.archive import BeginRestore, RestoreRows
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_value
 from coordd.state.access.scopes import narrowed
-from coordd.state.file.meter import OverBudgetError
+from coordd.state.file import tables
+from coordd.state.file.meter import BYTES_PER_UNIT, OverBudgetError
 from tests.support.policies import hcl_policy, native_policy, prefix, short_rules
 from tests.support.state.exported import archive, restore
 from tests.support.state.harness import StateHarness, entry, hashed, with_rules
@@ -75,14 +77,17 @@ def test_large_rules_are_metered_in_entries_and_queries() -> None:
 def test_token_that_outgrows_its_limit_is_denied_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TOKEN_RULES", limits.TOKEN_RULES._replace(size=100))
     state = secured()
-    state.done(c.AclPutPolicy("a", short_rules(60)))
-    state.done(c.AclPutPolicy("b", short_rules(40, "b")))
+    state.done(c.AclPutPolicy("a", short_rules(60).ljust(70_000)))
+    state.done(c.AclPutPolicy("b", short_rules(40, "b").ljust(70_000)))
     state.done(AclSetRole("r", "r", grants=Grants(("a", "b"))))
     state.done(AclSetToken("one", hashed("one"), grants=Grants(("a",))))
     state.done(AclSetToken("two", hashed("two"), grants=Grants(("a",)), roles=("r",)))
     assert state.authorizer("two").allows("key", "1", "read")
 
-    state.done(c.AclPutPolicy("b", json.dumps({"key_range": {str(number): "read" for number in range(14)}})))
+    ranges = json.dumps({"key_range": {str(number): "read" for number in range(21)}})
+    state.done(c.AclPutPolicy("b", ranges.ljust(70_000)))
+    with pytest.raises(DeniedError, match=r"lacks permission 'key:read' on .1.\. Its policies exceed a total limit"):
+        state.authorizer("two").require("key", "1", "read")
     assert not state.authorizer("two").allows("anything", "", "read")
     assert state.authorizer("one").allows("key", "1", "read")
     explained = state.get(ExplainedTokens, ExplainTokens("two", compact=True))
@@ -95,6 +100,49 @@ def test_token_that_outgrows_its_limit_is_denied_everything(monkeypatch: pytest.
 
     state.done(c.AclPutPolicy("b", "{}"))
     assert state.authorizer("two").allows("key", "1", "read")
+
+
+@pytest.mark.slow
+def test_policies_that_level_14_accepts_never_exceed_the_total() -> None:
+    state = StateHarness(level=levels.LARGE_POLICIES - 1)
+    state.done(c.AclBootstrap("root", hashed("root")))
+    rules = json.dumps({"key_range": {str(number): "read" for number in range(400)}}).ljust(64 * 1024)
+    for role in "ab":
+        names = tuple(f"{role}{number}" for number in range(64))
+        for name in names:
+            state.done(c.AclPutPolicy(name, rules))
+        state.done(AclSetRole(role, role, grants=Grants(names)))
+    state.done(AclSetToken("old", hashed("old"), roles=("a", "b")))
+    state.raise_level()
+    state.done(c.AclPutPolicy("a0", native_policy(1_000)))
+    assert state.authorizer("old").allows("key", "1", "read")
+    state.done(AclSetToken("new", hashed("new"), roles=("a", "b")))
+
+
+def test_token_is_resolved_without_reading_the_written_text_of_large_policies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "CACHED_ROWS", 1)
+    state = secured()
+    for name, here in (("a", True), ("b", False), ("c", True)):
+        state.done(AclSetPolicy(name, name, native_policy(200, name), "#" * 1_000_000, here=here))
+    state.done(c.AclPutToken("t", hashed("t"), ("a", "b", "c")))
+    before = state.machine.meter.used
+    authorizer = state.authorizer("t")
+    assert state.machine.meter.used - before < 1_000_000 // BYTES_PER_UNIT
+    assert [authorizer.allows("key", prefix(1, name), "read") for name in "abc"] == [True, False, True]
+
+
+@pytest.mark.slow
+def test_backup_with_the_largest_policies_fits_into_commands_and_needs_level_15(tmp_path: Path) -> None:
+    state, text = secured(str(tmp_path / "state.db")), native_policy(1_000).ljust(limits.POLICY.size)
+    for number in range(3):
+        state.done(c.AclPutPolicy(f"{number}-small", "{}".ljust(60_000)))
+        state.done(fitted(AclSetPolicy(f"p{number}", f"{number}-whole", text, text[:-1] + "\n", "\U0001f600" * 1024)))
+    info, chunks = archive(state)
+    assert max(len(c.encode(RestoreRows("r" * 36, 1, chunk))) for chunk in chunks) <= MAX_COMMAND_BYTES
+    older = StateHarness(level=levels.LARGE_POLICIES - 1)
+    refusal = older.run(BeginRestore("r", info))
+    assert isinstance(refusal, c.Failure)
+    assert "the backup has feature level 15, but the cluster is at 14" in refusal.text
 
 
 def test_responses_do_not_repeat_large_policies() -> None:
@@ -136,7 +184,7 @@ def test_transaction_counts_only_the_rules_under_partly_readable_prefixes(monkey
 def test_only_a_management_token_may_exceed_the_total_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TOKEN_POLICIES", limits.TOKEN_POLICIES._replace(size=100))
     state = secured()
-    state.done(c.AclPutPolicy("p", short_rules(20)))
+    state.done(c.AclPutPolicy("p", short_rules(20).ljust(70_000)))
     assert "exceeds 100 bytes" in state.failed(c.AclPutToken("t", hashed("t"), ("p",)))
     state.done(c.AclPutToken("t", hashed("t"), ("p",), management=True))
     assert state.authorizer("t").unrestricted
