@@ -87,6 +87,8 @@ class UnknownKeyError(DeniedError):
 class Bound(NamedTuple):
     grants: Grants
     roles: tuple[str, ...]
+    skipped: tuple[tuple[str, str], ...] = ()
+    """The id and the error of each rule whose selector exceeds a limit."""
 
 
 def preload_libraries() -> None:
@@ -271,9 +273,13 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
     to a value that is missing, or if its selector exceeds a limit."""
     lists = {name: list(values) for name, values in who.list.items()}
     document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(lists, who.absent_lists)}
-    policies, services, nodes, roles = [], [], [], []
+    policies, services, nodes, roles, skipped = [], [], [], [], []
     for rule in rules:
-        if rule.selector and not selects(rule.selector, SELECTOR_SHAPE, document):
+        try:
+            if rule.selector and not selects(rule.selector, SELECTOR_SHAPE, document):
+                continue
+        except InvalidError as error:  # rules only grant, so this fails closed
+            skipped.append((rule.id, error.text))
             continue
         name = _substitute(rule.bind_name, who.value)
         if not name or name == GLOBAL_MANAGEMENT:
@@ -286,7 +292,8 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
             services.append(ServiceIdentity(name.lower()))
         else:
             nodes.append(NodeIdentity(name.lower(), datacenter))
-    return Bound(Grants(tuple(dict.fromkeys(policies)), tuple(services), tuple(nodes)), tuple(dict.fromkeys(roles)))
+    grants = Grants(tuple(dict.fromkeys(policies)), tuple(services), tuple(nodes))
+    return Bound(grants, tuple(dict.fromkeys(roles)), tuple(skipped))
 
 
 def is_satisfiable(bind_type: str, template: str, config: str) -> bool:

@@ -39,15 +39,11 @@ def compile_expression(expression: str, shape: Shape) -> Test:
 
 
 def selects(expression: str, shape: Shape, item: object) -> bool:
-    """Return whether a stored expression matches the item. One that exceeds a limit matches nothing,
-    so that it can't fail a request that evaluates others too."""
+    """Return whether a stored expression matches the item. Raises: InvalidError if it exceeds a limit."""
     from coordd.expressions.patterns import search_budget  # as slow to import as the parser
 
-    try:
-        with search_budget(_SELECTOR_S):
-            return compile_expression(expression, shape)(item)
-    except InvalidError:
-        return False
+    with search_budget(_SELECTOR_S):
+        return compile_expression(expression, shape)(item)
 
 
 async def load_parser() -> None:

@@ -6,6 +6,7 @@ import msgspec
 
 from coordd.messages import levels
 from coordd.messages.acl import AclExpireTokens, AclRemoveMethod
+from coordd.messages.acl_query import BindingRuleInfo
 from coordd.messages.archive import FinishRestore
 from coordd.messages.client import Body
 from coordd.messages.command import Command, CreateSession, KvDeleteTree, Register, Step
@@ -179,6 +180,17 @@ class LeaderQueries:
     def rules_of(self, accessor: str) -> TokenRules:
         """Return the rules of a token; "" stands for the anonymous token."""
         return rules_of(self._rows, accessor)
+
+    def has_policy(self, name: str) -> bool:
+        """Return whether a policy is stored, without reading its rules."""
+        return self._rows.policies.scalar("count(*)", "WHERE name = ?", (name,)) > 0
+
+    def binding_rules(self, method: str, after: str, maximum: int) -> list[BindingRuleInfo]:
+        """Return the next binding rules of an auth method, in the order of their ids."""
+        page = self._rows.binding_rules.select(
+            "WHERE method = ? AND id > ? ORDER BY id LIMIT ?", (method, after, maximum)
+        )
+        return [BindingRuleInfo(*row) for row in page]  # type: ignore[arg-type]  # see AclSetBindingRule
 
     @property
     def has_datacenters(self) -> bool:

@@ -58,6 +58,7 @@ from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.barrier import ReadBarrier
+from coordd.server.requests.logins.bindings import Bindings
 from coordd.server.requests.logins.key_cache import KeyCache
 from coordd.server.requests.logins.verification import Logins
 from coordd.server.requests.mirror_check import check_source
@@ -116,7 +117,7 @@ class Writes:
         self.coordinator = coordinator
         self._clock = deps.clock
         self.key_cache = KeyCache(deps, barrier)
-        self._logins = Logins(node, levels, self.key_cache)
+        self._logins = Logins(node, levels, self.key_cache, barrier, deps)
         self._begun: dict[tuple[int, int], float] = {}
         """Deadlines of writes that need preceding commands, by client and sequence number. An entry
         is kept until its deadline."""
@@ -403,16 +404,18 @@ class Writes:
 
     def log_in(self, body: Login, waiter: Waiter, now: float) -> None:
         """Propose a new token for a login. No token is needed for this: the auth method decides."""
-        self._attempt_login(body, waiter, now, now)
+        self._attempt_login(body, Bindings(), waiter, now, now)
 
-    def _attempt_login(self, body: Login, waiter: Waiter, arrived: float, now: float) -> None:
+    def _attempt_login(self, body: Login, bindings: Bindings, waiter: Waiter, arrived: float, now: float) -> None:
         if not self._node.ready:
             raise NotLeaderError("this server does not lead")
         if self._proposals.has_marked(self._node.machine.applied):
             raise BusyError("an auth method is being deleted: try again")
         state_time = self._duties.state_time(now, self._wall())
-        retry = partial(self._attempt_login, body, waiter, arrived)
-        command = self._logins.command(body, self._duties.date(now, self._wall()), waiter, retry, arrived, now)
+        retry = partial(self._attempt_login, body, bindings, waiter, arrived)
+        command = self._logins.command(
+            body, bindings, self._duties.date(now, self._wall()), waiter, retry, arrived, now
+        )
         if command is None:
             return
         self._levels.require(command)

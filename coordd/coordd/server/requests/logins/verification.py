@@ -6,9 +6,9 @@ from typing import TypeAlias
 from coordd.access.authorizer import ALLOW_ALL
 from coordd.access.key_sources import KeySource, source_of
 from coordd.access.logins import (
+    Bound,
     Identity,
     UnknownKeyError,
-    bound,
     check_config,
     check_length,
     has_source_settings,
@@ -20,17 +20,17 @@ from coordd.messages.acl import AclSetMethod, AclSetToken
 from coordd.messages.acl_query import (
     AuthMethodInfo,
     AuthMethods,
-    BindingRules,
     ListAuthMethods,
-    ListBindingRules,
     ListRoles,
     Login,
     Roles,
 )
 from coordd.messages.client import ReplyBody
-from coordd.messages.query import ListPolicies, Policies
 from coordd.server.consensus.node import Node
+from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
+from coordd.server.requests.barrier import HeldRequest, ReadBarrier
+from coordd.server.requests.logins.bindings import Bindings
 from coordd.server.requests.logins.key_cache import MAX_AGE_S, MIN_INTERVAL_S, KeyCache
 from coordd.server.rpc.replies import Waiter
 from coordd.server.rpc.validation import require_lower_case
@@ -47,25 +47,46 @@ Retry: TypeAlias = Callable[[float], ReplyBody | None]
 class Logins:
     """Verifies logins and auth methods on the leader, by the contract in `key_cache.py`."""
 
-    def __init__(self, node: Node, levels: Levels, keys: KeyCache) -> None:
+    def __init__(self, node: Node, levels: Levels, keys: KeyCache, barrier: ReadBarrier, deps: Deps) -> None:
         self._node = node
+        self._barrier = barrier
+        self._log = deps.log
         self._levels = levels
         self._keys = keys
 
     def command(
-        self, login: Login, date: int, waiter: Waiter, retry: Retry, arrived: float, now: float
+        self, login: Login, bindings: Bindings, date: int, waiter: Waiter, retry: Retry, arrived: float, now: float
     ) -> AclSetToken | None:
-        """Return the command that creates a login's token, or None if the login waits for keys.
-        Raises: RequestError."""
+        """Return the command that creates a login's token, or None if `retry` will be called: the
+        login waits for keys, or more binding rules remain. Raises: RequestError."""
         machine = self._node.machine
         if not machine.acl_enabled:
             raise ConflictError("access control is off: no login is needed")
         check_length(login.bearer)
         if (method := _method(machine, login.method)) is None:
             raise DeniedError("ACL token not found: there is no such auth method")
+        if (who := self._identity(method, login, waiter, retry, arrived, now)) is None:
+            return None
+        if machine.feature_level < features.ABSENT_CLAIMS:
+            who = Identity(who.value, who.list)
+        _require_new(machine, login)
+        if (bound := bindings.step(machine, method, who, login.datacenter)) is None:
+            self._barrier.make_runnable(self._barrier.admit(HeldRequest(waiter, retry)))
+            return None
+        if bound.skipped:
+            rule, error = bound.skipped[0]
+            self._log.warning(
+                "skipped binding rules", method=method.name, count=len(bound.skipped), first=rule, error=error[:200]
+            )
+        return _token_command(machine, method, bound, login, date)
+
+    def _identity(
+        self, method: AuthMethodInfo, login: Login, waiter: Waiter, retry: Retry, arrived: float, now: float
+    ) -> Identity | None:
+        """Return the verified claims, or None if the login waits for keys. Raises: RequestError."""
         config, bearer = check_config(method.config), login.bearer.decode("ascii", "replace")
         if (source := self._source(method.config)) is None:
-            return _token_command(machine, method, identity_of(config, bearer), login, date)
+            return identity_of(config, bearer)
         cached = self._keys.get(source, now)
         try:
             who = identity_of(config, bearer, cached.keys)
@@ -84,7 +105,7 @@ class Logins:
             raise BusyError(f"the keys of auth method {method.name} are being refreshed: try again")
         if cached.error:
             self._keys.refresh(source, now)
-        return _token_command(machine, method, who, login, date)
+        return who
 
     def check_method(self, command: AclSetMethod, waiter: Waiter, retry: Retry, arrived: float, now: float) -> bool:
         """Fetch the keys of an auth method that is being written, and return False while the write
@@ -117,24 +138,14 @@ class Logins:
             return None
 
 
-def _token_command(machine: Machine, method: AuthMethodInfo, who: Identity, login: Login, date: int) -> AclSetToken:
+def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, login: Login, date: int) -> AclSetToken:
     """Return the command that creates the token for a login. Policies and roles that are bound but
-    don't exist are left out, as in Consul. Raises: DeniedError, InvalidError, or ConflictError if
-    the accessor is in use."""
-    if machine.feature_level < features.ABSENT_CLAIMS:
-        who = Identity(who.value, who.list)
-    _require_new(machine, login)
-    rules = machine.query(ListBindingRules(method=method.name), ALLOW_ALL).value
-    own = list(rules.rules) if isinstance(rules, BindingRules) else []
-    bindings = bound(own, who, login.datacenter)
-    names = bindings.grants.policies
-    policies = machine.query(ListPolicies(matching=names, brief=True), ALLOW_ALL).value if names else None
+    don't exist are left out, as in Consul. Raises: DeniedError."""
     roles = machine.query(ListRoles(matching=tuple(bindings.roles)), ALLOW_ALL).value if bindings.roles else None
-    known = {item.name for item in policies.policies} if isinstance(policies, Policies) else set()
     ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
     bound_roles = tuple(ids[name] for name in bindings.roles if name in ids)
     grants = type(bindings.grants)(
-        tuple(name for name in bindings.grants.policies if name in known),
+        tuple(filter(machine.has_policy, bindings.grants.policies)),
         bindings.grants.services,
         bindings.grants.nodes,
     )
