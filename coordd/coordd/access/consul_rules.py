@@ -90,7 +90,7 @@ def _document(text: str) -> dict[str, Any]:
         return {}
     as_json = text.lstrip().startswith("{")
     try:
-        return dict(read_json(text, _collect_duplicates) if as_json else read_hcl(text))
+        return dict(read_json(text, _collect_duplicates) if as_json else read_hcl(text, symbols=limits.POLICY_SYMBOLS))
     except ValueError as error:
         raise InvalidError(f"{_FAILED}{error}") from error
 

@@ -33,6 +33,9 @@ LOGIN_JWT = Limit("the JWT of a login", 16 * KIB, CHARACTERS)
 JWKS_RESPONSE = Limit("the response of an identity provider", 256 * KIB, note="With its headers.")
 JWKS_KEYS = Limit("the JWKS of an identity provider", 64, "keys")
 ETCD_CREDENTIAL = Limit("the name or password of an etcd user", 4096, CHARACTERS)
+POLICY_SYMBOLS = Limit(
+    "a policy in HCL", 240_000, "symbols", note="Words, strings and punctuation count. A rule has about 7."
+)
 HCL_NUMBER = Limit(
     "a number", 128, CHARACTERS, depth=64, note="In HCL or JSON, for policies and Consul's files. So is the nesting."
 )

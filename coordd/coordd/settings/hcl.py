@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from coordd import limits
+from coordd.limits.limit import Limit
 from coordd.settings.confusables import explain_character
 
 _TOKEN = re.compile(
@@ -44,13 +45,14 @@ _ESCAPED = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v
 _WORDS = {"true": True, "false": False, "null": None}
 
 
-def read_hcl(text: str, *, join_lists: bool = False) -> dict[str, Any]:
+def read_hcl(text: str, *, join_lists: bool = False, symbols: Limit | None = None) -> dict[str, Any]:
     """Parse HCL or JSON. Repeated blocks become a list. With `join_lists`, repeated lists in HCL are
-    concatenated, as in Consul's configuration files. Raises: ValueError, with line and column."""
+    concatenated, as in Consul's configuration files. `symbols` limits the number of tokens in HCL.
+    Raises: ValueError, with line and column."""
     if text.lstrip().startswith("{"):
         written_as_json: dict[str, Any] = read_json(text)
         return written_as_json
-    return _Parser(text, join_lists).body("end")
+    return _Parser(text, join_lists, symbols).body("end")
 
 
 def read_json(text: str, merge: Callable[[list[tuple[str, Any]]], dict[str, Any]] | None = None) -> Any:
@@ -196,9 +198,10 @@ def _describe_hcl_error(rest: str) -> str:
 class _Parser:
     """A recursive descent parser that looks one token ahead."""
 
-    def __init__(self, text: str, join_lists: bool) -> None:
+    def __init__(self, text: str, join_lists: bool, symbols: Limit | None) -> None:
         self._text = text
         self._join_lists = join_lists
+        self._symbols, self._count = symbols, 0
         self._lexer = _Lexer(text)
         self._advance(0)
 
@@ -237,6 +240,7 @@ class _Parser:
             name, label, field, value = matched.groups()
             blocks.setdefault(name, []).append({label: {field: value}})
             position = matched.end()
+            self._spend(7)
         if position == self._previous_end:
             return False
         self._advance(position)
@@ -288,8 +292,14 @@ class _Parser:
             at = self._previous_end + len(rest) - len(rest.lstrip(" \t\r"))
             line, column = self._line(at), at - self._text.rfind("\n", 0, at)
             raise ValueError(f"line {line}, column {column}: {_describe_hcl_error(self._text[at : at + 80])}")
+        self._spend(1)
         self._advance(token.end)
         return token
+
+    def _spend(self, count: int) -> None:
+        self._count += count
+        if self._symbols is not None and self._count > self._symbols.size:
+            raise ValueError(self._symbols.too_large)
 
     def _advance(self, position: int) -> None:
         self._previous_end = position

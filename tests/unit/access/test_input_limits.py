@@ -104,6 +104,7 @@ CASES = (
     Case(limits.POLICY, LARGE, packed_policy, "exceeds 1.5 MiB"),
     Case(limits.POLICY_BELOW_15, LARGE, lambda size: apply(c.AclPutPolicy("p", padded(size)), level=14), "65536"),
     Case(limits.POLICY_RULES, LARGE, lambda size: write_policy(short_rules(size))),
+    Case(limits.POLICY_SYMBOLS, LARGE, lambda size: rules_of("a{}" * (size // 3) + "," * (size % 3))),
     Case(limits.RULE_NAME, LARGE, lambda size: write_policy(f'key "{"a" * size}" {{ policy = "read" }}'), "than 512"),
     Case(limits.TOKEN_POLICIES, LARGE, lambda size: token_with(padded, size, 1 << 20)),
     Case(limits.TOKEN_RULES, LARGE, lambda size: token_with(short_rules, size, 8_192)),
