@@ -43,7 +43,7 @@ CHANGED_WAIT_S = 1.0
 MAX_LOOKUPS = 1024
 """Concurrent lookups of tokens that are not known to be valid."""
 _ENTRY_BYTES = 2048
-_MAX_VALID_BYTES, _MAX_UNVERIFIED_BYTES = 128 << 20, 4 << 20
+_MAX_VALID_BYTES, _MAX_UNVERIFIED_BYTES = 64 << 20, 4 << 20
 """Large policies may take as much again."""
 _MAX_TOKEN_LENGTH = 4096
 """Servers refuse longer tokens, so the agent does not send them."""

@@ -20,9 +20,9 @@ from coordd.messages.results import TokenRules
 
 K = TypeVar("K", bound=Hashable)
 
-MAX_BYTES = 192 << 20
-"""Enough for about 20,000 agents with a token each. Large policies may take as much again, which is
-enough for about 75 with 10,000 rules each."""
+MAX_BYTES = 128 << 20
+"""Enough for about 18,000 agents with a token each. Large policies may take half as much again,
+which is enough for about 25 with 10,000 rules each."""
 MAX_KNOWN = 256
 """How many digests of policies a lookup names."""
 _TOKEN_BYTES = 768
@@ -153,7 +153,7 @@ class AuthorizerCache:
         self._tokens = LruCache[str, CachedToken](self._max_bytes, _token_size, self._release_rules)
         self._rule_sets: dict[_RuleSetKey, _RuleSet] = {}
         """The rules that tokens share. Their size is deducted from the limit of `_tokens`."""
-        self.large = LargePolicies[str](self._max_bytes)
+        self.large = LargePolicies[str](self._max_bytes // 2)
 
 
 def _key_of(rules: TokenRules) -> _RuleSetKey:

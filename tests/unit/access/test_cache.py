@@ -93,7 +93,7 @@ def test_tokens_share_a_large_policy_whatever_else_they_have() -> None:
 
 def test_too_many_large_policies_evict_few_of_each_other_and_no_ordinary_token() -> None:
     policies = [native_policy(300, team=str(number)) for number in range(11)]
-    cache = AuthorizerCache(10 * load_policy(policies[-1]).size)
+    cache = AuthorizerCache(20 * load_policy(policies[-1]).size)
     cache.put("ordinary", token("ordinary", "{}"))
     misses = 0
     for _ in range(20):
@@ -101,7 +101,7 @@ def test_too_many_large_policies_evict_few_of_each_other_and_no_ordinary_token()
             if cache.get(str(number)) is None:
                 misses += 1
                 cache.put(str(number), token(str(number), text))
-            assert cache.large.size <= cache._max_bytes
+            assert cache.large.size <= cache._max_bytes // 2
     assert 11 < misses < 20 * 11 // 3
     assert cache.get("ordinary") is not None
 
@@ -124,3 +124,12 @@ def test_removed_tokens_release_their_bytes() -> None:
         msgspec.msgpack.encode(rules)
         cache.remove("ключ")
     assert (cache._tokens.size, cache._tokens.max_size) == (0, cache._max_bytes)
+
+
+def test_large_policies_add_half_of_the_limit() -> None:
+    policies = [native_policy(300, team=str(number)) for number in range(10)]
+    limit = 10 * load_policy(policies[0]).size
+    cache = AuthorizerCache(limit)
+    for number, text in enumerate(policies):
+        cache.put(str(number), token(str(number), text))
+    assert cache.large.size == limit // 2
