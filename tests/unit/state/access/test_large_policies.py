@@ -16,7 +16,7 @@ from coordd.errors import DeniedError, InvalidError
 from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages import query as q
-from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken, Grants
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetPolicy, AclSetRole, AclSetToken, Grants
 from coordd.messages.acl_query import ExplainedTokens, ExplainTokens
 from coordd.messages.archive import BeginRestore, RestoreRows
 from coordd.messages.codec import MAX_COMMAND_BYTES, encode_value
@@ -188,3 +188,13 @@ def test_only_a_management_token_may_exceed_the_total_size(monkeypatch: pytest.M
     assert "exceeds 100 bytes" in state.failed(c.AclPutToken("t", hashed("t"), ("p",)))
     state.done(c.AclPutToken("t", hashed("t"), ("p",), management=True))
     assert state.authorizer("t").unrestricted
+
+
+def test_login_reads_names_of_policies_and_pages_of_binding_rules() -> None:
+    state = secured()
+    for command in (c.AclPutPolicy("p", "{}"), AclSetMethod("m", "jwt"), AclSetMethod("other", "jwt")):
+        state.done(command)
+    for rule in "edcba":
+        state.done(AclSetBindingRule(rule, "other" if rule == "c" else "m", "policy", "p"))
+    assert [state.machine.has_policy(name) for name in "pP"] == [True, False]
+    assert [rule.id for rule in state.machine.binding_rules("m", "a", 2)] == ["b", "d"]
