@@ -26,6 +26,7 @@ ALLOWED = 16
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.limit.setting)
 async def test_connection_beyond_the_setting_is_refused(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "other_host", lambda address: address)
+    monkeypatch.setattr(server_module, "MANAGEMENT_CONNECTIONS", 0)
     name = case.limit.setting.removeprefix("http.")
     assert getattr(HttpSettings(), name) == case.limit.size
     async with serving(HttpSettings(**{name: ALLOWED})) as (server, _):
@@ -35,4 +36,4 @@ async def test_connection_beyond_the_setting_is_refused(case: Case, monkeypatch:
             for _ in range(ALLOWED):
                 writers.enter_context(closing((await connect(server))[1]))
             await eventually(lambda: len(server) == ALLOWED)
-            assert (await talk(server, request())).startswith(b"HTTP/1.1 429 ")
+            assert (await talk(server)).startswith(b"HTTP/1.1 429 ")
