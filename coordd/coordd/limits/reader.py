@@ -8,8 +8,9 @@ The error is an OSError, so a caller reports it like any other reason why a file
 
 import errno
 import os
+import select
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
@@ -75,12 +76,16 @@ def as_regular_file(path: Path, limit: Limit, magic: bytes = b"") -> Iterator[Pa
 
 
 def _pieces(stream: IO[bytes], limit: Limit, name: object, size: int = 0) -> Iterator[bytes]:
-    while piece := stream.read(wanted := min(_PIECE_BYTES, limit.size + 1 - size)):
+    read: Callable[[int], bytes | None] = stream.read
+    while (piece := read(wanted := min(_PIECE_BYTES, limit.size + 1 - size))) != b"":
+        if piece is None:  # a parent process may leave standard input non-blocking
+            select.select([stream], [], [])
+            continue
         if (size := size + len(piece)) > limit.size:
             raise TooLargeError(limit, name)
         yield piece
-        if len(piece) < wanted:  # the end: a terminal would wait for a second Ctrl-D
-            return
+        if len(piece) < wanted and stream.isatty() and os.get_blocking(stream.fileno()):
+            return  # another read would wait for a second Ctrl-D
 
 
 def _temporary_file() -> IO[bytes]:

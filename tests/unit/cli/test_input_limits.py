@@ -6,6 +6,7 @@ import io
 import itertools
 import os
 import re
+import select
 import shlex
 import sqlite3
 import threading
@@ -235,6 +236,22 @@ def test_stream_at_the_limit_is_read_through_a_temporary_file(monkeypatch: pytes
     assert reader.read_stream(io.BytesIO(content), Limit("a file", len(content)), "-") == content
     with pytest.raises(OSError, match="a file exceeds 3 MiB"):
         reader.read_stream(io.BytesIO(content + b"a"), Limit("a file", len(content)), "-")
+
+
+def test_non_blocking_pipe_is_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    with open(reading, "rb") as stream, open(writing, "wb", buffering=0) as writer:
+        events = iter((lambda: writer.write(b"a"), lambda: writer.write(b"b"), writer.close))
+        monkeypatch.setattr(select, "select", lambda *_: next(events)())
+        assert reader.read_stream(stream, limits.COMMAND_INPUT, "-") == b"ab"
+
+
+def test_terminal_is_read_up_to_the_first_ctrl_d() -> None:
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal, "rb") as stream:
+        keys.write(b"a\nb\n\x04later\n\x04\x04")
+        assert reader.read_stream(stream, limits.COMMAND_INPUT, "-") == b"a\nb\n"
 
 
 @pytest.mark.slow
