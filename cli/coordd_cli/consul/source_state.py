@@ -76,8 +76,8 @@ class _Consul:
         """Return the JSON at this path, or None for a status in `absent`. Raises: CoorddError."""
         try:
             self._connection.request("GET", f"{self._path}/v1/{path}", headers=self._headers)
-            reply = self._connection.getresponse()
-            content = read_stream(reply, limits.CONSUL_RESPONSE, path)
+            with self._connection.getresponse() as reply:
+                content = read_stream(reply, limits.CONSUL_RESPONSE, path)
             if reply.length:
                 raise http.client.IncompleteRead(content, reply.length)
             check_json(content, limits.CONSUL_RESPONSE)

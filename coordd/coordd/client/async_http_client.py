@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 from urllib.parse import urlsplit
 
+from coordd import limits
 from coordd.client import forks, request_types
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
@@ -21,7 +22,6 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
 from coordd.messages.client import Error, ReplyBody, View
-from coordd.messages.codec import MAX_FRAME_BYTES
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
 
@@ -29,7 +29,6 @@ T = TypeVar("T")
 
 _MAX_CONNECTIONS = 32
 """Further requests wait for a connection. Renewals and blocking requests don't count."""
-_MAX_RESPONSE_BYTES = 2 * MAX_FRAME_BYTES
 
 
 class AsyncHttpClient(AsyncRequests):
@@ -191,8 +190,8 @@ async def _read_response(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     received = _Received()
     while chunk := await reader.read(1 << 16):
         received.write(chunk)
-        if received.tell() > _MAX_RESPONSE_BYTES:
-            raise http.client.HTTPException(f"response exceeds {_MAX_RESPONSE_BYTES} bytes")
+        if received.tell() > limits.AGENT_RESPONSE.size:
+            raise http.client.HTTPException(limits.AGENT_RESPONSE.too_large)
     received.seek(0)
     with http.client.HTTPResponse(cast(socket.socket, received)) as response:
         response.begin()

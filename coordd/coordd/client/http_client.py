@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TypeVar
 from weakref import WeakSet
 
+from coordd import limits
 from coordd.client import forks, request_types
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
@@ -19,6 +20,7 @@ from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.errors import ConflictError, CoorddError, RequestError, request_error
+from coordd.limits.reader import read_stream
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
@@ -130,8 +132,10 @@ class HttpClient(AnyClient):
             raise self._http.connect_error(error) from error
         try:
             connection.request("POST", self._http.path, frame, headers)
-            answer = connection.getresponse()
-            content = answer.read()
+            with connection.getresponse() as answer:
+                content = read_stream(answer, limits.AGENT_RESPONSE, self.address)
+            if answer.length:
+                raise http.client.IncompleteRead(content, answer.length)
         except (OSError, http.client.HTTPException) as error:
             raise self._http.response_error(ask, error) from error
         finally:

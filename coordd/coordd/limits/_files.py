@@ -64,6 +64,8 @@ CONSUL_RECORD = Limit("a record in a snapshot of Consul", 64 * MIB, depth=64)
 CONSUL_RESPONSE = Limit(
     "a response of Consul", 2 * GIB, depth=64, note="For `import consul --from URL`.", is_stream=True
 )
+# Twice the largest reply of a server.
+AGENT_RESPONSE = Limit("an agent's response", 16 * MIB, note="For `HttpClient` and `AsyncHttpClient`.", is_stream=True)
 
 SQL_VALUE = Limit("a value in `coordctl sql`", 32 * MIB)
 SQL_MEMORY = Limit("the memory for a query or its result", 512 * MIB, note="In `coordctl sql`.")

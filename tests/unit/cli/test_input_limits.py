@@ -11,7 +11,7 @@ import shlex
 import sqlite3
 import threading
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -25,7 +25,7 @@ import typer
 import coordd_cli
 from coordd import limits
 from coordd.access.token_file import secret_in
-from coordd.client.http_client import Tls
+from coordd.client.http_client import HttpClient, Tls
 from coordd.errors import ConfigError, CoorddError
 from coordd.limits import reader
 from coordd.limits.limit import GIB, MIB, Limit
@@ -150,6 +150,7 @@ CASES = (
     # These have no command line, and tests of their own.
     *(Case(limits.CERTIFICATE_FILE, excess, "") for excess in (LARGE, ENDLESS)),
     *(Case(limits.CONSUL_RESPONSE, excess, "") for excess in (LARGE, DEEP, ENDLESS)),
+    *(Case(limits.AGENT_RESPONSE, excess, "") for excess in (LARGE, ENDLESS)),
     *(Case(limits.SYNC_ENTRIES, excess, "") for excess in (LARGE, DEEP)),
 )
 
@@ -195,21 +196,62 @@ def test_certificate_is_bounded(field: str, excess: str, tmp_path: Path) -> None
         tls.context()
 
 
-@pytest.mark.parametrize("excess", excesses_of(limits.CONSUL_RESPONSE))
-def test_response_of_consul_is_bounded(excess: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Consul(BaseHTTPRequestHandler):
+@contextmanager
+def responding(response: bytes, *, endless: bool = False) -> Iterator[str]:
+    """Yield the address of a server that answers one request."""
+
+    class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
             with suppress(ConnectionError):
-                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + (DEEP_JSON if excess == DEEP else b" " * (MIB + 1)))
-                while excess == ENDLESS:
+                self.wfile.write(response)
+                while endless:
                     self.wfile.write(b" " * MIB)
 
-    monkeypatch.setattr(limits, "CONSUL_RESPONSE", limit := limits.CONSUL_RESPONSE._replace(size=MIB))
-    with HTTPServer(("127.0.0.1", 0), Consul) as server:
+        def do_POST(self) -> None:
+            self.do_GET()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
         (thread := threading.Thread(target=server.handle_request)).start()
-        with memory_cap(), pytest.raises(CoorddError, match=expected(limit, excess)):
-            from_http(f"127.0.0.1:{server.server_port}", "", Tls())
+        yield f"127.0.0.1:{server.server_port}"
         thread.join()
+
+
+def read_consul(address: str) -> None:
+    from_http(address, "", Tls())
+
+
+def read_agent(address: str) -> None:
+    with closing(HttpClient(address)) as client:
+        client.kv_get("a")
+
+
+@pytest.mark.parametrize(
+    ("name", "read", "excess"),
+    [
+        (name, read, excess)
+        for name, read in (("CONSUL_RESPONSE", read_consul), ("AGENT_RESPONSE", read_agent))
+        for excess in excesses_of(getattr(limits, name))
+    ],
+)
+def test_response_is_bounded(
+    name: str, read: Callable[[str], None], excess: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, name, limit := getattr(limits, name)._replace(size=MIB))
+    response = b"HTTP/1.0 200 OK\r\n\r\n" + (DEEP_JSON if excess == DEEP else b" " * (MIB + 1))
+    with (
+        responding(response, endless=excess == ENDLESS) as address,
+        memory_cap(),
+        pytest.raises(CoorddError, match=expected(limit, excess)),
+    ):
+        read(address)
+
+
+@pytest.mark.parametrize("read", [read_consul, read_agent])
+@pytest.mark.parametrize("rest", [b"Content-Length: 9\r\n\r\n{}", b"Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n"])
+def test_truncated_response_is_detected(read: Callable[[str], None], rest: bytes) -> None:
+    with responding(b"HTTP/1.1 200 OK\r\n" + rest) as address, pytest.raises(CoorddError, match="IncompleteRead"):
+        read(address)
 
 
 @pytest.mark.parametrize("excess", excesses_of(limits.SYNC_ENTRIES))
