@@ -22,6 +22,8 @@ from coordd_cli.call import SHARED, Call, command
 from coordd_cli.parsing import suggestions
 from coordd_cli.parsing.values import in_range
 
+_MAXIMA = ("rows", "limit", "keep")
+"""Options for which a huge count means "all", and is not refused."""
 _EVERYWHERE = ("help", "version")
 _LISTING = ("list", "list-peers")
 _BEFORE_SEPARATOR = "coordd.arguments_before_separator"
@@ -130,6 +132,8 @@ def _bound_number(parameter: click.Parameter) -> None:
 
     def bounded(ctx: click.Context, value: object) -> object:
         number = convert(ctx, value)
+        if isinstance(number, int) and parameter.name in _MAXIMA:
+            number = min(number, 2**63 - 1)
         return in_range(number) if isinstance(number, int | float) else number
 
     parameter.type_cast_value = bounded  # type: ignore[method-assign]

@@ -21,17 +21,23 @@ _MAX_DIGITS = len(str(2**64)) + 1
 _DAY_MS = 24 * _UNITS["h"]
 
 
-def milliseconds(text: str | int) -> int:
-    """Convert `500ms`, `10s`, `1.5m`, `1h`, or seconds. typer's `parser` gets the default, too."""
+def milliseconds(text: str | int, *, is_maximum: bool = False) -> int:
+    """Convert `500ms`, `10s`, `1.5m`, `1h`, or seconds. typer's `parser` gets the default, too.
+    A maximum beyond the limit means "forever", and becomes the limit."""
     if isinstance(text, int):
         return text
     parsed = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h|)", text.strip())
     if parsed is None:
         raise typer.BadParameter(f"{text!r} is not a valid duration; expected for example 500ms, 10s, 5m or 1h")
     value = float(parsed[1]) * _UNITS[parsed[2] or "s"]
-    if value > limits.DURATION_OPTION.size * _DAY_MS:
+    longest = limits.DURATION_OPTION.size * _DAY_MS
+    if value > longest and not is_maximum:
         raise typer.BadParameter(limits.DURATION_OPTION.too_large)
-    return round(value)
+    return round(min(value, longest))
+
+
+def _maximum_milliseconds(text: str | int) -> int:
+    return milliseconds(text, is_maximum=True)
 
 
 def in_range(number: Any) -> Any:
@@ -46,9 +52,10 @@ def whole_number(digits: str) -> int:
     return int(in_range(int(digits.lstrip("0")[:_MAX_DIGITS] or 0)))
 
 
-def duration(help: str, *names: str, default: str | bool = False) -> Any:
+def duration(help: str, *names: str, default: str | bool = False, is_maximum: bool = False) -> Any:
     """Make an option for a duration, in milliseconds. `default` is how the help shows its default."""
-    return typer.Option(*names, parser=milliseconds, metavar="DURATION", show_default=default, help=help)
+    parser = _maximum_milliseconds if is_maximum else milliseconds
+    return typer.Option(*names, parser=parser, metavar="DURATION", show_default=default, help=help)
 
 
 def pairs(strings: Iterable[str]) -> dict[str, str]:

@@ -360,6 +360,7 @@ def parameters(command: click.Command | None = None, path: str = "") -> Iterator
             yield from parameters(command.get_command(context, name), f"{path} {name}".strip())
 
 
+@pytest.mark.slow
 def test_every_parameter_that_names_a_file_is_known() -> None:
     def names_a_file(parameter: click.Parameter) -> bool:
         text = f"{parameter.metavar} {getattr(parameter, 'help', '')}"
@@ -383,6 +384,28 @@ def test_endless_file_is_refused(line: str, cli: Cli, tmp_path: Path) -> None:
     assert any(reason in error for reason in ("exceeds", "invalid header", "not a regular file", "no such file")), error
 
 
+MAXIMA = ("sql rows", "timeline limit", "lock run limit", "backup save keep", "snapshot save keep")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "line",
+    [
+        "sql --file DIR/a.db --rows HUGE --within HUGEh SELECT~1",
+        "timeline --limit HUGE --last HUGEh",
+        "backup save --keep HUGE DIR",
+        "lock --wait 9999999999 a true",
+        "elect --wait 9999999999 a -- true",
+    ],
+)
+def test_huge_maximum_means_no_limit(line: str, cli: Cli, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "a.db")) as database:
+        database.execute("CREATE TABLE a (b)")
+    status, output = run(cli, tmp_path, line.replace("HUGE", "9" * 30))
+    assert status == 0, output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["9" * 400, "9" * 5000, "-" + "9" * 400, "inf", "nan", "1e999", str(2**64)], ids=range(7)
 )
@@ -391,13 +414,15 @@ def test_every_numeric_option_refuses_huge_numbers(text: str) -> None:
     for name, parameter in parameters():
         parser = getattr(parameter.type, "func", None)
         is_number = isinstance(parameter.type, click.types.IntParamType | click.types.FloatParamType)
+        if name in MAXIMA and text.isdigit():
+            continue
         if (is_number and name != " timeout_s") or parser in (milliseconds, parse_fence):
             with pytest.raises(click.BadParameter):
                 parameter.type_cast_value(
                     click.Context(click.Command("")), f"a:{text}" if parser is parse_fence else text
                 )
             tried += 1
-    assert tried > 40
+    assert tried > 35
 
 
 @table

@@ -41,7 +41,7 @@ def timeline(
         str | None,
         typer.Option(metavar="PREFIX", help="Show changes of keys with this prefix, if key history is enabled."),
     ] = None,
-    last: Annotated[int | None, duration("Only what has happened within this time.")] = None,
+    last: Annotated[int | None, duration("Only what has happened within this time.", is_maximum=True)] = None,
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of rows.")] = 100,
 ) -> None:
     """Show what has happened to services, nodes, servers and locks, the newest first.

@@ -38,7 +38,7 @@ def sql(
     schema: Annotated[bool, typer.Option("--schema", help="Print the schema as SQL.")] = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print rows as CSV.")] = False,
     rows: Annotated[int, typer.Option(min=1, help="Maximum number of rows to print.")] = 1000,
-    within: Annotated[int, duration("Query timeout.", default="10s")] = 10_000,
+    within: Annotated[int, duration("Query timeout.", default="10s", is_maximum=True)] = 10_000,
 ) -> None:
     """Query a server's replicated state with read-only SQL. The server may be running.
 

@@ -32,7 +32,7 @@ def elect(
     ] = None,
     value: Annotated[str, typer.Option(help="The value that others see for the leader; HOST:PROCESS by default.")] = "",
     ttl: TTL = 15_000,
-    wait: Annotated[int | None, duration("How long to campaign; forever by default.")] = None,
+    wait: Annotated[int | None, duration("How long to campaign; forever by default.", is_maximum=True)] = None,
     follow: Annotated[
         bool, typer.Option("--follow", help="Without a command: print each new leader until interrupted.")
     ] = False,

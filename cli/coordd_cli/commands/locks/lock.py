@@ -85,7 +85,8 @@ def run(
     ] = None,
     ttl: TTL = 15_000,
     wait: Annotated[
-        int | None, duration("How long to wait; forever by default. With 0, exit code 1 if the lock is held.")
+        int | None,
+        duration("How long to wait; forever by default. With 0, exit code 1 if the lock is held.", is_maximum=True),
     ] = None,
     limit: Annotated[
         int,
