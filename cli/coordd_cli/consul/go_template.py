@@ -306,17 +306,31 @@ def _pieces(text: str) -> Iterator[tuple[int, str | None, str]]:
     """Split a template into literal text and actions. Yield the line number, the action's code or
     None, and the text. A dash, as in `{{- name -}}`, trims the white space on that side."""
     at, line, trims = 0, 1, False
-    while (start := text.find("{{", at)) >= 0:
-        before = text[at:start].lstrip(_SPACE) if trims else text[at:start]
-        action_line = line + text.count("\n", at, start)
-        if (action := _ACTION.match(text, start)) is None:
-            raise TemplateError(f"line {action_line}: an action is not closed")
+    for action in _actions(text):
+        before = text[at : action.start()]
+        action_line = line + before.count("\n")
+        before = before.lstrip(_SPACE) if trims else before
         yield line, None, before.rstrip(_SPACE) if action["trim"] else before
         yield action_line, action["code"], ""
         at, line, trims = action.end(), action_line + action[0].count("\n"), bool(action["after"])
+    if (start := text.find("{{", at)) >= 0:
+        raise TemplateError(f"line {text.count(chr(10), 0, start) + 1}: an action is not closed")
     yield line, None, text[at:].lstrip(_SPACE) if trims else text[at:]
 
 
+def _actions(text: str) -> Iterator[re.Match[str]]:
+    """Yield the actions. A `{{` with an unmatched quote before a later action is literal text."""
+    at = unclosed = 0
+    while unclosed <= _MAX_UNCLOSED and (start := text.find("{{", at)) >= 0:
+        if action := _ACTION.match(text, start):
+            yield action
+            at = action.end()
+        else:
+            at, unclosed = start + 1, unclosed + 1
+
+
+_MAX_UNCLOSED = 8
+"""Each unclosed `{{` can cost a scan of the rest of the template."""
 _SPACE = " \t\r\n"
 _CONSTANTS = {"true": True, "false": False, "nil": None}
 _ESCAPE = re.compile(r"\\(?:x([0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|([0-3][0-7]{2})|(.))", re.DOTALL)

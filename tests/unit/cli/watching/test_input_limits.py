@@ -162,6 +162,7 @@ def test_nesting_beyond_the_interpreter_is_one_line(tmp_path: Path, name: str, t
         ),
         (GO, "{{ range sprig_until 9999999999 }}{{ . }}{{ break }}{{ end }}", "0"),
         (GO, f"{{{{ regexReplaceAll `b` {LONG} {LONG} | len }}}}", "100000"),
+        (GO, "# {{ isn't closed\n{{ 1 }}", "# {{ isn't closed\n1"),
         (JINJA, "{% if 0 %}" + "{% elif 0 %}" * 200 + "{% else %}a{% endif %}", "a"),
         (
             JINJA,
@@ -169,12 +170,13 @@ def test_nesting_beyond_the_interpreter_is_one_line(tmp_path: Path, name: str, t
             "--1840.5[1, 1]2",
         ),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_template_within_the_limits_is_rendered(tmp_path: Path, name: str, text: str, output: str) -> None:
     assert render(tmp_path, name, text) == output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["{{" * 400_000, "{{/*}}" * 150_000, "{{/*" + "*/ " * 300_000], ids=range(3))
 def test_unclosed_action_is_found_in_one_pass(tmp_path: Path, text: str) -> None:
     """A search from each opening brace would take hours."""
