@@ -9,13 +9,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from coordd import limits
 from coordd.errors import ConfigError, InvalidError
-from coordd.limits.nesting import check_json
 from coordd.services.check_kinds import spec_of
 from coordd.services.service import SERVICE, describe
-from coordd.settings.config import load, parse_consul_file, read_text
-from coordd.settings.hcl import merge_pairs, read_json
+from coordd.settings.config import load, read_text
+from coordd.settings.hcl import merge_pairs, read_hcl, read_json
 from coordd_agent.services.consul_checks import Check, ConsulCheck, to_check
 from coordd_agent.services.consul_definitions import (
     FILE_ALIASES,
@@ -100,15 +98,14 @@ _NAMED = re.compile(r"\S+(?= = | is not a known)")
 
 def _read_json(path: Path) -> FileContent:
     try:
-        check_json(text := read_text(path, "JSON"), limits.CONFIGURATION_FILE)
-        return _definitions(path, read_json(text))
+        return _definitions(path, read_json(read_text(path, "JSON")))
     except ValueError as error:
         raise ConfigError(f"{path}: is not valid JSON: {error}") from error
 
 
 def _read_hcl(path: Path) -> FileContent:
     try:
-        return _definitions(path, parse_consul_file(read_text(path, "HCL")))
+        return _definitions(path, read_hcl(read_text(path, "HCL"), join_lists=True))
     except ValueError as error:
         raise ConfigError(f"{path}: is not valid HCL: {error}") from error
 

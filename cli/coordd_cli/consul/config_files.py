@@ -14,7 +14,8 @@ from coordd.errors import ConfigError
 from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import is_directory, is_file
-from coordd.settings.config import parse_consul_file, read_text
+from coordd.settings.config import read_text
+from coordd.settings.hcl import read_hcl
 
 _PARTS = ("service", "services", "check", "checks")
 _ENDINGS = (".json", ".hcl")
@@ -89,7 +90,7 @@ def read_directories(paths: Iterable[Path], encoding: str = "") -> ConsulConfig:
         for file in files:
             text = _read(file, encoding)
             try:
-                document = {name.lower(): value for name, value in parse_consul_file(text).items()}
+                document = {name.lower(): value for name, value in read_hcl(text, join_lists=True).items()}
             except ValueError as error:
                 raise ConfigError(f"{file}: can't be read: {error}") from error
             definitions = {name: value for name, value in document.items() if name in _PARTS}

@@ -7,7 +7,6 @@ written here call `check_depth` as they descend. The top level of a document is 
 
 import re
 from itertools import accumulate
-from typing import Any
 
 from coordd import limits
 from coordd.limits.limit import Limit
@@ -83,15 +82,3 @@ def check_toml(text: str, limit: Limit) -> None:
         elif not in_key and lexeme[0].isdigit() and len(lexeme) > limits.NUMBER.size:
             raise LimitError(limits.NUMBER.too_large)
         check_depth(depth, limit)
-
-
-def check_document(document: Any, limit: Limit) -> None:
-    """Check parsed dicts and lists, and the length of their numbers."""
-    pending = [(document, 1)]
-    while pending:
-        value, depth = pending.pop()
-        if isinstance(value, dict | list):
-            check_depth(depth, limit)
-            pending += ((item, depth + 1) for item in (value.values() if isinstance(value, dict) else value))
-        elif isinstance(value, int):
-            check_number(value)

@@ -41,7 +41,7 @@ from coordd import limits
 from coordd.aliases import SETTINGS as FORMER_NAMES
 from coordd.errors import ConfigError
 from coordd.limits.limit import Limit
-from coordd.limits.nesting import LimitError, check_document, check_json, check_toml
+from coordd.limits.nesting import LimitError, check_toml
 from coordd.limits.reader import TooLargeError, read_file
 from coordd.settings.confusables import explain_character
 from coordd.settings.formats import *  # noqa: F403  # programs import them from here
@@ -266,17 +266,6 @@ def parse_toml(text: str, limit: Limit) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ValueError(_describe_toml_error(error, text)) from error
-
-
-def parse_consul_file(text: str) -> dict[str, Any]:
-    """Parse a configuration file of Consul, in HCL or JSON. Raises: ValueError."""
-    from coordd.settings.hcl import read_hcl  # most programs start without it
-
-    if text.lstrip().startswith("{"):
-        check_json(text, limits.CONFIGURATION_FILE)
-    document = read_hcl(text, join_lists=True)
-    check_document(document, limits.CONFIGURATION_FILE)
-    return document
 
 
 def _describe_toml_error(error: Exception, text: str) -> str:

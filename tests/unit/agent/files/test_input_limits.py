@@ -69,14 +69,14 @@ def test_endless_certificate_is_refused() -> None:
 @pytest.mark.parametrize(
     ("name", "text", "error"),
     [
-        ("a.json", '{"service":' + "[" * 5000, "nest"),
-        ("a.hcl", '{"service":' + "[" * 5000, "nest"),
+        ("a.json", '{"service":' + "[" * 5000 + "]" * 5000 + "}", "nest"),
+        ("a.hcl", '{"service":' + "[" * 5000 + "]" * 5000 + "}", "nest"),
         ("a.hcl", "service {" * 5000, "nest"),
         ("a.hcl", "service {" * 100 + "}" * 100, "nest"),
         ("a.toml", "[" + "services." * 5000 + "a]", "nest"),
-        ("a.hcl", 'service { name = "a", port = 0x' + "f" * 5000 + "}", "digits"),
+        ("a.hcl", 'service { name = "a", port = 0x' + "f" * 5000 + "}", "a number exceeds"),
         ("a.hcl", 'service { name = "a", port = 1e999 }', "port"),
-        ("a.json", '{"check": {"name": "a", "ttl": ' + "9" * 400 + "}}", "int64"),
+        ("a.json", '{"check": {"name": "a", "ttl": ' + "9" * 100 + "}}", "int64"),
     ],
     ids=range(8),
 )
