@@ -1,12 +1,12 @@
 """Limits on the values and the output of templates, in Go's language and in Jinja."""
 
 import io
-from collections.abc import Mapping
 from typing import Any
 
 from coordd import limits
 from coordd.limits.nesting import LimitError, check_depth
 
+CONTAINERS = (dict, list, tuple, range)
 ITEM_BYTES = 16
 """What an item of a list or map adds to the size of a value."""
 
@@ -23,7 +23,7 @@ def require_printable(value: Any) -> None:
     while pending:
         value, depth = pending.pop()
         check_depth(depth, limits.TEMPLATE_VALUE)
-        items = (*value, *value.values()) if isinstance(value, Mapping) else value
+        items = (*value, *value.values()) if isinstance(value, dict) else value
         # Deep items count more, because they are indented.
         require_size(size := size + len(items[: limits.TEMPLATE_VALUE.size]) * max(ITEM_BYTES, 2 * depth))
         for item in () if isinstance(items, range) else items:
@@ -31,7 +31,7 @@ def require_printable(value: Any) -> None:
                 size += len(item)
             elif isinstance(item, int):
                 size += item.bit_length() // 4
-            elif isinstance(item, dict | list | tuple | range):
+            elif isinstance(item, CONTAINERS):
                 pending.append((item, depth + 1))
     require_size(size)
 

@@ -112,8 +112,11 @@ class Evaluation:
 
     def _do(self, action: Action, dot: Any, scopes: _Scopes) -> Any:
         """Return the value of an action. If the action sets a variable, that is done too."""
-        with _at(action.line):
+        try:
             value = self._pipe(action.pipe, dot, scopes)
+        except Exception:
+            with _at(action.line):  # entering it for each action would take longer than most actions
+                raise
         for name in action.variables[:1]:
             where = (
                 scopes[-1] if action.declares else next((scope for scope in reversed(scopes) if name in scope), None)

@@ -15,8 +15,9 @@ from coordd.limits.limit import MIB
 from coordd.limits.nesting import LimitError, check_number
 from coordd.processes.resource_usage import memory_bytes
 from coordd_cli.consul.sprig_functions import pattern
-from coordd_cli.template_limits import ITEM_BYTES, require_printable, require_size
+from coordd_cli.template_limits import CONTAINERS, ITEM_BYTES, require_printable, require_size
 
+_SCALARS = frozenset((str, int, float, bool))
 _MAP_BYTES = 256
 _BYTES_BETWEEN_CHECKS = 4 * MIB
 _MIN_RESULT_BYTES = MIB // 16
@@ -31,24 +32,27 @@ class Calls:
         self._resident = _resident_bytes()
 
     def call(self, name: str, function: Callable[..., Any], arguments: list[Any]) -> Any:
-        require_size(sum(map(_size, arguments)))
+        size = 0
+        for argument in arguments:
+            size += len(argument) if type(argument) is str else _size(argument)
+        require_size(size)
         if predict := _RESULT_SIZES.get(name):
             require_size(_predicted(predict, arguments))
         result = function(*arguments)
         if isinstance(result, int):
             check_number(result)
         elif not isinstance(result, range):  # a loop may leave a long range with `break`
-            require_size(size := _size(result))
-            self._count(size + sum(len(argument) for argument in arguments if isinstance(argument, str)))
+            require_size(result_size := len(result) if type(result) is str else _size(result))
+            self._unchecked += size + result_size + _MIN_RESULT_BYTES
+            if self._unchecked > _BYTES_BETWEEN_CHECKS:
+                self._check_memory()
         return result
 
-    def _count(self, size: int) -> None:
-        """Check the memory now and then. Sizes don't add up, because most values are freed soon."""
-        self._unchecked += max(size, _MIN_RESULT_BYTES)
-        if self._unchecked > _BYTES_BETWEEN_CHECKS:
-            self._unchecked = 0
-            if _resident_bytes() - self._resident > limits.TEMPLATE_MEMORY.size:
-                raise LimitError(limits.TEMPLATE_MEMORY.too_large)
+    def _check_memory(self) -> None:
+        """Measure the process. Sizes don't add up, because most values are freed soon."""
+        self._unchecked = 0
+        if _resident_bytes() - self._resident > limits.TEMPLATE_MEMORY.size:
+            raise LimitError(limits.TEMPLATE_MEMORY.too_large)
 
 
 def _resident_bytes() -> int:
@@ -62,9 +66,11 @@ def _size(value: Any) -> int:
     """Return the size of a value, without the values in it."""
     if isinstance(value, str):
         return len(value)
+    if not isinstance(value, CONTAINERS):
+        return 0
     if isinstance(value, range):
         value = value[: limits.TEMPLATE_VALUE.size]  # `len` fails beyond 63 bits
-    return ITEM_BYTES * len(value) if isinstance(value, list | tuple | dict | range) else 0
+    return ITEM_BYTES * len(value)
 
 
 def _predicted(predict: Callable[..., int], arguments: list[Any]) -> int:
@@ -101,7 +107,7 @@ def _regex_replaced(regex: str, new: str, text: str) -> int:
 
 
 def _joined(between: str, values: Any) -> int:
-    require_printable((values,))
+    require_printable(values if isinstance(values, CONTAINERS) else ())
     return len(between) * len(values)
 
 
@@ -123,7 +129,7 @@ def _exploded(values: Mapping[str, Any]) -> int:
 
 def _nested(*values: Any) -> int:
     """Lists that share their items are small, but take exponential time to compare or write."""
-    if not all(isinstance(value, str | int | float) for value in values):
+    if not _SCALARS.issuperset(map(type, values)):
         require_printable(values)
     return 0
 

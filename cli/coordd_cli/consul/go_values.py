@@ -16,7 +16,7 @@ from typing import Any
 
 from coordd import limits
 from coordd.limits.nesting import check_json
-from coordd_cli.template_limits import require_printable, require_size
+from coordd_cli.template_limits import CONTAINERS, require_printable, require_size
 
 
 class Record(dict[str, Any]):
@@ -47,13 +47,15 @@ def to_bytes(text: str) -> bytes:
 
 def shown(value: Any) -> str:
     """Return a value as Go's `print` writes it. Raises: LimitError."""
-    if isinstance(value, dict | list | tuple | range):
+    if isinstance(value, CONTAINERS):
         require_printable(value)
     return _shown(value)
 
 
 def _shown(value: Any) -> str:
     match value:
+        case str():
+            return value
         case None:
             return "<nil>"
         case bool():
@@ -88,6 +90,7 @@ def printed(*values: Any) -> str:
 # --- printf ---------------------------------------------------------------------------------------------------------------
 
 _VERB = re.compile(r"%([-+ #0]*)(?:\[(\d+)\])?(\*|\d*)(?:\.(\*|\d*))?(?:\[(\d+)\])?(.?)", re.DOTALL)
+_LISTS = (list, tuple, range)
 _QUOTED = {
     "\a": r"\a",
     "\b": r"\b",
@@ -125,8 +128,11 @@ def format_values(form: str, *values: Any) -> str:
             flags, wide = flags + "-", -wide
         if max(wide, exact or 0) > limits.TEMPLATE_WIDTH.size:
             raise ValueError(f"{match[0][:40]} is too wide: {limits.TEMPLATE_WIDTH.too_large}")
-        if isinstance(value := take(), list | tuple | range):
-            require_printable(value)
+        if not isinstance(value := take(), _LISTS):
+            text = _padded(value, verb, flags, wide, exact, match[0])
+            require_size(size := size + len(text))
+            return text
+        require_printable(value)
         parts = []
         for part in _formatted(value, verb, flags, wide, exact, match[0]):
             require_size(size := size + len(part))
@@ -138,7 +144,7 @@ def format_values(form: str, *values: Any) -> str:
 
 def _formatted(value: Any, verb: str, flags: str, width: int, precision: int | None, written: str) -> Iterator[str]:
     """Yield the parts of the text. The verb applies to each item of a list."""
-    if not isinstance(value, list | tuple | range) or verb == "T":
+    if not isinstance(value, _LISTS) or verb == "T":
         yield _padded(value, verb, flags, width, precision, written)
         return
     for number, item in enumerate(value):

@@ -170,7 +170,12 @@ class _Decoder:
             yield self._take(1)[0] & ~_IGNORABLE, self._value(1)
 
     def _value(self, depth: int) -> Any:
-        first = self._take(1)[0]
+        if self._at == len(self._buffer) and not self._fill(1):
+            raise ValueError("it ends inside a record")
+        first = self._buffer[self._at]
+        self._at += 1
+        if 0xA0 <= first < 0xC0:  # most values are short strings, which `_ITEM_BYTES` covers
+            return self._take(first & 0x1F).decode("utf-8", "surrogateescape")
         if first in _PLAIN:
             return _PLAIN[first]
         if first < 0x80 or first >= 0xE0:
@@ -180,9 +185,8 @@ class _Decoder:
         if first in _SIZED:
             form, kind = _SIZED[first]
             return self._sized(kind, self._number(form), depth)
-        if first < 0xC0:
-            kind, mask = ("map", 0x0F) if first < 0x90 else ("list", 0x0F) if first < 0xA0 else ("text", 0x1F)
-            return self._sized(kind, first & mask, depth)
+        if first < 0xA0:
+            return self._sized("map" if first < 0x90 else "list", first & 0x0F, depth)
         raise ValueError(f"the byte 0x{first:02x} is not valid MessagePack")
 
     def _number(self, form: str) -> Any:
@@ -201,10 +205,12 @@ class _Decoder:
         return {self._value(depth + 1): self._value(depth + 1) for _ in range(size)}
 
     def _take(self, size: int) -> bytes:
-        if self._at + size > len(self._buffer) and not self._fill(size):
-            raise ValueError("it ends inside a record")
+        if len(content := self._buffer[self._at : self._at + size]) < size:
+            if not self._fill(size):
+                raise ValueError("it ends inside a record")
+            content = self._buffer[:size]
         self._at += size
-        return self._buffer[self._at - size : self._at]
+        return content
 
     def _fill(self, size: int) -> bool:
         """Read until this many bytes are buffered. Returns False if the file ends before."""

@@ -3,6 +3,7 @@
 A template can call any method of a value, so these limits catch mistakes, and are no sandbox.
 """
 
+import io
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,7 +14,7 @@ from jinja2.visitor import NodeTransformer
 
 from coordd import limits
 from coordd.limits.nesting import LimitError, check_number
-from coordd_cli.template_limits import ITEM_BYTES, Output, require_size
+from coordd_cli.template_limits import ITEM_BYTES, require_size
 
 
 def apply_limits(environment: jinja2.Environment) -> None:
@@ -23,10 +24,12 @@ def apply_limits(environment: jinja2.Environment) -> None:
 
 
 def join_output(parts: Iterable[str]) -> str:
-    output = Output()
+    text, left = io.StringIO(newline="\n"), limits.TEMPLATE_OUTPUT.size
     for part in parts:
-        output.append(part)
-    return output.text()
+        if (left := left - len(part)) < 0:
+            raise LimitError(limits.TEMPLATE_OUTPUT.too_large)
+        text.write(part)
+    return text.getvalue()
 
 
 class _Operators(NodeTransformer):
@@ -49,12 +52,13 @@ class _Generator(CodeGenerator):
 
 
 def _multiply(left: Any, right: Any) -> Any:
-    for items, times in ((left, right), (right, left)):
-        if isinstance(items, str | list | tuple) and isinstance(times, int):
-            require_size(len(items) * times * (1 if isinstance(items, str) else ITEM_BYTES))
-    if isinstance(product := left * right, int):
-        check_number(product)
-    return product
+    if isinstance(left, int) and isinstance(right, int):
+        check_number(product := left * right)
+        return product
+    items, times = (right, left) if isinstance(left, int) else (left, right)
+    if isinstance(times, int) and isinstance(items, str | list | tuple):
+        require_size(len(items) * times * (1 if isinstance(items, str) else ITEM_BYTES))
+    return left * right
 
 
 def _power(base: Any, exponent: Any) -> Any:
