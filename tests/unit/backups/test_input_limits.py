@@ -132,19 +132,15 @@ def test_metadata_is_read_without_a_huge_header() -> None:
         read_meta(io.BytesIO(packed(header("a", 3 * GIB, tarfile.GNUTYPE_LONGNAME))))
 
 
-@pytest.mark.slow
-def test_backup_of_similar_keys_and_zeros_is_accepted(tmp_path: Path) -> None:
-    """A real backup can't be compressed much better than this one."""
-    with (tmp_path / "spool").open("w+b") as spool, (tmp_path / "unpacked").open("w+b") as unpacked:
-        writer, out = ArchiveWriter(spool), io.BytesIO()
-        for first in range(0, 200_000, 2000):
-            keys = [[f"k{n:06}", 0, 1, 1, 0, 1, "", b""] for n in range(first, first + 2000)]
-            writer.add(msgspec.msgpack.encode([["kv", keys]]))
-        for n in range(200):
-            writer.add(msgspec.msgpack.encode([["kv", [[f"z{n}", 0, 1, 1, 0, 1, "", bytes(MIB // 2)]]]]))
-        writer.finish(INFO, out)
-        out.seek(0)
-        assert read(out, unpacked).meta.rows == {"kv": 200_200}
+@pytest.mark.parametrize(("count", "columns", "size"), [(2000, 30, 0), (4, 0, MIB)], ids=["similar rows", "zeros"])
+def test_compressible_backup_needs_no_free_allowance(count: int, columns: int, size: int) -> None:
+    """No real backup is compressed better than these, so one of any size is within the ratios."""
+    writer, out, budget = ArchiveWriter(io.BytesIO()), io.BytesIO(), Budget()
+    writer.add(msgspec.msgpack.encode([["later", [[n, *[0] * columns, bytes(size)] for n in range(count)]]]))
+    writer.finish(INFO, out)
+    read(io.BytesIO(out.getvalue()), io.BytesIO(), budget)
+    assert budget.unpacked < limits.BACKUP_EXPANSION.size * budget.packed
+    assert budget.values < limits.ARCHIVE_VALUES.size * budget.packed
 
 
 @pytest.mark.parametrize("form", [tarfile.PAX_FORMAT, tarfile.GNU_FORMAT])
