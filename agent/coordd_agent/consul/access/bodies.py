@@ -8,8 +8,9 @@ permission on some name. The exact permission is checked later, as for any other
 from typing import NamedTuple
 
 from coordd import limits
-from coordd.access.authorizer import Authorizer
+from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.errors import DeniedError
+from coordd.messages.query import ResolveToken, TokenRules
 from coordd_agent.consul.endpoint import Endpoint, Request
 from coordd_agent.consul.services.failover import joined_names
 from coordd_agent.httpserver.errors import HttpError
@@ -21,7 +22,7 @@ _VALUE_BYTES = 256
 
 class _Needs(NamedTuple):
     resources: tuple[str, ...]
-    """The token needs a permission on one of them."""
+    """The token needs a permission on one of them, or on anything if there are none."""
     may_only_read: bool = False
     may_name_datacenter: bool = False
     """Whether the body can send the request to another datacenter, which has its own tokens."""
@@ -31,8 +32,8 @@ _LARGE_DOCUMENTS = {
     "/v1/agent/check/register": _Needs(("service", "node")),
     "/v1/agent/service/register": _Needs(("service",)),
     "/v1/catalog/register": _Needs(("service", "node"), may_name_datacenter=True),
-    "/v1/query": _Needs(("query", "session")),
-    "/v1/query/{id*}": _Needs(("query", "session")),
+    "/v1/query": _Needs(()),  # any writer may store a query without a name
+    "/v1/query/{id*}": _Needs(()),
     "/v1/session/create": _Needs(("session",)),
     "/v1/txn": _Needs(("key", "service", "node"), may_only_read=True),
 }
@@ -61,10 +62,13 @@ async def require_permission(endpoint: Endpoint, request: Request) -> None:
     try:
         _require_some(await request.cluster.authorizer(), needs)
     except DeniedError:
-        if not (needs.may_name_datacenter and await joined_names(request)):
+        if endpoint.access.by != "cluster":
             raise
+        if not (needs.may_name_datacenter and await joined_names(request)):
+            # The servers decide about this request, and the agent's cache may be behind them.
+            _require_some(authorizer_of(await request.cluster.find(ResolveToken(), TokenRules)), needs)
 
 
 def _require_some(authorizer: Authorizer, needs: _Needs) -> None:
     if not any(authorizer.allows_some(each, "read" if needs.may_only_read else "write") for each in needs.resources):
-        authorizer.require(needs.resources[0], "", "write")
+        authorizer.require(needs.resources[0] if needs.resources else "anything", "", "write")
