@@ -31,7 +31,7 @@ def from_request_error(error: CoorddError) -> HttpError:
     outcome."""
     text = error.text if isinstance(error, RequestError) else str(error)
     if isinstance(error, DeniedError):
-        text = UNKNOWN_TOKEN if "token not found" in text else "P" + text.removeprefix("p")
+        text = UNKNOWN_TOKEN if "token not found" in text else text[:1].upper() + text[1:]
     elif isinstance(error, NoLeaderError | NotLeaderError):
         text = "No cluster leader"
     elif isinstance(error, NoPathError):

@@ -72,7 +72,8 @@ async def test_counts_cover_only_what_the_token_may_read(api: ConsulApi) -> None
     assert (values.keys() & {"api", "db"}, values["services_omitted"]) == (set(), [0])
     for token, rules in (("nodes", nodes), ("services", services)):
         await api.cluster.put_token(token, rules)
-        assert (await api.ask("GET", "/metrics/services", headers={"X-Consul-Token": token})).status == 403
+        denied = await api.ask("GET", "/metrics/services", headers={"X-Consul-Token": token})
+        assert (denied.status, denied.text.partition(":")[0]) == (403, "Permission denied")
 
 
 async def test_limit_keeps_the_service_that_is_down(api: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
