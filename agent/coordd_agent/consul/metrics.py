@@ -25,6 +25,7 @@ from coordd_agent.metrics.api_requests import CONSUL_REQUESTS, ETCD_REQUESTS
 from coordd_agent.metrics.exposition import Values, describe, exposition
 
 MAX_SERVICES = 10_000
+_MAX_UNLISTED = 16
 STREAM_S = 10.0
 """Time between two summaries in a stream, as in Consul."""
 SERVER_S = 1.0
@@ -159,7 +160,7 @@ async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) ->
 
 async def _targets(request: Request) -> Answer:
     """Return instances for `http_sd_configs`, with the labels that `consul_sd_configs` gives them."""
-    names = request.parameters.get("service") or await _all_services(request)
+    names = await _named_services(request) if "service" in request.parameters else await _all_services(request)
     wanted = node_meta(request)
     return Answer(
         [
@@ -171,6 +172,15 @@ async def _targets(request: Request) -> Answer:
             and has_tags(entry.service.service, request)
         ]
     )
+
+
+async def _named_services(request: Request) -> list[str]:
+    """Return the requested names. Each costs a read, so a long list is reduced to the services that the caller sees."""
+    names = list(dict.fromkeys(request.parameters["service"]))
+    if len(names) <= _MAX_UNLISTED:
+        return names
+    listed = {name.lower() for name, _ in (await request.cluster.find(ListServices(), ServiceNames)).services}
+    return [name for name in names if name.lower() in listed]
 
 
 async def _all_services(request: Request) -> list[str]:

@@ -10,6 +10,7 @@ import pytest
 
 from coordd.messages.command import LockAcquire
 from coordd_agent.consul import metrics
+from coordd_agent.consul.caller import Caller
 from coordd_agent.httpserver.reply import Reply
 from coordd_agent.httpserver.request import Incoming
 from coordd_agent.metrics.exposition import exposition
@@ -140,3 +141,20 @@ async def test_http_sd_lists_targets_with_consul_labels(consul: ConsulApi) -> No
     assert target["labels"]["__meta_consul_health"] == "maintenance"
     for query, count in (("service=web", 1), ("service=db", 0), ("tag=c", 0), ("node-meta=rack:1", 1)):
         assert len((await consul.get(f"/v1/coordd/http_sd?{query}")).json) == count
+
+
+async def test_http_sd_does_not_read_each_of_many_unknown_services(
+    consul: ConsulApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("Web", "db"):
+        await consul.put(
+            "/v1/catalog/register", {"Node": "n1", "Address": "a", "Service": {"Service": name, "Port": 80}}
+        )
+    url = "/v1/coordd/http_sd?service=wEB&service=db"
+    targets = (await consul.get(url)).json
+    queries, read = [], Caller.read
+    monkeypatch.setattr(Caller, "read", lambda caller, query: queries.append(query) or read(caller, query))
+    assert (
+        await consul.get(url + "&service=db" * 50 + "".join(f"&service=a{at}" for at in range(200)))
+    ).json == targets
+    assert (len(targets), len(queries)) == (2, 3)
