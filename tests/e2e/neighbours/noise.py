@@ -270,6 +270,15 @@ def watch_max_keys(neighbour: Neighbour) -> None:
     _receive_events(stream, watches=1000)
 
 
+def fill_memory_with_watches(neighbour: Neighbour) -> None:
+    """The bounds are as long as the longest key, so a watch counts as 38 KiB."""
+    keys = [(KEYS + b"%06d" % number).ljust(2047, b"a") for number in range(1536 * KIB // 38 + 1)]
+    *ranges, last = ({"key": key + b"a", "range_end": key + b"z"} for key in keys)
+    stream = _watch(neighbour, ranges)
+    stream.send(create_request=last)
+    assert "too many bytes of watches with this token" in stream.receive().cancel_reason
+
+
 def watch_max_ranges(neighbour: Neighbour) -> None:
     """No range is under a prefix that the token may read, so the watches can't share a subscription."""
     count = 1024 + 12_288 + 500
@@ -435,6 +444,7 @@ LIMITS = {
             (256, 192, 5, 9, 256), fill_memory_with_calls, fill_memory_with_keepalives
         ),
         "Watches on one stream": _limit((100_000,), watch_max_keys),
+        "Memory of an agent for watches": _limit((2, 1, 5, 6, 8), fill_memory_with_watches),
         "Watches of different ranges or tokens at one agent": _limit(
             (1, 1024, 256, 12_288, 500), watch_max_ranges, write_between_watches
         ),
