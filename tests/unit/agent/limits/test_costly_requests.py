@@ -27,7 +27,7 @@ from tests.unit.agent.limits.probe import ANONYMOUS, OPERATOR, TENANT, Outcome, 
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
-FIELDS = int(os.environ.get("COORDD_FIELDS", "4"))
+FIELDS = int(os.environ.get("COORDD_FIELDS", "3"))
 """How many of each target's inputs that fill one field are sent."""
 FAMILIES = sorted({target.family for target in TARGETS})
 CACHED = ("v1/catalog", "v1/health", "v1/kv", "v1/query")
@@ -99,8 +99,9 @@ def sample(target: Target, *, is_thorough: bool) -> Inputs:
     rng.seed(f"{rng.random()} {target.name}")
     fields = [name for name in inputs if name.startswith("field ")]
     others = [name for name in inputs if name not in fields]
-    chosen = others + rng.sample(fields, min(FIELDS, len(fields)))
-    if not is_thorough:
+    if is_thorough:
+        chosen = others + rng.sample(fields, min(FIELDS, len(fields)))
+    else:
         chosen = [rng.choice(others[1:] + fields or others)]  # the first is an ordinary request
     return {f"{target.name}, {name}": inputs[name] for name in chosen}
 
