@@ -44,8 +44,7 @@ def check_request(token: str, body: wire.Body, frame_bytes: int) -> None:
         check(query)
     if frame_bytes <= _MAX_STRING_BYTES:
         return
-    tokens = tuple(part.token for part in body.batch) if type(body) is wire.RenewSession else ()
-    fields = (token, tokens, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
+    fields = (token, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
     for text in _flat(fields):
         if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
             raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")

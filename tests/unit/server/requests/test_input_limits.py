@@ -103,7 +103,7 @@ CASES = (
     Case(limits.NATIVE_COMMAND, LARGE, lambda n: padded(lambda data: c.KvPut("k", data), n), False, True),
     Case(limits.NATIVE_VALUES, LARGE, lambda n: wire.RemoveServersRequest(("s9",) * (n - 10)), False, True),
     Case(limits.NATIVE_STRING, LARGE, lambda n: q.KvGet("k" * n), True, True),
-    Case(limits.NATIVE_STRING, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("t" * n, ("s",)),)), True, True),
+    Case(limits.NATIVE_TEXT, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("t" * n, ("s",)),)), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: c.KvDeleteTree("k" * n), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: k.KvRead(k.ReadRange("k" * n)), True, True),
     Case(limits.OPEN_COMMAND, LARGE, lambda n: padded(lambda data: c.AclBootstrap("a", data), n), False, True),

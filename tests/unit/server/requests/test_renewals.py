@@ -67,6 +67,12 @@ def test_batch_authorizes_each_part_with_its_own_token(guarded: RequestHarness) 
     )
 
 
+def test_overlong_token_does_not_fail_the_batch(guarded: RequestHarness) -> None:
+    """Agents put tokens of up to 4,096 characters into a batch."""
+    reply = guarded.request(batch(Renewal("t" * 4096, ("two",)), Renewal("one", ("one",))), token="root")
+    assert expect(Renewed, reply).results == (RenewalResult((DENIED,)), RenewalResult((10_000,)))
+
+
 def test_denial_spares_the_other_sessions_if_the_leader_has_no_lease(
     guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
