@@ -10,6 +10,7 @@ ranges must be compared with this module's functions.
 import codecs
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache, wraps
 from typing import NamedTuple, TypeVar
 
@@ -18,6 +19,13 @@ from coordd.messages.keyspace import prefix_end
 BYTES = 0x10FE00
 _NUL = chr(BYTES)
 _AS_READ = {BYTES + byte: chr(byte if byte < 0x80 else 0xDC00 + byte) for byte in range(256)}
+_MAX_TRANSLATED = 64
+"""For shorter strings `str.translate` is faster than `_unescaped`."""
+_MARKERS = b"\xf8\xf9\xfa\xfb"
+"""UTF-8 never has these bytes."""
+_MASKS = bytes(byte if byte in _MARKERS else 0 for byte in range(256))
+_QUARTERS = [(chr(BYTES + 64 * n).encode()[:3], _MARKERS[n : n + 1], bytes((64 * n ^ 0x80,))) for n in range(4)]
+"""For each 64 escapes: their first three bytes, a marker in place of those, and the mask for their last byte."""
 _NOT_IN_ORDER = re.compile("[\0\U0010fe00-\U0010ffff]")
 _LAST, _SURROGATES = 0x10FFFF, range(0xD800, 0xE000)
 _MAX_KNOWN = 256
@@ -78,7 +86,26 @@ def bound_of(key: bytes) -> str:
 
 
 def bytes_of(text: str) -> bytes:
-    return text.encode() if text.isascii() else text.translate(_AS_READ).encode(errors="surrogateescape")
+    if text.isascii():
+        return text.encode()
+    if len(text) > _MAX_TRANSLATED:
+        with suppress(UnicodeEncodeError):  # a surrogate, which no message can have
+            return _unescaped(text.encode())
+    return text.translate(_AS_READ).encode(errors="surrogateescape")
+
+
+def _unescaped(encoded: bytes) -> bytes:
+    """Replace each escape in UTF-8 by its byte, without the lookup that `str.translate` makes for
+    each character.
+
+    The last byte of an escape has the low six bits of the result, and XOR sets the other two.
+    """
+    for start, marker, _ in _QUARTERS:
+        encoded = encoded.replace(start, marker)
+    masks = encoded.translate(_MASKS)
+    for _, marker, mask in _QUARTERS:
+        masks = masks.replace(marker + b"\0", mask)
+    return (int.from_bytes(encoded.translate(None, _MARKERS)) ^ int.from_bytes(masks)).to_bytes(len(masks))
 
 
 def is_own_text(key: str) -> bool:

@@ -1,6 +1,7 @@
 """The strings of binary keys. They are stored, so they must never change."""
 
 import cProfile
+import random
 import sys
 
 import pytest
@@ -23,6 +24,15 @@ def test_escaping_makes_no_call_for_each_byte(part: bytes) -> None:
     with cProfile.Profile() as profile:
         text_of(part * 1000)
     assert sum(entry.callcount for entry in profile.getstats()) < 1000
+
+
+def test_long_string_has_the_bytes_of_its_characters() -> None:
+    rng = random.Random(1)
+    others = "a\0é\u07ff\uffff\U0010fdff\U0010ff00\U0010ffff"
+    for alphabet in (spelled(bytes(range(256))) + others * 30, "\U0010fe00\0", "\U0010fe80a\udcf8\udcf4\udc8f\udcb8"):
+        for _ in range(50):
+            text = "".join(rng.choices(alphabet, k=rng.randrange(300)))
+            assert bytes_of(text) == b"".join(map(bytes_of, text))
 
 
 def test_common_prefix_ends_at_the_first_difference() -> None:
