@@ -11,11 +11,11 @@ from itertools import accumulate
 from coordd import limits
 from coordd.limits.limit import Limit
 
-_JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.?|(?!))*+"?', re.DOTALL)
-"""A string, even without its closing quote."""
+_JSON_STRING = re.compile(rb'"[^"]*"?')
+"""A string without escapes, even without its closing quote."""
 _JSON_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Turns each bracket into the signed byte by which it changes the depth."""
-_NO_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
+_NO_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
 _TOML_TOKEN = re.compile(
     r"""
       "{3} (?: [^"\\]++ | \\.? | "(?!"") |(?!))*+ "{0,5} | '{3} .*? (?: '{3,5} | \Z )
@@ -46,7 +46,9 @@ def is_json_deeper(text: str, levels: int) -> bool:
     will fail anyway."""
     if text.count("[") + text.count("{") <= levels:
         return False
-    steps = _JSON_STRING.sub("", text).encode("ascii", "ignore").translate(_JSON_STEPS, _NO_BRACKETS)
+    unescaped = text.encode("ascii", "replace").replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Dropping adjacent quotes leaves the pattern only the strings that have brackets.
+    steps = _JSON_STRING.sub(b"", unescaped.translate(_JSON_STEPS, _NO_STRUCTURE).replace(b'""', b""))
     return max(accumulate(memoryview(steps).cast("b")), default=0) > levels
 
 
