@@ -45,7 +45,10 @@ OPEN_COMMAND = Limit(
 )
 # The leader looks each one up before it proposes the command, which takes about 50 ms at this limit.
 COMMAND_PARTS = Limit("a write to the catalog", 2 * REGISTRATION_PARTS.size, "services, checks or coordinates")
+# The leader parses this JSON. A check's definition usually has fewer than ten.
+CATALOG_BRACKETS = Limit("the JSON in a write to the catalog", 65_536, "opening brackets")
 RENEWED_SESSIONS = Limit("a renewal", 1001, "sessions")
 QUERY_CHECK_IDS = Limit("a query for checks", 100, "check ids")
 QUERY_NODE_FIELDS = Limit("a query for nodes", 8, "fields")
+# Every version writes at most 2,000 rows of at most 13 columns into a chunk, which are 28,004 values.
 RESTORE_CHUNK = Limit("a chunk of a backup", 65_536, "values", note="Servers write chunks of at most half as many.")

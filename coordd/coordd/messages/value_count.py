@@ -5,6 +5,7 @@ event loop of a server for many seconds, and a leader would lose its leadership.
 """
 
 from sys import getsizeof
+from typing import Any
 
 import msgspec
 
@@ -26,7 +27,8 @@ are between that and the content."""
 _NUMBERS = {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}
 _SHORT_EXTENSIONS = {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
 _SHORT_STRUCTURES = range(0x80, 0xA0)
-_SHORT_STRINGS = range(0xA0, 0xC0)
+_SHORT_STRINGS, _STRING_8 = range(0xA0, 0xC0), 0xD9
+_SCALARS = frozenset((str, bytes, int, float, bool, type(None)))
 
 
 def _size(first: int) -> int:
@@ -41,21 +43,25 @@ def _size(first: int) -> int:
 _SIZES = tuple(map(_size, range(256)))
 
 
+def values_in(message: object) -> list[Any]:
+    """Return a decoded message and all values in it, except for fields that are empty or zero."""
+    values: list[Any] = [message]
+    for value in values:
+        if type(value) in _SCALARS:
+            continue
+        if isinstance(value, tuple):
+            values += value
+        elif isinstance(value, dict):
+            values += (*value, *value.values())
+        elif hasattr(value, "__struct_fields__"):
+            values += filter(None, msgspec.structs.astuple(value))
+    return values
+
+
 def decoded_size(message: object) -> int:
     """Return about how many bytes a decoded message takes: up to 60 times its encoded size."""
-    size, pending = 0, [message]
-    while pending:
-        value = pending.pop()
-        size += getsizeof(value)
-        if isinstance(value, tuple):
-            pending += value
-        elif isinstance(value, dict):
-            pending += (*value, *value.values())
-        elif type(value) is msgspec.Raw:
-            size += len(value)
-        elif hasattr(value, "__struct_fields__"):
-            pending += (field for name in value.__struct_fields__ if (field := getattr(value, name)))
-    return size
+    values = values_in(message)
+    return sum(map(getsizeof, values)) + sum(len(value) for value in values if type(value) is msgspec.Raw)
 
 
 def has_too_many_values(data: bytes, most: int = MAX_VALUES) -> bool:
@@ -74,6 +80,9 @@ def has_too_many_values(data: bytes, most: int = MAX_VALUES) -> bool:
         if first < _SHORT_STRINGS.start:
             at += 1
             held = first - 0x90 if first >= 0x90 else 2 * (first - 0x80)
+        elif first == _STRING_8 and at + 1 < end:  # most strings of 32 bytes or more
+            at += 2 + data[at + 1]
+            continue
         elif first in _LONG_CONTENTS:
             width, between = _LONG_CONTENTS[first]
             at += 1 + width + between + int.from_bytes(data[at + 1 : at + 1 + width])

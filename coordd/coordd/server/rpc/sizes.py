@@ -5,7 +5,7 @@ state and no token, and take at most one pass over the request. A command that f
 reaches the log. The state has the same limits, with the same errors, for entries of older leaders.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -21,7 +21,7 @@ from coordd.messages.datacenter import JoinDatacenter, Offer, RenewDatacenter
 from coordd.messages.keyspace import Choice, KvChange, KvRead
 from coordd.messages.query import ReadPart, ReadTransaction
 from coordd.messages.refusals import Invalid, Refused
-from coordd.messages.value_count import has_too_many_values
+from coordd.messages.value_count import has_too_many_values, values_in
 from coordd.state.keys import etcd_operations, transactions
 from coordd.state.services.catalog import parts_of
 
@@ -45,9 +45,8 @@ def check_request(token: str, body: wire.Body, frame_bytes: int) -> None:
     if frame_bytes <= _MAX_STRING_BYTES:
         return
     fields = (token, msgspec.structs.astuple(body), () if query is None else msgspec.structs.astuple(query))
-    for text in _flat(fields):
-        if isinstance(text, str) and (size := len(text.encode())) > _MAX_STRING_BYTES:
-            raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
+    if (size := max(map(len, map(str.encode, _strings(fields))))) > _MAX_STRING_BYTES:
+        raise InvalidError(f"a name, key or token has {size} bytes; the limit is {_MAX_STRING_BYTES}")
     if frame_bytes > _MAX_TEXT:
         _check_texts(body)
 
@@ -67,31 +66,23 @@ def changes_of(command: c.Command) -> Iterable[c.Command | None]:
     return [step.change for step in command.steps] if isinstance(command, c.Transaction) else [command]
 
 
-def _flat(values: Iterable[Any]) -> Iterator[Any]:
+def _strings(fields: Iterable[Any]) -> list[str]:
+    """Return the strings among these fields and in their tuples, but not those in nested structs."""
+    values = list(fields)
     for value in values:
-        if isinstance(value, tuple):
-            yield from _flat(value)
-        else:
-            yield value
+        if type(value) is tuple:
+            values += value
+    return [value for value in values if type(value) is str]
 
 
 def _check_texts(message: msgspec.Struct) -> None:
-    """Refuse a long string at any depth. Even a lookup that finds nothing leaves its key in the row
-    cache and in SQLite's prepared statement."""
-    pending: list[Any] = [message]
-    while pending:
-        kind = type(value := pending.pop())
-        if kind is str:
-            if len(value) > _MAX_TEXT:
-                raise InvalidError(limits.NATIVE_TEXT.too_large)
-        elif kind is tuple:
-            pending += value
-        elif kind is dict:
-            pending += (*value, *value.values())
-        elif kind in _WITH_RULES:
-            pending += (getattr(value, name) for name in value.__struct_fields__ if name not in _RULES)
-        elif hasattr(kind, "__struct_fields__"):
-            pending += filter(None, msgspec.structs.astuple(value))
+    """Refuse a long string at any depth, except for a policy. Even a lookup that finds nothing leaves
+    its key in the row cache and in SQLite's prepared statement."""
+    values = values_in(message)
+    if too_long := sum(1 for value in values if type(value) is str and len(value) > _MAX_TEXT):
+        policies = (getattr(value, name, "") for value in values if type(value) in _WITH_RULES for name in _RULES)
+        if too_long > sum(len(policy) > _MAX_TEXT for policy in policies):
+            raise InvalidError(limits.NATIVE_TEXT.too_large)
 
 
 def _is_open(command: c.Command) -> bool:
@@ -123,17 +114,22 @@ def _operations(message: KvChange | KvRead) -> None:
 def _changes(command: c.Transaction | c.Register | c.UpdateCoordinates) -> None:
     if isinstance(command, c.Transaction):
         transactions.check_length(command.steps)
-    parts = 0
+    parts = brackets = 0
     for change in changes_of(command):
         if isinstance(change, c.Register):
             details = len(change.service_details) + len(change.check_details)
             parts += max(parts_of(change), details, len(change.later_fields) - 1)  # the node has such fields too
+            texts = [check.definition for check in change.check_details]
+            texts += [service.mesh for service in change.service_details]
+            brackets += sum(map("".join(texts).count, "[{"))
         elif isinstance(change, c.UpdateCoordinates):
             parts += len(change.coordinates)
         elif isinstance(change, c.KvDeleteTree):
             _deletion(change)
     if parts > (maximum := limits.COMMAND_PARTS.size):
         raise InvalidError(f"more than {maximum} services, checks or coordinates in one command: split it")
+    if brackets > limits.CATALOG_BRACKETS.size:
+        raise InvalidError(limits.CATALOG_BRACKETS.too_large)
 
 
 def _deletion(command: c.KvDeleteTree) -> None:

@@ -22,7 +22,6 @@ WIDE = "\U0010feff"
 UUID = "aaaaaaaa-0000-0000-0000-000000000000"
 _SUM = "${" + "+".join("1" * 500) + "}"
 _PATTERNS = (r"(\b){1000}(\B){1000}", "a{999}b{999}c{999}d{999}")
-_BRACKETS = json.dumps({"a": [[]] * 2700}, separators=(",", ":"))
 
 
 class Crafted(NamedTuple):
@@ -50,18 +49,19 @@ def _puts_and_deletions() -> k.KvChange:
     return k.KvChange(in_lists([*deletions, *(k.Put(f"{stem}p{n}", b"") for n in range(512))]))
 
 
-def _ranges() -> k.Choice:
-    return in_lists([k.ReadRange(f"x{WIDE * 180}{n}a", f"x{WIDE * 180}{n}b") for n in range(1024)])
+def _ranges(stem: str = WIDE * 180) -> k.Choice:
+    return in_lists([k.ReadRange(f"x{stem}{n}a", f"x{stem}{n}b") for n in range(1024)])
 
 
 def _template(tags: int) -> PutPreparedQuery:
     return PutPreparedQuery(UUID, PreparedQuery("web", "x", tags=(_SUM,) * tags, template=True))
 
 
-def _registration() -> c.Register:
+def _registration(items: list[Any]) -> c.Register:
+    definition = json.dumps({"a": items}, separators=(",", ":"))
     checks = tuple(c.CheckDefinition(f"x{n}", "x") for n in range(190))
     return c.Register(
-        "x", "10.0.0.1", checks=checks, check_details=tuple(c.CheckDetails(x.id, _BRACKETS) for x in checks)
+        "x", "10.0.0.1", checks=checks, check_details=tuple(c.CheckDetails(x.id, definition) for x in checks)
     )
 
 
@@ -86,10 +86,12 @@ CRAFTED = {
     "puts beside deletions": Crafted(_puts_and_deletions),
     "ranges in a write": Crafted(lambda: k.KvChange(_ranges())),
     "ranges in a query": Crafted(lambda: k.KvRead(_ranges())),
+    "ranges with one escape": Crafted(lambda: k.KvRead(_ranges("x" * 720 + WIDE))),
     "long range": Crafted(lambda: k.KvRead(k.ReadRange("x" * 65_000 + "a", "x" * 65_000 + "b"))),
     **{f"write of depth {n}": Crafted(lambda n=n: k.KvChange(nested(n))) for n in (64, 250)},  # type: ignore[misc]
     **{f"query of depth {n}": Crafted(lambda n=n: k.KvRead(nested(n))) for n in (64, 250)},  # type: ignore[misc]
-    "brackets in check definitions": Crafted(_registration),
+    "brackets in check definitions": Crafted(lambda: _registration([[]] * 2700)),
+    "strings in check definitions": Crafted(lambda: _registration([[""]] * 340 + [""] * 2100)),
     "checks of the last service": Crafted(_checks_of_services),
     "renewals with many tokens": Crafted(
         lambda: RenewSession("", batch=tuple(Renewal(f"t{n}", (f"s{n}",)) for n in range(1001)))

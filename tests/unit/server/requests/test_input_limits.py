@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_type_hints
 
 import msgspec
 import pytest
@@ -18,6 +18,9 @@ from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.lock import LockUser, WantedLock
 from coordd.messages.renewals import Renewal
+from coordd.messages.value_count import has_too_many_values
+from coordd.state.backups import export
+from coordd.state.schema import ARCHIVED, TABLES
 from tests.support.costs import DEEP, LARGE, memory_cap
 from tests.support.server.builders import key, write
 from tests.support.server.harness import RequestHarness
@@ -54,6 +57,12 @@ def padded(build: Callable[[bytes], c.Command], size: int) -> c.Command:
 
 def servers(count: int) -> tuple[ServerElsewhere, ...]:
     return tuple(ServerElsewhere(f"10.2.0.{number}:8311", key(f"s{number}x")) for number in range(count))
+
+
+def brackets(count: int) -> c.Register:
+    sizes = [2000] * (count // 2000) + [count % 2000]
+    details = (c.CheckDetails("up", json.dumps({"a": [[]] * (size - 2)})) for size in sizes)
+    return msgspec.structs.replace(check(), check_details=tuple(details))
 
 
 def chunk(values: int) -> RestoreRows:
@@ -114,6 +123,7 @@ CASES = (
         lambda n: c.Register("n1", "10.0.0.1", check_details=(c.CheckDetails("up", "{}"),) * n),
         is_counted_first=True,
     ),
+    Case(limits.CATALOG_BRACKETS, LARGE, brackets, is_counted_first=True),
     Case(limits.RENEWED_SESSIONS, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("", ("s",) * n),)), True, True),
     Case(limits.QUERY_CHECK_IDS, LARGE, lambda n: q.ListChecks(ids=("up",) * n)),
     Case(limits.QUERY_NODE_FIELDS, LARGE, lambda n: q.ListNodes(later=(("zone", "a"),) * n)),
@@ -146,6 +156,11 @@ def test_input_beyond_a_limit_is_refused(upgraded: RequestHarness, case: Case) -
     if case.is_counted_first:
         upgraded.write_all(c.AclBootstrap("root", bytes(32)))
         assert send(upgraded, case.build(maximum + 1), "unknown") == (code, text)
+
+
+def test_largest_exported_chunk_can_be_restored() -> None:
+    rows = [[0] * max(len(get_type_hints(TABLES[table].row)) for table in ARCHIVED)] * export._CHUNK_ROWS
+    assert not has_too_many_values(msgspec.msgpack.encode([["table", rows]]), limits.RESTORE_CHUNK.size // 2)
 
 
 def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(upgraded: RequestHarness) -> None:
