@@ -12,7 +12,7 @@ from coordd.messages import acl, command
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Transaction
 from coordd.messages.event import FireEvent
-from coordd.messages.keyspace import KvChange
+from coordd.messages.keyspace import MAX_OPERATIONS, Choice, Compare, KvChange, KvRead, parts
 from coordd.messages.lock import AcquireLocks, ReleaseLocks
 from coordd.messages.prepared_query import PutPreparedQuery
 from coordd.messages.query import KvGet, Query, ReadPart, StepError
@@ -149,6 +149,8 @@ class Authority:
                 raise MovedError("services, sessions, locks and tokens exist only in the root cluster: use its servers")
         accessor, authorizer = self.of(token)
         if not (authorizer.unrestricted and type(item) in _FREQUENT):
+            if (first := _first_of_many(item)) is not None:
+                self.require(token, first)
             for permission in self._node.machine.required(item):
                 permission.require(authorizer)
         return accessor, authorizer
@@ -158,3 +160,14 @@ class Authority:
         DeniedError if there is no such token."""
         _, authorizer = self.of(token)
         return refused_steps(transaction.steps, authorizer, self._node.machine.required)
+
+
+def _first_of_many(item: Command | Query | Body) -> KvRead | None:
+    """Return the first part of a large etcd transaction. A caller without access to it is denied
+    before the permissions for all other parts are computed."""
+    if type(item) is not KvChange and type(item) is not KvRead:
+        return None
+    if len(all_parts := parts(item.operation)) <= MAX_OPERATIONS:
+        return None
+    first = all_parts[0]
+    return KvRead(Choice((first,)) if type(first) is Compare else first)
