@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, RequestError
+from coordd.messages.keyspace import Choice, KvRead
 from coordd.messages.prepared_query import FindPreparedQuery
 from coordd.messages.query import Query, ResolveToken, ServiceHealth
 from coordd.server.consensus.node import Node
@@ -59,6 +60,9 @@ class Results:
         self._cache = cache
         self.restricted = RestrictedIndexes()
         self._generation = 0
+        self._last_transaction: _Authorized | None = None
+        """A deferred query is authorized four times, and an etcd transaction may have 1,024 ranges.
+        The permissions for those do not depend on the state."""
 
     def forget(self) -> None:
         """Drop the cached results, and share no pending one with later requests."""
@@ -115,9 +119,15 @@ class Results:
         return self.restricted.floor(self._node.machine, request.accessor, request.query)
 
     def _authorize(self, token: str, query: Query) -> _Authorized:
+        last = self._last_transaction
+        if last and last.query is query and last.token == token and self._authority.of(token)[1] is last.authorizer:
+            return last
         accessor, authorizer = self._authority.require(token, query)
         whose = None if is_common(query, authorizer) else (authorizer, accessor)
-        return _Authorized(token, query, accessor, authorizer, whose)
+        request = _Authorized(token, query, accessor, authorizer, whose)
+        if type(query) is KvRead and type(query.operation) is Choice:
+            self._last_transaction = request
+        return request
 
     def _key(self, request: _Authorized, blocks: bool) -> Hashable:
         return encode_query(request.query), None if request.whose is None else request.token, blocks, self._generation
