@@ -52,3 +52,10 @@ def test_entries_of_one_batch_are_recorded_separately(state: StateHarness) -> No
     machine.apply(before + 1, [(1, entry(command)) for command in commands])
     assert {("kv", "app/a"), NODES} <= machine.changes
     assert [machine.topic_history.changed_at_most_once((topic,), before) for topic in (NODES, PREFIX)] == [True, False]
+
+
+def test_entry_that_reaches_a_prefix_in_two_ways_counts_once() -> None:
+    history = TopicHistory()
+    history.track([PREFIX], 1)
+    history.record(2, {PREFIX, ("kv", "app/a")})
+    assert history.changed_at_most_once([PREFIX], 1)
