@@ -105,7 +105,7 @@ class Results:
         RequestError."""
         if isinstance(outcome, RequestError):
             raise outcome.with_traceback(None)
-        request = self._authorize(token, query)
+        request, self._last_transaction = self._authorize(token, query), None
         if request.whose is not None and outcome.request.whose is None:
             raise BusyError("the token's permissions changed during the query: try again")
         floor = min(self._floor(request), outcome.applied)
