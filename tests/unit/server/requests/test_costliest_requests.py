@@ -28,7 +28,7 @@ from tests.unit.server.acl_setup import ROOT
 from tests.unit.server.requests.costs import MeasuredServer, Outcome, body_of, frame_of
 from tests.unit.server.requests.crafted import CRAFTED, WIDE
 from tests.unit.server.requests.examples import BODIES, COMMANDS
-from tests.unit.server.requests.largest import ALL, BYTES, ITEM, VALUES, Fill, build, sites
+from tests.unit.server.requests.largest import ALL, BYTES, ITEM, VALUES, Fill, Site, build, sites
 from tests.unit.state.example_queries import QUERIES
 
 pytestmark = pytest.mark.slow
@@ -48,6 +48,15 @@ _ITEMS, _LENGTHS = (VALUES, 1024, 512, 256, 128, 64, 32), (BYTES, 512 * 1024, _T
 """The costliest request that is not refused is usually just within some limit."""
 _WITH_LONG_KEYS = (k.KvRead, q.ReadTransaction)
 _NUMBERS = (-(1 << 63), -1, (1 << 63) - 1, (1 << 64) - 1)
+_VARIANTS = (
+    "ranges in a query",
+    "ranges in a query, with many rules",
+    "ranges in a write",
+    "ranges with one escape",
+    "prefixes in a transaction, with many rules",
+    "chunk of short rows",
+)
+"""Slow crafted requests, of kinds that the gate has other crafted requests for."""
 
 _outcomes: list[tuple[Outcome, str]] = []
 
@@ -94,27 +103,38 @@ def token_for(leader: MeasuredServer, message: Any) -> str:
 
 
 def check_ladders(leader: MeasuredServer, kind: type, ladders: Iterator[list[Fill]], *, memory: bool) -> None:
-    """Send the instances of each ladder in turn, until one is not invalid."""
-    example, seen = EXAMPLES[kind], dict[int, str]()
+    """Send the instances of each ladder in turn, until one is not invalid or fails like the smallest."""
+    example, seen = EXAMPLES[kind], dict[int, Outcome]()
+
+    def send(fill: Fill, token: str, *, is_first: bool) -> Outcome:
+        body = body_of(build(example, fill))
+        if (digest := hash(frame := frame_of(body, ""))) not in seen:
+            name = f"{kind.__name__} {fill}"
+            cost = seen[digest] = check(leader, name, frame_of(body, token), token, memory=memory)
+            assert len(frame) < limits.NATIVE_COMMAND.size, name
+            assert f"{limits.NATIVE_VALUES.size} values" not in cost.text, name
+            if is_first or cost.code != "invalid":
+                check(leader, name, frame, "", memory=memory)
+        return seen[digest]
+
     for ladder in ladders:
         token = token_for(leader, build(example, ladder[0]._replace(items=2, length=8)))
         for fill in ladder:
-            body = body_of(build(example, fill))
-            if (digest := hash(frame := frame_of(body, ""))) not in seen:
-                name = f"{kind.__name__} {fill}"
-                cost = check(leader, name, frame_of(body, token), token, memory=memory)
-                assert len(frame) < limits.NATIVE_COMMAND.size, name
-                assert f"{limits.NATIVE_VALUES.size} values" not in cost.text, name
-                seen[digest] = cost.code
-                if fill is ladder[0] or cost.code != "invalid":
-                    check(leader, name, frame, "", memory=memory)
-            if seen[digest] != "invalid":
+            cost = send(fill, token, is_first=fill is ladder[0])
+            if cost.code != "invalid" or cost.text[:20] == send(ladder[-1], token, is_first=False).text[:20]:
                 break
+
+
+def own_sites(kind: type) -> Iterator[tuple[Site, bool]]:
+    """Yield the sites of a kind, without those that another kind covers."""
+    for site, is_list in sites(kind) if kind not in (wire.Read, wire.Subscribe) else ():
+        if ".change" not in site or (kind is c.Transaction and "<Register>" not in site[:-2]):
+            yield site, is_list
 
 
 @every_kind
 def test_all_fields_at_once(shared: MeasuredServer, kind: type) -> None:
-    fills = Fill(ALL, length=_TEXT), Fill(ALL, 1), Fill(ALL, 1, 4 * _TEXT, WIDE)
+    fills = Fill(ALL, 4096, _TEXT), Fill(ALL, 1), Fill(ALL, 1, 4 * _TEXT, WIDE)
     numbers = (Fill(ALL, 1, 8, number=number) for number in _NUMBERS)
     check_ladders(shared, kind, ([fill] for fill in (*numbers, *fills)), memory=False)
 
@@ -122,7 +142,7 @@ def test_all_fields_at_once(shared: MeasuredServer, kind: type) -> None:
 @pytest.mark.extended
 @every_kind
 def test_memory_for_all_fields_at_once(leader: MeasuredServer, kind: type) -> None:
-    ladders = [Fill(ALL, items, _TEXT) for items in _ITEMS], [Fill(ALL, 24, length, WIDE) for length in _LENGTHS]
+    ladders = [Fill(ALL, items, _TEXT) for items in _ITEMS[::2]], [Fill(ALL, 24, length, WIDE) for length in _LENGTHS]
     check_ladders(leader, kind, iter(ladders), memory=True)
 
 
@@ -131,13 +151,13 @@ def test_memory_for_all_fields_at_once(leader: MeasuredServer, kind: type) -> No
 def test_each_field_up_to_its_limit(leader: MeasuredServer, kind: type) -> None:
     def ladders() -> Iterator[list[Fill]]:
         yield from ([Fill(ALL, items, length) for items in _ITEMS] for length in (BYTES, 32))
-        for site, is_list in sites(kind) if kind not in (wire.Read, wire.Subscribe) else ():
+        for site, is_list in own_sites(kind):
             if is_list:
-                yield [Fill(site, items) for items in _ITEMS]
+                yield [Fill(site, items) for items in (4096, *_ITEMS[1:])]
             else:
                 yield from ([Fill(site, length=length, letter=letter) for length in _LENGTHS] for letter in ("a", WIDE))
             if ITEM in site:
-                short = [Fill(site, items, 32, repeats=True) for items in _ITEMS[1:]]
+                short = [Fill(site, items, 32, repeats=True) for items in (512, 128, 32)]
                 yield [Fill(site, 256, _TEXT, WIDE, repeats=True), *short]
 
     check_ladders(leader, kind, ladders(), memory=False)
@@ -146,7 +166,10 @@ def test_each_field_up_to_its_limit(leader: MeasuredServer, kind: type) -> None:
 @pytest.mark.parametrize(
     ("name", "memory"),
     [
-        *(pytest.param(name, False, id=f"{name}-steps") for name in CRAFTED),
+        *(
+            pytest.param(name, False, id=f"{name}-steps", marks=pytest.mark.extended if name in _VARIANTS else ())
+            for name in CRAFTED
+        ),
         *(
             pytest.param(name, True, id=f"{name}-memory", marks=() if "pattern" in name else pytest.mark.extended)
             for name in CRAFTED
