@@ -138,8 +138,8 @@ def _deletion(command: c.KvDeleteTree) -> None:
 
 
 def _chunk(command: RestoreRows) -> None:
-    if has_too_many_values(command.data, limits.RESTORE_CHUNK.size):
-        raise InvalidError(limits.RESTORE_CHUNK.too_large)
+    if has_too_many_values(command.data, limits.BACKUP_CHUNK_VALUES.size):
+        raise InvalidError(limits.BACKUP_CHUNK_VALUES.too_large)
 
 
 _COUNTS: Mapping[type, Callable[[Any], None]] = {

@@ -99,10 +99,8 @@ def sample(target: Target, *, is_thorough: bool) -> Inputs:
     rng.seed(f"{rng.random()} {target.name}")
     fields = [name for name in inputs if name.startswith("field ")]
     others = [name for name in inputs if name not in fields]
-    if is_thorough:
-        chosen = others + rng.sample(fields, min(FIELDS, len(fields)))
-    else:
-        chosen = [rng.choice(others[1:] + fields or others)]  # the first is an ordinary request
+    costly = others[1:] + fields or others  # the first is an ordinary request
+    chosen = others + rng.sample(fields, min(FIELDS, len(fields))) if is_thorough else [rng.choice(costly)]
     return {f"{target.name}, {name}": inputs[name] for name in chosen}
 
 

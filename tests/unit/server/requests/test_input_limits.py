@@ -127,7 +127,7 @@ CASES = (
     Case(limits.RENEWED_SESSIONS, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("", ("s",) * n),)), True, True),
     Case(limits.QUERY_CHECK_IDS, LARGE, lambda n: q.ListChecks(ids=("up",) * n)),
     Case(limits.QUERY_NODE_FIELDS, LARGE, lambda n: q.ListNodes(later=(("zone", "a"),) * n)),
-    Case(limits.RESTORE_CHUNK, LARGE, chunk, False, True),
+    Case(limits.BACKUP_CHUNK_VALUES, LARGE, chunk, False, True),
 )
 
 
@@ -160,7 +160,7 @@ def test_input_beyond_a_limit_is_refused(upgraded: RequestHarness, case: Case) -
 
 def test_largest_exported_chunk_can_be_restored() -> None:
     rows = [[0] * max(len(get_type_hints(TABLES[table].row)) for table in ARCHIVED)] * export._CHUNK_ROWS
-    assert not has_too_many_values(msgspec.msgpack.encode([["table", rows]]), limits.RESTORE_CHUNK.size // 2)
+    assert not has_too_many_values(msgspec.msgpack.encode([["table", rows]]), limits.BACKUP_CHUNK_VALUES.size // 2)
 
 
 def test_deletion_until_an_index_beyond_63_bits_is_not_proposed(upgraded: RequestHarness) -> None:
