@@ -16,7 +16,9 @@ KV_KEY = Limit("a key", 2 * KIB)
 KV_VALUE = Limit("a key's value", 512 * KIB, note="As in Consul.")
 ETCD_VALUE = Limit("a value that is written through etcd's API", 1536 * KIB, note="As etcd's largest request.")
 TRANSACTION_STEPS = Limit("a transaction", 256, "steps")
-ETCD_TRANSACTION = Limit("an etcd transaction", 1024, "operations and comparisons", depth=64)
+ETCD_TRANSACTION = Limit(
+    "an etcd transaction", 1024, "operations and comparisons", depth=64, note="etcd's API allows 49 levels."
+)
 ETCD_TRANSACTION_LIST = Limit("one list of an etcd transaction", 128, "operations or comparisons", note="As in etcd.")
 LOCKS_PER_REQUEST = Limit("a request for locks", 32, "locks")
 LOCK_PURPOSE = Limit("the purpose of a lock", 512, CHARACTERS)
@@ -81,7 +83,7 @@ QUERY_TEMPLATE_OUTPUT = Limit("the interpolated text of a query template", 65_53
 
 # The replicated state applies the rows from here to AUTH_METHOD_CONFIG: a change needs a feature level.
 # A restore writes a policy's row in one command, so a policy can't be larger.
-POLICY = Limit("a policy", 1536 * KIB, note="As written, and as translated into JSON.")
+POLICY = Limit("a policy", 1536 * KIB, note="From feature level 15 on. As written, and as translated into JSON.")
 POLICY_BELOW_15 = Limit("a policy below feature level 15", 64 * KIB, CHARACTERS)
 POLICY_RULES = Limit("a policy", 20_000, "rules")
 RULE_NAME = Limit("a name in a rule", 512, CHARACTERS)
@@ -115,7 +117,11 @@ POLICY_SYMBOLS = Limit(
     "a policy in HCL", 240_000, "symbols", note="Words, strings and punctuation count. A rule has about 7."
 )
 HCL_NUMBER = Limit(
-    "a number", 128, CHARACTERS, depth=64, note="In HCL or JSON, for policies and Consul's files. So is the nesting."
+    "a number",
+    128,
+    CHARACTERS,
+    depth=64,
+    note="In the HCL or JSON of policies and Consul's files, to which the nesting applies too.",
 )
 
 # --- Requests to an agent ---------------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ class Limit(NamedTuple):
         if self.unit == BYTES:
             for factor, name in ((GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
                 if self.size >= factor and self.size % (factor // 2) == 0:
-                    return f"{self.size / factor:g} {name}"
+                    return f"{self.size / factor:,g} {name}"
         return f"{self.size:,} {self.unit}"
 
     @property

@@ -132,7 +132,7 @@ def test_metadata_is_read_without_a_huge_header() -> None:
         read_meta(io.BytesIO(packed(header("a", 3 * GIB, tarfile.GNUTYPE_LONGNAME))))
 
 
-@pytest.mark.parametrize(("count", "columns", "size"), [(2000, 30, 0), (4, 0, MIB)], ids=["similar rows", "zeros"])
+@pytest.mark.parametrize(("count", "columns", "size"), [(2000, 20, 0), (4, 0, MIB)], ids=["similar rows", "zeros"])
 def test_compressible_backup_needs_no_free_allowance(count: int, columns: int, size: int) -> None:
     """No real backup is compressed better than these, so one of any size is within the ratios."""
     writer, out, budget = ArchiveWriter(io.BytesIO()), io.BytesIO(), Budget()

@@ -344,6 +344,8 @@ LEADER: dict[str, Lookup] = {
     "expiring_tokens": Lookup(lambda machine: machine.expiring_tokens(0, 10**18 + 7)),
     "permissions_changed_at": Lookup(lambda machine: machine.permissions_changed_at("token-7")),
     "rules_of": Lookup(lambda machine: machine.rules_of("token-7")),
+    "has_policy": Lookup(lambda machine: machine.has_policy("policy-7")),
+    "binding_rules": Lookup(lambda machine: machine.binding_rules("method-7", "", 65)),
     "datacenters": Lookup(Machine.datacenters),
     "groups": Lookup(Machine.groups),
     "is_colocated_with": Lookup(lambda machine: machine.is_colocated_with("group")),

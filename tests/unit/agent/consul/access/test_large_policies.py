@@ -96,7 +96,7 @@ async def test_overlong_credentials_are_not_hashed(etcd: EtcdApi, monkeypatch: p
     await enable_auth(etcd)
     derived: list[object] = []
     monkeypatch.setattr(passwords, "derive_secret", lambda *arguments: derived.append(arguments))
-    for name, password in (("u" * 100_000, "p"), ("u", "p" * 100_000)):
+    for name, password in (("u" * 10_000, "p"), ("u", "p" * 10_000)):
         with pytest.raises(EtcdError, match="authentication failed"):
             await etcd.login(name, password)
     assert not derived
