@@ -295,6 +295,9 @@ class _EncodedResponse:
     def SerializeToString(self) -> bytes:  # noqa: N802  as protobuf calls it
         return b"".join([self._response.SerializeToString(), *[event.encoded for event in self._events]])
 
+    def ByteSize(self) -> int:  # noqa: N802
+        return len(self.SerializeToString())
+
     def ListFields(self) -> Any:  # noqa: N802
         return wire.WatchResponse.FromString(self.SerializeToString()).ListFields()
 
