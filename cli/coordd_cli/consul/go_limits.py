@@ -88,7 +88,7 @@ def _repeated(first: Any, second: Any) -> int:
 
 
 def _indented(by: Any, text: Any) -> int:
-    """The spaces are made before a text of the wrong type is noticed."""
+    """Predict the size for any type of text, because the function builds the spaces before it fails."""
     lines = text.count("\n") + 1 if isinstance(text, str) else 1
     return _size(text) + by * lines if isinstance(by, int) else 0
 
@@ -98,7 +98,7 @@ def _replaced(old: str, new: str, text: str) -> int:
 
 
 def _regex_replaced(regex: str, new: str, text: str) -> int:
-    """Each `$` may insert all that was matched. Matches are counted only if that could matter."""
+    """Predict the size if each `$` inserts the whole match. Return 0 if even the worst case fits."""
     inserted = (1 + new.count("$")) * len(text)
     if inserted + len(new) * (len(text) + 1) <= limits.TEMPLATE_VALUE.size:
         return 0

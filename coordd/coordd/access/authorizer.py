@@ -115,7 +115,7 @@ class Authorizer:
 
     @property
     def texts(self) -> tuple[str, ...]:
-        """The rules of the policies, as the strings that all tokens share."""
+        """Return the rules of the policies, as the strings that all tokens share."""
         return tuple(policy.text for policy in self._policies)
 
     def with_accessor(self, accessor: str) -> "Authorizer":

@@ -50,7 +50,7 @@ class NameTable:
 
     @property
     def has_escapes(self) -> bool:
-        """Whether a name sorts differently as a string and as bytes (`key_bytes.py`)."""
+        """Return whether a name sorts differently as a string and as bytes (`key_bytes.py`)."""
         if self._has_escapes is None:
             names = "".join(chain(self.exact, self.prefix))
             self._has_escapes = not names.isascii() and _ESCAPE.search(names) is not None

@@ -36,12 +36,12 @@ class Source(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The cost of compiling, in the units of `limits.COMPILED_PATTERN`."""
+        """Return the cost of compiling, in the units of `limits.COMPILED_PATTERN`."""
         return len(self.text) + self.nodes
 
     @property
     def memory(self) -> int:
-        """The approximate bytes of the compiled pattern."""
+        """Return the approximate bytes of the compiled pattern."""
         return 8192 + 2 * len(self.text) + _NODE_BYTES * self.nodes
 
 

@@ -23,7 +23,7 @@ class Limit(NamedTuple):
 
     @property
     def amount(self) -> str:
-        """The size with its unit, such as "512 KiB" or "1,024 characters"."""
+        """Return the size with its unit, such as "512 KiB" or "1,024 characters"."""
         if self.unit == BYTES:
             for factor, name in ((GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
                 if self.size >= factor and self.size % (factor // 2) == 0:

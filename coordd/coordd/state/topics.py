@@ -124,7 +124,7 @@ class PrefixIndexes:
 
     @property
     def steps_per_key(self) -> int:
-        """How many prefixes of a key `changed` tries at most."""
+        """Return how many prefixes of a key `changed` tries at most."""
         return len(self._lengths)
 
     def changed(self, key: str, index: int) -> None:

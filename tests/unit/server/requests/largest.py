@@ -25,7 +25,7 @@ _TEXTS = (types.StrType, types.BytesType)
 _LISTS = (types.VarTupleType, types.DictType)
 _SHORT = 8
 _BYTES_PER_VALUE = 12
-"""Set aside for each value that is not filled."""
+"""Reserved for each value that is not filled."""
 
 T = TypeVar("T")
 Site = tuple[str, ...]
