@@ -8,14 +8,17 @@ runs the loop.
 from coordd.messages.command import Command
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.leader.autopilot_runner import AutopilotRunner
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay
 from coordd.server.maintenance.state_maintenance import StateMaintenance
+from coordd.server.members.bootstrap_state import BootstrapState
 from coordd.server.members.feature_levels import Levels
 from coordd.server.members.upgrade_hold import UpgradeHold
 from coordd.server.requests.client_handler import ClientHandler
 from coordd.server.requests.log_reader import LogReader
 from coordd.server.requests.operator import Operator
+from coordd.server.requests.status import Overview
 from coordd.server.snapshots.transfer import Snapshots
 from coordd.state.machine import Machine
 from coordd.types import Index
@@ -39,7 +42,7 @@ class Parts:
         is_new = machine.configuration is None and not deps.links.cluster_id  # the core has not started yet
         hold = UpgradeHold(deps.settings.data_dir, by_default=deps.settings.upgrade_hold, is_new=is_new)
         self.levels = Levels(node, deps.hello, hold)
-        if deps.delegated_acl is not None:
+        if deps.is_group:
             self.levels.root_level = 0
         self.duties = LeaderDuties(
             node,
@@ -49,9 +52,22 @@ class Parts:
         )
         self.heartbeats = HeartbeatRelay(node, deps, self.duties)
         self.log_reader = LogReader(node, deps, self.duties)
-        self.operator = Operator(node, deps, self.levels, self.duties, self.log_reader, self._propose)
+        self.overview = Overview(node, deps, self.levels, self.log_reader)
+        self.bootstrap = BootstrapState(node, deps)
+        self.autopilot = AutopilotRunner(
+            node,
+            deps,
+            self.levels,
+            self.duties,
+            servers=self.overview.servers,
+            propose=self._propose,
+            admit=lambda request, then, now: self.operator.admit(request, then, now),
+        )
+        self.operator: Operator = Operator(
+            node, deps, self.levels, self.log_reader, self.overview, self.autopilot, self.bootstrap
+        )
         self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
-        self.clients.gateway.colocated_servers = self.operator.colocated_servers
+        self.clients.gateway.colocated_servers = self.autopilot.colocated_servers
         self.maintenance = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
 
     def _propose(self, command: Command, now: float) -> None:

@@ -224,7 +224,7 @@ class Daemon:
         self._handshake = Handshake(parts.node, deps, parts.levels, self._discovery)
         self._bootstrap = BootstrapDriver(parts, deps, self._listeners, self._pair, recovered, self._discovery)
         self._peers = PeerHandler(parts, deps, self._store, self._handshake, self._bootstrap)
-        self._notices = Notices(parts.node, deps, parts.operator)
+        self._notices = Notices(parts.node, deps, parts.overview, parts.bootstrap)
         self._reload = Reload(parts, deps, read_settings, self._pair.public, self._manager)
         self._node.start(self._me, identity.boot, recovered, clock())
         self._damaged_at_start = bool(self._state_damage) or self._node.resync.lost
@@ -232,7 +232,7 @@ class Daemon:
 
     def _assemble_groups(self, parts: Parts, deps: Deps) -> None:
         """Connect this server to its group servers, or to its parent if it is one of them."""
-        settings, operator, delegated_acl = self._settings, parts.operator, self._delegated_acl
+        settings, autopilot, delegated_acl = self._settings, parts.autopilot, self._delegated_acl
         self._groups = Groups(
             parts.node,
             deps,
@@ -240,13 +240,13 @@ class Daemon:
             start=partial(start_server, own=settings, pair=self._pair),
             send_permissions=parts.clients.send_permissions,
         )
-        operator.reports.local_groups, operator.placer.transfer_group = self._groups.statuses, self._groups.transfer
+        autopilot.reports.local_groups, autopilot.placer.transfer_group = self._groups.statuses, self._groups.transfer
         self._root_registration: RootRegistration | None = None
         if isinstance(settings, GroupSettings) and delegated_acl is not None:
             self._root_registration = RootRegistration(
                 parts.node, settings, parts.clients.writes.propose_for, delegated_acl
             )
-            delegated_acl.on_report = ParentLink(parts.node, delegated_acl, operator.exchange_with_parent).receive
+            delegated_acl.on_report = ParentLink(parts.node, delegated_acl, autopilot.exchange_with_parent).receive
 
     def _open_recovered(self, recovered: Recovered) -> Machine:
         """Open the state, replacing a damaged one with an empty one."""

@@ -82,6 +82,11 @@ class Deps:
     def me(self) -> ServerId:
         return self.hello.sender
 
+    @property
+    def is_group(self) -> bool:
+        """Return whether this server belongs to a Raft group, and not to the root cluster."""
+        return self.delegated_acl is not None
+
     def report(self, event: str, text: str) -> None:
         log_event(self.log, event, detail=text)
 

@@ -4,9 +4,10 @@ while there is no leader, which host names don't resolve, and that ACLs are disa
 from coordd.processes.log_output import Log
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.members.bootstrap_state import BootstrapState
 from coordd.server.members.server_discovery import misses_leader
 from coordd.server.peers.key_rotation import keys_of
-from coordd.server.requests.operator import Operator
+from coordd.server.requests.status import Overview
 from coordd.server.settings import ServerSettings
 from coordd.types import Configuration, ServerId, server_name
 
@@ -35,12 +36,13 @@ def log_config_differences(
 class Notices:
     """Logs one server's operator notices."""
 
-    def __init__(self, node: Node, deps: Deps, operator: Operator) -> None:
+    def __init__(self, node: Node, deps: Deps, overview: Overview, bootstrap: BootstrapState) -> None:
         self._node = node
-        self._operator = operator
+        self._overview = overview
+        self._bootstrap = bootstrap
         self._links = deps.links
         self._log = deps.log
-        self._has_tokens = deps.delegated_acl is None
+        self._has_tokens = not deps.is_group
         self._since: float | None = None
         """Since when this server lacks a configuration or a leader, or None."""
         self._next_step = ""
@@ -83,17 +85,17 @@ class Notices:
             )
 
     def _warn_unresolved_names(self) -> None:
-        before, self._lost_names = self._lost_names, self._operator.overview.lost_names()
+        before, self._lost_names = self._lost_names, self._overview.lost_names()
         for text in self._lost_names:
             if text not in before:
                 self._log.warning(text, advice="give the name an address, or use `coordctl operator raft move-peer`")
 
     def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
-        has_advice = self._operator.knows_cluster or self._operator.bootstrap_refusal
-        if not has_advice and (self._operator.bootstrap_asked or waited < _ANSWER_S):
+        has_advice = self._bootstrap.knows_cluster or self._bootstrap.refusal
+        if not has_advice and (self._bootstrap.is_requested or waited < _ANSWER_S):
             return
-        if (text := self._operator.next_step()) != self._next_step:
+        if (text := self._bootstrap.next_step()) != self._next_step:
             self._next_step = text
             self._log.warning(text)
 

@@ -50,7 +50,7 @@ class PeerHandler:
         self._maintenance = parts.maintenance
         self._heartbeats = parts.heartbeats
         self._api = parts.clients.api
-        self._reports = parts.operator.reports
+        self._reports = parts.autopilot.reports
         self._observed = deps.server_metrics
         self._store = store
         self._log = deps.log

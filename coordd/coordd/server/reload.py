@@ -92,7 +92,7 @@ class Reload:
             replica.settings, priority=core.priority, priority_hold=core.priority_hold
         )
         self._deps.files.pace.bytes_per_second = settings.raft.snapshot_mib_per_s * MIB
-        self._parts.operator.placer.mode = settings.raft.leader_placement
+        self._parts.autopilot.placer.mode = settings.raft.leader_placement
         self._parts.duties.use(settings.clients)
         self._parts.clients.use(settings.limits)
         self._deps.roster.follow_file(contacts_in(settings), moved_in(settings), new_keys_in(settings))

@@ -118,7 +118,7 @@ def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
         name, term = cluster.leader.name, cluster.leader.term
         assert name in ("s1", "s2")  # both reach a quorum in 5 ms
         assert cluster.reasons() == [(name, f"{name} reaches a quorum in 5 ms, s3 in 40 ms")]
-        (advice,) = cluster.leader._operator.placer.advice(cluster.leader.now())
+        (advice,) = cluster.leader.parts.autopilot.placer.advice(cluster.leader.now())
         assert f"from s3 to {name}: {name} reaches a quorum in 5 ms" in advice
         assert 0.040 < before < 0.045
         assert 0.005 < cluster.write_seconds() < 0.010
@@ -130,7 +130,7 @@ def test_leader_settles_at_the_best_site_and_writes_get_faster() -> None:
 def test_setting_turns_placement_off(mode: str) -> None:
     with sites(ROUND_TRIPS) as cluster:
         cluster.lead_at("s3")
-        cluster.leader._operator.placer.mode = mode
+        cluster.leader.parts.autopilot.placer.mode = mode
         cluster.run(HOLD_S + 15)
         assert cluster.leader.name == "s3"
         cluster.configure("s2", priority=5)

@@ -534,6 +534,7 @@ class RequestHarness(NodeHarness):
         parts = self.parts
         self.levels, self.duties, self.relay = parts.levels, parts.duties, parts.heartbeats
         self.log_reader, self.operator, self.clients = parts.log_reader, parts.operator, parts.clients
+        self.autopilot, self.bootstrap_state = parts.autopilot, parts.bootstrap
 
     def enqueue(
         self, body: Body, *, token: str = "", budget_ms: int = 10_000, connection: bytes = b"c", forward_to: str = ""

@@ -16,16 +16,17 @@ class NoticesFixture:
 
     def __init__(self, harness: NodeHarness) -> None:
         self.harness = harness
-        self.bootstrap_asked = False
+        self.is_requested = False
         self.knows_cluster = False
-        self.bootstrap_refusal = ""
-        self.overview = self
+        self.refusal = ""
         self.step = "bootstrap one"
         self.lost: list[str] = []
         self.up: set[ServerId] = set()
         self.warnings: list[tuple[float, str]] = []
         self.start = harness.now
-        self.notices = Notices(harness.node, partial_deps(links=self, log=self, delegated_acl=None), cast(Any, self))
+        self.notices = Notices(
+            harness.node, partial_deps(links=self, log=self, is_group=False), cast(Any, self), cast(Any, self)
+        )
 
     def next_step(self) -> str:
         return self.step
@@ -68,7 +69,7 @@ def test_server_without_a_cluster_logs_the_next_step_once(
     make_node: MakeNode, requested: bool, expected: list[tuple[int, str]]
 ) -> None:
     fixture = NoticesFixture(make_node(3, bootstrapped=False))
-    fixture.bootstrap_asked = requested
+    fixture.is_requested = requested
     fixture.wait(100)
     assert fixture.warnings == expected
     fixture.knows_cluster, fixture.step = True, "join that one"

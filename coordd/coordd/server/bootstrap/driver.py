@@ -67,13 +67,14 @@ class BootstrapDriver:
         discovery: ServerDiscovery,
     ) -> None:
         """`pair` is this server's key pair. Raises: ConfigError, DamagedError, StorageError."""
-        settings, hello, links, operator = deps.settings, deps.hello, deps.links, parts.operator
+        settings, hello, links, state = deps.settings, deps.hello, deps.links, parts.bootstrap
         addresses = advertise_address(settings.raft_advertised), advertise_address(settings.client_advertised)
         self._me = me = Member(deps.me, *addresses, pair.public, voter=True)
         self._node = parts.node
         self._links = links
         self._roster = deps.roster
-        self._operator = operator
+        self._state = state
+        self._admissions = parts.autopilot.admissions
         self._listeners = listeners
         self._settings = settings
         self._log = deps.log
@@ -89,11 +90,11 @@ class BootstrapDriver:
         )
         self._participant.wanted = me.name in settings.expected_names
         # A Raft group's parent knows whether the group exists.
-        is_root = deps.delegated_acl is None
+        is_root = not deps.is_group
         self._wait_seconds = settings.bootstrap_wait_ms / 1000 if settings.bootstraps_alone and is_root else 0.0
         self._wait_until = math.inf
         self._participant.paused = self._wait_seconds > 0
-        operator.awaited = lambda: self._participant.missing
+        state.awaited = lambda: self._participant.missing
         self._join_port: JoinPort | None = None
         if listeners.meeting is not None:
             self._join_port = JoinPort(
@@ -101,7 +102,8 @@ class BootstrapDriver:
                 listeners,
                 pair,
                 self._participant,
-                operator,
+                state,
+                parts.overview,
                 join_request=lambda: JoinRequest(
                     me if hello.raft_address else self._as_reached(), links.cluster_id, hello.boot, hello.level
                 ),
@@ -144,8 +146,8 @@ class BootstrapDriver:
         """Pause the bootstrap during the initial wait, and permanently if a cluster exists."""
         self._wait_until = min(self._wait_until, now + self._wait_seconds)
         if self._join_port is None and self._listeners.has_refused_peer:
-            self._operator.bootstrap_refusal = CONTACTED_BY_PEERS
-        has_cluster = self._operator.knows_cluster or bool(self._operator.bootstrap_refusal)
+            self._state.refusal = CONTACTED_BY_PEERS
+        has_cluster = self._state.knows_cluster or bool(self._state.refusal)
         self._participant.paused = has_cluster or now < self._wait_until
 
     def _absent(self) -> list[tuple[str, str]]:
@@ -182,7 +184,7 @@ class BootstrapDriver:
         is_known = request.cluster_id == self._links.cluster_id and member.public_key in self._roster.contacts()
         if is_known and self._roster.greeted(member.id, member.public_key, member.raft_address):
             self._links.follow_roster()
-        return self._operator.admissions.greeted(request)
+        return self._admissions.greeted(request)
 
     def _send(self, messages: Outgoing) -> None:
         listed = self._roster.listed()
@@ -195,16 +197,16 @@ class BootstrapDriver:
         operator."""
         if self._node.configuration is not None:
             self._listeners.logs_refused_keys = True
-            if self._operator.bootstrap_asked:
-                self._operator.bootstrapped()
+            if self._state.is_requested:
+                self._state.succeeded()
         elif self._participant.configuration is not None:
             self._bootstrap_node(self._participant.configuration)
-        elif self._operator.bootstrap_asked:
+        elif self._state.is_requested:
             self._participant.wanted = True
             if self._participant.obstacles:
                 reason = "; ".join(self._participant.obstacles.values())
                 self._log.error("bootstrap refused", reason=reason)
-                self._operator.bootstrap_failed(ConflictError(reason))
+                self._state.failed(ConflictError(reason))
                 self._participant.give_up()
 
     def _cluster_id(self) -> str:

@@ -34,7 +34,8 @@ from coordd.messages.join import (
 from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
-from coordd.server.requests.operator import Operator
+from coordd.server.members.bootstrap_state import BootstrapState
+from coordd.server.requests.status import Overview
 from coordd.server.rpc.replies import error_body
 from coordd.settings.formats import SERVER_ADDRESS, split_seed
 from coordd.transport.clients import Connection
@@ -72,7 +73,8 @@ class JoinPort:
         listeners: Listeners,
         pair: KeyPair,
         talk: BootstrapParticipant,
-        operator: Operator,
+        state: BootstrapState,
+        overview: Overview,
         *,
         join_request: Callable[[], JoinRequest],
         greeted: Callable[[JoinRequest], str],
@@ -102,7 +104,8 @@ class JoinPort:
         self._resolver = deps.resolver
         self._context = listeners.context
         self._participant = talk
-        self._operator = operator
+        self._state = state
+        self._overview = overview
         self._join_request = join_request
         self._greeted = greeted
         self._on_servers = on_servers
@@ -172,7 +175,7 @@ class JoinPort:
 
     def _reply(self, request: Request) -> Reply:
         """Respond to an agent or client, which uses this port until it knows the servers."""
-        servers = self._operator.overview.servers()
+        servers = self._overview.servers()
         if not servers.cluster_id and self._reported is not None:
             servers = self._reported  # clients follow only a list with their cluster's id
         if isinstance(request.body, ServersRequest) and servers.servers:
@@ -191,7 +194,7 @@ class JoinPort:
         if message.member.public_key != self._socket.sender_key():
             return []  # a server may introduce only itself
         reason = self._greeted(message)
-        return [self._operator.overview.servers(), *([JoinRejected(reason)] if reason else [])]
+        return [self._overview.servers(), *([JoinRejected(reason)] if reason else [])]
 
     def _handle_announcement(self, announcement: Announcement, now: float) -> None:
         """Learn the cluster's members, and where to request admission."""
@@ -227,7 +230,7 @@ class JoinPort:
             self._enqueue([("", self._join_request())])
         if absent:
             host = self._join_request().member.raft_address.rpartition(":")[0]
-            self._enqueue([("", Announcement(self._operator.overview.servers(), f"{host}:{self._port}"))])
+            self._enqueue([("", Announcement(self._overview.servers(), f"{host}:{self._port}"))])
 
     def _connect(self, seeds: Sequence[tuple[str, str]], now: float) -> None:
         """Open missing connections, and replace those to names that have another address now."""
@@ -286,7 +289,7 @@ class JoinPort:
                     self._note_leader(answer, address)
                 self._handle_servers(answer, now)
             elif isinstance(answer, JoinRejected):
-                self._operator.refused(answer.reason)
+                self._state.refused(answer.reason)
             else:
                 self._enqueue(self._participant.answered(call.name, answer))
 

@@ -340,7 +340,7 @@ class Api:
     def _require_leader(self) -> None:
         if not self._node.ready:
             if self._node.configuration is None:
-                raise NoLeaderError(self._operator.next_step())
+                raise NoLeaderError(self._operator.bootstrap.next_step())
             self._operator.require_leader()
 
     # --- reads --------------------------------------------------------------------------------------------------------

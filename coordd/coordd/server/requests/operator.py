@@ -10,8 +10,7 @@ Every wait ends at the request's deadline. A membership change also fails when t
 down. The reply is then *outcome unknown*, unless nothing was proposed yet.
 """
 
-import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
@@ -23,29 +22,18 @@ from coordd.errors import (
     NotFoundError,
     NotLeaderError,
     OutcomeUnknownError,
-    RequestError,
     StorageError,
 )
 from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.archive import FollowLog
-from coordd.messages.command import Command
-from coordd.messages.datacenter import ServerElsewhere
-from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import AddServer, MoveServer, RemoveServers
 from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
-from coordd.server.leader.auto_join import Admissions
-from coordd.server.leader.duties import LeaderDuties
-from coordd.server.leader.group_voters import health_of, weakness
-from coordd.server.leader.membership_changes import MembershipChanges
-from coordd.server.leader.placer import Placer, StatusSampler
-from coordd.server.leader.reports import Reports
-from coordd.server.leader.server_health import HealthWatch
-from coordd.server.members import address_change
-from coordd.server.members.bootstrap_advice import bootstraps_alone, next_step
+from coordd.server.leader.autopilot_runner import AutopilotRunner
+from coordd.server.members.bootstrap_state import BootstrapState
 from coordd.server.members.feature_levels import Levels
 from coordd.server.peers import key_rotation
 from coordd.server.peers.roster import Contact
@@ -54,13 +42,9 @@ from coordd.server.requests.proposals import refusal_error
 from coordd.server.requests.status import Overview
 from coordd.server.rpc.replies import Waiter, error_body
 from coordd.server.rpc.validation import require_address, require_key, require_newcomer
-from coordd.settings.formats import split_address
-from coordd.settings.host_address import is_reachable
 from coordd.types import Configuration, Member, ServerId, server_name
 
 _MAX_WAITING = 64
-_ANSWER_S = 5.0
-"""How long a server waits for the leader to report why it is not admitted."""
 _ADMISSION_S = 10.0
 """Handshake timeout for a server that the leader admits automatically."""
 
@@ -88,22 +72,18 @@ class _PendingReply:
 
 
 class Operator:
-    """Handles operator requests, and carries out the leader's automatic membership changes."""
+    """Handles operator requests, and holds those that wait for their replies."""
 
     def __init__(
         self,
         node: Node,
         deps: Deps,
         levels: Levels,
-        duties: LeaderDuties,
         log: LogReader,
-        propose: Callable[[Command, float], None],
+        overview: Overview,
+        autopilot: AutopilotRunner,
+        bootstrap: BootstrapState,
     ) -> None:
-        """`propose` queues a command of the leader itself."""
-        self._refusal: str | None = None
-        """Why the leader does not admit this server, "" if it has not answered in time, or None."""
-        self._admission_requested_at = math.inf
-        """When this server discovered the cluster and requested admission."""
         self._node = node
         self._deps = deps
         self._replies = deps.replies
@@ -112,32 +92,24 @@ class Operator:
         self._links = deps.links
         self._levels = levels
         self._log = log
-        self.overview = Overview(node, deps, levels, log)
-        self._health = HealthWatch(node, levels)
-        self.admissions = Admissions(node, self._health, deps.links.address_of, self._admit)
-        self.reports = Reports(node, deps)
-        self.changes = MembershipChanges(node, deps, duties, self.reports)
-        self._sampler = StatusSampler(node, self._health)
-        self.placer = Placer(node, deps, self.reports, StatusSampler(node, self._health), propose)
+        self.overview = overview
+        self._autopilot = autopilot
+        self._health = autopilot.health
+        self._changes = autopilot.changes
+        self.bootstrap = bootstrap
         self._adding: list[_Adding] = []
         self._pending_replies: list[_PendingReply] = []
-        self.bootstrap_asked = deps.settings.bootstrap
-        self.bootstrap_refusal = ""
-        """Why this server does not bootstrap although it knows no member of a cluster, or ""."""
-        self.awaited: Callable[[], list[str]] = list
-        """Returns the names of the servers whose handshakes bootstrap is waiting for."""
-        self._bootstrap_waiters: list[Waiter] = []
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle(self, body: wire.Body, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         """Handle a request. Returns None if the answer follows later. Raises: RequestError."""
-        waiting = len(self._adding) + len(self._pending_replies) + self._log.waiting + len(self._bootstrap_waiters)
+        waiting = len(self._adding) + len(self._pending_replies) + self._log.waiting + self.bootstrap.waiting
         if waiting >= _MAX_WAITING:
             raise BusyError("too many operator requests are pending: try again")
         match body:
             case wire.BootstrapRequest():
-                self._bootstrap(waiter)
+                self.bootstrap.request(waiter)
             case wire.AddServerRequest():
                 self._add(body, waiter)
             case wire.RemoveServersRequest():
@@ -157,45 +129,10 @@ class Operator:
                 self._log.follow(body, waiter, self._links.cluster_id)
             case wire.HealthRequest():
                 self.require_leader()
-                return self._cluster_health(now)
+                return self._autopilot.cluster_health(now, self.overview.numeric, self.overview.lost_names())
             case _:
                 raise InvalidError("not an operator request")
         return None
-
-    def _cluster_health(self, now: float) -> wire.ClusterHealth:
-        """Return the health of the servers, with the failure tolerance of the weakest Raft group."""
-        root = self._health.report(now, self.overview.numeric)
-        voters = [server_name(server.id) for server in root.servers if server.voter]
-        healthy = self._health.healthy_voters(now)
-        groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
-        weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
-        warnings = (*weak, *self.changes.advice(now), *self.overview.lost_names(), *self._bootstrap_warnings())
-        return wire.ClusterHealth(
-            root.healthy and not weak,
-            min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
-            root.servers,
-            (*root.advice, *warnings, *self.admissions.reasons, *self.placer.advice(now)),
-            groups,
-        )
-
-    def _bootstrap_warnings(self) -> list[str]:
-        members = self._node.members
-        if len(members) == 1 or self._deps.delegated_acl is not None:
-            return []
-        hellos = map(self._levels.hello_of, members)
-        return [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
-
-    def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
-        """In a Raft group, take the root cluster's membership and return the group's status."""
-        self._health.root_view, self._levels.root_level = view, view.feature_level
-        status = self._sampler.sample(self._deps.settings.cluster_name, now)
-        return msgspec.structs.replace(status, servers=self.overview.servers().for_remote() if self._node.ready else ())
-
-    def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
-        """Return the reported servers of a Raft group or, in a group, of the root cluster."""
-        if (root := self._health.current_root(now)) is not None:
-            return root.servers
-        return next((status.servers for status in self.reports.groups(now) if status.group == cluster), ())
 
     def _hold_upgrade(self, request: wire.UpgradeRequest) -> wire.Ok:
         if self._levels.hold is None or self._levels.root_level is not None:
@@ -207,47 +144,6 @@ class Operator:
         self._node.on_event(LogEvent("upgrade held" if request.hold else "upgrade hold ended", {}))
         return wire.Ok()
 
-    def _bootstrap(self, waiter: Waiter) -> None:
-        if self._node.configuration is not None:
-            raise ConflictError("this server belongs to a cluster already")
-        if not self._roster.listed():
-            raise ConflictError("this server can only join a cluster, not bootstrap one: its configuration has [join]")
-        if self.knows_cluster or self.bootstrap_refusal:
-            raise ConflictError(self.next_step())
-        self.bootstrap_asked = True
-        self._bootstrap_waiters.append(waiter)
-
-    @property
-    def knows_cluster(self) -> bool:
-        """Return whether there is already a cluster that this server belongs to or could join."""
-        return bool(self._links.cluster_id or self._roster.vouched)
-
-    def refused(self, reason: str) -> None:
-        """Record why the cluster rejects this server, and log it if this server was a member."""
-        if self._node.configuration is not None and reason != self._refusal:
-            self._node.on_event(LogEvent("server not admitted", {"reason": reason}))
-        self._refusal = reason
-
-    def next_step(self) -> str:
-        """Return instructions for the operator of this server, which has no configuration yet."""
-        if self.bootstrap_refusal:
-            return self.bootstrap_refusal
-        cluster, key = self._links.cluster_id, self._roster.key_in_use()
-        return next_step(self._deps.settings, self._deps.me, key, cluster, self._roster.vouched, self._refusal)
-
-    def bootstrapped(self) -> None:
-        self.bootstrap_asked = False
-        self._end_bootstrap(wire.Ok(1, "the cluster is bootstrapped"))
-
-    def bootstrap_failed(self, error: RequestError) -> None:
-        self.bootstrap_asked = False
-        self._end_bootstrap(error_body(error))
-
-    def _end_bootstrap(self, body: wire.ReplyBody) -> None:
-        for waiter in self._bootstrap_waiters:
-            self._replies.send_to(waiter, body)
-        self._bootstrap_waiters = []
-
     def require_leader(self) -> None:
         """Require that this server is a ready leader. Raises: NotLeaderError, BusyError."""
         if not self._node.leading:
@@ -255,7 +151,8 @@ class Operator:
         if not self._node.ready:
             raise BusyError("the leader has just been elected and is catching up: try again")
 
-    def _admit(self, request: wire.AddServerRequest, then: Callable[[wire.ReplyBody], None], now: float) -> None:
+    def admit(self, request: wire.AddServerRequest, then: Callable[[wire.ReplyBody], None], now: float) -> None:
+        """Start adding a server that the leader admits automatically. Raises: RequestError."""
         self._add(request, Waiter(b"", 0, now + _ADMISSION_S, then=then), automatic=True)
 
     def _add(self, request: wire.AddServerRequest, waiter: Waiter, *, automatic: bool = False) -> None:
@@ -315,7 +212,7 @@ class Operator:
             self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         servers = tuple(map(self._find, request.servers))
-        self._require_accepted(self.changes.request(RemoveServers(servers), now, force=request.force))
+        self._require_accepted(self._changes.request(RemoveServers(servers), now, force=request.force))
         lost = self._lost()
 
         def remaining() -> list[Member]:
@@ -327,7 +224,7 @@ class Operator:
             return lost() and not all(member.is_departing for member in remaining())
 
         def progress() -> str:
-            return next(self.changes.advice(self._deps.clock()), "")
+            return next(self._changes.advice(self._deps.clock()), "")
 
         answer = wire.Ok(0, f"removed: {', '.join(servers)}")
         self._pending_replies.append(
@@ -356,7 +253,7 @@ class Operator:
         for member in members:
             if member.id != server and {raft, client} & {member.raft_address, member.client_address}:
                 raise ConflictError(f"server {member.name} has one of these addresses: nothing was changed")
-        self._require_accepted(self.changes.request(MoveServer(server, raft, client), now, force=request.force))
+        self._require_accepted(self._changes.request(MoveServer(server, raft, client), now, force=request.force))
 
         def moved() -> bool:
             configuration = self._committed()
@@ -373,7 +270,7 @@ class Operator:
         self._levels.require_level(features.KEY_ROTATION, "another key")
         server = self._find(request.server)
         change = key_rotation.announced(self._node.members, server, request.public_key)
-        self._require_accepted(self.changes.request(change, now))
+        self._require_accepted(self._changes.request(change, now))
         replica = self._node.raft.replica
         index = replica.configuration_index
 
@@ -401,8 +298,8 @@ class Operator:
         chosen = self._node.transfer(target, now)
         if isinstance(chosen, Refusal):
             raise refusal_error(chosen)
-        if self._deps.delegated_acl is None:
-            self.placer.record_manual_transfer(server_name(chosen), now)
+        if not self._deps.is_group:
+            self._autopilot.placer.record_manual_transfer(server_name(chosen), now)
         term = self._node.raft.replica.term
 
         def ended() -> bool:
@@ -452,20 +349,10 @@ class Operator:
     # --- progress -----------------------------------------------------------------------------------------------------
 
     def run_once(self, now: float) -> None:
-        """Continue requests that wait, and make changes that are due."""
-        self._health.run_once(now)
+        """Continue the requests that wait, after the components that they wait for."""
         self.overview.run_once(now)
-        self.changes.run_once(now)
-        self._change_automatically(now)
-        # The root cluster also places the leaders of its groups, once its servers exchange reports.
-        if self._deps.delegated_acl is None or self._node.machine.feature_level < features.LEADER_REPORTS:
-            self.reports.tick(now)
-            self.placer.tick(now)
-        self.admissions.run_once(now)
-        if self._roster.vouched:
-            self._admission_requested_at = min(self._admission_requested_at, now)
-            if self._refusal is None and now - self._admission_requested_at >= _ANSWER_S:
-                self._refusal = ""
+        self._autopilot.run_once(now)
+        self.bootstrap.run_once(now)
         for adding in list(self._adding):
             try:
                 settled = self._continue_adding(adding, now)
@@ -489,66 +376,7 @@ class Operator:
             else:
                 still.append(pending)
         self._pending_replies = still
-        late = [waiter for waiter in self._bootstrap_waiters if waiter.deadline <= now]
-        for waiter in late:
-            missing = ", ".join(self.awaited()) or "the other servers"
-            text = f"still waiting for a handshake from {missing}; bootstrap completes when it arrives"
-            self._replies.send_to(waiter, error_body(OutcomeUnknownError(text)))
-            self._bootstrap_waiters.remove(waiter)
         self._log.run_once(now)
-
-    def _change_automatically(self, now: float) -> None:
-        """Make the next automatic membership change. A rejected change is retried in the next
-        iteration."""
-        members = self._node.members if self._node.ready else ()
-        if (change := key_rotation.completed(members, self._key_in_use)) is not None:
-            if isinstance(self.changes.request(change, now), Accepted):
-                self._node.on_event(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
-            return
-        if (move := self._move_due(members, now)) is not None:
-            # Forced, since the server is already reached at the new address.
-            if isinstance(self.changes.request(move, now, force=True), Accepted):
-                fields: dict[str, object] = {
-                    "server": move.server,
-                    "raft": move.raft_address,
-                    "client": move.client_address,
-                }
-                self._node.on_event(LogEvent("moved", fields))
-            return
-        for advice in self._health.advice(now):
-            if advice.change is not None:
-                if isinstance(self.changes.request(advice.change, now), Accepted):
-                    self._node.on_event(LogEvent("autopilot", {"why": advice.text}))
-                return
-
-    def _move_due(self, members: Iterable[Member], now: float) -> MoveServer | None:
-        me = self._node.raft.replica.me
-
-        def advertised_by(member: Member) -> tuple[str, str]:
-            hello = self._levels.hello_of(member)
-            return (hello.raft_address, hello.client_address) if hello else ("", "")
-
-        def address_of(member: Member) -> str:
-            if member.id != me:
-                return self._links.address_of(member, now)
-            if own := advertised_by(member)[0]:
-                return self._resolver.choose(own)
-            # This host may be on several networks, and only its peers know which address they reach
-            # it at.
-            addresses = [
-                candidate
-                for candidate in self._levels.reported_addresses().values()
-                if is_reachable(split_address(candidate)[0])
-            ]
-            known = [candidate for candidate in addresses if candidate in self._resolver.addresses(member.raft_address)]
-            return next(iter(known or addresses), "") or self._links.address_of(member, now)
-
-        with_names = self._node.machine.feature_level >= features.HOST_NAMES
-        return address_change.due(members, address_of, advertised_by, self._resolver, with_names=with_names)
-
-    def _key_in_use(self, member: Member) -> str | None:
-        own = member.id == self._node.raft.replica.me
-        return self._roster.key_in_use() if own else self._levels.key_in_use(member)
 
     def _continue_adding(self, adding: _Adding, now: float) -> bool:
         """Propose the new server's configuration after its handshake. Returns whether this step is
@@ -576,7 +404,7 @@ class Operator:
             admitted=True if adding.automatic else msgspec.UNSET,
         )
         replaces = self._find(request.replaces) if request.replaces else None
-        answer = self.changes.request(AddServer(member, replaces), now, force=request.force)
+        answer = self._changes.request(AddServer(member, replaces), now, force=request.force)
         if answer in (Refusal.CHANGE_PENDING, Refusal.NOT_READY, Refusal.TRANSFERRING, Refusal.UNHEARD):
             return False
         self._require_accepted(answer)

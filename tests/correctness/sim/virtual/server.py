@@ -622,12 +622,12 @@ class VirtualServer:
         if self.env.options.admit:
             self._operator.run_once(now)
         else:
-            self._operator.reports.tick(now)
-            self._operator.placer.tick(now)
+            self.parts.autopilot.reports.tick(now)
+            self.parts.autopilot.placer.tick(now)
 
     def greeted(self, request: JoinRequest, hello: Hello) -> None:
         """Handle the join request and the Hello of a server that has no leader."""
-        self._operator.admissions.greeted(request)
+        self.parts.autopilot.admissions.greeted(request)
         self._levels.heard(request.member.public_key, hello)
         self._operator._roster.greeted(request.member.id, request.member.public_key)
 
@@ -654,7 +654,7 @@ class VirtualServer:
 
     def _receive(self, message: PeerMessage) -> None:
         if isinstance(message, ServerReport):
-            self._operator.reports.receive(message, self.now())
+            self.parts.autopilot.reports.receive(message, self.now())
             return
         assert isinstance(message, Message | SnapshotChunk | SnapshotCredit | StateWanted | StateDigest)
         if message.receiver != self.id:

@@ -115,10 +115,10 @@ def test_member_announces_the_host_at_which_others_reach_it(
 @pytest.mark.parametrize("evidence", ["", "announcement", "refused peer"])
 def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(tmp_path: Path, evidence: str) -> None:
     given = settings(tmp_path, join=("s1",), expect=1)
-    parts, deps = Mock(), Mock(me=ME, settings=given, delegated_acl=None)
+    parts, deps = Mock(), Mock(me=ME, settings=given, is_group=False)
     parts.node.configuration = parts.node.raft.replica.vote = parts.node.raft.replica.leading = None
     parts.node.raft.replica.leader_contact, parts.node.raft.replica.election_timeout = -100.0, 0.3
-    parts.operator.knows_cluster, parts.operator.bootstrap_refusal = evidence == "announcement", ""
+    parts.bootstrap.knows_cluster, parts.bootstrap.refusal = evidence == "announcement", ""
     deps.links.cluster_id = ""
     listeners = Mock(meeting=None, has_refused_peer=evidence == "refused peer")
     bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), Mock())

@@ -121,7 +121,7 @@ def greet(server: RequestHarness, seconds: float) -> str:
     """Send a join request once a second, and return the last response."""
     response = ""
     for _ in range(int(seconds)):
-        response = server.operator.admissions.greeted(JOIN)
+        response = server.autopilot.admissions.greeted(JOIN)
         server.advance(1.0)
     return response
 
@@ -171,25 +171,25 @@ def test_server_with_a_new_key_does_not_get_the_command_for_its_former_key(serve
     allow(server, admit=False)
     assert key("s3") in greet(server, 2)
     wiped = JoinRequest(msgspec.structs.replace(member(sid("s3", 7)), public_key=key("s9")), "", 1, 8)
-    assert server.operator.admissions.greeted(wiped) == ""
+    assert server.autopilot.admissions.greeted(wiped) == ""
     server.advance(1.0)
-    assert key("s9") in server.operator.admissions.greeted(wiped)
+    assert key("s9") in server.autopilot.admissions.greeted(wiped)
 
 
 def test_no_command_is_suggested_for_invalid_addresses(server: RequestHarness) -> None:
     allow(server, admit=False)
     odd = msgspec.structs.replace(JOIN, member=msgspec.structs.replace(JOIN.member, raft_address="$(reboot):1"))
     for _ in range(2):
-        assert "the server's Raft address" in server.operator.admissions.greeted(odd)
+        assert "the server's Raft address" in server.autopilot.admissions.greeted(odd)
         server.advance(1.0)
-    assert server.operator.admissions.reasons == []
+    assert server.autopilot.admissions.reasons == []
 
 
 def test_replaced_server_logs_it_once(server: RequestHarness) -> None:
     events: list[str] = []
     server.node.on_event = lambda event: events.append(event.name)
     for _ in range(3):
-        server.operator.refused("server s1 was removed from this cluster")
+        server.bootstrap_state.refused("server s1 was removed from this cluster")
     assert events == ["server not admitted"]
 
 
@@ -221,10 +221,10 @@ def test_refusal_is_logged_once_and_shown_in_health(server: RequestHarness) -> N
 def test_advice_to_add_a_server_disappears_once_it_is_added(server: RequestHarness) -> None:
     allow(server, admit=False)
     join = JoinRequest(member(sid("s4")), "", 1, 7)
-    server.operator.admissions.greeted(join)
+    server.autopilot.admissions.greeted(join)
     server.advance(1.0)
-    assert server.operator.admissions.reasons
+    assert server.autopilot.admissions.reasons
     server.node.change(ChangeRequested(AddServer(join.member)), server.now)
     server.advance(1.0)
     assert configuration(server).member(join.member.id) is not None
-    assert server.operator.admissions.reasons == []
+    assert server.autopilot.admissions.reasons == []

@@ -84,7 +84,7 @@ def with_group(server: RequestHarness) -> tuple[str, ...]:
 
 def report(server: RequestHarness, leader: str, voters: tuple[str, ...], healthy: tuple[str, ...] = ()) -> None:
     status = ClusterStatus("g", 1, leader, 1, voters, healthy, servers=SERVERS)
-    server.operator.reports.local_groups = lambda now: (status,)
+    server.autopilot.reports.local_groups = lambda now: (status,)
 
 
 def health(server: RequestHarness) -> tuple[bool, int, tuple[str, ...]]:

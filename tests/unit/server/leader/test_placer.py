@@ -19,19 +19,19 @@ def sid(name: str) -> ServerId:
 
 
 def status(server: RequestHarness) -> ClusterStatus:
-    return server.operator.exchange_with_parent(RootView((), (), (), -1e9), server.now)
+    return server.autopilot.exchange_with_parent(RootView((), (), (), -1e9), server.now)
 
 
 def report(
     server: RequestHarness, *, boot: int = 1, echo: float = 0.0, moves: tuple[tuple[LeaderMove, float], ...] = ()
 ) -> None:
-    server.operator.reports.receive(
+    server.autopilot.reports.receive(
         ServerReport(sid("s2"), sid("s1"), boot, 5.0, echo, ServerCondition(), moves), server.now
     )
 
 
 def own_condition(server: RequestHarness) -> ServerCondition:
-    return server.operator.reports.conditions(server.now)["s1"]
+    return server.autopilot.reports.conditions(server.now)["s1"]
 
 
 def test_lagging_voter_cannot_take_over(server: RequestHarness) -> None:
@@ -85,13 +85,13 @@ def test_suspended_server_does_not_blame_its_peers(server: RequestHarness) -> No
     report(server)
     server.advance(1)
     server.now += 60
-    server.operator.reports.tick(server.now)
+    server.autopilot.reports.tick(server.now)
     assert own_condition(server).failures == {}
 
 
 def test_source_starts_a_recent_move_once(server: RequestHarness) -> None:
     started: list[tuple[str, str]] = []
-    server.operator.placer.transfer_group = lambda group, target, now: started.append((group, target))
+    server.autopilot.placer.transfer_group = lambda group, target, now: started.append((group, target))
     moves = (
         (LeaderMove("recent", "s1", "s3", ""), 0.1),
         (LeaderMove("old", "s1", "s3", ""), 30.0),
@@ -114,7 +114,7 @@ def with_priorities(message: RaftMessage) -> RaftMessage | None:
 def test_group_applies_priorities_itself_until_the_root_places_its_leader(server: RequestHarness, level: int) -> None:
     upgrade(server, level)
     node = server.node
-    server.operator._deps = replace(server.operator._deps, delegated_acl=Mock())
+    server.autopilot._deps = replace(server.autopilot._deps, delegated_acl=Mock())
     node.raft.replica.settings = msgspec.structs.replace(node.raft.replica.settings, priority_hold=1.0)
     with (
         patch.object(node, "transfer") as transfer,

@@ -61,9 +61,9 @@ def names(server: RequestHarness) -> list[str]:
 
 def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
-    server.operator.awaited = lambda: ["s2", "s3"]
+    server.bootstrap_state.awaited = lambda: ["s2", "s3"]
     number = server.send(BootstrapRequest(), budget_ms=1_000)
-    assert server.operator.bootstrap_asked
+    assert server.bootstrap_state.is_requested
     server.advance(1.1)
     (body,) = server.replies.to(number)
     assert code(body) == "outcome-unknown"
@@ -73,8 +73,8 @@ def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_serve
 def test_all_callers_are_answered_when_bootstrap_ends(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
     first, second = server.send(BootstrapRequest()), server.send(BootstrapRequest())
-    server.operator.bootstrapped()
-    assert not server.operator.bootstrap_asked
+    server.bootstrap_state.succeeded()
+    assert not server.bootstrap_state.is_requested
     assert [code(body) for number in (first, second) for body in server.replies.to(number)] == ["Ok", "Ok"]
 
 

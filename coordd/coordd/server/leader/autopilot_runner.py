@@ -1,0 +1,163 @@
+"""Watches the servers' health, and makes the leader's automatic changes: completed key rotations,
+new addresses, autopilot's decisions (`autopilot.py`) and leader placement (`placer.py`)."""
+
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from coordd.messages import client as wire
+from coordd.messages import levels as features
+from coordd.messages.command import Command
+from coordd.messages.datacenter import ServerElsewhere
+from coordd.messages.reports import ClusterStatus, RootView
+from coordd.raft.events import MoveServer
+from coordd.raft.output import Accepted, LogEvent
+from coordd.server.consensus.node import Node
+from coordd.server.deps import Deps
+from coordd.server.leader.auto_join import Admissions
+from coordd.server.leader.duties import LeaderDuties
+from coordd.server.leader.group_voters import health_of, weakness
+from coordd.server.leader.membership_changes import MembershipChanges
+from coordd.server.leader.placer import Placer, StatusSampler
+from coordd.server.leader.reports import Reports
+from coordd.server.leader.server_health import HealthWatch
+from coordd.server.members import address_change
+from coordd.server.members.bootstrap_advice import bootstraps_alone
+from coordd.server.members.feature_levels import Levels
+from coordd.server.peers import key_rotation
+from coordd.settings.formats import split_address
+from coordd.settings.host_address import is_reachable
+from coordd.types import Member, server_name
+
+
+class AutopilotRunner:
+    def __init__(
+        self,
+        node: Node,
+        deps: Deps,
+        levels: Levels,
+        duties: LeaderDuties,
+        *,
+        servers: Callable[[], wire.Servers],
+        propose: Callable[[Command, float], None],
+        admit: Callable[[wire.AddServerRequest, Callable[[wire.ReplyBody], None], float], None],
+    ) -> None:
+        """Create the runner. `servers` returns the server list, `propose` queues a command of the
+        leader itself, and `admit` starts adding a server."""
+        self._node = node
+        self._deps = deps
+        self._roster = deps.roster
+        self._resolver = deps.resolver
+        self._links = deps.links
+        self._levels = levels
+        self._servers = servers
+        self.health = HealthWatch(node, levels)
+        self.admissions = Admissions(node, self.health, deps.links.address_of, admit)
+        self.reports = Reports(node, deps)
+        self.changes = MembershipChanges(node, deps, duties, self.reports)
+        self._sampler = StatusSampler(node, self.health)
+        self.placer = Placer(node, deps, self.reports, StatusSampler(node, self.health), propose)
+
+    def run_once(self, now: float) -> None:
+        """Make the changes that are due."""
+        self.health.run_once(now)
+        self.changes.run_once(now)
+        self._change_automatically(now)
+        # The root cluster also places the leaders of its groups, once its servers exchange reports.
+        if not self._deps.is_group or self._node.machine.feature_level < features.LEADER_REPORTS:
+            self.reports.tick(now)
+            self.placer.tick(now)
+        self.admissions.run_once(now)
+
+    def cluster_health(
+        self, now: float, numeric: Callable[[str], str], lost_names: Iterable[str]
+    ) -> wire.ClusterHealth:
+        """Return the health of the servers, with the failure tolerance of the weakest Raft group.
+        `numeric` resolves an address, and `lost_names` are warnings of names that don't resolve."""
+        root = self.health.report(now, numeric)
+        voters = [server_name(server.id) for server in root.servers if server.voter]
+        healthy = self.health.healthy_voters(now)
+        groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
+        weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
+        warnings = (*weak, *self.changes.advice(now), *lost_names, *self._bootstrap_warnings())
+        return wire.ClusterHealth(
+            root.healthy and not weak,
+            min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
+            root.servers,
+            (*root.advice, *warnings, *self.admissions.reasons, *self.placer.advice(now)),
+            groups,
+        )
+
+    def _bootstrap_warnings(self) -> list[str]:
+        members = self._node.members
+        if len(members) == 1 or self._deps.is_group:
+            return []
+        hellos = map(self._levels.hello_of, members)
+        return [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
+
+    def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
+        """In a Raft group, take the root cluster's membership and return the group's status."""
+        self.health.root_view, self._levels.root_level = view, view.feature_level
+        status = self._sampler.sample(self._deps.settings.cluster_name, now)
+        return msgspec.structs.replace(
+            status, servers=self._servers().for_remote() if self._node.ready else ()
+        )
+
+    def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
+        """Return the reported servers of a Raft group or, in a group, of the root cluster."""
+        if (root := self.health.current_root(now)) is not None:
+            return root.servers
+        return next((status.servers for status in self.reports.groups(now) if status.group == cluster), ())
+
+    def _change_automatically(self, now: float) -> None:
+        """Make the next automatic membership change. A rejected change is retried in the next
+        iteration."""
+        members = self._node.members if self._node.ready else ()
+        if (change := key_rotation.completed(members, self._key_in_use)) is not None:
+            if isinstance(self.changes.request(change, now), Accepted):
+                self._node.on_event(LogEvent("key changed", {"server": change.server, "key": change.public_key}))
+            return
+        if (move := self._move_due(members, now)) is not None:
+            # Forced, since the server is already reached at the new address.
+            if isinstance(self.changes.request(move, now, force=True), Accepted):
+                fields: dict[str, object] = {
+                    "server": move.server,
+                    "raft": move.raft_address,
+                    "client": move.client_address,
+                }
+                self._node.on_event(LogEvent("moved", fields))
+            return
+        for advice in self.health.advice(now):
+            if advice.change is not None:
+                if isinstance(self.changes.request(advice.change, now), Accepted):
+                    self._node.on_event(LogEvent("autopilot", {"why": advice.text}))
+                return
+
+    def _move_due(self, members: Iterable[Member], now: float) -> MoveServer | None:
+        me = self._node.raft.replica.me
+
+        def advertised_by(member: Member) -> tuple[str, str]:
+            hello = self._levels.hello_of(member)
+            return (hello.raft_address, hello.client_address) if hello else ("", "")
+
+        def address_of(member: Member) -> str:
+            if member.id != me:
+                return self._links.address_of(member, now)
+            if own := advertised_by(member)[0]:
+                return self._resolver.choose(own)
+            # This host may be on several networks, and only its peers know which address they reach
+            # it at.
+            addresses = [
+                candidate
+                for candidate in self._levels.reported_addresses().values()
+                if is_reachable(split_address(candidate)[0])
+            ]
+            known = [candidate for candidate in addresses if candidate in self._resolver.addresses(member.raft_address)]
+            return next(iter(known or addresses), "") or self._links.address_of(member, now)
+
+        with_names = self._node.machine.feature_level >= features.HOST_NAMES
+        return address_change.due(members, address_of, advertised_by, self._resolver, with_names=with_names)
+
+    def _key_in_use(self, member: Member) -> str | None:
+        own = member.id == self._node.raft.replica.me
+        return self._roster.key_in_use() if own else self._levels.key_in_use(member)
