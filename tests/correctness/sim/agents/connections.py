@@ -12,7 +12,7 @@ from typing import cast
 
 from coordd.transport.clients import ClientSocket, Connection, Context
 from coordd.transport.security import KeyPair
-from tests.correctness.sim.agents.loop import running_loop
+from tests.correctness.sim.agents.loop import VirtualLoop, running_loop
 from tests.correctness.sim.agents.switch import Route, Switch
 from tests.correctness.sim.agents.tcp import (
     CLIENT_PORT_GIVES_UP_S,
@@ -40,6 +40,8 @@ class VirtualClientSocket:
         self.host = host
         self.address = address
         self.is_frozen = is_frozen
+        self.key = ""
+        """The public key that clients must know, or "" if any will do."""
         self.fd = -1
         self.drained = True
         self.dropped = self.undelivered = 0
@@ -50,7 +52,8 @@ class VirtualClientSocket:
         self._endpoints: dict[bytes, Endpoint] = {}
         self._refused: dict[bytes, None] = {}
         self._is_local = address.startswith("ipc://")
-        self._sender = ""
+        self._client_keys: dict[bytes, str] = {}
+        self._sender = self._sender_key = ""
         switch.listeners[address] = self
 
     @classmethod
@@ -67,13 +70,14 @@ class VirtualClientSocket:
         """Return the client's host for each open connection."""
         return [endpoint.peer.host for endpoint in self._endpoints.values() if endpoint.is_open]
 
-    def accept(self, connection: bytes, route: Route, rng: SeededRandom) -> Endpoint:
+    def accept(self, connection: bytes, route: Route, rng: SeededRandom, client_key: str = "") -> Endpoint:
         def on_frame(frame: bytes | None) -> None:
             if frame is not None:
                 self.buffered.append((connection, frame))
                 self._on_readable()
 
         options = _LOCAL if self._is_local else _CLIENT_PORT
+        self._client_keys[connection] = client_key
         self._endpoints[connection] = Endpoint(self._switch, self.host, route, options, rng, on_frame)
         return self._endpoints[connection]
 
@@ -85,13 +89,16 @@ class VirtualClientSocket:
             connection, frame = self.buffered.popleft()
             endpoint = self._endpoints[connection]
             endpoint.mark_read(frame)
-            self._sender = endpoint.peer.host
+            self._sender, self._sender_key = endpoint.peer.host, self._client_keys[connection]
             max_messages, max_bytes = max_messages - 1, max_bytes - len(frame)
             yield connection, frame
         self.drained = not self.buffered
 
     def sender(self) -> str:
         return "" if self._is_local else self._sender
+
+    def sender_key(self) -> str:
+        return self._sender_key
 
     def send(self, connection: bytes, frame: bytes) -> bool:
         endpoint = self._endpoints.get(connection)
@@ -129,15 +136,26 @@ class VirtualClientSocket:
 
 
 class VirtualConnection:
-    """A `Connection` of a client on the running loop."""
+    """A `Connection` of a client on `loop`, by default the running one."""
 
-    def __init__(self, switch: Switch, host: str, address: str, rng: SeededRandom) -> None:
+    def __init__(
+        self,
+        switch: Switch,
+        host: str,
+        address: str,
+        rng: SeededRandom,
+        *,
+        server_key: str = "",
+        own_key: str = "",
+        loop: VirtualLoop | None = None,
+    ) -> None:
         self.lost = self.rejected = False
         self._switch = switch
         self._host = host
         self._address = address
         self._rng = rng
-        self._loop = running_loop()
+        self._server_key, self._own_key = server_key, own_key
+        self._loop = loop or running_loop()
         self.poll_target = self._loop.new_descriptor()
         self._endpoint: Endpoint | None = None
         self._received: deque[bytes] = deque()
@@ -148,13 +166,18 @@ class VirtualConnection:
         if self._is_closed:
             return
         switch = self._switch
-        if (route := switch.find_route(self._host, self._address)) is None:
+        route = switch.find_route(self._host, self._address)
+        if route is not None and switch.listeners[self._address].key not in ("", self._server_key):
+            self.rejected, route = True, None
+            self._loop.notify(self.poll_target)
+        if route is None:
             switch.schedule.after(backoff_s, self._connect, min(2 * backoff_s, MAX_RECONNECT_S))
             return
         switch.opened += 1
         name, options = f"{self._host}/{switch.opened}", _LOCAL if self._address.startswith("ipc://") else _CLIENT
         self._endpoint = Endpoint(switch, self._host, route, options, self._rng, self._on_frame)
-        self._endpoint.join(switch.listeners[self._address].accept(name.encode(), route, self._rng.branch("back")))
+        listener = switch.listeners[self._address]
+        self._endpoint.join(listener.accept(name.encode(), route, self._rng.branch("back"), self._own_key))
         self._loop.notify(self.poll_target)
 
     def _on_frame(self, frame: bytes | None) -> None:
@@ -197,20 +220,24 @@ class VirtualConnection:
 
 
 class VirtualConnector:
-    """The `Connector` of a client on `host`. It checks no keys."""
+    """The `Connector` of a client on `host`. Its connections notify `loop`, by default the running one."""
 
-    def __init__(self, switch: Switch, host: str) -> None:
+    def __init__(self, switch: Switch, host: str, loop: VirtualLoop | None = None) -> None:
+        self._loop = loop
         self._switch = switch
         self._host = host
 
     def to_server(
         self, context: Context, address: str, server_key: str, pair: KeyPair, max_backoff: float = 0.0
     ) -> Connection:
-        return self._open(address)
+        return self._open(address, server_key, pair.public)
 
     def to_path(self, context: Context, path: Path) -> Connection:
         return self._open(f"ipc://{path}")
 
-    def _open(self, address: str) -> Connection:
+    def _open(self, address: str, server_key: str = "", own_key: str = "") -> Connection:
         rng = self._switch.rng.branch(self._switch.rng.getrandbits(64))
-        return cast(Connection, VirtualConnection(self._switch, self._host, address, rng))
+        connection = VirtualConnection(
+            self._switch, self._host, address, rng, server_key=server_key, own_key=own_key, loop=self._loop
+        )
+        return cast(Connection, connection)

@@ -79,6 +79,9 @@ class VirtualPeerSockets:
     def refused_peers(self) -> frozenset[ServerId]:
         return frozenset()
 
+    def on_refused(self, peer_key: str, listener: "VirtualPeerSockets") -> None:
+        """Handle a failed handshake with `listener`, which was expected to have `peer_key`."""
+
     def connected_peers(self) -> frozenset[ServerId]:
         endpoints = ((server, dealers[Lane.RAFT].endpoint) for server, dealers in self._dealers.items())
         return frozenset(server for server, endpoint in endpoints if endpoint is not None and endpoint.is_writable)
@@ -125,6 +128,8 @@ class _Dealer:
             self.endpoint = Endpoint(switch, own.host, route, self._options, self._rng, self._on_lost)
             self.endpoint.join(listener.open_endpoint(route, own.key, self._rng))
         else:
+            if route and listener:
+                own.on_refused(self._key, listener)
             switch.schedule.after(backoff_s, self._connect, min(2 * backoff_s, MAX_RECONNECT_S))
 
     def _on_lost(self, frame: bytes | None) -> None:

@@ -31,16 +31,22 @@ class Outcome:
         return "; ".join(f"{subject} {violation}" for subject, violation in self.violations.items())
 
 
-def run_virtually(simulate: Callable[[Outcome], Coroutine[None, None, None]]) -> Outcome:
-    """Run a simulation on virtual time. An exception of a server or an agent counts as a violation."""
+@contextlib.contextmanager
+def measured_run() -> Iterator[Outcome]:
+    """Measure a run's CPU time. An exception of a server or an agent counts as a violation."""
     began, outcome = time.process_time(), Outcome()
     with gc_disabled():
         try:
-            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-                runner.run(simulate(outcome))
+            yield outcome
         except Exception as error:
             outcome.violations["the run"] = f"raised {error!r}\n{''.join(traceback.format_exception(error))}"
     outcome.cpu_s = time.process_time() - began
+
+
+def run_virtually(simulate: Callable[[Outcome], Coroutine[None, None, None]]) -> Outcome:
+    """Run a simulation on virtual time."""
+    with measured_run() as outcome, asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(simulate(outcome))
     return outcome
 
 

@@ -1,0 +1,135 @@
+"""The operator's reaction to each warning, error, step of a plan and advice of autopilot.
+
+The first pattern that matches decides. A text that matches none fails the run, so whoever adds one
+must say here what an operator would do about it.
+"""
+
+from tests.correctness.sim.agents.operator.admin import Admin, Advice, Reaction
+from tests.correctness.sim.agents.operator.site import Host
+
+_LOG_S = 20.0
+"""How long the operator waits for a line that a plan says is in a log."""
+
+
+def _host(advice: Advice) -> Host:
+    assert advice.host is not None, advice.text
+    return advice.host
+
+
+def _subject(admin: Admin, advice: Advice) -> Host | None:
+    """Return the server that the advice names."""
+    return admin.site.named(advice.match["name"])
+
+
+def nothing(admin: Admin, advice: Advice) -> None:
+    """Wait: the text reports a state that passes, or that the running procedure has caused."""
+
+
+def try_again(admin: Admin, advice: Advice) -> bool:
+    return False
+
+
+def add_peer(admin: Admin, advice: Advice) -> bool:
+    host = _subject(admin, advice)
+    if host is None or not host.up or admin.member_of(host):
+        return True
+    return admin.leader is not None and admin.attempt(advice.match["command"])
+
+
+def stop_removed(admin: Admin, advice: Advice) -> None:
+    admin.empty_on_advice(_host(advice), advice.text)
+    admin.site.retire(_host(advice))
+
+
+def empty_and_start(admin: Admin, advice: Advice) -> None:
+    if host := _subject(admin, advice):
+        admin.empty_on_advice(host, advice.text)
+        admin.start_on_advice(host)
+
+
+def forbid_bootstrap(admin: Admin, advice: Advice) -> None:
+    if not admin.overlooks_warning and (host := _subject(admin, advice)):
+        admin.list_all_servers(admin.settings)
+        admin.list_all_servers(host.settings)
+        admin.restart(host)
+        admin.settle()
+
+
+def update_join(admin: Admin, advice: Advice) -> None:
+    host = _host(advice)
+    if admin.leader and not admin.member_of(host) and admin.is_outdated(host.settings, host):
+        admin.list_all_servers(host.settings)
+        admin.restart(host)
+
+
+# --- the steps of a recovery plan -------------------------------------------------------------------------------------
+
+
+def empty(admin: Admin, advice: Advice) -> None:
+    if advice.host is not None:
+        admin.empty_on_advice(advice.host, advice.text)
+
+
+def write_recovery(admin: Admin, advice: Advice) -> bool:
+    admin.invariants.expect_new_cluster()
+    return admin.attempt(f"{advice.text} --config {_host(advice).config}", advice.host)
+
+
+def start_survivor(admin: Admin, advice: Advice) -> None:
+    admin.start_on_advice(_host(advice))
+    admin.follow_advice_until(lambda: admin.leader, "the survivor leads")
+
+
+def start_empty(admin: Admin, advice: Advice) -> None:
+    if advice.host is not None:
+        admin.empty_on_advice(advice.host, advice.text)
+        admin.start_on_advice(advice.host)
+
+
+def add_from_log(admin: Admin, advice: Advice) -> None:
+    if (host := _subject(admin, advice)) is None:
+        return
+    if not admin.site.run_until(lambda: admin.member_of(host) or "add-peer" in "".join(host.unread), _LOG_S):
+        admin.invariants.violated("the plan", f"names a command that is not in the log of {host.name}: {host.unread}")
+        return
+    admin.follow_advice_until(lambda: admin.has_joined(host), f"{host.name} has joined")
+    if host in admin.standbys and len(admin.voters) < admin.old_voters:
+        admin.configure_autopilot(min_quorum=len(admin.voters) + 1)
+        admin.follow_advice_until(lambda: host in admin.voters, f"{host.name} votes")
+
+
+REACTIONS: dict[str, Reaction] = {
+    # Servers.
+    r"`(?P<command>coordctl operator raft add-peer (?P<name>\w+) [^`]*)`": add_peer,
+    r"^removed .*advice=stop this server$": stop_removed,
+    r"server (?P<name>\w+) has the data of another cluster.*move its data directory away": empty_and_start,
+    r"^(?P<name>\w+) would bootstrap a second cluster .* set expect = 0 in its file and list all": forbid_bootstrap,
+    r"^no cluster yet: ": update_join,
+    r"^this server bootstraps a cluster as soon as it has reached": nothing,
+    r"^this server has asked the cluster of .* to admit it": nothing,
+    r"^access control is off": nothing,
+    r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
+    r"^dropped message: cluster id or incarnation differs": nothing,
+    r"^this server has an empty log: .*no action is needed$": nothing,
+    # Autopilot.
+    r"^[\w ]+ ago: transfer of leadership": nothing,
+    r"^(standby )?\w+ has been silent for ": nothing,
+    r"^there are \d voters and MinQuorum is \d: \w+ becomes one": nothing,
+    # Recovery plans.
+    r"^stop the server permanently, if it runs anywhere, and move its data directory away$": empty,
+    r"^coordctl operator recover .* --write$": write_recovery,
+    r"^start the server: it leads a single-server cluster$": start_survivor,
+    r"^(stop the server, move its data directory away, and )?start the server with an empty data directory$": start_empty,
+    r"^run the `add-peer` command from the log of (?P<name>\w+); if autopilot admits": add_from_log,
+    # Errors of coordctl.
+    r"^coordctl: .*try again": try_again,
+    r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
+    r"^coordctl: leadership was lost before the change was known to be committed": try_again,
+    r"^coordctl: server \w+ has not completed a handshake": try_again,
+    # The agent.
+    r"^the leader at \S+ can't be reached: \S+ forwards requests to it": nothing,
+    r"^(catalog not up to date|heartbeat rejected|client registration|subscriptions (may be|are current))": nothing,
+    r"^the cluster was bootstrapped again: switching to": nothing,
+    r"^only servers of another cluster respond .*: start this cluster's servers, or": nothing,
+    r"^\[\[servers\]\] names a different cluster; discarding": nothing,
+}

@@ -1,0 +1,291 @@
+"""The manual's procedures, and the accidents. Each begins and ends with a cluster that has settled."""
+
+import shlex
+from collections.abc import Callable, Sequence
+
+from tests.correctness.sim.agents.operator.admin import Admin
+from tests.correctness.sim.agents.operator.site import Host
+
+NAMES = ("alpha", "beta", "gamma", "delta", "echo", "foxtrot", "golf", "hotel", "india", "juliett", "kilo", "lima")
+MAX_SERVERS = 6
+_AUTOPILOT = {"last_contact_ms": 1000, "stabilization_ms": 5000}
+"""The first suits the long heartbeat interval, and the second saves virtual time."""
+_STABLE_S = 7.0
+
+
+# --- docs/install.md --------------------------------------------------------------------------------------------------
+
+
+def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> None:
+    """Install with released settings and `acl bootstrap`, or with `raft bootstrap` and `[initial_acl]`."""
+    site, rng = admin.site, admin.rng
+    for name in rng.sample(NAMES, servers):
+        site.add_host(name, site.new_ip(), {})
+    admin.settings = {"expect": servers, "join": [host.seed for host in site.hosts], "admit": admit}
+    if not is_released:
+        site.write_secret(admin.token_file.name, rng.randbytes(16).hex())
+        admin.settings |= {"auto_bootstrap": False, "initial_acl": {"management_token_file": admin.token_file}}
+        admin.invariants.is_closed = True
+    for host in site.hosts:
+        host.settings = dict(admin.settings)
+    _start_in_any_order(admin, site.hosts)
+    admin.settle()
+    if is_released:
+        admin.run(f"coordctl acl bootstrap --out {admin.token_file}")
+        site.sleep(1.0)  # followers answer stale reads, and apply the entry a little later
+        admin.invariants.is_closed = True
+    admin.configure_autopilot(**_AUTOPILOT)
+    admin.run(f"coordctl acl join-token --reusable --hours 24 --out {admin.join_token_file}")
+    site.start_agent(admin.join_token_file)
+    site.loop.create_task(admin.invariants.probe_agent())
+
+
+def _start_in_any_order(admin: Admin, hosts: Sequence[Host]) -> None:
+    for host in admin.rng.sample(hosts, len(hosts)):
+        if not host.up:
+            admin.site.start(host)
+            admin.site.sleep(admin.rng.choice((0.0, 0.0, 0.5, 4.0)))
+
+
+# --- docs/cluster.md --------------------------------------------------------------------------------------------------
+
+
+def _start_new_server(admin: Admin, ip: str = "") -> Host:
+    """Start a server with the same file as the others. It may get a retired server's name or address."""
+    site, rng = admin.site, admin.rng
+    names = {host.name for host in site.hosts} | {member.name for member in admin.members}
+    old_names = [host.name for host in site.retired if host.name not in names]
+    old_ips = [host.ip for host in site.retired if all(host.ip != other.ip for other in site.hosts)]
+    name = rng.choice(old_names if old_names and rng.happens(0.4) else [each for each in NAMES if each not in names])
+    ip = ip or (rng.choice(old_ips) if old_ips and rng.happens(0.4) else site.new_ip())
+    if admin.is_outdated(admin.settings):
+        admin.list_all_servers(admin.settings)
+    host = site.add_host(name, ip, admin.settings)
+    site.start(host)
+    return host
+
+
+def add(admin: Admin) -> None:
+    for _ in range(min(admin.rng.randint(1, 2), MAX_SERVERS - len(admin.site.hosts))):
+        _start_new_server(admin)
+    admin.settle()
+
+
+def grow(admin: Admin) -> None:
+    """Grow to three voters."""
+    while len(admin.site.hosts) < 3:
+        _start_new_server(admin)
+    admin.settle()
+    if len(admin.voters) < 3:
+        admin.configure_autopilot(min_quorum=3)
+        admin.follow_advice_until(lambda: len(admin.voters) >= 3, "standbys have become voters")
+        admin.configure_autopilot(min_quorum=0)
+        admin.settle()
+
+
+def remove(admin: Admin, hosts: Sequence[Host] = ()) -> None:
+    """Remove running servers, by default a random one, together or one by one."""
+    site = admin.site
+    hosts = hosts or [admin.rng.choice(site.hosts)]
+    for batch in [hosts] if admin.rng.happens(0.3) else [[host] for host in hosts]:
+        _remove_peers(admin, [host.name for host in batch])
+    admin.follow_advice_until(lambda: not set(hosts) & set(site.hosts), "the removed servers say that they may stop")
+    admin.settle()
+
+
+def _remove_peers(admin: Admin, names: Sequence[str]) -> None:
+    """Run `remove-peer`, and check that healthy standbys take the places of the voters."""
+    site = admin.site
+    if admin.standbys:
+        site.sleep(_STABLE_S)
+    remaining = [host for host in admin.voters + admin.standbys if host.name not in names]
+    expected = min(sum(member.voter for member in admin.members), len(remaining))
+    admin.run(f"coordctl operator raft remove-peer {' '.join(names)}")
+    if not site.run_until(lambda: len(admin.voters) >= expected, 2 * _STABLE_S):
+        left = f"{len(admin.voters)} voters beside {len(admin.standbys)} healthy standbys"
+        raise admin.give_up("remove-peer", f"left {left}, instead of {expected}")
+
+
+def renew(admin: Admin) -> None:
+    """Add new servers, wait, and remove the old ones."""
+    old = admin.rng.sample(admin.voters, min(len(admin.voters), MAX_SERVERS - len(admin.site.hosts), 3))
+    for _ in old:
+        _start_new_server(admin)
+    admin.settle()
+    remove(admin, old)
+
+
+def replace(admin: Admin) -> None:
+    """Lose a machine, and start one with another name, often at the same address."""
+    site, dead = admin.site, admin.rng.choice(admin.site.hosts)
+    site.retire(dead)
+    admin.follow_advice_until(lambda: admin.leader, "there is a leader")
+    site.sleep(admin.rng.choice((0.0, 12.0)))
+    new = _start_new_server(admin, dead.ip if admin.rng.happens(0.7) else site.new_ip())
+    admin.settle()
+    if admin.standbys == [new] and admin.rng.happens(0.7):
+        admin.follow_advice_until(lambda: len(admin.voters) >= admin.old_voters, "a standby has taken the place")
+        admin.settle()
+    admin.verify()
+    if any(member.name == dead.name for member in admin.members):
+        _remove_peers(admin, [dead.name])
+    admin.settle()
+
+
+def move(admin: Admin) -> None:
+    """Change a server's address, and its own entry in `join`."""
+    site, host = admin.site, admin.rng.choice(admin.site.hosts)
+    _stop_safely(admin, host)
+    old_seed, host.ip = host.seed, site.new_ip()
+    host.settings["join"] = [host.seed if seed == old_seed else seed for seed in host.settings["join"]]
+    site.start(host)
+    admin.settle()
+
+
+def _stop_safely(admin: Admin, host: Host) -> None:
+    admin.site.stop(host)
+
+
+def restart_one_by_one(admin: Admin) -> None:
+    for host in admin.rng.sample(admin.site.hosts, len(admin.site.hosts)):
+        _stop_safely(admin, host)
+        admin.site.start(host)
+        admin.settle()
+
+
+# --- docs/backup.md ---------------------------------------------------------------------------------------------------
+
+
+def back_up(admin: Admin) -> None:
+    admin.run(f"coordctl backup save {admin.backup_file}")
+    admin.backed_up = list(admin.invariants.acknowledged)
+
+
+def restore(admin: Admin) -> None:
+    admin.run(f"coordctl backup restore {admin.backup_file}")
+    admin.invariants.acknowledged = list(admin.backed_up)
+
+
+# --- accidents, and docs/troubleshooting.md ---------------------------------------------------------------------------
+
+
+def cut_power(admin: Admin) -> None:
+    """Kill all servers, and start them in any order. One may have lost its disk."""
+    for host in admin.site.hosts:
+        admin.site.kill(host)
+    if len(admin.site.hosts) > 1 and admin.rng.happens(0.3) and _can_lose_one(admin):
+        _lose_disks(admin, [_victim(admin)])
+    _start_in_any_order(admin, admin.site.hosts)
+    admin.settle()
+
+
+def wipe(admin: Admin) -> None:
+    """Lose one disk. The server returns at its address or a new one, and may be cut off at first."""
+    site, rng, host = admin.site, admin.rng, _victim(admin)
+    _lose_disks(admin, [host])
+    site.sleep(rng.choice((0.0, 5.0)))
+    if rng.happens(0.4):
+        host.ip = site.new_ip()
+    links = site.isolate(host) if rng.happens(0.25) else []
+    site.start(host)
+    site.sleep(6.0)
+    site.network.reconnect(links)
+    admin.settle()
+
+
+def _victim(admin: Admin) -> Host:
+    """Choose a server. The oldest one is the most interesting, because its file made it bootstrap."""
+    return admin.site.hosts[0] if admin.rng.happens(0.6) else admin.rng.choice(admin.site.hosts)
+
+
+def _lose_disks(admin: Admin, hosts: Sequence[Host]) -> None:
+    for host in hosts:
+        admin.site.wipe(host)
+    admin.invariants.forget_lost_writes()
+
+
+def lose_majority(admin: Admin) -> None:
+    """Lose the disks of most voters, often those of the oldest servers. They may restart before the recovery."""
+    site, rng, voters = admin.site, admin.rng, admin.voters
+    fewest, most = (len(voters) + 1) // 2, min(len(voters), len(site.hosts) - 1)
+    count = rng.randint(fewest, most) if rng.happens(0.3) else max(fewest, min(most, 3))
+    lost = voters[:count] if rng.happens(0.6) else rng.sample(voters, count)
+    _lose_disks(admin, lost)
+    if rng.happens(0.4):
+        _start_in_any_order(admin, lost)
+        site.sleep(8.0)
+    recover(admin, [host for host in site.hosts if host not in lost])
+    admin.settle()
+
+
+def recover(admin: Admin, survivors: Sequence[Host]) -> None:
+    """Run `operator recover`, and then each step of its plan."""
+    site, positions = admin.site, []
+    for host in survivors:
+        site.stop(host)
+    for host in survivors:
+        positions.append(admin.type(f"coordctl operator recover --config {host.config} -o json", host).json["survivor"])
+    host = admin.rng.choice(survivors)
+    result = admin.type(f"coordctl operator recover --config {host.config} -o json {shlex.join(positions)}", host)
+    if result.code:
+        raise admin.give_up("operator recover", f"has no plan: {result.errors}")
+    for name, step in result.json["steps"]:
+        site.record(name, f"plan: {step}")
+        admin.follow_advice_until(lambda: admin.follow(step, site.named(name)), f"this is done: {step}")  # noqa: B023
+    admin.settle()
+    _point_agent_at_new_cluster(admin)
+
+
+def lose_all_disks(admin: Admin) -> None:
+    """Lose every disk, bootstrap again, and restore the backup."""
+    site, invariants = admin.site, admin.invariants
+    _lose_disks(admin, site.hosts)
+    first = [host.seed for host in site.hosts[:3]]
+    if any(host.settings["join"][: host.settings["expect"]] != first for host in site.hosts):
+        admin.settings |= {"expect": len(first), "join": first}
+        for host in site.hosts:
+            host.settings = dict(admin.settings)
+    invariants.expect_new_cluster(is_open="initial_acl" not in admin.settings)
+    _start_in_any_order(admin, site.hosts)
+    admin.follow_advice_until(lambda: admin.leader, "there is a leader")
+    site.sleep(admin.rng.choice((0.0, 15.0)))  # an agent takes five seconds to switch
+    restore(admin)
+    admin.settle()
+    invariants.exempt.clear()
+    _point_agent_at_new_cluster(admin)
+
+
+def _point_agent_at_new_cluster(admin: Admin) -> None:
+    """Restart the agent only where the manual says that it won't switch by itself."""
+    assert admin.site.agent is not None
+    seeds = admin.site.agent.settings.join
+    if (
+        2 * sum(host.ip in seeds for host in admin.site.hosts) <= len(seeds)
+        or 2 * len(admin.voters) <= admin.old_voters
+    ):
+        admin.counts["restarts of the agent"] += 1
+        admin.site.start_agent(admin.join_token_file)
+
+
+def _can_lose_one(admin: Admin) -> bool:
+    return admin.old_voters >= 3
+
+
+Procedure = Callable[[Admin], None]
+
+PROCEDURES: dict[Procedure, tuple[int, Callable[[Admin], bool]]] = {
+    grow: (12, lambda admin: len(admin.voters) < 3),
+    add: (4, lambda admin: len(admin.site.hosts) < MAX_SERVERS - 1),
+    remove: (2, lambda admin: len(admin.site.hosts) > 2),
+    renew: (2, lambda admin: len(admin.site.hosts) < MAX_SERVERS - 1),
+    replace: (3, _can_lose_one),
+    move: (2, lambda admin: len(admin.site.hosts) > 1),
+    restart_one_by_one: (1, _can_lose_one),
+    back_up: (1, lambda admin: True),
+    restore: (1, lambda admin: True),
+    cut_power: (2, lambda admin: True),
+    wipe: (4, _can_lose_one),
+    lose_majority: (4, lambda admin: len(admin.site.hosts) > 1),
+    lose_all_disks: (1, lambda admin: True),
+}
+"""The weight of each procedure, and when it is possible."""

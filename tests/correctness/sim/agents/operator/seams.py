@@ -1,0 +1,106 @@
+"""Everything that the simulation replaces in the product: sockets, threads, clocks, randomness and the
+host's interfaces. Nothing here decides anything about membership."""
+
+import contextlib
+import os
+import random
+import time
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import zmq
+from zmq.utils import z85
+
+from coordd.raft.core import Raft
+from coordd.server import daemon as product
+from coordd.server import listeners
+from coordd.server.runtime.tasks import Budget
+from coordd.settings import host_address
+from coordd.transport.clients import Connection
+from coordd_cli import connect
+from tests.correctness.sim.agents.connections import VirtualConnector
+from tests.correctness.sim.agents.loop import VirtualLoop
+from tests.correctness.sim.agents.operator import daemon
+from tests.correctness.sim.agents.operator.coordctl import OPERATOR_HOST, BlockingClient
+from tests.correctness.sim.agents.operator.daemon import ServerProcess
+from tests.correctness.sim.agents.switch import Switch
+
+TICK_S = 0.25
+"""The interval of a server's periodic work, which is most of an idle server's CPU time."""
+
+
+class _Inert:
+    """Replaces what manages the memory of the whole process."""
+
+    def __init__(self, *arguments: object, **options: object) -> None:
+        pass
+
+    start = step = tick = __init__
+
+
+def _own_ip() -> str:
+    return ServerProcess.current.ip if ServerProcess.current else OPERATOR_HOST
+
+
+def _key_pair() -> tuple[bytes, bytes]:
+    secret = z85.encode(os.urandom(32))
+    return zmq.curve_public(secret), secret
+
+
+@contextlib.contextmanager
+def virtual_platform(loop: VirtualLoop, switch: Switch) -> Iterator[None]:
+    """Put servers and `coordctl` on `switch`. Use this inside `virtual_system`."""
+
+    def to_server(*arguments: Any) -> Connection:
+        return VirtualConnector(switch, _own_ip(), loop).to_server(*arguments)
+
+    def sleep(seconds: float) -> None:
+        assert ServerProcess.current is None, "a server blocks its loop"
+        loop.schedule.run(loop.schedule.now + seconds)
+
+    patches = (
+        mock.patch.multiple(
+            listeners,
+            Gate=daemon.Gate,
+            PeerSockets=daemon.PeerSockets,
+            ClientSocket=SimpleNamespace(
+                on_network=lambda _, pair, address, *rest: daemon.ClientSocket(pair, address, wakes=True)
+            ),
+            JoinSocket=SimpleNamespace(
+                open=lambda _, pair, address, *rest: daemon.ClientSocket(pair, address, wakes=False)
+            ),
+        ),
+        mock.patch.multiple(
+            product,
+            Poller=daemon.Poller,
+            Wakeup=daemon.Wakeup,
+            WorkerThread=daemon.Worker,
+            LogWriter=daemon.Writer,
+            GarbageCollector=_Inert,
+            HeapTrimmer=_Inert,
+            ResourceUsage=partial(SimpleNamespace, metrics=dict),
+            Budget=lambda **timing: Budget(),
+            Raft=lambda settings, rng: Raft(settings, random.Random(os.urandom(16))),
+            clock=loop.time,
+            _TICK_S=TICK_S,
+            _MAX_SLEEP=TICK_S,
+        ),
+        mock.patch.multiple(
+            host_address,
+            _addresses_by_interface=lambda: {"eth0": [_own_ip()]},
+            _default_interfaces=lambda: ["eth0"],
+            find_host_address=_own_ip,
+        ),
+        mock.patch.multiple(time, sleep=sleep, perf_counter=loop.time),
+        mock.patch.object(Connection, "to_server", to_server),
+        mock.patch.object(connect, "Client", partial(BlockingClient, loop)),
+        mock.patch.object(zmq, "curve_keypair", _key_pair),
+        mock.patch.object(zmq.Context, "socket", side_effect=AssertionError("the product opens a real socket")),
+    )
+    with contextlib.ExitStack() as stack:
+        for patch in patches:
+            stack.enter_context(patch)
+        yield
