@@ -312,6 +312,27 @@ class MovedServer:
 
 
 @table
+class InitialToken:
+    """[[initial_acl.tokens]]: a token that a new cluster has from the start."""
+
+    name: str = setting("the name of the token's policy, and the token's description", form=NAME)
+    token_file: Path = setting("file with the token's secret")
+    rules_file: Path = setting("file with the policy's rules, in HCL or JSON")
+
+
+@table
+class InitialAclSettings:
+    """[initial_acl]: access control of a new cluster. The files are read only for a bootstrap."""
+
+    management_token_file: Path = setting("file with the secret of the first management token, such as a UUID")
+    default_policy: str = setting("what applies where no rule does", default="deny", choices=("deny", "allow"))
+    tokens: tuple[InitialToken, ...] = setting("further tokens, each with a policy of its own", default=())
+
+    def conflicts(self) -> Iterator[tuple[str, str]]:
+        yield from _repeated("tokens", "name", (token.name for token in self.tokens))
+
+
+@table
 class ServerSettings(JoinPortSettings):
     """The whole configuration file of a server."""
 
@@ -358,6 +379,11 @@ class ServerSettings(JoinPortSettings):
         "bootstrap the cluster of [[servers]] at the first start, instead of by `coordctl operator raft bootstrap`",
         default=False,
     )
+    auto_bootstrap: bool = setting(
+        "let the servers in `expect` bootstrap a cluster whenever all their data directories are empty; if false, they"
+        " wait for `coordctl operator raft bootstrap`",
+        default=True,
+    )
     bootstrap_wait_ms: int = setting(
         "how long a server that bootstraps a cluster by itself first waits to hear from an existing one; 0 only if it is"
         " certain to be alone",
@@ -384,6 +410,11 @@ class ServerSettings(JoinPortSettings):
     clients: ClientSettings = setting("timeouts for clients and nodes", default=ClientSettings())
     limits: LimitSettings = setting("limits", default=LimitSettings())
     audit: AuditSettings = setting("the audit log", default=AuditSettings())
+    initial_acl: InitialAclSettings | None = setting(
+        "access control from a new cluster's first entry; the same on all initial servers; no effect on a cluster that"
+        " exists",
+        default=None,
+    )
     servers: tuple[ServerEntry, ...] = setting(
         "the servers that bootstrap the cluster, including this one; the list must be identical on each; a server "
         "that joins a running cluster has [join] in place of it",
@@ -411,9 +442,14 @@ class ServerSettings(JoinPortSettings):
             object.__setattr__(self, "key_file", self.data_dir / "server.key")
 
     @property
+    def bootstraps_by_itself(self) -> bool:
+        """Return whether this server begins a bootstrap without an operator's request."""
+        return self.bootstrap or (self.auto_bootstrap and self.name in self.expected_names)
+
+    @property
     def bootstraps_alone(self) -> bool:
         """Return whether an empty data directory makes this server bootstrap a cluster by itself."""
-        return self.expected_names == (self.name,) or (self.bootstrap and len(self.servers) == 1)
+        return self.bootstraps_by_itself and len(self.expected_names) + len(self.servers) == 1
 
     @property
     def log_names(self) -> dict[str, str]:
@@ -448,6 +484,8 @@ class ServerSettings(JoinPortSettings):
             yield "join", "can't be combined with [[servers]]: a server either bootstraps a cluster or joins one"
         if self.join is not None and self.bootstrap:
             yield "bootstrap", "= True: must be false with [join]: a server either bootstraps a cluster or joins one"
+        if self.bootstrap and not self.auto_bootstrap:
+            yield "bootstrap", "= True: can't be combined with auto_bootstrap = false: remove one of them"
         if self.admit and not self.has_secret:
             yield "admit", "= True: needs secret_file: only servers that share a secret can be admitted"
         if self.join is None and not self.servers:

@@ -9,8 +9,9 @@ import pytest
 
 from coordd import server
 from coordd.errors import ConfigError
-from coordd.server.settings import RaftSettings, ServerSettings
+from coordd.server.settings import InitialAclSettings, InitialToken, RaftSettings, ServerSettings
 from coordd.settings.config import build, describe, load
+from coordd.settings.environment import SERVER, load_settings
 from tests.unit.settings.examples import EXAMPLE, check_strict, tables
 
 
@@ -27,7 +28,20 @@ def test_example_loads() -> None:
 
 @pytest.mark.parametrize("table", tables(ServerSettings))
 def test_unknown_keys_are_refused_in_every_table(table: str) -> None:
-    check_strict(example(), ServerSettings, table)
+    check_strict(example() | {"initial_acl": {"management_token_file": "token"}}, ServerSettings, table)
+
+
+def test_initial_acl_can_be_set_by_variables() -> None:
+    environ = {
+        "COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE": "/run/m",
+        "COORDD_INITIAL_ACL_DEFAULT_POLICY": "allow",
+        "COORDD_INITIAL_ACL_TOKENS": "name=a token_file=/a rules_file=/a.hcl, name=b token_file=/b rules_file=/b.hcl",
+        "COORDD_AUTO_BOOTSTRAP": "false",
+    }
+    settings = load_settings(ServerSettings, EXAMPLE, SERVER, environ)
+    tokens = tuple(InitialToken(name=n, token_file=Path("/", n), rules_file=Path("/", f"{n}.hcl")) for n in "ab")
+    expected = InitialAclSettings(management_token_file=Path("/run/m"), default_policy="allow", tokens=tokens)
+    assert (settings.initial_acl, settings.auto_bootstrap) == (expected, False)
 
 
 def test_every_setting_is_used() -> None:
@@ -56,6 +70,15 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
         ({"client_address": "10.0.0.1:8310"}, "client_address = '10.0.0.1:8310': must differ from raft_address"),
         ({"name": "beta"}, "servers has no entry for this server, whose name is 'beta'; it has alpha"),
         ({"servers.0.raft_address": "10.0.0.9:1"}, "servers[0].raft_address = '10.0.0.9:1': must be what this server"),
+        ({"bootstrap": True, "auto_bootstrap": False}, "bootstrap = True: can't be combined with auto_bootstrap"),
+        ({"initial_acl.default_policy": "deny"}, "initial_acl.management_token_file is missing"),
+        (
+            {
+                "initial_acl.management_token_file": "token",
+                "initial_acl.tokens": [{"name": "a", "token_file": "t", "rules_file": "r"}] * 2,
+            },
+            "initial_acl.tokens[1].name = 'a': must differ from that of tokens[0]",
+        ),
         ({"servers": []}, "servers is missing: list the servers"),
         ({"join": {"address": "10.0.0.2:8310", "public_key": "x" * 40}}, "join can't be combined with [[servers]]"),
         (
