@@ -14,6 +14,9 @@ Term: TypeAlias = int
 End: TypeAlias = tuple[Term, Index]
 """Term and index of the last entry of a log. The greater one is more up to date (thesis 3.6.1)."""
 
+BOOTSTRAP_TERM: Term = 1
+"""The term of the entries on which the initial servers have agreed. It never has a leader."""
+
 ServerId = NewType("ServerId", str)
 """Server identity, `name#incarnation`. A server whose disk is wiped gets a new one (rule 75)."""
 

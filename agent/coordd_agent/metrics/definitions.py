@@ -90,6 +90,7 @@ _CONSENSUS = (
     _gauge(
         "clock_ahead_seconds", "seconds", "How far the wall clock is ahead of the other servers'; 0 if it is close."
     ),
+    _gauge("foreign_clusters", "", "Other clusters of the same name that the server has heard of in the last minute."),
     _gauge("feature_level", "", "Active feature level of the cluster."),
     _gauge("feature_level_supported", "", "Highest feature level that the server's version supports."),
     _gauge("upgrade_held", "boolean", "Whether the server keeps the feature level from rising."),

@@ -14,7 +14,7 @@ directories.
 """
 
 import shutil
-import uuid
+import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,15 +31,18 @@ from coordd.processes.file_access import exists, is_directory, is_file
 from coordd.raft.quorum import has_quorum, voter_sets_of
 from coordd.server.groups.settings import DIRECTORY, GroupSettings
 from coordd.server.members.bootstrap_advice import add_peer
+from coordd.server.peers.foreign_clusters import new_cluster_id
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
+from coordd.settings.formats import JOIN_PORT, split_seed
 from coordd.state.machine import examine as examine_state
+from coordd.storage.bootstrap import read_bootstrap
 from coordd.storage.examine import HIGH_WATER, examine
 from coordd.storage.files import DIRECTORY_MODE, DirectoryLock, as_owner, sync_directory, sync_path
 from coordd.storage.identity import new_identity, read_identity, write_identity
 from coordd.storage.journal import JOURNAL
 from coordd.storage.log_store import LogStore
-from coordd.types import Configuration, HardState, Index, LogSlice, LogWrite, Member, Term, server_name
+from coordd.types import BOOTSTRAP_TERM, Configuration, HardState, Index, LogSlice, LogWrite, Member, Term, server_name
 
 BACKUP_DIRECTORY = "before-recovery"
 """Subdirectory of the data directory for a copy of the old files. Later copies get a number."""
@@ -86,6 +89,9 @@ class DirectoryContent(msgspec.Struct, frozen=True):
     damage: str
     """What is wrong with the log or the state; "" if both are complete."""
     joining: Joining = "key"
+    seeds: tuple[str, ...] = ()
+    """The server's setting `join`, if it has a secret."""
+    join_port: int = JOIN_PORT
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -111,7 +117,8 @@ def inspect_server(config: Path) -> DirectoryContent:
     with as_owner(directory):
         lock = DirectoryLock(directory)
         try:
-            return _inspect(directory, settings.name, _joining(settings))
+            port = int(settings.join_listen_address.rpartition(":")[2] or JOIN_PORT)
+            return _inspect(directory, settings.name, _joining(settings), settings.seeds, port)
         finally:
             lock.undo()
 
@@ -124,7 +131,7 @@ def _joining(settings: ServerSettings) -> Joining:
     return "new key" if settings.key_file.is_relative_to(settings.data_dir) else "key"
 
 
-def _inspect(directory: Path, name: str, joining: Joining) -> DirectoryContent:
+def _inspect(directory: Path, name: str, joining: Joining, seeds: tuple[str, ...], join_port: int) -> DirectoryContent:
     identity = read_identity(directory, name)
     examined = examine(directory, identity is not None, _TAIL_BYTES)
     if identity is None or examined is None or examined[1].recovered.newest_configuration is None:
@@ -139,6 +146,8 @@ def _inspect(directory: Path, name: str, joining: Joining) -> DirectoryContent:
     if member is None:
         raise ConflictError(f"{name} was removed from its cluster before: choose among the others")
     damage = "its log lacks entries that it had acknowledged" if recovered.forgot else ""
+    if recovered.last_term == BOOTSTRAP_TERM and read_bootstrap(directory, identity.server).configuration is None:
+        damage = "it may lack some of the cluster's first entries, which enable access control"
     if recovered.base.state_file:
         try:
             examine_state(str(directory / recovered.base.state_file))
@@ -146,7 +155,7 @@ def _inspect(directory: Path, name: str, joining: Joining) -> DirectoryContent:
             damage = str(error)
     end = Survivor(recovered.last_term, recovered.tail.last, name)
     written, commit = _last_write(recovered.tail), recovered.hard_state.commit
-    return DirectoryContent(directory, member, configuration, end, commit, written, damage, joining)
+    return DirectoryContent(directory, member, configuration, end, commit, written, damage, joining, seeds, join_port)
 
 
 def _last_write(tail: LogSlice) -> str:
@@ -179,18 +188,33 @@ def plan(content: DirectoryContent, survivors: Sequence[Survivor]) -> Plan:
     chosen = max(survivors)
     lost = tuple(sorted(set(members) - set(names)))
     steps = [
-        (name, "stop the server permanently, if it runs anywhere, and move its data directory away")
+        (name, "stop the server permanently, if it runs anywhere, move its data directory away, and keep it")
         for name in sorted(lost)
     ]
     steps.append((chosen.name, shell_command("coordctl operator recover {} --write", list(survivors))))
     steps.append((chosen.name, "start the server: it leads a single-server cluster"))
     key = _NEW_KEY if content.joining == "new key" else ""
     for name in [*sorted(set(names) - {chosen.name}), *lost]:
-        preparation = "" if name in lost else "stop the server, move its data directory away, and "
+        preparation = "" if name in lost else "stop the server, move its data directory away, and keep it; "
+        preparation += _settings_step(content, members[chosen.name])
         steps.append((name, f"{preparation}start the server with an empty data directory{key}"))
         if adding := _adding_step(members[name], content.joining):
             steps.append((chosen.name, adding))
     return Plan(chosen.name, lost, _may_be_lost(content, chosen), tuple(steps))
+
+
+def _settings_step(content: DirectoryContent, first: Member) -> str:
+    """Return which settings make an emptied server join `first`, and keep it from bootstrapping. The
+    other hosts' files may differ from this one, so the step is never left out."""
+    if content.joining == "group":
+        return ""
+    if content.joining != "secret":
+        table = f'join = {{ address = "{first.client_address}", public_key = "{first.public_key}" }}'
+        return f"in its settings, replace bootstrap, [[servers]] and [join] with `{table}`, then "
+    unlisted = f"{first.name}={first.raft_address.rpartition(':')[0]}:{content.join_port}"
+    is_listed = any(split_seed(seed)[0] == first.name for seed in content.seeds)
+    seeds = ", ".join(f'"{seed}"' for seed in (content.seeds if is_listed else (*content.seeds, unlisted)))
+    return f"in its settings, set `expect = 0` and `join = [{seeds}]`, then "
 
 
 def _adding_step(member: Member, joining: Joining) -> str:
@@ -236,10 +260,10 @@ def _force_new_cluster(content: DirectoryContent) -> Path:
     directory, name = content.directory, content.member.name
     lock = DirectoryLock(directory)
     try:
-        if _inspect(directory, name, content.joining) != content:
+        if _inspect(directory, name, content.joining, content.seeds, content.join_port) != content:
             raise ConflictError(f"{directory} has changed since it was inspected: start again")
         backup = _copy(directory)
-        identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=uuid.uuid4().hex)
+        identity = msgspec.structs.replace(new_identity(name), boot=1, cluster_id=new_cluster_id(time.time()))
         write_identity(directory, identity)
     finally:
         lock.release()

@@ -99,6 +99,9 @@ TOKEN_RULES = Limit(
     "rules",
     note="The rules of a policy with key ranges count twice.",
 )
+# The commands travel in one message on the join port.
+INITIAL_ACL = Limit("the access control of a new cluster", 32 * KIB, note="The tokens and rules of `[initial_acl]`.")
+INITIAL_SECRET = Limit("the secret of a token in `[initial_acl]`", 256, CHARACTERS)
 AUTH_METHOD_CONFIG = Limit("the configuration of an auth method", 64 * KIB, CHARACTERS)
 
 TRANSACTION_RULES = Limit(

@@ -4,18 +4,33 @@
     s2, s3 -> s1:   Promise(ballot 1)    promised; here is my membership data
     s1 -> s2, s3:   Commit(ballot 1)     the cluster has this configuration
 
-Any message may be lost.
+Any message may be lost. Older servers ignore the fields that have defaults, and don't send them.
 """
 
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
+from coordd.messages.levels import FIRST
 from coordd.types import Configuration, Member, ServerId
 
 Ballot: TypeAlias = tuple[int, ServerId]
 """The number of a bootstrap attempt, and its proposer. The higher ballot wins."""
 NO_BALLOT: Ballot = (0, ServerId(""))
+
+Initiator: TypeAlias = Literal["settings", "operator", "force"]
+"""What has started a bootstrap: a server's settings, an operator, or an operator with `--force`."""
+AclDigests: TypeAlias = tuple[tuple[str, str], ...]
+"""The name and a digest of each setting in `[initial_acl]`, or () without that table."""
+
+
+class Terms(msgspec.Struct, frozen=True, array_like=True):
+    """The conditions under which a server takes part in a bootstrap."""
+
+    level: int = FIRST
+    """The highest feature level at which the cluster may start."""
+    acl: AclDigests = ()
+    """Must be the same on all initial servers."""
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
@@ -25,13 +40,23 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag="fa"):
     cluster_name: str
     names: tuple[str, ...]
     """Sorted names of the initial members."""
+    acl: AclDigests = ()
+    initiator: Initiator = "settings"
 
 
 class BootstrapRequested(msgspec.Struct, frozen=True, array_like=True, tag="fw"):
-    """Tells the proposer that the sender was asked to bootstrap. The proposer replies only if it
-    can't proceed."""
+    """Tells the proposer that the sender was asked to bootstrap. Unless an operator has asked, the
+    proposer replies only if it can't proceed."""
 
     sender: ServerId
+    initiator: Initiator = "settings"
+
+
+class Pending(msgspec.Struct, frozen=True, array_like=True, tag="fp"):
+    """Reply to an operator's `BootstrapRequested`: these servers have not promised yet."""
+
+    sender: ServerId
+    missing: tuple[str, ...]
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
@@ -40,6 +65,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag="ff"):
     ballot: Ballot
     member: Member
     """The sender, as it should appear in the configuration."""
+    terms: Terms = Terms()
 
 
 class AlreadyMember(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
@@ -50,6 +76,8 @@ class AlreadyMember(msgspec.Struct, frozen=True, array_like=True, tag="fb"):
     cluster_id: str
     configuration: Configuration | None
     """That cluster's initial configuration, if the sender took part in its bootstrap."""
+    entries: tuple[bytes, ...] = ()
+    """As in `Commit`."""
 
 
 class BallotRejected(msgspec.Struct, frozen=True, array_like=True, tag="fo"):
@@ -71,6 +99,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, tag="fd"):
 
     ballot: Ballot
     configuration: Configuration
+    entries: tuple[bytes, ...] = ()
+    """The log entries after the configuration, which set the feature level and access control."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="fh"):
@@ -93,7 +123,7 @@ class JoinRejected(msgspec.Struct, frozen=True, array_like=True, tag="fu"):
     reason: str
 
 
-BootstrapReply: TypeAlias = Promise | AlreadyMember | BallotRejected | Refused
+BootstrapReply: TypeAlias = Promise | AlreadyMember | BallotRejected | Refused | Pending
 BootstrapMessage: TypeAlias = Prepare | Commit | BootstrapRequested
 
 

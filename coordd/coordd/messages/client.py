@@ -159,7 +159,10 @@ class InfoRequest(Wire, frozen=True, tag="if"):
 
 class BootstrapRequest(Wire, frozen=True, tag="ob"):
     """Bootstrap the cluster from this server's configuration file. If a cluster already exists,
-    this needs operator:write."""
+    this needs operator:write, and before that the management token of `[initial_acl]`, if it is set."""
+
+    force: bool = False
+    """Bootstrap even if the servers have heard of a cluster with the same name."""
 
 
 class AddServerRequest(Wire, frozen=True, tag="oa"):

@@ -19,8 +19,8 @@ NOT_A_CLIENT_PORT = "this is a join port: send requests to a client port"
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True, tag="an"):
-    """A member's notice that its cluster exists, to a server that may have lost its disk. It has no
-    reply, and earlier versions ignore it."""
+    """A member's notice that its cluster exists, to a server that may have lost its disk. Only a
+    member of another cluster replies, with its server list."""
 
     servers: Servers
     join_address: str

@@ -204,6 +204,8 @@ class Bootstrapped(msgspec.Struct, frozen=True):
     configuration: Configuration
     campaigns: bool = True
     """Whether this server campaigns at once, instead of after an election timeout."""
+    entries: tuple[bytes, ...] = ()
+    """The commands that follow the configuration in the log, the same on all these servers."""
 
 
 class Restarted(msgspec.Struct, frozen=True):

@@ -177,7 +177,7 @@ def _with_members(configuration: Configuration, members: list[Member]) -> Config
 
 
 def bootstrap(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal:
-    """Append the initial configuration as entry 1, term 1. Runs on every bootstrapping server.
+    """Append the initial configuration and commands in term 1. Runs on every bootstrapping server.
 
     An empty server gets a configuration only here or from a leader (rule 77). It may already have
     seen that leader's term.
@@ -185,7 +185,7 @@ def bootstrap(r: Replica, event: Bootstrapped, now: float) -> Accepted | Refusal
     if r.log.last or r.vote is not None or r.resyncing or r.installing:
         return Refusal.HAS_LOG
     r.term = max(r.term, 1)
-    first = r.log.append(1, [encode_configuration(event.configuration)])
+    first = r.log.append(1, [encode_configuration(event.configuration), *event.entries])
     r.push_configuration(first, event.configuration)
     if event.campaigns:
         r.election_due = now

@@ -158,6 +158,11 @@ class Resolver:
             self._changes += 1
         self._look_up_again(address, name, self._backoff(name))
 
+    def refresh(self, address: str) -> None:
+        """Resolve a name again without the backoff of `failed`, at most twice a second."""
+        if not is_numeric(address) and (name := self._name(address)) is not None:
+            self._look_up_again(address, name, _MIN_BACKOFF / 2)
+
     def error(self, address: str) -> str:
         """Return why the last completed lookup failed, or ""."""
         if is_numeric(address):

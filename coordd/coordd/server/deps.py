@@ -11,6 +11,7 @@ from coordd.processes.log_output import Log
 from coordd.raft.core import Raft
 from coordd.raft.output import LogEvent
 from coordd.resolver.hosts import Resolver
+from coordd.server.peers.foreign_clusters import ForeignClusters
 from coordd.server.peers.links import PeerLinks
 from coordd.server.peers.roster import Roster
 from coordd.server.rpc.answer_cache import AnswerCache
@@ -28,7 +29,7 @@ from coordd.storage.reserve import Reserve
 from coordd.storage.snapshot_store import SnapshotStore
 from coordd.transport.clients import ClientSocket
 from coordd.transport.pipe import Pipe
-from coordd.types import ServerId, Term
+from coordd.types import Index, ServerId, Term
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +65,7 @@ class Deps:
     """Called with a pollable object to register it with the loop, and again before it is closed."""
     answer_cache: AnswerCache = field(default_factory=AnswerCache)
     """Shared with `replies`, which sends the cached encodings."""
+    foreign_clusters: ForeignClusters = field(default_factory=ForeignClusters)
     delegated_acl: DelegatedAcl | None = None
     """In a Raft group, the token permissions obtained from the root cluster."""
     on_event: Callable[[LogEvent], None] = lambda fact: None
@@ -86,6 +88,10 @@ class Deps:
     def is_group(self) -> bool:
         """Return whether this server belongs to a Raft group, and not to the root cluster."""
         return self.delegated_acl is not None
+
+    def describe_foreign_clusters(self, applied: Index) -> dict[str, str]:
+        """Return a comparison with each other cluster of the same name, by its id."""
+        return self.foreign_clusters.reports(self.settings.cluster_name, self.links.cluster_id, applied, self.wall())
 
     def report(self, event: str, text: str) -> None:
         log_event(self.log, event, detail=text)

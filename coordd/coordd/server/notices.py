@@ -1,5 +1,6 @@
 """Log notices for the operator: how this server can join a cluster, which peers are unreachable
-while there is no leader, which host names don't resolve, and that ACLs are disabled."""
+while there is no leader, which host names don't resolve, that another cluster has the same name, and
+that ACLs are disabled."""
 
 from coordd.processes.log_output import Log
 from coordd.server.consensus.node import Node
@@ -16,6 +17,7 @@ _ANSWER_S = 3.0
 _LEADERLESS_S = 5.0
 """How long this server may lack a leader before it is logged. Most elections take less."""
 _AGAIN_S = 60.0
+_FOREIGN_AGAIN_S = 600.0
 _NAME_CHECK_S = 10.0
 """Interval between checks of the servers' host names."""
 
@@ -40,6 +42,7 @@ class Notices:
         self._node = node
         self._overview = overview
         self._bootstrap = bootstrap
+        self._deps = deps
         self._links = deps.links
         self._log = deps.log
         self._has_tokens = not deps.is_group
@@ -52,6 +55,7 @@ class Notices:
         """Whether access control was on when it was last checked."""
         self._lost_names: list[str] = []
         self._check_names_at = 0.0
+        self._foreign_logged_at: dict[str, float] = {}
 
     def run_once(self, now: float) -> None:
         if self._has_tokens and self._node.machine.acl_enabled != self._access_on:
@@ -59,6 +63,8 @@ class Notices:
         if now >= self._check_names_at:
             self._check_names_at = now + _NAME_CHECK_S
             self._warn_unresolved_names()
+        if self._deps.foreign_clusters:
+            self._report_foreign_clusters(now)
         configuration = self._node.configuration
         if configuration is not None and not misses_leader(self._node.raft.replica, now):
             self._since = None
@@ -75,7 +81,7 @@ class Notices:
         """Warn if ACLs are disabled. Waits until the state has caught up, because a new server's
         state is empty."""
         replica = self._node.raft.replica
-        if replica.leader is None or self._node.machine.applied < max(1, replica.log.commit):
+        if replica.leader is None or not self._node.is_initialized or self._node.machine.applied < replica.log.commit:
             return
         self._access_on = self._node.machine.acl_enabled
         if not self._access_on:
@@ -83,6 +89,17 @@ class Notices:
                 "access control is off: everything is allowed until `coordctl acl bootstrap`, or, if it was on before, "
                 "`coordctl acl default deny`"
             )
+
+    def _report_foreign_clusters(self, now: float) -> None:
+        self._deps.foreign_clusters.expire(now)
+        reports = self._deps.describe_foreign_clusters(self._node.machine.applied)
+        self._deps.server_metrics.foreign_clusters = len(reports)
+        self._foreign_logged_at = {
+            key: at for key, at in self._foreign_logged_at.items() if key in reports and now - at < _FOREIGN_AGAIN_S
+        }
+        for cluster_id in sorted(reports.keys() - self._foreign_logged_at.keys()):
+            self._foreign_logged_at[cluster_id] = now
+            self._log.error(reports[cluster_id])
 
     def _warn_unresolved_names(self) -> None:
         before, self._lost_names = self._lost_names, self._overview.lost_names()
@@ -93,7 +110,7 @@ class Notices:
     def _log_next_step(self, waited: float) -> None:
         """Log the operator's next step whenever it changes."""
         has_advice = self._bootstrap.knows_cluster or self._bootstrap.refusal
-        if not has_advice and (self._bootstrap.is_requested or waited < _ANSWER_S):
+        if not has_advice and (self._deps.settings.bootstrap or waited < _ANSWER_S):
             return
         if (text := self._bootstrap.next_step()) != self._next_step:
             self._next_step = text

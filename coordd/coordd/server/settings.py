@@ -385,8 +385,8 @@ class ServerSettings(JoinPortSettings):
         default=True,
     )
     bootstrap_wait_ms: int = setting(
-        "how long a server that bootstraps a cluster by itself first waits to hear from an existing one; 0 only if it is"
-        " certain to be alone",
+        "how long after its start a server with `expect`, or the only one in [[servers]], waits to hear from an existing"
+        " cluster before it bootstraps; 0 only if there is certain to be none",
         default=3000,
         unit="ms",
         minimum=0,
@@ -442,6 +442,11 @@ class ServerSettings(JoinPortSettings):
             object.__setattr__(self, "key_file", self.data_dir / "server.key")
 
     @property
+    def initial_names(self) -> tuple[str, ...]:
+        """Return the names of the servers that bootstrap the cluster."""
+        return (*self.expected_names, *(entry.name for entry in self.servers))
+
+    @property
     def bootstraps_by_itself(self) -> bool:
         """Return whether this server begins a bootstrap without an operator's request."""
         return self.bootstrap or (self.auto_bootstrap and self.name in self.expected_names)
@@ -449,7 +454,7 @@ class ServerSettings(JoinPortSettings):
     @property
     def bootstraps_alone(self) -> bool:
         """Return whether an empty data directory makes this server bootstrap a cluster by itself."""
-        return self.bootstraps_by_itself and len(self.expected_names) + len(self.servers) == 1
+        return self.bootstraps_by_itself and len(self.initial_names) == 1
 
     @property
     def log_names(self) -> dict[str, str]:

@@ -29,12 +29,26 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
     """The initial configuration. Once it is set, the server acts on it and accepts no other."""
     told: Ballot = NO_BALLOT
     """The ballot under which that configuration may be sent to other servers."""
+    entries: tuple[bytes, ...] = ()
+    """The log entries that follow that configuration."""
+    heard_of: str = ""
+    """The id of a cluster with this server's cluster name, which does not include this server."""
+
+
+class _Ballots(msgspec.Struct, frozen=True):
+    """The part of a record that all versions know."""
+
+    promised: Ballot = NO_BALLOT
+    configuration: Configuration | None = None
+    told: Ballot = NO_BALLOT
 
 
 class _File(msgspec.Struct, frozen=True):
     server: ServerId
-    record: BootstrapRecord
+    record: _Ballots
     checksum: str
+    entries: tuple[bytes, ...] = ()
+    heard_of: str = ""
 
 
 def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
@@ -47,18 +61,23 @@ def read_bootstrap(directory: Path, server: ServerId) -> BootstrapRecord:
         content = path.read_bytes()
     try:
         file = msgspec.json.decode(content, type=_File)
-        if file.checksum != _checksum(file.server, file.record):
+        if file.checksum != _checksum(file.server, file.record, file.entries):
             raise msgspec.ValidationError("checksum mismatch")
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedError(f"{path} is damaged ({error}): let this server start with an empty directory") from error
-    return file.record if file.server == server else BootstrapRecord()
+    ballots = file.record
+    record = BootstrapRecord(ballots.promised, ballots.configuration, ballots.told, file.entries, file.heard_of)
+    return record if file.server == server else BootstrapRecord()
 
 
 def write_bootstrap(directory: Path, server: ServerId, record: BootstrapRecord) -> None:
     """Replace the file durably. Raises: DiskFullError, StorageError. The old file then stays."""
-    file = _File(server, record, _checksum(server, record))
+    ballots = _Ballots(record.promised, record.configuration, record.told)
+    file = _File(server, ballots, _checksum(server, ballots, record.entries), record.entries, record.heard_of)
     write_durably(directory / _FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 
 
-def _checksum(server: ServerId, record: BootstrapRecord) -> str:
-    return f"{crc32c(msgspec.json.encode((server, record))):08x}"
+def _checksum(server: ServerId, ballots: _Ballots, entries: tuple[bytes, ...]) -> str:
+    """Return a checksum that older versions accept unless there are entries, without which they must
+    not initialize a log."""
+    return f"{crc32c(msgspec.json.encode((server, ballots, *entries))):08x}"

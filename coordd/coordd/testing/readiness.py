@@ -1,8 +1,8 @@
 """Decides from their metrics whether new servers and agents are ready for a test.
 
 A program logs that it is ready once it listens. That is too early for a test: a new cluster has no
-leader yet, then it applies the rules of feature level 1 for a moment, and a new agent registers its
-node in several writes.
+leader yet, its followers have not applied its first entries, and a new agent registers its node in
+several writes.
 """
 
 from collections.abc import Mapping, Sequence

@@ -5,7 +5,7 @@ from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 
 
-def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], ClusterSecret]:
+def share_secret(cluster: ServerCluster, expect: int = 3, **settings: object) -> tuple[list[str], ClusterSecret]:
     """Give all servers the same settings apart from their addresses, and return the `join` list and the secret."""
     ports = own_ports(len(cluster.servers))
     names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
@@ -13,7 +13,7 @@ def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], Cl
     secret.write_text(text)
     for server, port in zip(cluster.servers, ports, strict=True):
         own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}
-        server.configure("test", own | cluster.settings)
+        server.configure("test", own | {"bootstrap_wait_ms": 0} | cluster.settings | settings)
     return names, ClusterSecret(text)
 
 

@@ -115,9 +115,17 @@ def history(
 
 @raft.command("bootstrap")
 @command
-def bootstrap(call: Call) -> None:
-    """Bootstrap the cluster, once, from the servers listed in the contacted server's configuration file."""
-    reply = call.link.request(BootstrapRequest(), Ok)
+def bootstrap(
+    call: Call,
+    force: Annotated[
+        bool, typer.Option("--force", help="Bootstrap even if the servers have heard of a cluster with their name.")
+    ] = False,
+) -> None:
+    """Bootstrap a new cluster, once, from the servers listed in the contacted server's configuration file.
+
+    Name any one of them in COORD_SERVERS. With [initial_acl], the command needs its management token.
+    """
+    reply = call.link.request(BootstrapRequest(force), Ok)
     call.render.done("the cluster is bootstrapped", index=reply.index)
 
 

@@ -1,13 +1,12 @@
 """Transports the messages of the bootstrap protocol.
 
-Servers that know each other's keys from `[[servers]]` use the Raft port, once an operator has run
-the bootstrap command on one of them. Servers that share a secret use the join port, and start
-automatically.
+Servers that know each other's keys from `[[servers]]` use the Raft port, and servers that share a
+secret use the join port. An operator's request starts the protocol, or else the settings do.
 
-A sole bootstrap server (`expect = 1`) with an empty disk may have lost the data of a cluster that
-has since grown, and its settings may name no other member. So it first waits for
-`bootstrap_wait_ms`. It never bootstraps once a member has announced itself on the join port, or,
-without a secret, once an unknown server has tried to connect to the Raft port.
+A server with an empty disk may have lost the data of a cluster that its settings don't lead to. So
+members announce their cluster to absent servers, and an initial server first listens for
+`bootstrap_wait_ms`. Without a secret there are no announcements: a sole server then takes an unknown
+key on its Raft port as evidence of a cluster.
 """
 
 import math
@@ -16,7 +15,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from coordd.errors import ConflictError, DamagedError
-from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, BootstrapRequested, JoinRequest
+from coordd.messages import levels
+from coordd.messages.bootstrap import BootstrapEnvelope, BootstrapMessage, JoinRequest
+from coordd.messages.client import Servers, ServerState
 from coordd.raft.events import Bootstrapped
 from coordd.raft.output import Accepted
 from coordd.server.assembly import Parts
@@ -25,19 +26,24 @@ from coordd.server.bootstrap.participant import BootstrapParticipant, Outgoing
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.members.bootstrap_advice import CONTACTED_BY_PEERS
+from coordd.server.members.initial_acl import read_initial_acl
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
+from coordd.server.peers.foreign_clusters import new_cluster_id
+from coordd.settings.formats import split_seed
 from coordd.settings.host_address import advertise_address
 from coordd.storage.bootstrap import BootstrapRecord, read_bootstrap, write_bootstrap
 from coordd.storage.recovery import Recovered
 from coordd.transport.security import KeyPair
-from coordd.types import Configuration, Member, ServerId, server_name
+from coordd.types import BOOTSTRAP_TERM, Configuration, Member, ServerId, server_name
 
 _RESEND_S = 0.5
+_MAX_FORMER = 8
+"""To how many former members the cluster is announced."""
 
 
 def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> BootstrapRecord:
     """Return this server's bootstrap record. Once the log has a configuration, the file may be
-    missing or corrupt, since the first log entry is equivalent. Raises: DamagedError,
+    missing or corrupt, since the first log entries are equivalent. Raises: DamagedError,
     StorageError."""
     try:
         record = read_bootstrap(directory, me)
@@ -45,13 +51,20 @@ def bootstrap_record(directory: Path, me: ServerId, recovered: Recovered) -> Boo
         if recovered.newest_configuration is None:
             raise
         record = BootstrapRecord()
-    if record == BootstrapRecord() and recovered.configurations:
+    if replace(record, heard_of="") == BootstrapRecord() and recovered.configurations:
         index, configuration = recovered.configurations[0]
         # After `coordctl operator recover` the log begins with the configuration of an earlier
         # cluster.
         if index == 1 and configuration.cluster_id == recovered.configurations[-1][1].cluster_id:
-            return BootstrapRecord(configuration=configuration)
+            tail = recovered.tail
+            entries = enumerate(zip(tail.terms(), tail.entries, strict=True), tail.first)
+            initial = tuple(entry for at, (term, entry) in entries if at > 1 and term == BOOTSTRAP_TERM)
+            return BootstrapRecord(configuration=configuration, entries=initial if tail.first <= 2 else ())
     return record
+
+
+def _host(address: str) -> str:
+    return address.rpartition(":")[0]
 
 
 class BootstrapDriver:
@@ -83,18 +96,29 @@ class BootstrapDriver:
         self._participant = BootstrapParticipant(
             me=me,
             cluster_name=settings.cluster_name,
-            names=[*settings.expected_names, *(entry.name for entry in settings.servers)],
+            names=settings.initial_names,
             record=bootstrap_record(settings.data_dir, me.id, recovered),
             write=lambda record: write_bootstrap(settings.data_dir, me.id, record),
             cluster_id=self._cluster_id,
+            draw_id=lambda: new_cluster_id(deps.wall()),
+            level=levels.FIRST if deps.is_group else levels.SUPPORTED,  # a group follows its root cluster's level
+            read_acl=lambda: read_initial_acl(settings.initial_acl),
+            needs_operator=not settings.auto_bootstrap,
         )
-        self._participant.wanted = me.name in settings.expected_names
+        self._participant.wanted = settings.bootstraps_by_itself
         # A Raft group's parent knows whether the group exists.
         is_root = not deps.is_group
-        self._wait_seconds = settings.bootstrap_wait_ms / 1000 if settings.bootstraps_alone and is_root else 0.0
+        listens = is_root and (settings.bootstraps_alone or me.name in settings.expected_names)
+        self._wait_seconds = settings.bootstrap_wait_ms / 1000 if listens else 0.0
         self._wait_until = math.inf
         self._participant.paused = self._wait_seconds > 0
-        state.awaited = lambda: self._participant.missing
+        self._former: dict[str, str] = {}
+        """The hosts of this cluster's present and former members by name, the oldest first."""
+        self._logged_obstacles = ""
+        state.awaited, state.obstacles = lambda: self._participant.missing, self._participant.obstacles.values
+        state.heard_of = self._participant.heard_of
+        if is_root:
+            discovery.on_cluster = self._hear_of
         self._join_port: JoinPort | None = None
         if listeners.meeting is not None:
             self._join_port = JoinPort(
@@ -103,7 +127,7 @@ class BootstrapDriver:
                 pair,
                 self._participant,
                 state,
-                parts.overview,
+                lambda: self._with_index(parts.overview.servers()),
                 join_request=lambda: JoinRequest(
                     me if hello.raft_address else self._as_reached(), links.cluster_id, hello.boot, hello.level
                 ),
@@ -116,6 +140,7 @@ class BootstrapDriver:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:
         StorageError, ConfigError."""
         self._now = now
+        self._pass_on_request()
         if self._wait_seconds and self._node.configuration is None:
             self._await_existing_cluster(now)
         alone = misses_leader(self._node.raft.replica, now)
@@ -134,8 +159,6 @@ class BootstrapDriver:
             self._send(self._participant.answered(server_name(envelope.sender), message))
         elif (answer := self._participant.heard(message)) is not None:
             self._links.send_to_key(key, BootstrapEnvelope(self._me.id, answer))
-            if isinstance(message, BootstrapRequested):
-                self._participant.give_up()  # the response carries the reason
         self._advance()
 
     def close(self) -> None:
@@ -143,24 +166,38 @@ class BootstrapDriver:
             self._join_port.hang_up()
 
     def _await_existing_cluster(self, now: float) -> None:
-        """Pause the bootstrap during the initial wait, and permanently if a cluster exists."""
+        """Pause the bootstrap during the initial wait, and permanently if unknown servers connect."""
         self._wait_until = min(self._wait_until, now + self._wait_seconds)
         if self._join_port is None and self._listeners.has_refused_peer:
             self._state.refusal = CONTACTED_BY_PEERS
-        has_cluster = self._state.knows_cluster or bool(self._state.refusal)
-        self._participant.paused = has_cluster or now < self._wait_until
+        self._participant.paused = bool(self._state.refusal) or now < self._wait_until
+
+    def _hear_of(self, servers: Servers) -> None:
+        """Give up bootstrapping, unless this server is in the list: then the bootstrap is its own."""
+        if all(server.id != self._me.id for server in servers.servers):
+            self._participant.hear_of(servers.cluster_id)
+            self._state.heard_of = self._participant.heard_of
+
+    def _with_index(self, servers: Servers) -> Servers:
+        """Add this server's position, which an operator needs if two clusters meet."""
+        node = self._node
+        return replace(servers, state=ServerState(node.raft.replica.term, node.machine.applied, 0, node.disk_full))
 
     def _absent(self) -> list[tuple[str, str]]:
         """Return the name and host of each server that may be about to bootstrap a second cluster:
-        disconnected members, and a sole bootstrap server that has been removed. The host is "" if
-        only `join` has it."""
+        disconnected members, former members, and the other servers in `join`. The host is "" if only
+        `join` has it."""
         members = self._node.members
         if all(member.id != self._me.id for member in members):
             return []
-        connected = {self._me.id, *self._links.connected([member.id for member in members])}
-        hosts = dict.fromkeys(self._settings.expected_names if self._settings.expect == 1 else (), "")
-        hosts |= {member.name: self._roster.addresses(member)[0].rpartition(":")[0] for member in members}
-        present = set(map(server_name, connected))
+        current = {member.name: _host(self._roster.addresses(member)[0]) for member in members}
+        logged = {
+            m.name: _host(m.raft_address) for _, old in self._node.raft.replica.configurations for m in old.members
+        }
+        former = [entry for entry in (self._former | logged).items() if entry[0] not in current][-_MAX_FORMER:]
+        self._former = dict(former) | current
+        hosts = {name: "" for name, _ in map(split_seed, self._settings.seeds) if name} | self._former
+        present = set(map(server_name, {self._me.id, *self._links.connected([member.id for member in members])}))
         return [(name, host) for name, host in hosts.items() if name not in present]
 
     def _as_reached(self) -> Member:
@@ -192,22 +229,29 @@ class BootstrapDriver:
             if name in listed:
                 self._links.send_to_key(listed[name].public_key, BootstrapEnvelope(self._me.id, message))
 
+    def _pass_on_request(self) -> None:
+        if self._state.is_requested and self._node.configuration is None:
+            self._participant.request(force=self._state.is_forced)
+
     def _advance(self) -> None:
-        """Initialize the log with the agreed configuration, and report the outcome to the
-        operator."""
+        """Initialize the log with the agreed entries, and report the outcome to the operator."""
         if self._node.configuration is not None:
             self._listeners.logs_refused_keys = True
             if self._state.is_requested:
                 self._state.succeeded()
-        elif self._participant.configuration is not None:
+            return
+        if self._participant.configuration is not None:
             self._bootstrap_node(self._participant.configuration)
-        elif self._state.is_requested:
-            self._participant.wanted = True
-            if self._participant.obstacles:
-                reason = "; ".join(self._participant.obstacles.values())
-                self._log.error("bootstrap refused", reason=reason)
-                self._state.failed(ConflictError(reason))
-                self._participant.give_up()
+            return
+        self._pass_on_request()
+        reason = "; ".join(self._participant.obstacles.values())
+        is_news = self._settings.bootstrap and reason != self._logged_obstacles
+        if reason and (self._state.is_requested or is_news):
+            self._logged_obstacles = reason
+            self._log.error("bootstrap refused", reason=reason)
+        if reason and self._state.is_requested:
+            self._state.failed(ConflictError(reason))
+            self._participant.give_up()
 
     def _cluster_id(self) -> str:
         replica = self._node.raft.replica
@@ -217,9 +261,7 @@ class BootstrapDriver:
         return self._links.cluster_id or ("unknown" if has_voted else "")
 
     def _bootstrap_node(self, configuration: Configuration) -> None:
-        if isinstance(
-            self._node.bootstrap(Bootstrapped(configuration, campaigns=self._participant.is_proposer), self._now),
-            Accepted,
-        ):
+        event = Bootstrapped(configuration, self._participant.is_proposer, self._participant.entries)
+        if isinstance(self._node.bootstrap(event, self._now), Accepted):
             names = [member.name for member in configuration.members]
             self._log.info("bootstrapped", cluster=configuration.cluster_id, servers=names)

@@ -6,21 +6,26 @@ cluster's server list. Its sender knows the secret and is trusted, so this serve
 and accepts the listed servers under their own keys. Only the leader admits servers, so this server
 also connects to a leader that `join` lacks, assuming that all servers use the same join port.
 
-Each member also sends an `Announcement` to the servers that it has no connection with. A server that
-has lost its disk so finds its cluster, even if its `join` names no other server.
+Each member also sends an `Announcement` to the present, former and listed servers that it has no
+connection with. A server that has lost its disk so finds its cluster, even if its `join` names no
+other server.
 
 A client that knows the public key derived from the secret may request the servers' names, addresses
-and public keys, as anyone may on a client port. Everything else requires proof of the secret
+and public keys, or a bootstrap, as on a client port. Everything else requires proof of the secret
 itself. Any message may be lost: all are retransmitted, and promises are durable.
 """
 
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import TypeAlias
 
-from coordd.errors import CoorddError, NoLeaderError, TransportError
+from msgspec.structs import replace
+
+from coordd.backoff import time_to_work
+from coordd.errors import CoorddError, NoLeaderError, RequestError, TransportError
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
-from coordd.messages.client import Reply, Request, Servers, ServersRequest
+from coordd.messages.client import BootstrapRequest, Reply, ReplyBody, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
 from coordd.messages.join import (
     NOT_A_CLIENT_PORT,
@@ -35,8 +40,7 @@ from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.server.deps import Deps
 from coordd.server.listeners import Listeners
 from coordd.server.members.bootstrap_state import BootstrapState
-from coordd.server.requests.status import Overview
-from coordd.server.rpc.replies import error_body
+from coordd.server.rpc.replies import Waiter, error_body
 from coordd.settings.formats import SERVER_ADDRESS, split_seed
 from coordd.transport.clients import Connection
 from coordd.transport.security import KeyPair
@@ -48,7 +52,10 @@ _RESEND_S = 1.0
 _MAX_CONNECTIONS = 32
 """Maximum number of outgoing connections."""
 _ANSWER_S = 3.0
+_MAX_BUDGET_MS = 3_600_000
 _WARN_AFTER, _WARN_INTERVAL = 5.0, 60.0
+
+_Answer: TypeAlias = BootstrapReply | Servers | JoinRejected
 
 
 @dataclass(slots=True)
@@ -62,6 +69,8 @@ class _Connection:
     begun: float
     unsent: list[bytes] = field(default_factory=list)
     """The newest messages, which wait for the connection."""
+    cluster_id: str = ""
+    """The cluster of the server that answers, once it has sent its list."""
 
 
 class JoinPort:
@@ -74,7 +83,7 @@ class JoinPort:
         pair: KeyPair,
         talk: BootstrapParticipant,
         state: BootstrapState,
-        overview: Overview,
+        servers: Callable[[], Servers],
         *,
         join_request: Callable[[], JoinRequest],
         greeted: Callable[[JoinRequest], str],
@@ -83,6 +92,7 @@ class JoinPort:
     ) -> None:
         """The listeners must include a join port and a secret.
 
+        - `servers` returns this server's list of the cluster's servers.
         - `join_request` returns this server's join request.
         - `greeted` handles another server's join request, and returns why it is not admitted, or
           "".
@@ -105,7 +115,7 @@ class JoinPort:
         self._context = listeners.context
         self._participant = talk
         self._state = state
-        self._overview = overview
+        self._servers = servers
         self._join_request = join_request
         self._greeted = greeted
         self._on_servers = on_servers
@@ -167,47 +177,63 @@ class JoinPort:
             except TransportError:
                 continue
             if isinstance(message, Request):
-                self._socket.send(connection, encode_reply(self._reply(message)))
+                self._serve(connection, message, now)
                 continue
             if self._secret.is_proved(self._socket.sender_key(), message.proof):
                 for answer in self._handle_message(message.message, now):
                     self._socket.send(connection, encode_greeting(GreetingAnswer(answer)))
 
-    def _reply(self, request: Request) -> Reply:
+    def _serve(self, connection: bytes, request: Request, now: float) -> None:
         """Respond to an agent or client, which uses this port until it knows the servers."""
-        servers = self._overview.servers()
+
+        def reply(body: ReplyBody) -> None:
+            self._socket.send(connection, encode_reply(Reply(request.id, body)))
+
+        if isinstance(request.body, BootstrapRequest):
+            deadline = now + time_to_work(min(request.budget_ms, _MAX_BUDGET_MS) / 1000, share=0.2)
+            try:
+                self._state.request(request.body, Waiter(b"", request.id, deadline, then=reply, token=request.token))
+            except RequestError as error:
+                reply(error_body(error))
+            else:
+                self._resend_at = min(self._resend_at, now + _RESEND_S / 10)
+            return
+        servers = self._servers()
         if not servers.cluster_id and self._reported is not None:
             servers = self._reported  # clients follow only a list with their cluster's id
-        if isinstance(request.body, ServersRequest) and servers.servers:
-            return Reply(request.id, servers)
-        return Reply(request.id, error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
+        if not servers.servers:
+            reply(error_body(NoLeaderError(self._state.next_step())))
+        elif isinstance(request.body, ServersRequest):
+            reply(replace(servers, state=None))
+        else:
+            reply(error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
 
-    def _handle_message(
-        self, message: BootstrapMessage | JoinRequest | Announcement, now: float
-    ) -> list[BootstrapReply | Servers | JoinRejected]:
+    def _handle_message(self, message: BootstrapMessage | JoinRequest | Announcement, now: float) -> list[_Answer]:
         if isinstance(message, Announcement):
-            self._handle_announcement(message, now)
-            return []
+            return self._handle_announcement(message, now)
         if not isinstance(message, JoinRequest):
             answer = self._participant.heard(message)
             return [answer] if answer else []
         if message.member.public_key != self._socket.sender_key():
             return []  # a server may introduce only itself
         reason = self._greeted(message)
-        return [self._overview.servers(), *([JoinRejected(reason)] if reason else [])]
+        return [self._servers(), *([JoinRejected(reason)] if reason else [])]
 
-    def _handle_announcement(self, announcement: Announcement, now: float) -> None:
-        """Learn the cluster's members, and where to request admission."""
+    def _handle_announcement(self, announcement: Announcement, now: float) -> list[_Answer]:
+        """Learn the cluster's members, and where to request admission. Answer only another cluster."""
         servers, key = announcement.servers, self._socket.sender_key()
         sender = next((server for server in servers.servers if key in (server.public_key, server.next_key)), None)
-        is_foreign = self._links.cluster_id not in ("", servers.cluster_id)
-        if sender is None or is_foreign or servers.cluster_name != self._settings.cluster_name:
-            return
+        if sender is None or key == self._pair.public or servers.cluster_name != self._settings.cluster_name:
+            return []
+        if self._links.cluster_id not in ("", servers.cluster_id):
+            self._on_servers(servers, now)
+            return [self._servers()]
         name = server_name(sender.id)
         has_room = name in self._announcers or len(self._announcers) < _MAX_CONNECTIONS
         if has_room and SERVER_ADDRESS.find_error(announcement.join_address) is None:
             self._announcers[name] = announcement.join_address
         self._handle_servers(servers, now)
+        return []
 
     def _handle_servers(self, servers: Servers, now: float) -> None:
         is_newest = self._reported is None or servers.index >= self._reported.index
@@ -218,8 +244,7 @@ class JoinPort:
     # --- calling ------------------------------------------------------------------------------------------------------
 
     def _resend(self, now: float, *, alone: bool) -> None:
-        listed = dict(self._seeds)
-        absent = [(name, listed.get(name) or f"{host}:{self._port}") for name, host in self._absent()]
+        absent = self._absent_addresses()
         leader = [self._unlisted_leader] if self._unlisted_leader else []
         # Of several entries with one address, the last one wins.
         self._connect([*absent, *leader, *self._announcers.items(), *self._seeds] if alone else absent, now)
@@ -229,8 +254,21 @@ class JoinPort:
             self._enqueue(self._participant.run_once())
             self._enqueue([("", self._join_request())])
         if absent:
-            host = self._join_request().member.raft_address.rpartition(":")[0]
-            self._enqueue([("", Announcement(self._overview.servers(), f"{host}:{self._port}"))])
+            self._enqueue([("", Announcement(self._servers(), f"{self._own_host()}:{self._port}"))])
+
+    def _own_host(self) -> str:
+        return self._join_request().member.raft_address.rpartition(":")[0]
+
+    def _absent_addresses(self) -> list[tuple[str, str]]:
+        """Return where absent servers may listen: at their entries in `join`, and on their last hosts."""
+        listed, absent = dict(self._seeds), self._absent()
+        for name, _ in absent:
+            # It may return at a new address, and would bootstrap before a lookup with backoff finds it.
+            if self._settings.auto_bootstrap and self._settings.expected_names == (name,):
+                self._resolver.refresh(listed[name])
+        addresses = [listed[name] for name, _ in absent if name in listed]
+        addresses += [f"{host}:{self._port}" for _, host in absent if host and host != self._own_host()]
+        return [("", address) for address in addresses]
 
     def _connect(self, seeds: Sequence[tuple[str, str]], now: float) -> None:
         """Open missing connections, and replace those to names that have another address now."""
@@ -284,12 +322,15 @@ class JoinPort:
                 self._log.warning("unreadable join response", address=address, reason=str(error))
                 continue
             if isinstance(answer, Servers):
+                call.cluster_id = answer.cluster_id
                 if any(server.leader for server in answer.servers):
                     self._leader_at = now
                     self._note_leader(answer, address)
                 self._handle_servers(answer, now)
             elif isinstance(answer, JoinRejected):
-                self._state.refused(answer.reason)
+                # Another cluster's advice is not passed on: older versions tell this server to drop its data.
+                if self._links.cluster_id in ("", call.cluster_id):
+                    self._state.refused(answer.reason)
             else:
                 self._enqueue(self._participant.answered(call.name, answer))
 
@@ -325,4 +366,4 @@ class JoinPort:
         reasons = "; ".join(sorted({*self._participant.obstacles.values(), *self._errors.values()}))
         if reasons and (reasons != self._last_warning or now >= self._warned_at + _WARN_INTERVAL):
             self._last_warning, self._warned_at = reasons, now
-            self._log.warning(f"no cluster yet: {reasons}")
+            self._log.warning(f"{'no leader' if self._links.cluster_id else 'no cluster yet'}: {reasons}")

@@ -7,7 +7,7 @@ All bootstrapping servers know each other's names. The server whose name sorts f
     proposer                                each other server
     promises ballot 1
     Prepare 1 ────────────────────────────► promises ballot 1
-                    ◄────────────────────── Promise 1, with its id, key and addresses
+                    ◄────────────────────── Promise 1, with its id, key, addresses and terms
     commits a configuration of all servers
     Commit 1 ─────────────────────────────► commits the same configuration
 
@@ -22,6 +22,9 @@ messages (rule 77). These rules ensure it:
 3. A server commits a configuration only if it has promised exactly that ballot.
 4. Only one configuration is sent per ballot.
 
+The configuration travels with the log entries that follow it. They set the lowest feature level in
+the servers' `Terms`, and the access control, which must be the same in all terms.
+
 If the proposer loses its disk, it returns as a new incarnation under the old name, so there may
 have been two proposers. If one discovers a cluster that the other bootstrapped, it creates none,
 and forwards that cluster's configuration to the servers still waiting for it.
@@ -30,12 +33,20 @@ and forwards that cluster's configuration to the servers still waiting for it.
 """
 
 from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from coordd.messages.bootstrap import AlreadyMember, Ballot, BallotRejected, Promise
+from coordd.messages.bootstrap import AlreadyMember, Ballot, BallotRejected, Promise, Terms
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId
+
+
+class InitialLog(NamedTuple):
+    """The value on which the servers agree."""
+
+    configuration: Configuration
+    entries: tuple[bytes, ...] = ()
 
 
 def prepare(record: BootstrapRecord, proposer: ServerId, heard: Ballot) -> BootstrapRecord:
@@ -45,50 +56,51 @@ def prepare(record: BootstrapRecord, proposer: ServerId, heard: Ballot) -> Boots
 
 
 def handle_prepare(
-    record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot
+    record: BootstrapRecord, me: Member, cluster_id: str, ballot: Ballot, terms: Terms
 ) -> tuple[BootstrapRecord, Promise | AlreadyMember | BallotRejected]:
     """Handle a `Prepare`. The returned record must be durable before the response is sent.
     `cluster_id` is this server's cluster, possibly known only from a leader, or ""."""
     if cluster_id:
-        return record, AlreadyMember(ballot, me.id, cluster_id, record.configuration)
+        return record, AlreadyMember(ballot, me.id, cluster_id, record.configuration, record.entries)
     if ballot < record.promised:
         return record, BallotRejected(record.promised, me.id)
-    return replace(record, promised=ballot), Promise(ballot, me)
+    return replace(record, promised=ballot), Promise(ballot, me, terms)
 
 
 def conclude(
     record: BootstrapRecord,
-    me: Member,
+    me: Promise | None,
     answers: Mapping[str, Promise | AlreadyMember],
     others: Collection[str],
-    create: Callable[[tuple[Member, ...]], Configuration],
-) -> Configuration | None:
-    """Return the configuration that the proposer may send under its latest ballot, or None if there
-    is none yet.
+    create: Callable[[tuple[Member, ...], int], InitialLog],
+) -> InitialLog | None:
+    """Return the value that the proposer may send under its latest ballot, or None if there is none
+    yet.
 
-    `answers` holds the responses to that ballot by server name. `create` builds the configuration
-    of a new cluster. The proposer must persist the result (`commit`) before sending it, unless it
+    `me` is the proposer's own promise, or None if it must not create a cluster. `answers` holds the
+    responses to that ballot by server name. `create` builds a new cluster from its members and
+    feature level. The proposer must persist the result (`commit`) before sending it, unless it
     describes a cluster without this proposer.
     """
     own = record.configuration
     members = [a for a in answers.values() if isinstance(a, AlreadyMember)]
     foreign = [a for a in members if own is None or a.cluster_id != own.cluster_id]
     if foreign:
-        return None if own else next((a.configuration for a in foreign if a.configuration), None)
+        return None if own else next((InitialLog(a.configuration, a.entries) for a in foreign if a.configuration), None)
     if not all(name in answers for name in others):
         return None
     if own is not None:
-        return own
-    promised = [me, *(a.member for a in answers.values() if isinstance(a, Promise))]
-    return create(tuple(sorted(promised, key=lambda member: member.id)))
+        return InitialLog(own, record.entries)
+    promises = [a for a in answers.values() if isinstance(a, Promise)]
+    if me is None or any(promise.terms.acl != me.terms.acl for promise in promises):
+        return None
+    promises = sorted([me, *promises], key=lambda promise: promise.member.id)
+    return create(tuple(promise.member for promise in promises), min(promise.terms.level for promise in promises))
 
 
-def commit(
-    record: BootstrapRecord, me: ServerId, ballot: Ballot, configuration: Configuration
-) -> BootstrapRecord | None:
-    """Return the record with this configuration committed, or None if the server must not commit
-    it."""
-    own = record.configuration
+def commit(record: BootstrapRecord, me: ServerId, ballot: Ballot, value: InitialLog) -> BootstrapRecord | None:
+    """Return the record with this value committed, or None if the server must not commit it."""
+    own, (configuration, entries) = record.configuration, value
     if ballot != record.promised or configuration.member(me) is None or (own is not None and own != configuration):
         return None
-    return replace(record, configuration=configuration, told=ballot)
+    return replace(record, configuration=configuration, told=ballot, entries=entries)

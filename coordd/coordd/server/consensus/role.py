@@ -6,7 +6,7 @@ from collections.abc import Callable
 from coordd.raft.core import Raft
 from coordd.server.snapshots.resync import Resync
 from coordd.state.machine import Machine
-from coordd.types import Configuration, Index, Member, SnapshotMeta
+from coordd.types import BOOTSTRAP_TERM, Configuration, Index, Member, SnapshotMeta
 
 ECHO_S = 1.0
 """How long the leader's echo of a response counts as evidence that messages reach the leader."""
@@ -89,6 +89,12 @@ class Role:
     def has_state(self) -> bool:
         """Return whether there is a state that is neither damaged nor being replaced."""
         return self._installing is None and not self.resync.lost
+
+    @property
+    def is_initialized(self) -> bool:
+        """Return whether the state has all entries of the bootstrap, and so the cluster's initial
+        feature level and access control."""
+        return self.machine.applied_term > BOOTSTRAP_TERM
 
     @property
     def taking_state(self) -> bool:

@@ -90,10 +90,11 @@ class AutopilotRunner:
 
     def _bootstrap_warnings(self) -> list[str]:
         members = self._node.members
+        foreign = list(self._deps.describe_foreign_clusters(self._node.machine.applied).values())
         if len(members) == 1 or self._deps.is_group:
-            return []
+            return foreign
         hellos = map(self._levels.hello_of, members)
-        return [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
+        return foreign + [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
 
     def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
         """In a Raft group, take the root cluster's membership and return the group's status."""

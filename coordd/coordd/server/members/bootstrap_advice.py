@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from coordd.processes.advice import shell_command
+from coordd.server.peers.foreign_clusters import HOW_TO_DECIDE
 from coordd.server.settings import ServerSettings
 from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
@@ -22,6 +23,18 @@ def bootstraps_alone(name: str) -> str:
     )
 
 
+def waits_for_operator(name: str) -> str:
+    return f"server {name} has auto_bootstrap = false, and waits for `coordctl operator raft bootstrap`"
+
+
+def has_heard_of(name: str, cluster_name: str, cluster_id: str) -> str:
+    return (
+        f"server {name} has heard of a cluster named {cluster_name}, {cluster_id}, and does not bootstrap another: start"
+        " the servers of that cluster, and name one in `join`; only if all its data is permanently lost, run"
+        " `coordctl operator raft bootstrap --force`"
+    )
+
+
 def add_peer(member: Member, *, replaces: bool) -> str:
     """Return the command that adds this server. With `replaces`, it replaces the member of the same
     name."""
@@ -38,10 +51,7 @@ def add_peer(member: Member, *, replaces: bool) -> str:
 def has_other_data(name: str) -> str:
     """Explain why a server with another cluster's data can't be added. It may hold the only copy of
     that data."""
-    return (
-        f"server {name} has the data of another cluster, or of an earlier bootstrap of this one: move its data"
-        " directory away, and start it with an empty one"
-    )
+    return f"server {name} has the data of another cluster, or of an earlier bootstrap of this one: {HOW_TO_DECIDE}"
 
 
 def next_step(
@@ -51,6 +61,7 @@ def next_step(
     cluster_id: str,
     members: Iterable[Member],
     answer: str | None = "",
+    heard_of: str = "",
 ) -> str:
     """Return what an operator must do for a server without a configuration, such as one with an
     empty data directory.
@@ -59,6 +70,7 @@ def next_step(
     - `members` are the cluster's members, as reported by other servers.
     - `answer` is why the leader does not admit this server: "" if it gave no reason, None while its
       response is pending.
+    - `heard_of` is the id of a cluster that this server has heard of, perhaps before a restart.
     """
     name, by_id = settings.name, {member.id: member for member in members}
     raft_address, client_address = (
@@ -70,9 +82,10 @@ def next_step(
         empty = "this server has an empty log: it is waiting to catch up from its cluster's leader"
         alone = "if there are no other servers, move its data directory away, restart it, and restore a backup"
         return f"{empty}; {'no action is needed' if by_id else alone}"
-    others = [other for other in settings.expected_names if other != name]
-    if not by_id and len(others) < len(settings.expected_names):
-        return f"this server bootstraps a cluster as soon as it has reached {', '.join(others) or 'nobody'}"
+    if not by_id and heard_of and name in settings.initial_names:
+        return has_heard_of(name, settings.cluster_name, heard_of)
+    if not by_id and name in settings.expected_names:
+        return _awaited(settings)
     if by_id and settings.has_secret and answer != "":
         return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to admit it"
     earlier = next((member for member in by_id.values() if member.name == name), None)
@@ -89,6 +102,19 @@ def next_step(
         f"the cluster has another server {name}, at {earlier.raft_address}: give this one another name, or, if that one is lost,"
         f" {replace}"
     )
+
+
+def _awaited(settings: ServerSettings) -> str:
+    """Return what one of the servers in `expect` waits for, if it knows of no cluster."""
+    if not settings.auto_bootstrap:
+        return (
+            "this server belongs to no cluster yet: if its cluster exists, name a running member in `join`; only for a"
+            f" new cluster of {', '.join(settings.expected_names)}, run `coordctl operator raft bootstrap`"
+        )
+    others = [other for other in settings.expected_names if other != settings.name]
+    if not others:
+        return "this server bootstraps a cluster unless it hears of one within bootstrap_wait_ms"
+    return f"this server bootstraps a cluster as soon as it has reached {', '.join(others)}"
 
 
 def _names(members: Iterable[Member]) -> list[str]:

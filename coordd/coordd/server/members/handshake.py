@@ -27,6 +27,7 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
 from coordd.server.members.server_discovery import ServerDiscovery, misses_leader
+from coordd.server.peers.foreign_clusters import Sighting
 from coordd.server.settings import ServerSettings
 from coordd.types import ServerId
 
@@ -66,6 +67,7 @@ class Handshake:
         self._node = node
         self._links = deps.links
         self._roster = deps.roster
+        self._foreign_clusters = deps.foreign_clusters
         self._levels = levels
         self._discovery = discovery
         self._log = deps.log
@@ -113,6 +115,9 @@ class Handshake:
         self._levels.heard(key, hello)
         if not hello.answer:
             self._links.send_to_key(key, self._hello(key, answer=True))
+        if hello.cluster_name == self._me.cluster_name:
+            sighting = Sighting(hello.name, hello.last_index, self._now)
+            self._foreign_clusters.record(self._links.cluster_id, hello.cluster_id, sighting)
         foreign = hello.cluster_name != self._me.cluster_name or (
             hello.cluster_id and self._links.cluster_id and hello.cluster_id != self._links.cluster_id
         )

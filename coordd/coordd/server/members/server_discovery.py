@@ -11,7 +11,7 @@ one is ignored.
 """
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
@@ -24,10 +24,11 @@ from coordd.raft.replica import Replica
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.identity_check import require_key
+from coordd.server.peers.foreign_clusters import Sighting
 from coordd.server.peers.roster import MAX_VOUCHED
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import generate
-from coordd.types import Index, Member
+from coordd.types import Index, Member, server_name
 
 _TIMEOUTS = 3
 """How many election timeouts without a leader must pass before others are asked."""
@@ -88,6 +89,9 @@ class ServerDiscovery:
         self._resolver = deps.resolver
         self._settings = deps.settings
         self._join = deps.settings.member_to_join
+        self._foreign_clusters = deps.foreign_clusters
+        self.on_cluster: Callable[[Servers], None] = lambda servers: None
+        """Called with each list of a cluster that has this server's cluster name."""
         self._context = context
         self._log = deps.log
         self._rng = random.SystemRandom()
@@ -151,9 +155,8 @@ class ServerDiscovery:
     def _advance(self, question: _Query, now: float) -> None:
         connection = question.connection
         if not question.sent and connection.up:
-            question.sent = connection.send(
-                encode_request(Request(PROTOCOL_VERSION, 1, "", int(1000 * _ROUND_S), ServersRequest()))
-            )
+            request = Request(PROTOCOL_VERSION, 1, "", int(1000 * _ROUND_S), ServersRequest(state=True))
+            question.sent = connection.send(encode_request(request))
         for frame in connection.receive(_REPLY_MESSAGES):
             self._silent = 0
             try:
@@ -177,6 +180,11 @@ class ServerDiscovery:
                     f" cluster_name is {self._settings.cluster_name}"
                 )
             return
+        if reply.cluster_id and reply.servers:
+            self.on_cluster(reply)
+            named = next((server for server in reply.servers if server.leader), reply.servers[0])
+            sighting = Sighting(server_name(named.id), reply.state.applied if reply.state else 0, now)
+            self._foreign_clusters.record(self._links.cluster_id, reply.cluster_id, sighting)
         replica = self._node.raft.replica
         committed = replica.configuration_at(replica.log.commit)[0]
         # A leader whose list is older than the committed configuration has been deposed.

@@ -64,7 +64,7 @@ from coordd.server.rpc.replies import ForwardedConnection, Waiter, error_body
 from coordd.server.rpc.sizes import check_request, is_short
 from coordd.server.runtime.time_slices import SLICE_S
 from coordd.state.access.permissions import OPERATOR_READ, REQUEST_PERMISSIONS, nothing
-from coordd.types import server_name
+from coordd.types import BOOTSTRAP_TERM, server_name
 
 _MAX_BUDGET_MS = 3_600_000
 _TOO_MANY_VALUES = InvalidError(f"the request has more than {MAX_VALUES} values: split it into smaller requests")
@@ -86,6 +86,12 @@ _AUTHORIZED = frozenset(
 """Requests that need authorization, plus the request that cancels them, which must not overtake
 them."""
 _FOR_OPERATORS = (*MEMBER_CHANGES, wire.LogRequest, wire.HealthRequest, FollowLog)
+_WITHOUT_STATE = frozenset(
+    (wire.ServersRequest, DatacentersRequest, wire.Keepalive, wire.Credit, wire.Unsubscribe, wire.BootstrapRequest)
+)
+"""Requests that a server handles before it has applied the cluster's first entries."""
+_ABOUT_THIS_SERVER = frozenset((wire.InfoRequest, wire.LogRequest, wire.UpgradeRequest))
+"""Requests that need the token of `[initial_acl]` until then, if it is set."""
 
 
 def _via(waiter: Waiter) -> str:
@@ -314,7 +320,7 @@ class Api:
                 return None
             raise
         except DeniedError:
-            if self._barrier.is_denial_final():
+            if self._barrier.is_denial_final() or self._is_empty:
                 raise
         bounded = waiter._replace(deadline=min(waiter.deadline, now + REAUTHORIZE_TIMEOUT_S))
         self._barrier.after_acl_sync(bounded, request.token, partial(self._handle, request, waiter))
@@ -322,9 +328,28 @@ class Api:
 
     def _handle(self, request: wire.Request, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         kind = type(request.body)
-        if REQUEST_PERMISSIONS[kind] is not nothing:  # otherwise no permission is needed
+        if self._node.machine.applied_term <= BOOTSTRAP_TERM and self._is_empty:  # the first test saves a call
+            self._require_stateless(request)
+        elif REQUEST_PERMISSIONS[kind] is not nothing:  # otherwise no permission is needed
             self._authority.require(request.token, request.body)
         return self._handlers[kind](request, request.body, waiter, now)
+
+    @property
+    def _is_empty(self) -> bool:
+        """Return whether the state would allow everything only because it lacks the cluster's first
+        entries. `Authority` refuses by itself in a Raft group, and while the state is damaged."""
+        return not (self._node.is_initialized or self._node.resync.lost or self._authority.delegated_acl is not None)
+
+    def _require_stateless(self, request: wire.Request) -> None:
+        """Raises: NoLeaderError, NotLeaderError or BusyError if a request must wait for a state."""
+        body, bootstrap = request.body, self._operator.bootstrap
+        if type(body) in _WITHOUT_STATE or (type(body) in _ABOUT_THIS_SERVER and bootstrap.authorizes(request.token)):
+            return
+        if self._node.configuration is None:
+            raise NoLeaderError(bootstrap.next_step())
+        if needs_leader(body) or (type(body) is wire.Read and body.consistency == "default"):
+            self._require_leader()
+        raise NoLeaderError("this server has no state yet: try another server")
 
     # --- writes -------------------------------------------------------------------------------------------------------
 

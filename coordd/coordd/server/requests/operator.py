@@ -109,7 +109,7 @@ class Operator:
             raise BusyError("too many operator requests are pending: try again")
         match body:
             case wire.BootstrapRequest():
-                self.bootstrap.request(waiter)
+                self.bootstrap.request(body, waiter)
             case wire.AddServerRequest():
                 self._add(body, waiter)
             case wire.RemoveServersRequest():

@@ -167,7 +167,7 @@ class Overview:
             "refilling": replica.resyncing,
             "lease": node.raft.lease_valid(now),
             "disk_full": node.disk_full,
-            "acl_enabled": node.machine.acl_enabled,
+            **({"acl_enabled": node.machine.acl_enabled} if node.is_initialized else {}),
             "feature_level": node.machine.feature_level,
             "feature_level_supported": features.SUPPORTED,
             "upgrade_held": self._levels.holds_upgrade,

@@ -65,6 +65,8 @@ class ServerMetrics:
     """By how much this server's clock is ahead of the others', or 0 if the difference is small."""
     disk_lacks_bytes: int = 0
     """How many bytes must become free on the disk before all writes are accepted again."""
+    foreign_clusters: int = 0
+    """Other clusters with this cluster's name that were in contact within the last minute."""
     slow_writes: int = 0
     """Consecutive slow disk writes."""
     disk_slow_seconds: float = 0.0

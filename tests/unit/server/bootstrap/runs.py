@@ -4,6 +4,9 @@
 
 The network loses, duplicates and delays messages. Servers are killed during writes, and disks are wiped. Raft is
 modelled by one rule: once a majority has adopted a configuration, a leader replicates it to the other members.
+
+The servers support different feature levels, and in half of the runs they wait for an operator, who repeats the
+request until there is a cluster. Servers outside of a configuration hear of it from the servers that have adopted it.
 """
 
 import random
@@ -12,6 +15,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply
+from coordd.messages.command import RaiseFeatureLevel, command_decoder
+from coordd.messages.entry import decode_command
 from coordd.server.bootstrap.participant import BootstrapParticipant
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
@@ -31,6 +36,7 @@ class Incarnation:
 
     def __init__(self, name: str, rng: random.Random) -> None:
         self.member = Member(make_server_id(name, f"{rng.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True)
+        self.level = rng.randint(2, 5)
         self.record = BootstrapRecord()
         self.participant: BootstrapParticipant | None = None
         self.replicated: Configuration | None = None
@@ -48,6 +54,7 @@ class Run:
         self.rng = random.Random(seed)
         self.names = [f"s{n}" for n in range(1, self.rng.choice([1, 2, 3, 3, 3, 4, 5, 5]) + 1)]
         self.healed = False
+        self.needs_operator = self.rng.random() < 0.5
         self.lost = self.rng.choice([0, 1, 1]) if len(self.names) > 2 else 0
         self.present = {name: Incarnation(name, self.rng) for name in self.names}
         self.servers = {server.member.id: server for server in self.present.values()}
@@ -57,6 +64,7 @@ class Run:
 
     def start(self, server: Incarnation) -> None:
         def write(record: BootstrapRecord) -> None:
+            self.check(server, record)
             if not self.healed and self.rng.random() < 0.1:
                 if self.rng.random() < 0.5:
                     server.record = record
@@ -71,9 +79,28 @@ class Run:
             record=server.record,
             write=write,
             cluster_id=lambda: server.adopted.cluster_id if server.adopted else "",
+            level=server.level,
+            needs_operator=self.needs_operator,
         )
-        server.participant.wanted = True
+        server.participant.wanted = not self.needs_operator
         self.counts["starts"] += 1
+
+    def check(self, server: Incarnation, record: BootstrapRecord) -> None:
+        if record.configuration is None:
+            return
+        level = min(self.servers[member.id].level for member in record.configuration.members)
+        commands = [command_decoder.decode(decode_command(entry)[1]) for entry in record.entries]
+        assert commands == [RaiseFeatureLevel(1, level)], "the entries are not those of the lowest level"
+        is_new = all(other.record.configuration != record.configuration for other in self.servers.values())
+        assert not (is_new and server.record.heard_of), "a server that has heard of a cluster has created one"
+
+    def announce(self, server: Incarnation) -> None:
+        """Let a server hear of a configuration that a running server has put into its log."""
+        sender = self.rng.choice(list(self.servers.values())).participant
+        configuration = sender.configuration if sender else None
+        if server.participant and configuration and configuration.member(server.member.id) is None:
+            self.counts["announcements"] += 1
+            server.participant.hear_of(configuration.cluster_id)
 
     def has_quorum(self, configuration: Configuration) -> bool:
         acting = [self.servers[m.id].adopted == configuration for m in configuration.members]
@@ -91,6 +118,10 @@ class Run:
             if self.healed or self.rng.random() < 0.3:
                 self.start(server)
         elif server.adopted is None or not self.has_quorum(server.adopted):
+            if self.rng.random() < 0.2:
+                self.announce(server)
+            if self.needs_operator and (self.healed or self.rng.random() < 0.3):
+                server.participant.request()
             self.net += [(server.member.id, to, message) for to, message in server.participant.run_once()]
 
     def deliver(self, sender: ServerId, server: Incarnation, message: BootstrapMessage | BootstrapReply) -> None:

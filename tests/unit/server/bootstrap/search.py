@@ -8,7 +8,8 @@ A sent message may arrive at any time, repeatedly or never. A server acts only o
 between two steps changes nothing. A disk may be lost: the server then continues as a new incarnation with an empty
 disk, while the old incarnation may be dead or keep running.
 
-Safety: no two configurations are each adopted by a majority of their members, dead or alive.
+Safety: no two configurations are each adopted by a majority of their members, dead or alive. Each server
+stores the entries that fit the terms of all members: their lowest feature level, and their common access control.
 
 Liveness, from every state: if one incarnation of each name stays up and all are connected, a majority adopts one
 configuration, and so does each of its running members. Once another server has adopted it, the proposer is no longer
@@ -18,11 +19,11 @@ needed.
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple, TypeAlias
 
-from coordd.messages.bootstrap import AlreadyMember, BallotRejected, Commit, Prepare, Promise
-from coordd.server.bootstrap.protocol import commit, conclude, handle_prepare, prepare
+from coordd.messages.bootstrap import AlreadyMember, BallotRejected, Commit, Prepare, Promise, Terms
+from coordd.server.bootstrap.protocol import InitialLog, commit, conclude, handle_prepare, prepare
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member, ServerId, make_server_id
 from tests.support.server.builders import expect
@@ -37,7 +38,7 @@ class Incarnation(NamedTuple):
     record: BootstrapRecord = BootstrapRecord()
     replicated: Configuration | None = None
     """The configuration received from a leader."""
-    announced: Configuration | None = None
+    announced: InitialLog | None = None
     """The configuration that a proposer announces under its latest ballot."""
 
     @property
@@ -61,6 +62,8 @@ class Bounds(NamedTuple):
     """A planted bug: promises are not durable."""
     later_is_lower: bool = False
     """Whether the later of two proposers has the lower id."""
+    replacements_differ: bool = False
+    """Whether replaced servers have another access control. Then no cluster needs to form."""
 
 
 class _Search:
@@ -81,6 +84,15 @@ class _Search:
     def configuration_of(self, members: tuple[Member, ...]) -> Configuration:
         return Configuration(" ".join(m.id for m in members), "", members)
 
+    @cache  # noqa: B019
+    def terms(self, incarnation: int) -> Terms:
+        """Return a different level for each incarnation. The first proposer's is not the lowest."""
+        is_odd = self.bounds.replacements_differ and incarnation >= self.bounds.names
+        return Terms(9 - incarnation, (("tokens", "odd" if is_odd else "usual"),))
+
+    def create(self, proposer: int, members: tuple[Member, ...], level: int) -> InitialLog:
+        return InitialLog(self.configuration_of(members), _entries(level, self.terms(proposer)))
+
     # Each step returns the new disks and the sent messages, or None if it changes nothing.
 
     def send_prepare(self, servers: Servers, me: int, number: int) -> Outcome:
@@ -97,6 +109,7 @@ class _Search:
             self.member(me, incarnation.name),
             incarnation.adopted.cluster_id if incarnation.adopted else "",
             message.ballot,
+            self.terms(me),
         )
         sent: frozenset[Sent] = frozenset() if isinstance(reply, BallotRejected) else frozenset([reply])
         return _with(servers, me, incarnation._replace(record=record)), sent
@@ -109,17 +122,18 @@ class _Search:
         if incarnation.announced is not None:
             return None
         others = [str(name) for name in range(1, self.bounds.names)]
-        result = conclude(incarnation.record, member, answers, others, self.configuration_of)
+        result = conclude(incarnation.record, Promise(ballot, member, self.terms(me)), answers, others, partial(self.create, me))
         if result is None:
             return None
         record = commit(incarnation.record, member.id, ballot, result) or incarnation.record
         return _with(servers, me, incarnation._replace(record=record, announced=result)), frozenset(
-            [Commit(ballot, result)]
+            [Commit(ballot, *result)]
         )
 
     def receive_commit(self, servers: Servers, me: int, message: Commit) -> Outcome | None:
         incarnation = servers[me]
-        record = commit(incarnation.record, self.member(me, incarnation.name).id, message.ballot, message.configuration)
+        value = InitialLog(message.configuration, message.entries)
+        record = commit(incarnation.record, self.member(me, incarnation.name).id, message.ballot, value)
         if incarnation.adopted is None and record is not None:
             return _with(servers, me, incarnation._replace(record=record)), frozenset()
         return None
@@ -198,6 +212,10 @@ class _Search:
     # --- properties
 
     def unsafe(self, servers: Servers) -> str | None:
+        for record in (incarnation.record for incarnation in servers):
+            terms = [self.terms(self.positions[m.id]) for m in record.configuration.members] if record.configuration else []
+            if any(record.entries != _entries(min(t.level for t in terms), each) for each in terms):
+                return "the entries break a member's terms"
         configurations = {incarnation.adopted for incarnation in servers if incarnation.adopted}
         return (
             "two clusters"
@@ -251,7 +269,7 @@ class _Search:
             record = incarnation.record
             if record.configuration is None:
                 continue
-            announcement = Commit(record.told, record.configuration)
+            announcement = Commit(record.told, record.configuration, record.entries)
             if not all(
                 servers[me].adopted or self.receive_commit(servers, me, announcement) for me in range(1, len(servers))
             ):
@@ -262,13 +280,17 @@ class _Search:
         if error := self.unsafe(servers):
             return error
         names, _, lost = self.bounds[:3]
-        if servers in settled or self.bounds.forgetful or names - lost <= names // 2:
+        if servers in settled or self.bounds.forgetful or self.bounds.replacements_differ or names - lost <= names // 2:
             return None
         settled.add(servers)
         ups: list[tuple[int, ...]] = [()]
         for name in range(names):
             ups = [(*up, i) for up in ups for i, incarnation in enumerate(servers) if incarnation.name == name]
         return next(filter(None, (self.stuck(servers, up) for up in ups)), None) or self.orphaned(servers)
+
+
+def _entries(level: int, terms: Terms) -> tuple[bytes, ...]:
+    return bytes([level]), terms.acl[0][1].encode()
 
 
 def _with(servers: Servers, me: int, incarnation: Incarnation) -> Servers:
@@ -307,6 +329,7 @@ RUNS = [
     Bounds(3, 3, 0),
     Bounds(3, 3, 1),
     Bounds(3, 3, 1, later_is_lower=True),
+    Bounds(3, 3, 1, replacements_differ=True),
     Bounds(4, 3, 0),
     Bounds(4, 2, 1),
     Bounds(4, 1, 2),

@@ -7,6 +7,7 @@ import pytest
 from msgspec import structs
 
 from coordd.errors import DamagedError
+from coordd.messages.client import ServerInfo, Servers
 from coordd.server.bootstrap import driver
 from coordd.server.bootstrap.driver import bootstrap_record
 from coordd.server.join_settings import JoinSettings
@@ -81,6 +82,12 @@ def test_record_of_an_older_version_is_derived_from_the_first_entry(tmp_path: Pa
     assert bootstrap_record(tmp_path, ME, recovered((1, BOOTSTRAPPED))) == record
 
 
+def test_derived_record_has_the_entries_of_the_bootstrap(tmp_path: Path) -> None:
+    tail = LogSlice(1, [b"configuration", b"level", b"token", b"noop"], ((1, 1), (4, 2)))
+    log = Recovered(HardState(), Base(), tail, 0, (), ((1, BOOTSTRAPPED),), 0, 0)
+    assert bootstrap_record(tmp_path, ME, log).entries == (b"level", b"token")
+
+
 def test_damaged_record_matters_only_before_bootstrap(tmp_path: Path) -> None:
     (tmp_path / "founding.json").write_text("{}")
     with pytest.raises(DamagedError):
@@ -118,10 +125,12 @@ def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(tmp_path:
     parts, deps = Mock(), Mock(me=ME, settings=given, is_group=False)
     parts.node.configuration = parts.node.raft.replica.vote = parts.node.raft.replica.leading = None
     parts.node.raft.replica.leader_contact, parts.node.raft.replica.election_timeout = -100.0, 0.3
-    parts.bootstrap.knows_cluster, parts.bootstrap.refusal = evidence == "announcement", ""
-    deps.links.cluster_id = ""
+    parts.bootstrap.is_requested, parts.bootstrap.refusal = False, ""
+    deps.links.cluster_id, deps.wall, discovery = "", lambda: 0.0, Mock()
     listeners = Mock(meeting=None, has_refused_peer=evidence == "refused peer")
-    bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), Mock())
+    bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), discovery)
+    if evidence == "announcement":
+        discovery.on_cluster(Servers("c9", "test", (ServerInfo(sid("s2"), "", "", key("s2"), True, True),)))
     for now in (10.0, 11.0, 12.0):
         bootstrap.run_once(now)
     assert not parts.node.bootstrap.called

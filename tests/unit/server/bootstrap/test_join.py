@@ -55,6 +55,9 @@ class JoiningServer:
         self.member = Member(self.id, f"{name}:1", f"{name}:2", self.pair.public, True)
         self.listed: tuple[ServerInfo, ...] = ()
         self.greeted: list[ServerId] = []
+        self.rejections: list[str] = []
+        self.links = SimpleNamespace(cluster_id="")
+        self.reason = ""
         self.server_lists: list[Servers] = []
         self.participant = BootstrapParticipant(
             me=self.member,
@@ -75,20 +78,25 @@ class JoiningServer:
         settings = SimpleNamespace(name=name, seeds=seeds, cluster_name="test")
         self.port = JoinPort(
             support.partial_deps(
-                settings=settings, links=SimpleNamespace(cluster_id=""), resolver=Resolver(), log=self.log
+                settings=settings, links=self.links, resolver=Resolver(), log=self.log
             ),
             cast(Any, listeners),
             self.pair,
             self.participant,
-            cast(Any, SimpleNamespace(refused=lambda reason: None)),
-            cast(Any, self),
+            cast(Any, SimpleNamespace(refused=self.rejections.append, next_step=lambda: "waiting")),
+            self.servers,
             join_request=lambda: JoinRequest(self.member, "", 1, 1),
-            greeted=lambda request: self.greeted.append(request.member.id),
+            greeted=self._greet,
             on_servers=lambda servers, now: self.server_lists.append(servers),
         )
 
+    def _greet(self, request: JoinRequest) -> str:
+        self.greeted.append(request.member.id)
+        return self.reason
+
     def servers(self) -> Servers:
-        return Servers(self.configuration.cluster_id if self.configuration else "", "test", self.listed, 1)
+        cluster_id = self.links.cluster_id or (self.configuration.cluster_id if self.configuration else "")
+        return Servers(cluster_id, "test", self.listed, 1)
 
     @property
     def configuration(self) -> Configuration | None:
@@ -166,6 +174,24 @@ def test_late_server_logs_no_warning_if_the_cluster_has_a_leader(servers: list[J
     run_until(lambda: len(late.server_lists) > 1, servers)
     run_until(lambda: member.log.lines, servers, speed=10)
     assert late.log.lines == []
+
+
+def test_member_without_peers_does_not_log_that_it_has_no_cluster(servers: list[JoiningServer]) -> None:
+    ports = ports_of("s1", "s2")
+    servers.append(JoiningServer("s1", ports))
+    servers[0].links.cluster_id = "c1"
+    run_until(lambda: servers[0].log.lines, servers, speed=10)
+    assert servers[0].log.lines == [f"no leader: no response from 127.0.0.1:{ports['s2']}"]
+
+
+@pytest.mark.parametrize(("own", "is_passed_on"), [("", True), ("c1", True), ("c2", False)])
+def test_advice_of_another_cluster_is_dropped(servers: list[JoiningServer], own: str, is_passed_on: bool) -> None:
+    ports = ports_of("s1", "s2")
+    leader, asking = (JoiningServer(name, ports) for name in ports)
+    servers += [leader, asking]
+    leader.links.cluster_id, leader.reason, asking.links.cluster_id = "c1", "move its data directory away", own
+    run_until(lambda: len(asking.server_lists) > 1, servers, speed=10)
+    assert bool(asking.rejections) is is_passed_on
 
 
 def exchange(server: JoiningServer, pair: KeyPair, *frames: bytes) -> list[bytes]:

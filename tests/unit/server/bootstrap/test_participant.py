@@ -1,11 +1,12 @@
 """Tests the messages between bootstrapping servers, their retries, and the obstacles that they report."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 from msgspec import structs
 
-from coordd.errors import DiskFullError
+from coordd.errors import ConfigError, DiskFullError
 from coordd.messages.bootstrap import (
     NO_BALLOT,
     AlreadyMember,
@@ -18,6 +19,7 @@ from coordd.messages.bootstrap import (
     Refused,
 )
 from coordd.server.bootstrap.participant import BootstrapParticipant
+from coordd.server.members.initial_acl import InitialAcl, Token
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import Configuration, Member
 from tests.correctness.sim.mutation import Edit, planted
@@ -33,7 +35,7 @@ FIRST = (1, ONE.id)
 class Participant:
     """A `BootstrapParticipant` with its disk."""
 
-    def __init__(self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES) -> None:
+    def __init__(self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES, **options: Any) -> None:
         self.disk = record or BootstrapRecord()
         self.full = False
         self.cluster_id = ""
@@ -44,8 +46,9 @@ class Participant:
             record=self.disk,
             write=self._write,
             cluster_id=lambda: self.cluster_id,
+            **options,
         )
-        self.protocol.wanted = True
+        self.protocol.wanted = not options.get("needs_operator")
 
     def _write(self, record: BootstrapRecord) -> None:
         if self.full:
@@ -169,6 +172,111 @@ def test_obstacles_name_the_operators_remedy() -> None:
     expect(Refused, Participant(member(sid("s4"))).protocol.heard(Prepare(FIRST, "test", NAMES)))
     s2.protocol.heard(Prepare(FIRST, "test", NAMES))
     assert s2.protocol.obstacles == {}
+
+
+def exchange(*servers: Participant, rounds: int = 4) -> bool:
+    """Deliver all messages among the first servers of `NAMES`, and return whether any has committed."""
+    by_name = dict(zip(NAMES, servers, strict=False))
+    for _ in range(rounds):
+        for sender in servers:
+            for name, message in sender.protocol.run_once():
+                if name in by_name and (reply := by_name[name].protocol.heard(message)):
+                    sender.protocol.answered(name, reply)
+    return any(server.disk.configuration for server in servers)
+
+
+def three(**options: Any) -> list[Participant]:
+    return [Participant(me, **options) for me in (ONE, TWO, THREE)]
+
+
+@pytest.mark.parametrize("asked", range(3))
+@pytest.mark.parametrize("waiting", range(3))
+def test_one_server_that_waits_for_an_operator_holds_up_the_others(waiting: int, asked: int) -> None:
+    servers = three()
+    servers[waiting] = Participant((ONE, TWO, THREE)[waiting], needs_operator=True)
+    assert not exchange(*servers)
+    servers[asked].protocol.request()
+    assert exchange(*servers)
+
+
+def test_request_names_the_missing_server_and_does_not_survive_a_restart() -> None:
+    servers = three(needs_operator=True)
+    servers[1].protocol.request()
+    assert not exchange(*servers[:2])
+    assert servers[1].protocol.missing == ["s3"]
+    restarted = [Participant(me, s.disk, needs_operator=True) for me, s in zip((ONE, TWO, THREE), servers, strict=True)]
+    assert not exchange(*restarted)
+
+
+@pytest.mark.parametrize("asked", range(3))
+@pytest.mark.parametrize("informed", range(3))
+def test_server_that_has_heard_of_a_cluster_needs_force_even_after_a_restart(informed: int, asked: int) -> None:
+    servers = three()
+    servers[informed].protocol.hear_of("c9")
+    servers[informed] = Participant((ONE, TWO, THREE)[informed], servers[informed].disk)
+    servers[asked].protocol.request()
+    assert not exchange(*servers)
+    assert any("has heard of a cluster named test, c9" in text for text in servers[asked].protocol.obstacles.values())
+    servers[asked].protocol.request(force=True)
+    assert exchange(*servers)
+
+
+def test_force_ends_when_the_operator_stops_waiting() -> None:
+    servers = three()
+    servers[1].protocol.hear_of("c9")
+    servers[1].protocol.request(force=True)
+    assert not exchange(*servers[:2], rounds=8)
+    assert not exchange(*servers)
+
+
+def test_promise_is_withdrawn_by_a_server_that_hears_of_a_cluster() -> None:
+    servers = three()
+    exchange(*servers[:2])
+    servers[1].protocol.hear_of("c9")
+    assert not exchange(*servers)
+
+
+ACL = InitialAcl("management", tokens=(Token("agent", "secret", "{}", "{}"),))
+
+
+def unreadable() -> InitialAcl:
+    raise ConfigError("the file is empty")
+
+
+@pytest.mark.parametrize("odd", [0, 2])
+@pytest.mark.parametrize(
+    ("read_acl", "reason"),
+    [
+        (lambda: None, "lacks it"),
+        (lambda: ACL._replace(management_secret="other"), "differ in initial_acl.management_token_file"),
+        (lambda: ACL._replace(allows_by_default=True), "differ in initial_acl.default_policy"),
+        (lambda: ACL._replace(tokens=()), "differ in initial_acl.tokens"),
+        (unreadable, "the file is empty"),
+    ],
+)
+def test_servers_must_have_the_same_access_control(odd: int, read_acl: Any, reason: str) -> None:
+    servers = three(read_acl=lambda: ACL, level=15)
+    servers[odd] = Participant((ONE, TWO, THREE)[odd], read_acl=read_acl, level=15)
+    assert not exchange(*servers)
+    assert all(reason in "".join(server.protocol.obstacles.values()) for server in servers)
+
+
+@pytest.mark.parametrize("acl", [None, ACL])
+def test_promise_of_an_older_version_allows_only_an_open_cluster_at_the_first_level(acl: InitialAcl | None) -> None:
+    s1 = Participant(ONE, names=["s1", "s2"], read_acl=lambda: acl, level=15)
+    s1.protocol.run_once()
+    s1.receive_replies(s2=Promise(FIRST, TWO))
+    assert (s1.disk.configuration is None, s1.disk.entries) == (acl is not None, ())
+    assert ("older version" in s1.protocol.obstacles.get("s2", "")) is (acl is not None)
+
+
+def test_committed_server_needs_no_token_files() -> None:
+    servers = three(read_acl=lambda: ACL, level=15)
+    assert exchange(*servers, rounds=1)
+    restarted = [Participant(me, s.disk, read_acl=unreadable) for me, s in zip((ONE, TWO, THREE), servers, strict=True)]
+    exchange(*restarted)
+    assert {server.protocol.entries for server in restarted} == {servers[0].disk.entries}
+    assert all(server.protocol.configuration for server in restarted)
 
 
 @pytest.mark.parametrize(

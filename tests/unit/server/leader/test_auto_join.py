@@ -87,7 +87,7 @@ def test_rule_75_removed_server_does_not_rejoin_automatically() -> None:
     removed = msgspec.structs.replace(JOIN, cluster_id="c1")
     assert "was removed" in decide(A, B, DEAD._replace(silent=0.0), join=removed).text
     assert decide(A, B, DEAD, join=removed).request is not None, "its old disk is back, and the newer one is lost"
-    assert "directory away" in decide(A, B, DEAD, join=msgspec.structs.replace(JOIN, cluster_id="c2")).text
+    assert "keep all data directories" in decide(A, B, DEAD, join=msgspec.structs.replace(JOIN, cluster_id="c2")).text
     assert decide_admission(JoinRequest(member(B.id), "c1", 1, 7), Membership("c1", True, (A, B), ())) is None
 
 
