@@ -62,7 +62,7 @@ class Listeners:
                 self.meeting = JoinSocket.open(self.context, self.secret.pair, address, self.gate, MAX_JOIN_BYTES)
                 self._opened.append(self.meeting)
             if settings.health_address:
-                self.health = HealthPort(settings.health_address)
+                self.health = HealthPort(await_bind_address(settings.health_address, log))
                 self._opened.append(self.health)
         except BaseException:
             self.close()

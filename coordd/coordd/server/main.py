@@ -1,7 +1,7 @@
 """The command `coordd --config FILE`: run one server.
 
 Exit codes: 0 success, 2 invalid configuration, 3 storage damaged or failed, 4 address or data
-directory in use, 5 the data requires a newer version.
+directory in use, or a file not mounted yet, 5 the data requires a newer version.
 
 On SIGTERM or SIGINT the server transfers leadership and exits within three seconds; a second signal
 makes it exit immediately. SIGHUP reloads the configuration file. Environment variables such as
@@ -110,6 +110,7 @@ def run(
     try:
         read_again = lambda: fit(load_settings(kind, options.config, SERVER))  # noqa: E731
         require_own_name(settings)
+        _require_mounted(settings)
         daemon = Daemon(fit(settings), log, read_again, manager, parent)
     except CoorddError as error:
         return _refuse(error)
@@ -126,6 +127,18 @@ def run(
         return _exit_code(error)
     log.info("stopped")
     return 0
+
+
+def _require_mounted(settings: ServerSettings) -> None:
+    """Raise InUseError, so that systemd restarts the server, if it has run before and its secret or key
+    file is missing. The file may be on a file system that is mounted late."""
+    from coordd.processes.data_dir import server_in
+    from coordd.transport.security import is_there
+
+    files = {"secret_file": settings.secret_file, "key_file": settings.key_file}
+    for setting, path in files.items():
+        if path and not path.is_relative_to(settings.data_dir) and server_in(settings.data_dir) and not is_there(path):
+            raise InUseError(f"{setting} {path} does not exist: mount its file system, or restore the file")
 
 
 def _parse(arguments: list[str]) -> argparse.Namespace:

@@ -1,5 +1,6 @@
 """Determines this host's bind address and advertise address."""
 
+import errno
 import functools
 import socket
 import time
@@ -20,16 +21,23 @@ _ROUTE_UP = 1
 def await_bind_address(
     address: str, log: Log, *, look_up: LookUp = look_up, pause: Callable[[float], None] = time.sleep
 ) -> str:
-    """Resolve `address` to a local IP address to listen on. DNS may lag behind a new address, so
-    this logs a warning and retries until the name resolves to this host."""
+    """Resolve `address` to a local IP address to listen on. At boot, DHCP or a VPN may assign the
+    address late, and DNS may lag behind it. So this logs a warning and retries until the host has the
+    address."""
     logged_reason = ""
     while True:
         try:
             resolved = _resolve_local(address, look_up)
+            if not _is_assigned(split_address(resolved)[0]):
+                raise ConfigError(f"this host does not have the address {split_address(resolved)[0]}")
         except ConfigError as error:
             if (reason := str(error)) != logged_reason:
                 logged_reason = reason
-                log.warning("can't listen yet", reason=reason, advice="correct the name, or listen on 0.0.0.0")
+                log.warning(
+                    "can't listen yet",
+                    reason=reason,
+                    advice="wait, correct the setting, or listen on 0.0.0.0",
+                )
             pause(_RETRY_S)
             continue
         if resolved != address and _is_loopback(resolved) and not address.startswith("localhost"):
@@ -49,6 +57,17 @@ def _resolve_local(address: str, look_up: LookUp) -> str:
     if not local:
         raise ConfigError(f"{address} resolves to {', '.join(resolved)}, which is not this host")
     return min(local, key=_is_loopback)
+
+
+def _is_assigned(host: str) -> bool:
+    """Return whether a socket can be bound to this IP address. The list of interfaces can't tell: it
+    includes IPv6 addresses that are still tentative, and omits those that `ip_nonlocal_bind` allows."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL  # the real socket reports other errors
+    return True
 
 
 def advertise_address(address: str) -> str:

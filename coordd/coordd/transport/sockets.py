@@ -143,6 +143,8 @@ def bind(socket: Socket, target: str, address: str) -> None:
         socket.close()
         if error.errno == errno.EADDRINUSE:
             raise InUseError(f"address {address} is in use by another process") from error
+        if error.errno == errno.EADDRNOTAVAIL:
+            raise InUseError(f"can't listen on {address}: this host does not have that address now") from error
         if error.errno in (errno.EACCES, errno.EPERM):
             raise ConfigError(f"no permission to listen on {address}") from error
         raise ConfigError(f"can't listen on {address}: {error.strerror}") from error
