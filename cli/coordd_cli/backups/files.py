@@ -12,7 +12,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -83,7 +83,7 @@ def save_in(link: Link, directory: Path, keep: int = 0, *, stale: bool = False) 
         return file.with_suffix(_PARTIAL) if missing_groups(meta) else file
 
     require_directory(directory)
-    saved = _save(link, directory / "state", name, stale=stale)
+    saved = _save(link, directory / "state", name, stale=stale, owner=directory)
     if keep:
         _remove_all_but(keep, directory, Origin(saved.meta.cluster_id, saved.meta.cluster))
     saved.require_complete()
@@ -118,13 +118,16 @@ def name_invalid(file: Path) -> Iterator[None]:
         raise InvalidError(f"{file} is not a valid backup: {error.text}") from error
 
 
-def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool) -> _Saved:
-    """Save the state to a temporary file, check it, and give it the name that `name` returns.
+def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool, owner: Path | None = None) -> _Saved:
+    """Save the state to a temporary file, check it, and give it the name that `name` returns. If root
+    saves it, it gets the owner of the directory `owner`, whose `backup follow` must read it.
     Raises: CoorddError."""
     with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
         with temporary.open("w+b") as out, connected(link) as ask:
             errors = save(ask, out, temporary.parent, stale=stale, whole=True, for_rollback=True).errors
             out.flush()
+            if owner is not None:
+                _give_away(out.fileno(), temporary, owner)
             os.fsync(out.fileno())
         with opened(temporary) as backup:
             meta = backup.first.meta
@@ -132,6 +135,15 @@ def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool
         replace_with(temporary, file)
         _sync(temporary.parent)
     return _Saved(file, meta, errors)
+
+
+def _give_away(descriptor: int, path: Path, directory: Path) -> None:
+    """Give the open file the directory's owner, if this process may. That owner could have replaced
+    `path` by a link to another file, which must keep its owner."""
+    status, owner = os.fstat(descriptor), directory.stat()
+    if os.geteuid() == 0 and status.st_nlink == 1 and os.path.samestat(status, path.lstat()):
+        with suppress(PermissionError):  # e.g. NFS with root_squash
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def _remove_all_but(keep: int, directory: Path, cluster: Origin) -> None:

@@ -5,6 +5,7 @@ files. If the servers compact entries before they are read, the archive has a ga
 is taken.
 """
 
+import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ class LogFollower:
         self.trouble = ""
         self._own: tuple[Index, float] = (-1, 0.0)
         """Index of the last backup made here, and when the next may be made without log entries."""
+        self._unreadable: Path | None = None
+        """The last backup of another user that a new one has superseded."""
         self._cluster = self._await_origin()
         self._log = self._resumed() or self._begun()
 
@@ -75,6 +78,9 @@ class LogFollower:
         newest = next(self._own_backups(), None)
         if newest is None:
             return self._skip("the backups were removed")
+        if newest != self._unreadable and not os.access(newest, os.R_OK):
+            self._unreadable = newest  # a restore begins at the newest backup, and needs a log beside it
+            return self._replace(f"{newest} can't be read, so a new backup begins")
         self._switch_to_newest(newest)
         return bool(piece.entries)
 
@@ -116,7 +122,11 @@ class LogFollower:
                 f"the servers compact their log before a backup is ready ({reason}): raise their trailing_entries;"
                 f" the next try is {_BETWEEN_S / 60:.0f} minutes after the last"
             )
-        self._render.note(f"a gap after entry {self._log.index}, so a new backup begins: {reason}")
+        return self._replace(f"a gap after entry {self._log.index}, so a new backup begins: {reason}")
+
+    def _replace(self, note: str) -> bool:
+        """Continue with a new backup and its log. Return True, for `run_once`."""
+        self._render.note(note)
         self._log.close()
         self._log = self._begun()
         return True
@@ -137,7 +147,7 @@ class LogFollower:
             return None
         try:
             return BackupLog(log_of(backup, self._group), start)
-        except InvalidError as error:
+        except (InvalidError, PermissionError) as error:
             self._render.note(f"a new backup begins: {error}")
             return None
 
@@ -158,7 +168,7 @@ def _start(backup: Path, cluster: str, group: str) -> Start | None:
     try:
         with backup.open("rb") as file:
             meta = meta_of(file, group)
-    except InvalidError:
+    except (InvalidError, FileNotFoundError, PermissionError):
         return None
     return Start(meta.index, meta.term, cluster) if meta.others else None
 

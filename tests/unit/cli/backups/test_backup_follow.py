@@ -1,8 +1,9 @@
 """`coordctl backup follow` and point-in-time restore with `restore --at`."""
 
 import json
+import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,8 +32,10 @@ def logged(directory: Path, cluster: str = "c1") -> int:
 
 
 @contextmanager
-def following(server: SmallCluster, environment: Environment, directory: Path) -> Iterator["subprocess.Popen[str]"]:
-    command = [*COORDCTL, *server.option, "backup", "follow", str(directory)]
+def following(
+    server: SmallCluster, environment: Environment, directory: Path, wrapper: Sequence[str] = ()
+) -> Iterator["subprocess.Popen[str]"]:
+    command = [*wrapper, *COORDCTL, *server.option, "backup", "follow", str(directory)]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -116,6 +119,34 @@ def test_follow_survives_damaged_and_deleted_backups(
         for file in tmp_path.iterdir():
             file.unlink(missing_ok=True)  # it may be replaced meanwhile
         wait_for(lambda: list(tmp_path.glob("state-*.log")), "another backup with a log")
+
+
+@pytest.mark.needs("root")
+def test_backup_by_root_belongs_to_the_owner_of_its_directory(cli: Cli, tmp_path: Path) -> None:
+    os.chown(tmp_path, 1234, 4321)
+    cli("backup", "save", "--keep", "2", str(tmp_path))
+    cli("backup", "save", str(tmp_path / "named"))
+    owners = [(file.stat().st_uid, file.stat().st_gid) for file in (*kept_in(tmp_path), tmp_path / "named")]
+    assert owners == [(1234, 4321), (0, 0)]
+
+
+@pytest.mark.parametrize("suffix", [".snap", ".log"])
+def test_follow_begins_a_new_backup_after_an_unreadable_file(
+    cli: Cli, server: SmallCluster, environment: Environment, tmp_path: Path, suffix: str
+) -> None:
+    cli("kv", "put", "a", "1")
+    with following(server, environment, tmp_path):
+        (log,) = wait_for(lambda: list(tmp_path.glob("state-*.log")), "a backup with a log")
+    log.with_suffix(suffix).chmod(0)
+    # Root reads any file, unless it gives up that capability.
+    wrapper = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
+    cli("kv", "put", "a", "2")
+    with following(server, environment, tmp_path, wrapper):
+        wait_for(lambda: len(list(tmp_path.glob("state-*.log"))) == 2, "another backup with a log")
+        last = json.loads(cli("kv", "put", "a", "3", "--output", "json"))["index"]
+        wait_for(lambda: logged(tmp_path) >= last, "the later entry")
+    assert len(kept_in(tmp_path)) == 2
+    assert cli("backup", "show", str(tmp_path), "a", "--at", str(last)) == "3"
 
 
 def test_follow_without_permission_fails(cli: Cli, server: SmallCluster, tmp_path: Path) -> None:
