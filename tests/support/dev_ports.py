@@ -17,7 +17,7 @@ def read_addresses(process: "subprocess.Popen[str]") -> dict[str, str]:
     """Wait until `coordctl dev --output json` is ready, and return the addresses that it prints."""
     assert process.stdout is not None
     text = ""
-    while not text.endswith("}\n"):
+    while not text.endswith("\n}\n"):
         line = process.stdout.readline()
         assert line, "coordctl dev exited early"
         text += line

@@ -24,10 +24,10 @@ def dev(
         ),
     ] = None,
     raft_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="The server's Raft port; 8310, or a free port if it is taken.")
+        int, typer.Option(min=0, max=65535, help="The first server's Raft port; 8310, or a free port if it is taken.")
     ] = 0,
     client_port: Annotated[
-        int, typer.Option(min=0, max=65535, help="The server's client port; 8311, or a free port if it is taken.")
+        int, typer.Option(min=0, max=65535, help="The first server's client port; 8311, or a free port if it is taken.")
     ] = 0,
     data_dir: Annotated[
         Path | None, typer.Option(help="Keep keys and data in this directory. By default they are deleted on exit.")
@@ -43,9 +43,15 @@ def dev(
     scripts: Annotated[
         bool, typer.Option("--scripts", help="Allow script checks, including those registered over HTTP.")
     ] = False,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Show the logs of the server and the agent.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Show the logs of the servers and the agent.")] = False,
+    servers: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=5, help="Number of servers; 1, or as many as --data-dir has. Of 3, any one may be killed."
+        ),
+    ] = None,
 ) -> None:
-    """Run one server and one agent until Ctrl-C. Everything is allowed, unless --acl is given."""
+    """Run a server, or several, and an agent until Ctrl-C. Everything is allowed, unless --acl is given."""
     from coordd_cli.dev.cluster import DevOptions, run
 
     options = DevOptions(
@@ -61,5 +67,6 @@ def dev(
         raft_port=raft_port,
         client_port=client_port,
         token=call.resolved.read_token(),
+        servers=servers,
     )
     run(call.render, options, verbose)

@@ -204,6 +204,13 @@ class Stage:
         self.report.command(["kill", "-KILL", str(host.pid)])
         host.kill()
 
+    def revive_agents(self) -> None:
+        """Start the agents that a step has killed, for a cluster that is kept."""
+        for agent in self.agents.values():
+            if agent.started and not agent.running:
+                agent.start(guarded=False)
+                agent.wait_ready()
+
     def until_logged(self, host: LocalServer, event: str, timeout: float) -> dict[str, Any]:
         def look() -> dict[str, Any] | None:
             return next((line for line in host.daemon.events() if line.get("event") == event), None)

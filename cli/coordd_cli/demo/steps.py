@@ -358,6 +358,8 @@ def play(steps: Sequence[Step], report: Report, *, keep: bool, broken: Collectio
         able = True
         for step in steps:
             able = _play_one(step, stage, report, step.name in broken) if able else _skip(step, report)
+        if keep and able:
+            stage.revive_agents()
     finally:
         left = stage.close()
         report.finish(time.monotonic() - started, left)

@@ -14,7 +14,6 @@ from coordd.messages.acl import AclConfigure, AclSetToken, Grants, NodeIdentity
 from coordd.messages.command import Command
 from coordd.processes.children import READY_S
 from coordd.processes.file_access import exists
-from coordd.testing.programs import LocalServer
 from coordd_cli.files import write_new
 
 RETRY_S = 0.05
@@ -38,14 +37,13 @@ def locked_out(directory: Path) -> ConfigError:
     )
 
 
-def begin(server: LocalServer, node: str, datacenter: str, management: str, token: str) -> None:
-    """Enable ACLs and create the agent's token, unless the server's directory already has one.
+def begin(directory: Path, servers: list[str], node: str, datacenter: str, management: str, token: str) -> None:
+    """Enable ACLs and create the agent's token, unless the directory already has one.
     Raises: CoorddError.
 
     `management` is the secret of the first management token; if it is empty, `acl bootstrap`
     creates that token. `token` is the caller's, for a cluster that already has ACLs enabled.
     """
-    directory = server.directory
     file = agent_token_file(directory)
     if exists(file):
         return
@@ -55,7 +53,7 @@ def begin(server: LocalServer, node: str, datacenter: str, management: str, toke
         AclSetToken(str(uuid.uuid4()), hash_of(secret), f"The agent of node {node}", grants=permissions, method=AGENT),
         first_token(str(uuid.uuid4()), management, "Initial Management Token") if management else AclConfigure("deny"),
     ]
-    with Client([server.address], token=token, timeout=READY_S, name="coordctl dev") as client:
+    with Client(servers, token=token, timeout=READY_S, name="coordctl dev") as client:
         try:
             for command in commands:
                 _write(client, command)

@@ -1,7 +1,7 @@
-"""Run a server and an agent for `coordctl dev`.
+"""Run the servers and the agent of `coordctl dev`.
 
-Both are child processes that exit with this process, however it exits. The server bootstraps a
-single-node cluster. Keys and data live in a temporary directory that is removed on exit. With
+All are child processes that exit with this process, however it exits. The servers bootstrap a
+cluster (`servers.py`). Keys and data live in a temporary directory that is removed on exit. With
 --data-dir they are kept, and the next run resumes the same cluster.
 """
 
@@ -11,8 +11,9 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,7 +25,6 @@ from coordd.errors import ConfigError, CoorddError
 from coordd.processes.advice import shell_command
 from coordd.processes.children import (
     READY_S,
-    SINGLE_SERVER_RAFT,
     ProcessError,
     free_ports,
     loopback,
@@ -34,6 +34,7 @@ from coordd.processes.file_access import exists
 from coordd.settings.config import FQDN, NAME, Format, read_toml
 from coordd.testing.programs import LocalAgent, LocalProgram, LocalServer
 from coordd_cli.dev import access as dev_acl
+from coordd_cli.dev import servers as dev_servers
 from coordd_cli.render import Renderer
 from coordd_cli.signals import handled
 
@@ -69,33 +70,49 @@ class DevOptions:
     """0: etcd's API is off. None: the usual port, or a free one if that is taken; off if the package
     `protobuf` is missing."""
     raft_port: int = 0
-    """Port of the server for other servers. 0: the usual port, or a free one if that is taken."""
+    """Port of the first server for other servers. 0: the usual port, or a free one if that is taken."""
     client_port: int = 0
     token: str = ""
     """Secret of the caller's own token."""
+    servers: int | None = None
+    """None: as many as `data_dir` has, or one."""
 
 
 @dataclass(frozen=True)
 class _DevCluster:
-    """The server and the agent, whose files share a directory."""
+    """The servers and the agent, whose files are below one directory."""
 
     folder: Path
-    server: LocalServer
+    servers: list[LocalServer]
     agent: LocalAgent
     etcd: int
     """Port of etcd's API. 0: it is off."""
 
+    @property
+    def server(self) -> LocalServer:
+        return self.servers[0]
+
+    @property
+    def restartable(self) -> list[LocalServer]:
+        """Return the servers that the user may kill and restart."""
+        return self.servers if len(self.servers) > 1 else []
+
 
 def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
-    """Run server and agent until a signal comes. Raises: ProcessError if one ends, ConfigError."""
+    """Run the cluster until a signal comes. Raises: ProcessError if the agent or a sole server
+    exits, ConfigError."""
     _check("--datacenter", options.datacenter, NAME)
     _check("--domain", options.domain, FQDN)
-    with _directory(options.data_dir) as directory, handled((signal.SIGINT, signal.SIGTERM, signal.SIGHUP), _stop):
+    signals = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+    with _directory(options.data_dir) as directory, handled(signals, _stop), ExitStack() as cleanup:
         running: list[LocalProgram] = []
         try:
             place = _start_both(directory, options, running)
+            for server in place.restartable:
+                dev_servers.publish_pid(server)
+                cleanup.callback(dev_servers.publish_pid, server)
             _announce(render, place, options)
-            _wait_for_signal(running, verbose)
+            _wait_for_signal(place, verbose)
         except _ShutdownError:
             pass
         finally:
@@ -103,8 +120,8 @@ def run(render: Renderer, options: DevOptions, verbose: bool) -> None:
 
 
 def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram]) -> _DevCluster:
-    """Start both, on other ports up to five times if another program takes one meanwhile."""
-    new = not exists(directory / "server.toml")
+    """Start servers and agent, on other ports up to five times if another program takes one meanwhile."""
+    new = not dev_servers.existing_homes(directory)
     tries = 0
     while True:
         tries += 1
@@ -120,38 +137,36 @@ def _start_both(directory: Path, options: DevOptions, running: list[LocalProgram
                 if "server" in taken
                 else (options.http_port, options.dns_port, options.etcd_port is not None)
             )
-            choice = not all(fixed_ports) and (new or "server" not in taken)
+            has_free_ports = not all(fixed_ports) or ("server" in taken and len(place.servers) > 1)
+            choice = has_free_ports and (new or "server" not in taken)
             if not (taken and choice) or tries == _PORT_TRIES:
                 raise
             if "server" in taken:
-                _forget_server(directory)
+                dev_servers.forget(place.servers)
             running.clear()
 
 
 def _start_at(place: _DevCluster, options: DevOptions, running: list[LocalProgram]) -> None:
-    """Start both on these ports, and wait until they are ready. Raises: ProcessError."""
-    server, agent = place.server, place.agent
-    _configure_server(place, options)
-    server.start()
-    running.append(server)
+    """Start all programs on these ports, and wait until they are ready. Raises: ProcessError."""
+    agent = place.agent
+    dev_servers.configure(place.servers, options.datacenter)
+    for server in place.servers:
+        server.start()
+        running.append(server)
     if options.acl or options.initial_management:
-        server.wait_ready()
-        dev_acl.begin(server, agent.name, options.datacenter, options.initial_management, options.token)
-    # Start the agent at once: it waits for its server by itself, and both take some time to load.
+        for server in place.servers:
+            server.wait_ready()
+        addresses = [server.address for server in place.servers]
+        dev_acl.begin(
+            place.folder, addresses, agent.name, options.datacenter, options.initial_management, options.token
+        )
+    # Start the agent at once: it waits for its servers by itself, and all take some time to load.
     _configure_agent(place, options)
     agent.start()
     running.append(agent)
-    server.wait_ready()
-    agent.wait_ready()
+    for program in running:
+        program.wait_ready()
     _wait_for_node(place, running)
-
-
-def _forget_server(directory: Path) -> None:
-    """Delete the files of a server that has never run. Its configuration would keep the ports that
-    are taken."""
-    shutil.rmtree(directory / "server", ignore_errors=True)
-    for name in ("server.toml", "server.key"):
-        (directory / name).unlink()
 
 
 def _check(option: str, text: str, form: Format) -> None:
@@ -162,16 +177,8 @@ def _check(option: str, text: str, form: Format) -> None:
 def _place(directory: Path, options: DevOptions) -> _DevCluster:
     """Choose ports and key. An existing directory keeps its own, because they are recorded in the
     cluster's membership."""
-    key_file, known = directory / "server.key", directory / "server.toml"
-    if exists(key_file) and exists(known):
-        before = read_toml(known)
-        raft = _kept_port(before, "raft", options.raft_port, known)
-        client = _kept_port(before, "client", options.client_port, known)
-    else:
-        requested = {RAFT_PORT: options.raft_port, CLIENT_PORT: options.client_port}
-        usual = [port for port, wanted in requested.items() if not wanted]
-        free = iter(free_ports(len(usual), usual))
-        raft, client = (wanted or next(free) for wanted in requested.values())
+    homes = dev_servers.homes_in(directory, options.servers)
+    ports = _server_ports(homes, options)
     dns = options.dns_port or free_ports(1, [DNS_PORT])[0]
     http = options.http_port or free_ports(1, [HTTP_PORT])[0]
     etcd = options.etcd_port
@@ -179,21 +186,28 @@ def _place(directory: Path, options: DevOptions) -> _DevCluster:
         etcd = free_ports(1, [ETCD_PORT])[0] if _has_protobuf() else 0
     host = "127.0.0.1" if loopback() == "127.0.0.1" else "[::1]"
     node = _node(directory, options.domain)
-    # The server gets the node's name: DNS returns server names, and in Consul servers are nodes.
-    server = LocalServer(directory, _kept(directory, "name", node), (raft, client), host, shared=True)
-    return _DevCluster(directory, server, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
+    if homes == [directory]:
+        # The server gets the node's name: DNS returns server names, and in Consul servers are nodes.
+        servers = [
+            LocalServer(directory, dev_servers.kept_setting(directory, "name", node), ports[0], host, shared=True)
+        ]
+    else:
+        servers = [LocalServer(home, home.name, own, host) for home, own in zip(homes, ports, strict=True)]
+    return _DevCluster(directory, servers, LocalAgent(directory, node, (dns, http), host, shared=True), etcd)
+
+
+def _server_ports(homes: list[Path], options: DevOptions) -> list[tuple[int, int]]:
+    """Return each server's Raft port and client port. The options apply to the first server."""
+    wanted = [(options.raft_port, options.client_port), *[(0, 0)] * (len(homes) - 1)]
+    known = [dev_servers.kept_ports(home, ports) or ports for home, ports in zip(homes, wanted, strict=True)]
+    usual = [port for port, chosen in zip((RAFT_PORT, CLIENT_PORT), known[0], strict=True) if not chosen]
+    missing = sum(ports.count(0) for ports in known)
+    free = iter(free_ports(missing, usual) if missing else ())
+    return [(raft or next(free), client or next(free)) for raft, client in known]
 
 
 def _has_protobuf() -> bool:
     return find_spec("google") is not None and find_spec("google.protobuf") is not None
-
-
-def _kept_port(before: Mapping[str, Any], kind: str, wanted: int, file: Path) -> int:
-    """Return the port that the server had before. Raises: ConfigError if another one is wanted."""
-    port = int(str(before[f"{kind}_address"]).rpartition(":")[2])
-    if wanted not in (0, port):
-        raise ConfigError(f"option --{kind}-port {wanted}: the cluster in {file.parent} keeps its port {port}")
-    return port
 
 
 def _node(directory: Path, domain: str) -> str:
@@ -203,19 +217,6 @@ def _node(directory: Path, domain: str) -> str:
         return str(read_toml(known)["node"])
     host = socket.gethostname()
     return host if domain == _CONSUL_DOMAIN and NAME.find_error(host) is None else NODE
-
-
-def _kept(directory: Path, setting: str, otherwise: str) -> str:
-    """Return a server setting. An existing directory keeps its value, because the stored data
-    contains it."""
-    known = directory / "server.toml"
-    return str(read_toml(known)[setting]) if exists(known) else otherwise
-
-
-def _configure_server(place: _DevCluster, options: DevOptions) -> None:
-    own = {"bootstrap": True, "bootstrap_wait_ms": 0, "raft": SINGLE_SERVER_RAFT, "servers": [place.server.entry]}
-    # Joined clusters know this one by the name of its datacenter.
-    place.server.configure(_kept(place.folder, "cluster_name", options.datacenter), own)
 
 
 def _configure_agent(place: _DevCluster, options: DevOptions) -> None:
@@ -232,7 +233,7 @@ def _configure_agent(place: _DevCluster, options: DevOptions) -> None:
         own["etcd"] = {"address": f"{host}:{place.etcd}"}
     if exists(token_file):
         own["token_file"] = token_file
-    place.agent.configure([place.server], own)
+    place.agent.configure(place.servers, own)
 
 
 def _wait_for_node(place: _DevCluster, running: list[LocalProgram]) -> None:
@@ -267,12 +268,22 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
     dns, etcd = f"{host}:{place.agent.dns_port}", f"{host}:{place.etcd}" if place.etcd else None
     if render.json:
         where = {"agent": agent, "server": place.server.address, "dns": dns, "http": http, "etcd": etcd}
-        render.record({**where, "folder": place.folder})
+        controls = [
+            {
+                "name": s.name,
+                "address": s.address,
+                "kill": dev_servers.kill_command(s),
+                "restart": dev_servers.restart_command(s),
+            }
+            for s in place.restartable
+        ]
+        render.record({**where, "folder": place.folder, **({"servers": controls} if controls else {})})
     else:
         allowed = (
             "every request needs a token" if exists(dev_acl.agent_token_file(place.folder)) else "everything is allowed"
         )
-        print(f"A server and an agent are running, and {allowed}. In another terminal:\n")
+        servers = f"{len(place.servers)} servers" if place.restartable else "A server"
+        print(f"{servers} and an agent are running, and {allowed}. In another terminal:\n")
         variables = agent, dns, place.server.data
         print("   ", shell_command("export COORD_AGENT={} COORD_DNS_ADDRESS={} COORD_DATA_DIR={}", *variables))
         if etcd:
@@ -283,28 +294,38 @@ def _announce(render: Renderer, place: _DevCluster, options: DevOptions) -> None
         print("    coordctl services register web --port 8080")
         lookup = host.strip("[]"), place.agent.dns_port, options.domain
         print("   ", shell_command("dig @{} -p {} web.service.{}", *lookup), end="\n\n")
+        for server in place.restartable:
+            print(f"Kill and restart {server.name}:")
+            print("   ", dev_servers.kill_command(server))
+            print("   ", dev_servers.restart_command(server), end="\n\n")
         if options.etcd_port is None and not place.etcd:
             print("etcd's API is off: it needs the package protobuf (pip install protobuf).")
-        print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops both.")
+        print(f"The web UI is at {http}/ui/, logs are in {place.folder}. Ctrl-C stops them.")
     sys.stdout.flush()
 
 
-def _wait_for_signal(running: list[LocalProgram], verbose: bool) -> None:
-    """Wait for a signal. Raises: ProcessError if the server or the agent exits unexpectedly."""
-    shown = [0] * len(running)
+def _wait_for_signal(place: _DevCluster, verbose: bool) -> None:
+    """Wait for a signal. Raises: ProcessError if the agent or a sole server exits."""
+    programs: list[LocalProgram] = [*place.servers, place.agent]
+    shown: Counter[int] = Counter()  # lines of each process
     while True:
-        for number, program in enumerate(running):
+        for server in place.restartable:
+            if change := dev_servers.supervise(server):
+                print(change, file=sys.stderr)
+        for program in programs:
+            is_restartable = program in place.restartable
             if verbose:
                 lines = program.daemon.lines()
-                for line in lines[shown[number] :]:
-                    print(f"{program.role}: {line}", file=sys.stderr)
-                shown[number] = len(lines)
-            program.check_alive()
+                for line in lines[shown[program.pid] :]:
+                    print(f"{program.name if is_restartable else program.role}: {line}", file=sys.stderr)
+                shown[program.pid] = len(lines)
+            if not is_restartable:
+                program.check_alive()
         time.sleep(_POLL_S)
 
 
 def _end(running: list[LocalProgram]) -> None:
-    """Stop the agent, then the server, which must still be running when the agent leaves."""
+    """Stop the agent, then the servers, which must still be running when the agent leaves."""
     for program in reversed(running):
         program.stop(timeout=5.0)
 

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from coordd.testing.programs import LocalAgent, LocalServer
 from coordd_cli.demo.report import Report
 from coordd_cli.demo.stage import CommandError, Stage
 from coordd_cli.demo.steps import STEPS, Step, play
+from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.support import COORDCTL
 
@@ -105,6 +107,26 @@ def test_demo_passes(environment: dict[str, str], short_dir: Path) -> None:
     assert [row["name"] for row in document["steps"] if not row["expected"]] == []
     assert (status, document["ok"]) == (0, True)
     assert os.listdir(short_dir) == []
+
+
+@pytest.mark.processes
+def test_kept_cluster_has_no_dead_agent(tmp_path: Path) -> None:
+    stages: list[Stage] = []
+
+    def kill_agent(stage: Stage) -> None:
+        stages.append(stage)
+        raft, client, dns, http = own_ports(4)
+        stage.agents["h1"] = agent = LocalAgent(stage.folder / "h1", "h1", (dns, http))
+        agent.configure([LocalServer(tmp_path, "s1", (raft, client))])
+        agent.start()
+        agent.kill()
+
+    try:
+        play([step("a", kill_agent)], Report(as_json=True), keep=True, broken=())
+        assert stages[0].agents["h1"].running
+    finally:
+        stages[0].keep = False
+        stages[0].close()
 
 
 @pytest.mark.processes

@@ -14,6 +14,7 @@ import pytest
 from coordd.client import Client
 from coordd.testing.programs import LocalProgram
 from coordd_cli.dev import cluster as dev_cluster
+from coordd_cli.dev import servers as dev_servers
 from coordd_cli.render import Renderer
 from tests.support.dev_ports import dev_ports, read_addresses
 from tests.support.ports import own_ports
@@ -122,7 +123,7 @@ def test_node_has_the_host_name_for_users_coming_from_consul(
     assert (place.agent.name, place.server.name) == (node, node)
     place.server.name = "first"
     dev_cluster._configure_agent(place, options)
-    dev_cluster._configure_server(place, options)
+    dev_servers.configure(place.servers, options.datacenter)
     monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
     place = dev_cluster._place(short_dir, options)
     assert (place.agent.name, place.server.name) == (node, "first")

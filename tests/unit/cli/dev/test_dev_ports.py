@@ -11,6 +11,7 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConfigError
 from coordd_cli.dev import cluster as dev_cluster
+from coordd_cli.dev import servers as dev_servers
 from tests.support.dev_ports import dev_ports, read_addresses
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import coordctl
@@ -62,7 +63,7 @@ def test_data_dir_with_bootstrapped_acls_can_be_reused(environment: dict[str, st
 def test_cluster_in_a_data_dir_keeps_its_ports(short_dir: Path) -> None:
     options = dev_cluster.DevOptions(1, 2, raft_port=3, client_port=4)
     place = dev_cluster._place(short_dir, options)
-    dev_cluster._configure_server(place, options)
+    dev_servers.configure(place.servers, options.datacenter)
     again = dev_cluster._place(short_dir, dev_cluster.DevOptions(1, 2))
     assert again.server.ports == (3, 4)
     with pytest.raises(ConfigError, match=r"--client-port 5: the cluster in .* keeps its port 4"):
