@@ -149,6 +149,7 @@ JOBS = (
         f"{DIFFERENTIAL}.etcd_users --seeds 1..3",
         *(f"{DIFFERENTIAL} {area} --seeds 1..2" for area in ("acl", "catalog", "kv", "query", "session", "txn")),
         f"{DIFFERENTIAL}.datacenters --seeds 1..3",
+        f"{DIFFERENTIAL}.logins --seeds 1..5",
     ),
     third_party("clients", "third-party clients of Consul and etcd", CLIENTS, packages="curl jq"),
     third_party("patroni", "Patroni's own acceptance tests", f"{CLIENTS} patroni"),

@@ -18,12 +18,23 @@ from typing import Any, cast
 from urllib.parse import urljoin
 
 from coordd import limits
-from coordd.access.key_sources import DISCOVERY_URL, FETCH_TIMEOUT_S, FetchError, KeySource, SigningKey, Url, parse_url
+from coordd.access.key_sources import (
+    DISCOVERY_URL,
+    FETCH_TIMEOUT_S,
+    FetchError,
+    KeySet,
+    KeySource,
+    SigningKey,
+    Url,
+    parse_url,
+)
 
 MAX_REDIRECTS = 3
 _MIN_RSA_BITS = 2048
 _PRIVATE_PARAMETERS = frozenset(("d", "p", "q", "dp", "dq", "qi", "oth"))
 """Anybody may be able to sign with a key that is published with one of these (RFC 7518, 6.3.2)."""
+_SIGNING_USES = ("sig", "jwt-svid")
+"""The second is that of SPIFFE bundles."""
 _REDIRECTS = frozenset((301, 302, 303, 307, 308))
 _ALGORITHMS = {
     ("RSA", None): ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -36,7 +47,7 @@ _ALGORITHMS = {
 """The algorithms for each key type and curve. Shared secrets (`oct`) have none."""
 
 
-def fetch_keys(source: KeySource, timeout_s: float = FETCH_TIMEOUT_S) -> tuple[SigningKey, ...]:
+def fetch_keys(source: KeySource, timeout_s: float = FETCH_TIMEOUT_S) -> KeySet:
     """Return the provider's usable keys. The timeout covers all requests together, but can't
     interrupt a name lookup. Raises: FetchError."""
     deadline = time.monotonic() + timeout_s
@@ -57,31 +68,46 @@ def fetch_keys(source: KeySource, timeout_s: float = FETCH_TIMEOUT_S) -> tuple[S
         raise FetchError("invalid HTTP response") from error
 
 
-def parse_keys(document: dict[str, Any]) -> tuple[SigningKey, ...]:
+def parse_keys(document: dict[str, Any]) -> KeySet:
     """Return the public signing keys of a JWKS, and skip its other entries. Raises: FetchError."""
     entries = document.get("keys")
     if not isinstance(entries, list):
         raise FetchError('the response is not a JWKS: it has no list "keys"')
     if len(entries) > limits.JWKS_KEYS.size:
         raise FetchError(f"the JWKS has {len(entries)} keys; the limit is {limits.JWKS_KEYS.size}")
-    return tuple(key for entry in entries if isinstance(entry, dict) and (key := _signing_key(entry)))
+    keys, skipped = [], []
+    for number, entry in enumerate(entries):
+        members = entry.items() if isinstance(entry, dict) else ()
+        jwk = {name: value for name, value in members if value not in (None, "", [])}  # serializers add empty ones
+        try:
+            keys.append(_signing_key(jwk))
+        except ValueError as error:
+            key_id = jwk.get("kid")
+            skipped.append(f"key {ascii(key_id[:64]) if isinstance(key_id, str) else f'#{number + 1}'}: {error}")
+    return KeySet(keys, skipped)
 
 
-def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
+def _signing_key(jwk: dict[str, Any]) -> SigningKey:
+    """Raises: ValueError with the reason why the key is unusable, which does not quote the key."""
     import jwt
 
+    supported = next((names for kind, names in _ALGORITHMS.items() if kind == (jwk.get("kty"), jwk.get("crv"))), ())
+    if not supported:
+        raise ValueError("unsupported type (kty) or curve (crv)")
+    if not (algorithms := tuple(name for name in supported if jwk.get("alg", name) == name)):
+        raise ValueError("unsupported algorithm (alg)")
+    operations = jwk.get("key_ops", ["verify"])
+    if jwk.get("use", "sig") not in _SIGNING_USES or not isinstance(operations, list) or "verify" not in operations:
+        raise ValueError("not for signatures (use, key_ops)")
+    if not _PRIVATE_PARAMETERS.isdisjoint(jwk):
+        raise ValueError("private parameters are published")
     try:
-        supported = _ALGORITHMS[entry["kty"], entry.get("crv")]
-        algorithms = tuple(name for name in supported if entry.get("alg") in (None, "", name))
-        may_verify = entry.get("use") in (None, "", "sig") and "verify" in entry.get("key_ops", ["verify"])
-        if not algorithms or not may_verify or not _PRIVATE_PARAMETERS.isdisjoint(entry):
-            return None
-        key = jwt.PyJWK(entry, algorithms[0]).key
-    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
-        return None
-    if entry["kty"] == "RSA" and key.key_size < _MIN_RSA_BITS:
-        return None
-    return SigningKey(entry.get("kid"), algorithms, key)
+        key = jwt.PyJWK(jwk, algorithms[0]).key
+    except (jwt.PyJWTError, KeyError, TypeError, ValueError) as error:
+        raise ValueError("invalid parameters") from error
+    if jwk["kty"] == "RSA" and key.key_size < _MIN_RSA_BITS:
+        raise ValueError(f"fewer than {_MIN_RSA_BITS} bits")
+    return SigningKey(jwk.get("kid"), algorithms, key)
 
 
 def _jwks_uri(document: dict[str, Any], issuer: str) -> str:

@@ -1,8 +1,8 @@
 """The URL from which an auth method gets its keys, and the results of fetching them (`jwks.py`)."""
 
 import re
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, Self
 from urllib.parse import urlsplit
 
 from coordd.errors import CoorddError, InvalidError
@@ -11,6 +11,7 @@ JWKS_URL, DISCOVERY_URL = "JWKSURL", "OIDCDiscoveryURL"
 _CA_SETTINGS = {JWKS_URL: "JWKSCACert", DISCOVERY_URL: "OIDCDiscoveryCACert"}
 SOURCE_SETTINGS = (*_CA_SETTINGS, *_CA_SETTINGS.values())
 FETCH_TIMEOUT_S = 5.0
+_MAX_NAMED = 8
 _URL = re.compile(r"(?i:https?)://[!-~]{1,2048}", re.ASCII)
 
 
@@ -31,6 +32,25 @@ class SigningKey(NamedTuple):
     """The `kid`, or None."""
     algorithms: tuple[str, ...]
     public_key: Any
+
+
+class KeySet(tuple[SigningKey, ...]):
+    """A provider's usable keys."""
+
+    skipped: tuple[str, ...]
+    """The name of each other entry, with the reason."""
+
+    def __new__(cls, keys: Iterable[SigningKey] = (), skipped: Iterable[str] = ()) -> Self:
+        key_set = super().__new__(cls, keys)
+        key_set.skipped = tuple(skipped)
+        return key_set
+
+    def describe_skipped(self) -> str:
+        more = len(self.skipped) - _MAX_NAMED
+        return "; ".join(self.skipped[:_MAX_NAMED]) + (f"; and {more} more" if more > 0 else "")
+
+    def describe_unusable(self) -> str:
+        return f"the key set has no usable key: {self.describe_skipped() or 'it is empty'}"
 
 
 class Url(NamedTuple):

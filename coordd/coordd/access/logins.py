@@ -18,14 +18,15 @@ This needs PyJWT, which is not installed with coordd: `pip install 'coordd[jwt]'
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from math import isfinite
 from typing import Any, NamedTuple
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT
+from coordd.access.claims import LIST_MAPPINGS, VALUE_MAPPINGS, Identity, check_targets, map_claims
 from coordd.access.key_sources import DISCOVERY_URL, SOURCE_SETTINGS, SigningKey, source_of
 from coordd.errors import DeniedError, InvalidError
 from coordd.expressions.filters import selects
@@ -39,7 +40,7 @@ _ASYMMETRIC = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "P
 """Only public-key algorithms are accepted. With a shared secret, any party that can verify a token
 could also forge one."""
 _LISTS = ("JWTValidationPubKeys", "BoundAudiences", "JWTSupportedAlgs")
-_MAPS = ("ClaimMappings", "ListClaimMappings")
+_MAPS = (VALUE_MAPPINGS, LIST_MAPPINGS)
 _STRINGS = ("BoundIssuer",)
 _LEEWAY = "ClockSkewLeeway"
 _LEEWAYS = (_LEEWAY, "ExpirationLeeway", "NotBeforeLeeway")
@@ -52,25 +53,17 @@ _MAX_S = 10**6
 
 SELECTOR_SHAPE: Shape = {"value": Map(Text), "list": Map(Strings)}
 """For selectors such as `value.team == web and "admins" in list.groups`."""
-_VARIABLE = re.compile(r"\$\{\s*value\.([A-Za-z0-9_]+)\s*\}")
+_CONSUL_SHAPE: Shape = {"value": Map(Text, missing_key_matches=True), "list": Map(Strings)}
+_VARIABLE = re.compile(r"\$\{\s*value\.([\w.-]+)\s*\}")
 
 _IDENTITY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]{0,254}[A-Za-z0-9])?")
 _LINK = re.compile(r"[A-Za-z0-9_/-]{1,256}")
-
-
-class Identity(NamedTuple):
-    """The claims of whoever has logged in, under the names that the method's mappings give them."""
-
-    value: Mapping[str, str]
-    list: Mapping[str, tuple[str, ...]]
-    absent_values: frozenset[str] = frozenset()
-    """The names in `value` whose claims the token lacks."""
-    absent_lists: frozenset[str] = frozenset()
+_MAY_DENY = ("policy", "role")
+"""The bind types that can take permissions away. Identities only grant."""
 
 
 class _Claims(dict[str, Any]):
-    """Mapped claims for a selector. An absent claim is not `in` the map, as in Consul. It still
-    compares as empty, so that `value.team != ""` does not match a token without a team."""
+    """Mapped claims for a selector. An absent claim is not `in` the map, and compares as empty."""
 
     def __init__(self, values: Mapping[str, Any], absent: frozenset[str]) -> None:
         super().__init__(values)
@@ -78,6 +71,9 @@ class _Claims(dict[str, Any]):
 
     def __contains__(self, name: object) -> bool:
         return super().__contains__(name) and name not in self._absent
+
+    def __bool__(self) -> bool:
+        return len(self) > len(self._absent)
 
 
 class UnknownKeyError(DeniedError):
@@ -89,6 +85,11 @@ class Bound(NamedTuple):
     roles: tuple[str, ...]
     skipped: tuple[tuple[str, str], ...] = ()
     """The id and the error of each rule whose selector exceeds a limit."""
+    withheld: tuple[tuple[str, str], ...] = ()
+    """The bind type and name of each policy or role that is not bound, because a variable in its name is
+    empty or has a slash. If it exists, the login must fail: it might deny something."""
+    refusal: str = ""
+    """Why the login must fail, or ""."""
 
 
 def preload_libraries() -> None:
@@ -113,11 +114,19 @@ def check_config(text: str) -> dict[str, Any]:
             known = ", ".join(_NAMES.values())
             raise InvalidError(f"Invalid Auth Method: {key[:64]!a} is unknown or of a wrong type; known are {known}")
         config[name] = value
+    check_mappings(config)
     if source_of(config) is None and len(config["JWTValidationPubKeys"]) > limits.AUTH_METHOD_KEYS.size:
         raise InvalidError(f"Invalid Auth Method: more than {limits.AUTH_METHOD_KEYS.size} keys")
     if unknown := set(config.get("JWTSupportedAlgs") or ()) - set(_ASYMMETRIC):
         raise InvalidError(f"Invalid Auth Method: unsupported algorithms: {', '.join(sorted(unknown))}")
     return config
+
+
+def check_mappings(config: Mapping[str, Any]) -> None:
+    """Check only the targets of the claim mappings, however the settings are spelled. Raises: InvalidError."""
+    for key, value in config.items():
+        if (name := _NAMES.get(key.lower(), "")) in _MAPS and _is_valid_setting(name, value):
+            check_targets(name, value or {})
 
 
 def has_source_settings(text: str) -> bool:
@@ -176,6 +185,7 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
     except ImportError as error:
         raise InvalidError("PyJWT is missing on the servers: pip install 'coordd[jwt]' there") from error
     check_length(bearer)
+    bearer = "".join(bearer.split())  # as in Consul: a JWT from a file often ends with a newline
     static = config.get("JWTValidationPubKeys")
     reason = ""
     for key in static or _candidates(config, bearer, fetched):
@@ -189,7 +199,10 @@ def identity_of(config: Mapping[str, Any], bearer: str, fetched: Sequence[Signin
             raise _refusal("the token is for an audience (aud), and the auth method names none in BoundAudiences")
         if config.get(DISCOVERY_URL) and claims.get("iss") != config[DISCOVERY_URL]:
             raise _refusal(f"the token's issuer (iss) is not the {DISCOVERY_URL}")
-        return _mapped(config, claims)
+        try:
+            return map_claims(config, claims)
+        except ValueError as error:
+            raise _refusal(str(error)) from error
     if reason or static:
         raise _refusal(reason or "no key fits")
     raise _refusal("no key of the identity provider verifies the signature", UnknownKeyError)
@@ -229,86 +242,62 @@ def _decode(config: Mapping[str, Any], bearer: str, key: Any) -> dict[str, Any]:
     )
 
 
-def _mapped(config: Mapping[str, Any], claims: Mapping[str, Any]) -> Identity:
-    """Map the claims to the names of the configuration. Missing ones are empty."""
-    values = {name: _text(_claim(claims, claim)) for claim, name in (config.get("ClaimMappings") or {}).items()}
-    lists = {}
-    for claim, name in (config.get("ListClaimMappings") or {}).items():
-        claimed = _claim(claims, claim)
-        strings = map(_text, claimed if isinstance(claimed, list) else [claimed])
-        lists[name] = tuple(text for text in strings if text)
-    absent_values, absent_lists = (_absent_names(config.get(setting) or {}, claims) for setting in _MAPS)
-    return Identity(values, lists, absent_values, absent_lists)
-
-
-def _absent_names(mappings: Mapping[str, str], claims: Mapping[str, Any]) -> frozenset[str]:
-    """Return the names for which the token has no claim. Several claims may map to one name."""
-    present = {name for claim, name in mappings.items() if _claim(claims, claim) is not None}
-    return frozenset(mappings.values()) - present
-
-
-def _claim(claims: Mapping[str, Any], name: str) -> object:
-    """Return a claim. `/org/team` is the claim `team` inside `org`, as in a JSON pointer."""
-    if not name.startswith("/"):
-        return claims.get(name)
-    value: Any = claims
-    for part in name[1:].split("/"):
-        key = part.replace("~1", "/").replace("~0", "~")
-        value = value.get(key) if isinstance(value, dict) else None
-    return value
-
-
-def _text(value: object) -> str:
-    """Return a claim's value as text, or "" if it is not a single value. As in Consul, numbers are
-    cut to whole ones."""
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, float):
-        return str(int(value)) if isfinite(value) else ""
-    return str(value) if isinstance(value, str | int) else ""
-
-
 def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> Bound:
-    """Return what the binding rules give to this identity. A rule gives nothing if its name refers
-    to a value that is missing, or if its selector exceeds a limit."""
-    lists = {name: list(values) for name, values in who.list.items()}
-    document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(lists, who.absent_lists)}
-    policies, services, nodes, roles, skipped = [], [], [], [], []
+    """Return what the binding rules give to this identity. A rule that can't be evaluated gives
+    nothing. If it binds a policy or role, which might deny something, the login must fail."""
+    names: dict[str, list[str]] = defaultdict(list)
+    skipped, withheld, refusal = [], [], ""
     for rule in rules:
         try:
-            if rule.selector and not selects(rule.selector, SELECTOR_SHAPE, document):
+            if rule.selector and not _matches(rule.selector, who):
                 continue
-        except InvalidError as error:  # rules only grant, so this fails closed
+        except InvalidError as error:
             skipped.append((rule.id, error.text))
+            if rule.bind_type in _MAY_DENY:
+                refusal = f"the selector of binding rule {rule.id} can't be evaluated: see the leader's log"
             continue
-        name = _substitute(rule.bind_name, who.value)
-        if not name or name == GLOBAL_MANAGEMENT:
-            continue
-        if rule.bind_type == "policy":
-            policies.append(name)
-        elif rule.bind_type == "role":
-            roles.append(name)
-        elif rule.bind_type == "service":
-            services.append(ServiceIdentity(name.lower()))
-        else:
-            nodes.append(NodeIdentity(name.lower(), datacenter))
-    grants = Grants(tuple(dict.fromkeys(policies)), tuple(services), tuple(nodes))
-    return Bound(grants, tuple(dict.fromkeys(roles)), tuple(skipped))
+        values = [who.value.get(variable, "") for variable in _VARIABLE.findall(rule.bind_name)]
+        name = _VARIABLE.sub(lambda match: who.value.get(match[1], ""), rule.bind_name)
+        if values and not _is_valid_name(rule.bind_type, name, values):
+            refusal = f"binding rule {rule.id} gives the invalid {rule.bind_type} name {name[:64]!a}"
+        elif all(value and "/" not in value for value in values):
+            names[rule.bind_type].append(name)
+        elif rule.bind_type in _MAY_DENY:
+            withheld.append((rule.bind_type, name))
+    grants = Grants(
+        tuple(name for name in dict.fromkeys(names["policy"]) if name != GLOBAL_MANAGEMENT),
+        tuple(ServiceIdentity(name.lower()) for name in names["service"]),
+        tuple(NodeIdentity(name.lower(), datacenter) for name in names["node"]),
+    )
+    return Bound(grants, tuple(dict.fromkeys(names["role"])), tuple(skipped), tuple(withheld), refusal)
+
+
+def _is_valid_name(bind_type: str, name: str, values: Sequence[str]) -> bool:
+    """Return whether the values of its variables leave a name valid. Consul refuses the login otherwise."""
+    if bind_type not in _MAY_DENY:
+        return _IDENTITY.fullmatch(name) is not None
+    text = "".join(values)
+    return bool(name) and (not text or bool(_LINK.fullmatch(text))) and (bind_type == "policy" or "/" not in text)
+
+
+def _matches(selector: str, who: Identity) -> bool:
+    """Return whether a selector matches in Consul, and also if absent claims are empty. Raises: InvalidError.
+
+    In Consul alone, an absent claim would satisfy `value.team != ""` and every `matches`.
+    """
+    document = {"value": _Claims(who.value, who.absent_values), "list": _Claims(who.list, who.absent_lists)}
+    if not selects(selector, SELECTOR_SHAPE, document):
+        return False
+    if not who.absent_values and "matches" not in selector:  # both readings are the same
+        return True
+    present = {name: value for name, value in who.value.items() if name not in who.absent_values}
+    return selects(selector, _CONSUL_SHAPE, document | {"value": present})
 
 
 def is_satisfiable(bind_type: str, template: str, config: str) -> bool:
     """Return whether a binding rule can ever produce a valid name with this method's configuration."""
-    mapped = (check_config(config).get("ClaimMappings") or {}).values()
+    mapped = (check_config(config).get(VALUE_MAPPINGS) or {}).values()
     if not set(_VARIABLE.findall(template)) <= set(mapped):
         return False
     name = _VARIABLE.sub("x", template)
-    return (_IDENTITY if bind_type in ("service", "node") else _LINK).fullmatch(name) is not None
-
-
-def _substitute(template: str, values: Mapping[str, str]) -> str:
-    """Substitute the variables in a name. Return "" if a value is missing or has characters that
-    are invalid in a name, so that a claim can't inject a broader binding."""
-    for name in _VARIABLE.findall(template):
-        if not re.fullmatch(r"[A-Za-z0-9_-]{1,128}", values.get(name, "")):
-            return ""
-    return _VARIABLE.sub(lambda match: values[match[1]], template)
+    return (_LINK if bind_type in _MAY_DENY else _IDENTITY).fullmatch(name) is not None

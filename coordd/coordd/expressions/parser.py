@@ -177,8 +177,13 @@ def _reach(match: _Match, shape: Shape, names: tuple[str, ...], budget: CompileB
     if isinstance(shape, Map):
         inner = _reach(match, shape.of, rest, budget)
         # A missing key equals nothing and is empty.
-        absent = match.negative != (match.verb == "Is Empty")
-        return lambda item: absent if not item or (value := item.get(name, _MISSING)) is _MISSING else inner(value)
+        absent = match.negative != (match.verb == "Is Empty") or (match.verb == "Matches" and shape.missing_key_matches)
+
+        def test(item: Any) -> bool:
+            value = item.get(name, _MISSING) if item or isinstance(item, dict) else _MISSING
+            return absent if value is _MISSING else inner(value)
+
+        return test
     if isinstance(shape, Mapping) and name in shape:
         inner = _reach(match, shape[name], rest, budget)
         return lambda item: inner(item.get(name) if item else None)

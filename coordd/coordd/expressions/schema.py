@@ -23,6 +23,8 @@ class Map(NamedTuple):
     """An object with any keys, whose values all have the same shape."""
 
     of: "Shape"
+    missing_key_matches: bool = False
+    """Whether `matches` is true for a missing key, as in Consul. `not matches` always is."""
 
 
 class Items(NamedTuple):

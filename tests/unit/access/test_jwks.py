@@ -206,11 +206,23 @@ def test_token_cannot_choose_its_key_or_algorithm() -> None:
         identity_of({**CONFIG, "JWTSupportedAlgs": ["RS256"]}, A.token(), keys)
 
 
-def test_name_that_several_claims_map_to_is_absent_only_if_all_are() -> None:
-    config, keys = {JWKS_URL: URL, "ClaimMappings": {"a": "team", "b": "team"}}, parse_keys(jwks(A))
-    assert identity_of(config, A.token(), keys).absent_values == {"team"}
-    for claim in "ab":
-        assert not identity_of(config, A.token(None, **{claim: "web"}), keys).absent_values
+def test_skipped_keys_are_named_with_the_reason() -> None:
+    keys = parse_keys({"keys": [A.jwk, B.jwk | {"use": "enc"}, {"kty": "oct", "k": "c2VjcmV0"}, B.jwk | {"d": "AA"}]})
+    assert keys.skipped == (
+        "key 'b': not for signatures (use, key_ops)",
+        "key #3: unsupported type (kty) or curve (crv)",
+        "key 'b': private parameters are published",
+    )
+    assert parse_keys({"keys": [{}] * 10}).describe_unusable().endswith("; and 2 more")
+
+
+@pytest.mark.parametrize("signer", [A, RSA], ids=["ec", "rsa"])
+@pytest.mark.parametrize(
+    "members", [{"use": "jwt-svid"}, {"key_ops": [], "oth": []}, {"d": None, "key_ops": None}, {"d": "", "x5c": []}]
+)
+def test_spiffe_keys_and_keys_with_empty_members_are_used(signer: Signer, members: dict[str, Any]) -> None:
+    keys = parse_keys({"keys": [{"crv": ""} | signer.jwk | members]})
+    assert identity_of(CONFIG, signer.token(sub="ann") + "\n", keys).value == {"sub": "ann"}
 
 
 @pytest.mark.parametrize("claims", [{"iss": "other"}, {}, {"iss": URL, "exp": 1}, {"iss": URL, "aud": "other"}])

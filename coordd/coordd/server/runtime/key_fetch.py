@@ -4,9 +4,9 @@ import threading
 from concurrent.futures import Future
 from typing import TypeAlias
 
-from coordd.access.key_sources import KeySource, SigningKey
+from coordd.access.key_sources import KeySet, KeySource
 
-KeyFetch: TypeAlias = Future[tuple[SigningKey, ...]]
+KeyFetch: TypeAlias = Future[KeySet]
 
 
 def start_key_fetch(source: KeySource) -> KeyFetch:

@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetPolicy, BindType
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -91,6 +91,29 @@ def test_skipped_rule_is_logged(sso: RequestHarness) -> None:
     assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["Written"]
     assert writable_services(sso) == [1]
     assert sso.log.lines.count(("warning", "skipped binding rules")) == 1
+
+
+@pytest.mark.parametrize("bind_type", ["policy", "role"])
+def test_skipped_rule_that_might_deny_refuses_the_login(sso: RequestHarness, bind_type: BindType) -> None:
+    add_rules(sso, *[""] * 70)  # more than one step
+    sso.write_all(AclSetBindingRule("a", "sso", bind_type, "no", "value.team not matches `^(a|aa)+$`"), token=ROOT)
+    assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["denied"]
+
+
+@pytest.mark.parametrize(("stored", "team"), [("no-web", "Web"), ("no-Web", "Web"), ("No-web", "web")])
+def test_policy_is_bound_in_any_case(sso: RequestHarness, stored: str, team: str) -> None:
+    add_rules(sso, "", "")
+    denial = c.AclPutPolicy(stored, '{"service": {"s0": "deny"}}')
+    sso.write_all(denial, AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT)
+    assert (sso.codes(sso.send(login(team))), writable_services(sso)) == (["Written"], [1])
+
+
+@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a/b", "denied"), ("a b", "denied"), ("a/c", "Written")])
+def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestHarness, team: str, code: str) -> None:
+    add_rules(sso, "")
+    policies = (AclSetPolicy(f"id{number}", name, "{}") for number, name in enumerate(("no-", "no-a/b")))
+    sso.write_all(*policies, AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT)
+    assert sso.codes(sso.send(login(team))) == [code]
 
 
 def test_login_does_not_read_the_rules_of_its_policies(sso: RequestHarness) -> None:

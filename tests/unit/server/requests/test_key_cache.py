@@ -210,6 +210,35 @@ def test_only_a_new_source_must_be_reachable(sso: RequestHarness) -> None:
     assert error_text(sso, moved) == f"Invalid Auth Method: error checking JWKSURL: {DOWN}"
 
 
+def test_key_set_without_a_usable_key_is_refused_for_a_new_method_and_logged(sso: RequestHarness) -> None:
+    request = sso.send(write(method("other")), token=ROOT)
+    run_until(sso, lambda: not sso.key_fetches[-1].done())
+    sso.key_fetches[-1].set_result(parse_keys({"keys": [NEW.jwk | {"use": "enc"}]}))
+    sso.advance(0.1)
+    assert error_text(sso, request).endswith(
+        "the key set has no usable key: key 'new': not for signatures (use, key_ops)"
+    )
+    assert sso.log.lines.count(("warning", "no usable JWT keys")) == 1
+
+
+def test_skipped_key_is_logged_once_and_named_to_its_logins(sso: RequestHarness) -> None:
+    for _ in range(2):
+        age_keys(sso, MIN_INTERVAL_S)
+        request = login(sso, NEW.token())
+        run_until(sso, lambda: not sso.key_fetches[-1].done())
+        sso.key_fetches[-1].set_result(parse_keys({"keys": [OLD.jwk, NEW.jwk | {"alg": "HS256"}]}))
+        sso.advance(0.1)
+        assert error_text(sso, request).endswith("skipped key 'new': unsupported algorithm (alg)")
+    assert sso.log.events.count("skipped JWT keys") == 1
+
+
+@pytest.mark.parametrize("setting", ["ClaimMappings", "listclaimmappings"])
+def test_leader_refuses_duplicate_targets_from_any_client(sso: RequestHarness, setting: str) -> None:
+    config = json.dumps({"JWTValidationPubKeys": ["key"], setting: {"role": "v", "user_role": "v"}})
+    reply = sso.request(write(AclSetMethod("other", "jwt", config=config)), token=ROOT)
+    assert 'contains multiple mappings for key "v"' in text(reply)
+
+
 def test_method_needs_permission_before_and_after_its_fetch(sso: RequestHarness) -> None:
     assert code(sso.request(write(method("other")), token=NOBODY)) == "denied"
     assert len(sso.key_fetches) == 1
@@ -234,10 +263,16 @@ def test_key_source_is_refused_while_an_older_server_may_lead(server: RequestHar
         ('"team" not in value', True, False),
         ('"groups" in list', False, True),
         ('value.team != ""', False, True),
-        ('value.team == ""', True, False),
+        ('value.team == ""', False, False),
+        ('not value.team == ""', False, True),
+        ("value.team != guest", True, True),
+        ("value.team matches `^web$`", False, True),
+        ("value.unmapped matches `^web$`", False, False),
+        ("not value.team matches `guest`", False, True),
+        ("value is empty", True, False),
     ],
 )
-def test_absent_claim_is_not_in_the_map_but_compares_as_empty(
+def test_absent_claim_matches_only_if_it_does_in_consul_and_as_an_empty_value(
     sso: RequestHarness, selector: str, matches_absent: bool, matches_present: bool
 ) -> None:
     sso.write_all(AclSetBindingRule("rule", "sso", "service", "web", selector), token=ROOT)

@@ -1,6 +1,7 @@
 """Evaluates the binding rules of a login in steps, so that any number of them can't stall the loop."""
 
-from coordd.access.logins import Bound, Identity, bound
+from coordd.access.claims import Identity
+from coordd.access.logins import Bound, bound
 from coordd.messages.acl import Grants
 from coordd.messages.acl_query import AuthMethodInfo
 from coordd.state.machine import Machine
@@ -38,4 +39,6 @@ def _joined(parts: list[Bound]) -> Bound:
         tuple(node for part in parts for node in part.grants.nodes),
     )
     roles = tuple(dict.fromkeys(name for part in parts for name in part.roles))
-    return Bound(grants, roles, tuple(rule for part in parts for rule in part.skipped))
+    skipped = tuple(rule for part in parts for rule in part.skipped)
+    withheld = tuple(link for part in parts for link in part.withheld)
+    return Bound(grants, roles, skipped, withheld, next((part.refusal for part in parts if part.refusal), ""))

@@ -6,7 +6,7 @@ The contract, for each source (a URL with its CA certificate):
    an input of the state machine.
 2. Only a request causes a fetch. One fetch runs at a time, outside the loop, and the next starts at
    least `MIN_INTERVAL_S` after it has ended, whatever its result.
-3. A successful fetch replaces all keys. A failed fetch changes none.
+3. A successful fetch replaces all keys, even if none is usable. A failed fetch changes none.
 4. A login that no cached key verifies waits for a fetch that starts after its arrival. So a new key
    works at once, even if other clients keep sending unknown key ids.
 5. A login waits for a refresh if the last fetch is older than `MAX_AGE_S`, so withdrawn keys stop
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordd.access.key_sources import FETCH_TIMEOUT_S, FetchError, KeySource, SigningKey
+from coordd.access.key_sources import FETCH_TIMEOUT_S, FetchError, KeySet, KeySource
 from coordd.backoff import time_to_work
 from coordd.errors import BusyError
 from coordd.messages.client import ReplyBody
@@ -52,7 +52,7 @@ class _Waiting(NamedTuple):
 class CachedKeys:
     """The result of a source's last fetch, and the keys of its last successful one."""
 
-    keys: tuple[SigningKey, ...] = ()
+    keys: KeySet = field(default_factory=KeySet)
     error: str = ""
     started_at: float = -math.inf
     ended_at: float = -math.inf
@@ -152,12 +152,21 @@ class KeyCache:
             cached.ended_at = now
             return False
         if (error := fetch.exception()) is None:
-            cached.keys = fetch.result()
+            self._replace_keys(source, cached, fetch.result())
         self._record(source, cached, _describe(error), now)
         return True
 
+    def _replace_keys(self, source: KeySource, cached: CachedKeys, keys: KeySet) -> None:
+        url = _shown_url(source)
+        is_changed = keys.skipped != cached.keys.skipped
+        if not keys and (is_changed or cached.keys or cached.ended_at == -math.inf):
+            self._deps.log.warning("no usable JWT keys", url=url, error=keys.describe_unusable())
+        elif keys.skipped and is_changed:  # many providers also publish keys for encryption
+            self._deps.log.info("skipped JWT keys", url=url, skipped=keys.describe_skipped(), usable=len(keys))
+        cached.keys = keys
+
     def _record(self, source: KeySource, cached: CachedKeys, error: str, now: float) -> None:
-        url = source.url.partition("?")[0]  # a query may contain a secret
+        url = _shown_url(source)
         if error and error != cached.error:
             self._deps.log.warning("cannot fetch JWT keys", url=url, error=error, cached_keys=len(cached.keys))
         elif cached.error and not error:
@@ -173,6 +182,10 @@ class KeyCache:
             self._barrier.make_runnable(self._barrier.admit(held.request))
         except BusyError as error:
             self._deps.replies.send_to(waiter, error_body(error))
+
+
+def _shown_url(source: KeySource) -> str:
+    return source.url.partition("?")[0]  # a query may contain a secret
 
 
 def _describe(error: BaseException | None) -> str:

@@ -1,16 +1,21 @@
 """Log in with a JSON Web Token: create an ACL token according to the binding rules."""
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Collection
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
+from coordd import limits
 from coordd.access.authorizer import ALLOW_ALL
+from coordd.access.claims import Identity
 from coordd.access.key_sources import KeySource, source_of
 from coordd.access.logins import (
     Bound,
-    Identity,
     UnknownKeyError,
     check_config,
     check_length,
+    check_mappings,
     has_source_settings,
     identity_of,
 )
@@ -26,6 +31,7 @@ from coordd.messages.acl_query import (
     Roles,
 )
 from coordd.messages.client import ReplyBody
+from coordd.messages.query import ListPolicies, Policies
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.members.feature_levels import Levels
@@ -84,19 +90,25 @@ class Logins:
         self, method: AuthMethodInfo, login: Login, waiter: Waiter, retry: Retry, arrived: float, now: float
     ) -> Identity | None:
         """Return the verified claims, or None if the login waits for keys. Raises: RequestError."""
-        config, bearer = check_config(method.config), login.bearer.decode("ascii", "replace")
+        try:
+            config = check_config(method.config)
+        except InvalidError as error:  # an earlier version has accepted it
+            raise DeniedError(f"permission denied: auth method {method.name} must be fixed: {error.text}") from None
+        bearer = login.bearer.decode("ascii", "replace")
         if (source := self._source(method.config)) is None:
             return identity_of(config, bearer)
         cached = self._keys.get(source, now)
         try:
             who = identity_of(config, bearer, cached.keys)
-        except UnknownKeyError:
+        except UnknownKeyError as unknown:
             is_current = cached.started_at >= arrived
             if not (is_current or cached.is_failing(now)) and self._keys.wait(source, waiter, retry, arrived, now):
                 return None
             if cached.error or not is_current:
                 cause = cached.error or _NO_RESPONSE
                 raise RequestError(f"cannot fetch the keys of auth method {method.name}: {cause}") from None
+            if cached.keys.skipped:
+                raise DeniedError(f"{unknown.text}; skipped {cached.keys.describe_skipped()}") from None
             raise
         if cached.is_older(MAX_AGE_S, now) and not cached.is_failing(now):
             if self._keys.wait(source, waiter, retry, arrived, now):
@@ -111,15 +123,18 @@ class Logins:
         """Fetch the keys of an auth method that is being written, and return False while the write
         waits for them. A method that keeps its source can be changed while the provider is down.
         Raises: RequestError."""
+        if len(command.config) <= limits.AUTH_METHOD_CONFIG.size:  # the state refuses a longer one
+            check_mappings(json.loads(command.config or "{}"))
         if (source := self._source(command.config)) is None:
             return True
         cached = self._keys.get(source, now)
         is_old = cached.is_older(MIN_INTERVAL_S, arrived)
         if is_old and not cached.is_failing(now) and self._keys.wait(source, waiter, retry, arrived, now):
             return False
-        if (cached.error or is_old) and source != self._stored_source(command.name):
+        problem = cached.error or (_NO_RESPONSE if is_old else "" if cached.keys else cached.keys.describe_unusable())
+        if problem and source != self._stored_source(command.name):
             # `nomad setup consul` recognizes "error checking JWKSURL".
-            raise InvalidError(f"Invalid Auth Method: error checking {source.setting}: {cached.error or _NO_RESPONSE}")
+            raise InvalidError(f"Invalid Auth Method: error checking {source.setting}: {problem}")
         return True
 
     def _source(self, config: str) -> KeySource | None:
@@ -141,14 +156,19 @@ class Logins:
 def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, login: Login, date: int) -> AclSetToken:
     """Return the command that creates the token for a login. Policies and roles that are bound but
     don't exist are left out, as in Consul. Raises: DeniedError."""
-    roles = machine.query(ListRoles(matching=tuple(bindings.roles)), ALLOW_ALL).value if bindings.roles else None
+    if bindings.refusal:
+        raise DeniedError(f"permission denied: the login is refused: {bindings.refusal}")
+    wanted = (*bindings.roles, *(name for bind_type, name in bindings.withheld if bind_type == "role"))
+    roles = machine.query(ListRoles(matching=wanted), ALLOW_ALL).value if wanted else None
     ids = {item.name: item.id for item in roles.roles} if isinstance(roles, Roles) else {}
-    bound_roles = tuple(ids[name] for name in bindings.roles if name in ids)
-    grants = type(bindings.grants)(
-        tuple(filter(machine.has_policy, bindings.grants.policies)),
-        bindings.grants.services,
-        bindings.grants.nodes,
-    )
+    for bind_type, name in bindings.withheld:
+        if _stored_name(name, ids) if bind_type == "role" else _stored_policy(machine, name):
+            raise DeniedError(
+                f"permission denied: the login is refused: a claim that is empty or has a slash names {bind_type} {name}"
+            )
+    bound_roles = tuple(dict.fromkeys(ids[stored] for name in bindings.roles if (stored := _stored_name(name, ids))))
+    policies = (_stored_policy(machine, name) for name in bindings.grants.policies)
+    grants = replace(bindings.grants, policies=tuple(dict.fromkeys(filter(None, policies))))
     if not (grants.policies or grants.services or grants.nodes or bound_roles):
         raise DeniedError("permission denied: no binding rule grants this login any permissions")
     return AclSetToken(
@@ -161,6 +181,18 @@ def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, lo
         expires=date + method.max_ttl_ms * _MILLISECOND if method.max_ttl_ms else 0,
         method=method.name,
     )
+
+
+def _stored_name(name: str, stored: Collection[str]) -> str:
+    """Return the stored spelling of a name, or "". As in Consul, case is ignored unless a name matches exactly."""
+    return name if name in stored else min((other for other in stored if other.lower() == name.lower()), default="")
+
+
+def _stored_policy(machine: Machine, name: str) -> str:
+    if machine.has_policy(name):  # the list would read the policy's rules
+        return name
+    listed = machine.query(ListPolicies(matching=(name,), brief=True), ALLOW_ALL).value
+    return _stored_name(name, [policy.name for policy in listed.policies] if isinstance(listed, Policies) else ())
 
 
 def _require_new(machine: Machine, login: Login) -> None:

@@ -263,7 +263,7 @@ async def test_claims_are_mapped_as_in_consul(sso: AclApi) -> None:
         "ClaimMappings": {"/org/primary": "org", "admin": "admin", "none": "none", "level": "level"},
         "ListClaimMappings": {"group": "groups", "none": "none"},
     }
-    selector = 'value.admin == "true" and value.none == "" and dev in list.groups and dev not in list.none'
+    selector = 'value.admin == "true" and value.none != x and dev in list.groups and dev not in list.none'
     await sso.create("/v1/acl/auth-method/sso", Config=method)
     rule = {"AuthMethod": "sso", "BindType": "service", "BindName": "web-${value.org}-${value.level}"}
     await sso.create("/v1/acl/binding-rule", Selector=selector, **rule)
