@@ -87,7 +87,7 @@ class Bound(NamedTuple):
     """The id and the error of each rule whose selector exceeds a limit."""
     withheld: tuple[tuple[str, str], ...] = ()
     """The bind type and name of each policy or role that is not bound, because a variable in its name is
-    empty or has a slash. If it exists, the login must fail: it might deny something."""
+    empty. If it exists, the login must fail: it might deny something."""
     refusal: str = ""
     """Why the login must fail, or ""."""
 
@@ -260,7 +260,7 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
         name = _VARIABLE.sub(lambda match: who.value.get(match[1], ""), rule.bind_name)
         if values and not _is_valid_name(rule.bind_type, name, values):
             refusal = f"binding rule {rule.id} gives the invalid {rule.bind_type} name {name[:64]!a}"
-        elif all(value and "/" not in value for value in values):
+        elif all(values):
             names[rule.bind_type].append(name)
         elif rule.bind_type in _MAY_DENY:
             withheld.append((rule.bind_type, name))

@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetPolicy, BindType
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, BindType
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -108,11 +108,12 @@ def test_policy_is_bound_in_any_case(sso: RequestHarness, stored: str, team: str
     assert (sso.codes(sso.send(login(team))), writable_services(sso)) == (["Written"], [1])
 
 
-@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a/b", "denied"), ("a b", "denied"), ("a/c", "Written")])
+@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a b", "denied"), ("a/b", "Written")])
 def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestHarness, team: str, code: str) -> None:
     add_rules(sso, "")
-    policies = (AclSetPolicy(f"id{number}", name, "{}") for number, name in enumerate(("no-", "no-a/b")))
-    sso.write_all(*policies, AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT)
+    sso.write_all(
+        c.AclPutPolicy("no-", "{}"), AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT
+    )
     assert sso.codes(sso.send(login(team))) == [code]
 
 

@@ -1,9 +1,9 @@
 """Log in with a JSON Web Token: create an ACL token according to the binding rules."""
 
-import json
 from collections.abc import Callable, Collection
 from typing import TypeAlias
 
+import msgspec
 from msgspec.structs import replace
 
 from coordd import limits
@@ -124,7 +124,7 @@ class Logins:
         waits for them. A method that keeps its source can be changed while the provider is down.
         Raises: RequestError."""
         if len(command.config) <= limits.AUTH_METHOD_CONFIG.size:  # the state refuses a longer one
-            check_mappings(json.loads(command.config or "{}"))
+            check_mappings(msgspec.json.decode(command.config or "{}"))  # `require_readable` has passed
         if (source := self._source(command.config)) is None:
             return True
         cached = self._keys.get(source, now)
@@ -164,7 +164,7 @@ def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, lo
     for bind_type, name in bindings.withheld:
         if _stored_name(name, ids) if bind_type == "role" else _stored_policy(machine, name):
             raise DeniedError(
-                f"permission denied: the login is refused: a claim that is empty or has a slash names {bind_type} {name}"
+                f"permission denied: the login is refused: a missing or empty claim names {bind_type} {name}"
             )
     bound_roles = tuple(dict.fromkeys(ids[stored] for name in bindings.roles if (stored := _stored_name(name, ids))))
     policies = (_stored_policy(machine, name) for name in bindings.grants.policies)
