@@ -283,9 +283,10 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
         return given.text(f"tls.https.{name}", f"tls.defaults.{name}", name)
 
     tls |= {name: of(name) for name in ("cert_file", "key_file") if of(name)}
-    if _is_on(
-        given, "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
-    ):
+    verify = given.text(
+        "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
+    )
+    if verify.lower() not in ("", "false", "f", "0"):  # Consul also reads 1 and "t" as true
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
         if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates

@@ -25,9 +25,10 @@ from coordd_cli.consul.source_state import Document, Key, OldState
 
 _STATE, _SUMS = "state.bin", "SHA256SUMS"
 _REGISTER, _KEY, _QUERY, _TOKEN, _POLICY, _ROLE = 0, 2, 7, 17, 19, 23
+_LEGACY_TOKEN = 4
 _LEFT = {
     3: "sessions",
-    4: "tokens in the form before Consul 1.4",
+    _LEGACY_TOKEN: "tokens in the form before Consul 1.4",
     12: "intentions",
     22: "settings of the service mesh",
     25: "binding rules",
@@ -83,11 +84,11 @@ def _decode_state(path: Path, decoder: "_Decoder") -> OldState:
         raise ConfigError(
             f"{path}: its state can't be read, by {type(error).__name__} {error}; try --from http://…"
         ) from error
-    state.has_acl = bool(state.tokens)
     return state
 
 
 def _add(kind: int, record: Document, state: OldState, nodes: dict[str, Document]) -> None:
+    state.has_acl |= kind in (_TOKEN, _LEGACY_TOKEN)
     if kind == _REGISTER and record.get("PeerName"):  # from a peered cluster, which would send it again
         state.left["records of peers"] = state.left.get("records of peers", 0) + 1
     elif kind == _REGISTER:

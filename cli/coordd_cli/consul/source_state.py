@@ -114,7 +114,8 @@ def _read(consul: _Consul) -> OldState:
         Key(pair["Key"], base64.b64decode(pair["Value"] or ""), pair["Flags"])
         for pair in consul.get("kv/?recurse") or []
     ]
-    if (policies := consul.get("acl/policies", (_NO_ACL, _NOT_FOUND))) is not None:
+    without_acl = () if _deep(about, "DebugConfig", "ACLsEnabled") else (_NO_ACL, _NOT_FOUND)
+    if (policies := consul.get("acl/policies", without_acl)) is not None:
         _read_acl(consul, policies, state)
         state.acl_default = str(_deep(about, "DebugConfig", "ACLResolverSettings", "ACLDefaultPolicy") or "")
         state.acl_default = state.acl_default or str(_deep(about, "DebugConfig", "ACLDefaultPolicy") or "")

@@ -128,6 +128,9 @@ def _tokens(old: OldState, present: Present) -> _Rows:
         if token["SecretID"] == HIDDEN:
             yield shown, "its secret is hidden: read from Consul with a token that may write ACLs", None
             continue
+        if token.get("Rules") and old.acl_default == "allow":
+            yield shown, "it would be allowed everything without its legacy rules: move them to a policy", None
+            continue
         grants, roles = permissions.grants(token), tuple(role["ID"] for role in token.get("Roles") or ())
         if accessor == ANONYMOUS and accessor not in present.tokens and not (grants.policies or roles):
             continue  # the anonymous token without permissions exists in every cluster

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from coordd.access.builtin import ANONYMOUS
 from coordd.access.policy_text import read_policies
 from coordd.access.sealing import first_token, unseal_key
 from coordd.errors import (
@@ -77,9 +78,19 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
             yield from changes(kind, old, Present({}, {}, {}, {}, {}, {}))
         return
     try:
+        is_anonymous_refused = False
         for kind in KINDS:
             planned = changes(kind, old, _present(link, old, own))
-            yield from planned if dry_run else _write(link, planned)
+            for change in planned if dry_run else _write(link, planned):
+                is_anonymous = kind == "tokens" and change.name.partition(" ")[0] == ANONYMOUS
+                is_anonymous_refused |= is_anonymous and change.state == "refused"
+                yield change
+        # Under "allow", only the anonymous token's policies keep anybody out, so they come first.
+        if old.acl_default == "allow" and is_anonymous_refused:
+            reason = 'it is not set to "allow", because the anonymous token lacks its policies'
+            yield Change("tokens", "default policy", "refused", reason=reason)
+        elif old.acl_default == "allow" and not dry_run:
+            link.write(AclConfigure("allow"), Done)
     finally:
         link.close()
 
@@ -103,10 +114,7 @@ def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: 
         link.close()
     if enabled and not own and manager is not None:
         own = manager["SecretID"]
-    link = Link(_with_token(resolved, own if enabled else ""))
-    if enabled and old.acl_default == "allow" and not dry_run:
-        link.write(AclConfigure("allow"), Done)
-    return link, own
+    return Link(_with_token(resolved, own if enabled else "")), own
 
 
 def _with_token(resolved: Resolved, secret: str) -> Resolved:

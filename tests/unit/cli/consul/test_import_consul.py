@@ -13,8 +13,9 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from coordd.access.builtin import ANONYMOUS_ID
 from coordd.client.http_client import Tls
-from coordd.errors import ConfigError, ConflictError
+from coordd.errors import ConfigError, ConflictError, TransportError
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import encode
 from coordd.messages.prepared_query import PutPreparedQuery
@@ -290,6 +291,12 @@ def test_https_files_are_read_from_old_and_new_settings() -> None:
         }
 
 
+@pytest.mark.parametrize(("value", "is_required"), [(1, True), ("T", True), ("yes", True), (False, False), (0, False)])
+def test_client_certificates_are_required_unless_verify_incoming_is_off(value: object, is_required: bool) -> None:
+    given = {"cert_file": "/a.pem", "key_file": "/a.key", "verify_incoming": value, "ports": {"https": 8501}}
+    assert ("client_ca_file" in converted(given).agent["http"]["tls"]) == is_required
+
+
 def test_sockaddr_templates_select_addresses() -> None:
     known = [Interface("lo", "127.0.0.1"), Interface("eth0", "10.0.0.5"), Interface("wg0", "192.168.7.1")]
     for text, address in {
@@ -478,6 +485,36 @@ def test_import_is_refused_without_a_permanent_management_token(
     assert done.stdout.split() == ["KEY"]
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize(("rules", "is_open"), [("key {", False), ('key "secret" { policy = "deny" }', True)])
+def test_default_policy_allows_only_after_the_anonymous_token_has_its_policies(
+    cli: Cli, server: SmallCluster, environment: dict[str, str], rules: str, is_open: bool
+) -> None:
+    old = from_file(SNAPSHOT)
+    old.acl_default = "allow"
+    old.policies.append({"ID": "p", "Name": "no-secrets", "Description": "", "Rules": rules})
+    (anonymous,) = (token for token in old.tokens if token["AccessorID"] == ANONYMOUS_ID)
+    anonymous["Policies"] = [{"ID": "p"}]
+    resolved = resolve({"servers": [server.option[1]]}, environment, Path("/none"), Path("/none"))
+    outcomes = transfer(old, resolved, "", dry_run=False)
+    next(outcomes)
+    assert cli.run("kv", "put", "secret", "x").returncode != 0
+    assert any(change.name == "default policy" for change in list(outcomes)) != is_open
+    assert cli.run("kv", "put", "secret", "x").returncode != 0
+    assert (cli.run("kv", "put", "other", "x").returncode == 0) == is_open
+
+
+def test_legacy_token_is_not_imported_without_its_rules_if_the_default_allows() -> None:
+    state = OldState(acl_default="allow", tokens=[token(Rules='key "" { policy = "deny" }')])
+    assert [change.state for change in changes("tokens", state, Present({}, {}, {}, {}, {}, {}))] == ["refused"]
+
+
+def test_snapshot_with_only_legacy_tokens_has_access_control() -> None:
+    state = OldState()
+    snapshot_file._add(4, {"ID": "secret", "Type": "management"}, state, {})
+    assert state.has_acl
+
+
 def test_records_of_cluster_peers_are_skipped() -> None:
     node = {"Datacenter": "dc1", "Node": "far", "Address": "10.9.0.1", "Service": None, "Check": None}
     state, nodes = OldState(), dict[str, Any]()
@@ -610,6 +647,14 @@ def test_http_import_reads_keys_and_external_nodes() -> None:
     assert not state.has_acl
     ((node),) = state.nodes
     assert (node["Node"], node["NodeMeta"], node["Services"]) == ("x/1", {"a": "b"}, [{"ID": "s", "Service": "s"}])
+
+
+@pytest.mark.processes
+def test_http_import_fails_if_access_control_is_on_but_its_api_is_missing() -> None:
+    about = {"Config": {"Datacenter": "dc1"}, "DebugConfig": {"ACLsEnabled": True}}
+    answers = WITHOUT_ACL | {"agent/self": about, "acl/policies": 404}
+    with consul(answers) as address, pytest.raises(TransportError, match="acl/policies answered 404"):
+        from_http(address, "", Tls())
 
 
 @pytest.mark.processes
