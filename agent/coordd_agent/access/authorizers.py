@@ -309,21 +309,27 @@ class Authorizers:
 
     async def _rules(self, token: str) -> TokenRules:
         """Ask any server for the rules of a token. If it does not know the token, ask the leader:
-        the token may be new."""
+        the token may be new. The leader must also confirm that access control has been turned off,
+        because a server that lags or has lost its disk allows everything."""
         try:
-            return await self._resolved(token, "stale")
+            rules, is_age_known = await self._resolved(token, "stale")
         except DeniedError as unknown:
             self._valid.pop(token_key(token))  # requests must not fall back on it while the leader is slow
             try:
-                return await self._resolved(token, "default")
+                return (await self._resolved(token, "default"))[0]
             except CoorddError:
                 raise unknown from None
+        if rules.enabled or self.enabled is False or (self.enabled is None and is_age_known):
+            return rules
+        return (await self._resolved(token, "default"))[0]
 
-    async def _resolved(self, token: str, consistency: Consistency) -> TokenRules:
+    async def _resolved(self, token: str, consistency: Consistency) -> tuple[TokenRules, bool]:
+        """Return a token's rules, and whether the server knows how old its state is."""
         known = self._valid.large.known()
         read = Read(ResolveToken(known=tuple(known)), consistency)
         reply = await self._cluster.ask(request_types.relay(read, token, _LOOKUP_TIMEOUT_S))
-        return with_known(request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules), known)
+        result = request_types.expect(reply, ReadResult)
+        return with_known(request_types.expect(result.value, TokenRules), known), result.age_ms >= 0
 
     def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)

@@ -53,7 +53,8 @@ class Invalidator:
                     async for view in views:
                         backoff.reset()
                         if isinstance(rules := view.value, TokenRules):
-                            self._authorizers.enabled = rules.enabled
+                            if rules.enabled:  # this server may lag, so only a lookup turns it off
+                                self._authorizers.enabled = True
                             # A first view may be from another server, or another cluster.
                             await self._invalidate(changed_since(rules.changes, seen if view.previous else None))
                             seen = rules.changes.until if rules.changes is not None else None

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import secrets
 from collections.abc import Callable, Set
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -146,6 +147,9 @@ class Tokens:
         self._settings = settings
         self._set: dict[Use, str] = {}
         self._users: dict[str, str] = {}
+        self._empty_files: set[Use] = set()
+        """An empty file means the anonymous token. It may be truncated, so it must not get the permissions
+        of the default token's file."""
         self.read()
 
     def read(self) -> None:
@@ -159,6 +163,7 @@ class Tokens:
         users = _tokens_in(self._settings.etcd.users_dir)
         self._set = {use: read_token(file) for use, file in files.items() if file is not None}
         self._users = users
+        self._empty_files = {use for use, token in self._set.items() if not token}
         if self._settings.token_file is None and self._settings.join_token_file is not None:
             self._set["agent"] = kept_token(self._settings.data_dir)
 
@@ -172,6 +177,7 @@ class Tokens:
     def set(self, use: Use, token: str) -> None:
         """Use another token, until the files are read again."""
         self._set[use] = token
+        self._empty_files = set() if use == "default" else self._empty_files - {use}
 
     def of_certificate(self, name: str) -> str:
         """Return the token of the user whose certificate has this common name, or ""."""
@@ -179,13 +185,16 @@ class Tokens:
 
     @property
     def agent(self) -> str:
-        return self._set.get("agent") or self.default
+        return self._or_default("agent")
 
     @property
     def dns(self) -> str | None:
-        """The token for DNS, or None for the agent's own. An empty file means the default token, as in Consul."""
-        chosen = self._set.get("dns")
-        return chosen if chosen is None else chosen or self.default
+        """The token for DNS, or None for the agent's own."""
+        return self._or_default("dns") if "dns" in self._set else None
+
+    def _or_default(self, use: Use) -> str:
+        """Return a token, or else the default token, as in Consul."""
+        return self._set.get(use) or ("" if use in self._empty_files else self.default)
 
     @property
     def default(self) -> str:
@@ -202,4 +211,10 @@ def _tokens_in(directory: Path | None) -> dict[str, str]:
         raise ConfigError(f"etcd.users_dir {directory} can't be read: {error.strerror}") from error
     if len(files) > _MAX_USERS:
         raise ConfigError(f"etcd.users_dir {directory} has {len(files)} files: at most {_MAX_USERS} users have a token")
-    return {file.name: read_token(file) for file in files}
+    return {file.name: read_token(file) or _unknown_token(file) for file in files}
+
+
+def _unknown_token(file: Path) -> str:
+    """Return a secret that no cluster accepts. Without one, the user would get the default token."""
+    log.warning("token file %s is empty: the certificate of %s is refused", file, file.name)
+    return secrets.token_urlsafe(24)

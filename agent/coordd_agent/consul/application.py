@@ -162,7 +162,7 @@ class Application:
         """Return a cache key of everything that a read's reply depends on, except the cluster's
         state."""
         header = incoming.headers.get
-        token = header("x-consul-token") or header("authorization") or self._default_token()
+        token = header("x-consul-token") or incoming.token or self._default_token()
         varying = (
             header("accept-encoding"),
             header("cache-control"),

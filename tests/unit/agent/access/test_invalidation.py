@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
-from coordd.errors import DeniedError
+from coordd.errors import DeniedError, NoLeaderError
 from coordd.messages import acl_query
-from coordd.messages.client import Request, Subscribe
+from coordd.messages.acl import AclConfigure
+from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
-from coordd.messages.query import ResolveToken
+from coordd.messages.query import ResolveToken, TokenRules
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access import invalidation
 from coordd_agent.access.authorizers import Authorizers
@@ -97,6 +98,41 @@ async def test_revocation_does_not_wait_for_the_cache_to_expire(cluster: UnitClu
         await cluster.apply(AclDeleteToken("a"))
         with pytest.raises(DeniedError):
             await agent.authorizers.of("a")
+
+
+def answer_from_empty_state(cluster: UnitCluster, *, has_leader: bool = True) -> None:
+    """Answer stale lookups and subscriptions as a server does that has not caught up after losing its disk."""
+    disabled = TokenRules("", enabled=False, management=False, rules=())
+
+    def on_reply(request: Request, reply: ReplyBody) -> ReplyBody | NoLeaderError:
+        if isinstance(reply, View) and isinstance(reply.value, TokenRules):
+            return replace(reply, value=disabled)
+        if not isinstance(request.body, Read) or not isinstance(request.body.query, ResolveToken):
+            return reply
+        if request.body.consistency == "stale":
+            return ReadResult(1, disabled, age_ms=-1, known_leader=False)
+        return reply if has_leader else NoLeaderError("no quorum")
+
+    cluster.proxy.on_reply = on_reply
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+async def test_server_with_an_empty_state_does_not_open_the_agent(cluster: UnitCluster, has_leader: bool) -> None:
+    async with running(cluster) as agent:
+        answer_from_empty_state(cluster, has_leader=has_leader)
+        await cluster.apply(AclPutPolicy("web", '{"key": {"k": "read"}}'))
+        assert agent.authorizers.enabled
+        assert not (await agent.authorizers.of("a")).unrestricted
+        for authorizers in (agent.authorizers, Authorizers(cluster.agent_client)):
+            with pytest.raises(DeniedError if has_leader else NoLeaderError):
+                await authorizers.of("invented")
+
+
+async def test_agent_follows_when_access_control_is_turned_off(cluster: UnitCluster) -> None:
+    async with running(cluster) as agent:
+        await cluster.apply(AclConfigure("deny", disabled=True))
+        assert (await agent.authorizers.of("a")).unrestricted
+        assert agent.authorizers.enabled is False
 
 
 async def test_own_token_is_followed_through_deletion_and_creation(cluster: UnitCluster) -> None:

@@ -19,7 +19,7 @@ from coordd_agent.access.tokens import OwnToken, Tokens, read_token
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.httpserver.rate_limit import MAX_BUCKETS, RateLimiter, other_host
 from coordd_agent.services.registrations import NO_REGISTRATIONS, register
-from coordd_agent.settings import AgentSettings, EtcdSettings
+from coordd_agent.settings import AgentSettings, DnsSettings, EtcdSettings, HttpSettings
 from tests.correctness.sim.agents.cluster import accessor_of
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
@@ -212,6 +212,23 @@ def test_dns_token_falls_back_to_the_agent_and_default_tokens() -> None:
     assert tokens.dns == "own"
     tokens.set("dns", "")
     assert tokens.dns == "for all"
+
+
+def test_empty_token_file_does_not_borrow_the_default_token(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    users, empty, default = tmp_path / "users", tmp_path / "users" / "ann", tmp_path / "default"
+    users.mkdir()
+    for file, text in ((empty, "\n"), (default, "for-all")):
+        file.touch(0o600)
+        file.write_text(text)
+    dns, http, etcd = DnsSettings(token_file=empty), HttpSettings(token_file=default), EtcdSettings(users_dir=users)
+    tokens = Tokens(AgentSettings(servers=SERVERS, token_file=empty, dns=dns, http=http, etcd=etcd))
+    assert (tokens.agent, tokens.dns, tokens.default) == ("", "", "for-all")
+    assert tokens.of_certificate("ann") not in ("", "for-all")
+    assert f"token file {empty} is empty: the certificate of ann is refused" in caplog.messages
+    tokens.set("default", "from Consul's API")
+    assert tokens.agent == tokens.dns == "from Consul's API"
+    tokens.read()
+    assert tokens.dns == ""
 
 
 def test_certificate_users_have_their_tokens_in_a_directory(tmp_path: Path) -> None:

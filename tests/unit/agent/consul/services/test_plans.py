@@ -145,7 +145,9 @@ async def test_remainder_of_another_request_is_not_parsed_as_a_request(consul: C
 
 
 @pytest.mark.usefixtures("real_io")
-async def test_default_token_change_applies_to_repeated_requests(consul: ConsulApi) -> None:
+@pytest.mark.parametrize("header", [b"", b"Authorization: Basic YTpi\r\n", b"Authorization: Bearer\r\n"])
+async def test_default_token_change_applies_to_repeated_requests(consul: ConsulApi, header: bytes) -> None:
+    read = READ.replace(b"\r\n", b"\r\n" + header, 1)
     token = ["root"]
     await consul.cluster.apply(KvPut("a", b"1"))
     await consul.cluster.apply(AclBootstrap("root", secret_hash("root")))
@@ -156,9 +158,9 @@ async def test_default_token_change_applies_to_repeated_requests(consul: ConsulA
     application = Application(consul.agent, consul.requests, never_called, never_called, Routes(), lambda: token[0])  # type: ignore[arg-type]
     async with connections(application) as (wire,):
         for _ in range(3):
-            assert await wire.ask(READ) == (200, b"1")
+            assert await wire.ask(read) == (200, b"1")
         token[0] = ""
-        assert (await wire.ask(READ))[0] == 403
+        assert (await wire.ask(read))[0] == 403
 
 
 @pytest.mark.usefixtures("real_io")
