@@ -12,7 +12,7 @@ import os
 import random
 import threading
 import weakref
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import suppress
 from types import MappingProxyType
 from typing import Self, TypeVar
@@ -20,6 +20,7 @@ from typing import Self, TypeVar
 from coordd.client import forks, request_types, settings
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
+from coordd.client.admission import Candidates
 from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
@@ -67,13 +68,14 @@ class AsyncClient(AsyncRequests):
         connector: Connector = Connection,
     ) -> None:
         self.timeout = settings.seconds(timeout)
+        servers = servers if isinstance(servers, str) else list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
             name=name,
-            other_keys=other_keys,
+            other_keys={**settings.shadowed_keys(servers), **other_keys},
             datacenter=datacenter,
         )
         self._core = CoreWithGroups(core)
@@ -81,6 +83,9 @@ class AsyncClient(AsyncRequests):
         self._datacenter = datacenter
         self._on_servers = on_servers
         self._on_members = on_members
+        self.on_candidates: Callable[[], None] = lambda: None
+        """Called when `candidate_clusters` has changed."""
+        self._candidates = core.admission.candidates
         self._members: tuple[ServerInfo, ...] = ()
         self._connector = connector
         self._known: Mapping[str, str] = {}
@@ -171,6 +176,18 @@ class AsyncClient(AsyncRequests):
     @cluster_id.setter
     def cluster_id(self, cluster_id: str) -> None:
         self._core.root.servers.cluster_id = cluster_id
+
+    def accept_clusters(self, cluster_ids: Collection[str] | None) -> None:
+        """Send requests only to servers that have reported `cluster_id` or, while none of those
+        responds, one of these ids. None, the default, accepts any cluster that replaces the client's own."""
+        self._core.accept_clusters(None if cluster_ids is None else frozenset(cluster_ids), settings.clock())
+        self._run_soon()
+
+    @property
+    def candidate_clusters(self) -> Candidates:
+        """The clusters that respond in place of the client's own, and that `accept_clusters` excludes.
+        Each id has the servers that have reported it, as address → public key."""
+        return self._core.root.admission.candidates
 
     def also_ask(self, servers: Mapping[str, str]) -> None:
         """Add servers of the cluster, as numeric address → public key. They are used until a server
@@ -417,6 +434,9 @@ class AsyncClient(AsyncRequests):
             earlier, self._members = self._members, servers.members
             if self._members != earlier:
                 self._on_members(self._members)
+        if (candidates := self._core.root.admission.candidates) is not self._candidates:
+            self._candidates = candidates
+            self.on_candidates()
 
     def _deliver(self, context: object, result: ReplyBody | CoorddError) -> None:
         if isinstance(context, asyncio.Future):

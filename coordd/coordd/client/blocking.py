@@ -95,12 +95,14 @@ class Client(AnyClient):
     ) -> None:
         _require_threads()
         self.timeout = settings.seconds(timeout)
+        servers = servers if isinstance(servers, str) else list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
             name=name,
+            other_keys=settings.shadowed_keys(servers),
             datacenter=datacenter,
         )
         self._core = CoreWithGroups(core)

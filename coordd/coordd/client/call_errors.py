@@ -43,6 +43,11 @@ def _no_answer(call: Call, servers: ServerList) -> NoAnswerError:
         return NoAnswerError(f"server {call.server} could not be reached, or is not in this cluster{key_hint}")
     if not servers.up and servers.agent and servers.fault:
         return NoAnswerError(f"no agent can be reached at {', '.join(servers.targets)}: {servers.fault}")
+    if not servers.up and servers.foreign:
+        return NoAnswerError(
+            f"no server could be reached before the deadline: {', '.join(servers.foreign)} responded, "
+            f"but not for the cluster {servers.cluster_id}"
+        )
     if not servers.up:
         targets = ", ".join(servers.targets) or servers.fault or ", ".join(servers.names)
         return NoAnswerError(f"no server could be reached before the deadline: {targets}{key_hint}")

@@ -19,7 +19,8 @@ called at `next_deadline`.
 - It renews that registration every 10 s.
 - It asks each server for the list, and to send it again when it changes. Older servers don't, so
   it also refreshes the list every 30 s, and sooner if the leader is unknown or silent.
-- In a large fleet it does both less often, and leaves a server with too many agents (`fleet.py`).
+- It polls the servers that may get no requests, because they may be in another cluster (`admission.py`).
+- In a large fleet it does these less often, and leaves a server with too many agents (`fleet.py`).
 - It opens a second connection, on which renewals and heartbeats overtake bulk data (`lanes.py`).
 - It moves subscriptions to another server when theirs is lost (`placement.py`).
 - It probes the servers at which subscriptions and blocking reads wait (`probes.py`).
@@ -28,13 +29,14 @@ called at `next_deadline`.
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from functools import partial
 from types import MappingProxyType
 
 import msgspec
 
 from coordd.backoff import doubled
+from coordd.client.admission import Admission
 from coordd.client.calls import Call, Policy, policy_of, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.fleet import Fleet
@@ -119,6 +121,7 @@ class ClientCore:
         self._name = name
         self._numbering = Numbering()
         self._exchange = Exchange(self.servers, self._numbering, rng)
+        self.admission = Admission(self.servers, self._exchange)
         self._callbacks: dict[Call, Callable[[Result, float], None]] = {}
         self._completed: list[tuple[Call, Result]] = []
         self.warnings: deque[str] = deque(maxlen=16)
@@ -242,7 +245,7 @@ class ClientCore:
     def reset(self, now: float) -> None:
         """Reset for new connections after `abandon` and `abandon_subscriptions`. The registration
         is discarded: if it had expired, a write using it could have an unknown outcome."""
-        for server in list(self.servers.up):
+        for server in [*self.servers.up, *self.admission.held]:
             self.lost(server, now)
         self._numbering.expired()
         self._registering = False
@@ -269,15 +272,21 @@ class ClientCore:
     def unsubscribe(self, subscription: Subscription, now: float) -> None:
         self._placement.remove(subscription, now)
 
-    # --- events ----- ------------------------------------------------------------------------------------------------
+    def accept_clusters(self, cluster_ids: Set[str] | None, now: float) -> None:
+        """Set `Admission.accepted`."""
+        if cluster_ids != self.admission.accepted:
+            self.admission.accepted = cluster_ids
+            self.admission.poll_soon(now)
+            self._hold_unwanted(now)
+            self._deliver_results(now)
+
+    # --- events ------------------------------------------------------------------------------------------------------
 
     def connected(self, server: str, now: float) -> None:
-        self.servers.connected(server)
-        if not self.servers.agent:
-            self._watch_list(server, now)
-        if self.servers.reaches_listed:
-            self._list_backoff = _LIST_RETRY_S
-        self._exchange.connected(now)
+        if self.admission.admits(server):
+            self._admit(server, now)
+        else:
+            self.admission.hold(server, now)
         self.tick(now)
 
     def rejected(self, server: str) -> None:
@@ -288,11 +297,9 @@ class ClientCore:
 
     def lost(self, server: str, now: float) -> None:
         """Report a lost connection. Its calls and its subscriptions move to other servers."""
-        self.servers.lost(server)
-        self.lanes.lost(server, now)
-        self._prober.lost()
-        self._exchange.lost(server, now)
-        self._placement.leave(server, now)
+        self.admission.lost(server)
+        self._stop_using(server, now)
+        self.admission.update_views()
         self._deliver_results(now)
 
     def not_sent(self, request: int, now: float) -> None:
@@ -312,6 +319,9 @@ class ClientCore:
         except TransportError:
             return
         body, was_uploading = reply.body, False
+        if server in self.admission.held:
+            self._on_held_reply(server, reply.id, body, now)
+            return
         if is_urgent:
             self.lanes.heard(server, reply.id, now)
         else:
@@ -322,6 +332,7 @@ class ClientCore:
         if type(body) is BatchResults:
             self._exchange.batch_answered(server, body, now)
         elif reply.id == PUSHED and type(body) is Servers:
+            self._report(server, body, now)
             self._on_list(body, now)
         elif not self._exchange.answered(server, reply.id, body, now):
             self._placement.received(server, reply.id, body, now)
@@ -346,6 +357,8 @@ class ClientCore:
             if self._keepalive_at <= now:
                 self._keep_alive(now)
         self._prober.tick(now)
+        if self.admission.next_deadline <= now:
+            self.admission.tick(now)
         if self.lanes.next_deadline <= now:
             self.lanes.tick(now)
         self._deliver_results(now)
@@ -354,7 +367,12 @@ class ClientCore:
     def next_deadline(self) -> float | None:
         """The time at which `tick` must be called, or None if nothing is planned."""
         first = self._exchange.next_deadline
-        deadline = min(math.inf if first is None else first, self._prober.next_deadline, self.lanes.next_deadline)
+        deadline = min(
+            math.inf if first is None else first,
+            self._prober.next_deadline,
+            self.lanes.next_deadline,
+            self.admission.next_deadline,
+        )
         if self.servers.up:
             deadline = min(deadline, self._list_at, self._keepalive_at, self._placement.next_deadline)
         return None if deadline == math.inf else deadline
@@ -476,6 +494,63 @@ class ClientCore:
                 "and are not retried if the leader fails"
             )
 
+    def _admit(self, server: str, now: float, servers: Servers | None = None) -> None:
+        """Begin to use a connection. `servers` is its answer if it was held."""
+        self.servers.connected(server)
+        if servers is not None:
+            self.servers.peers[server].link.reads_batches = servers.write_batches
+            self._listed(now)
+        elif not self.servers.agent:
+            self._watch_list(server, now)
+        if self.servers.reaches_listed:
+            self._list_backoff = _LIST_RETRY_S
+        self._exchange.connected(now)
+
+    def _stop_using(self, server: str, now: float) -> None:
+        self.servers.lost(server)
+        self.lanes.lost(server, now)
+        self._prober.lost()
+        self._exchange.lost(server, now)
+        self._placement.leave(server, now)
+
+    def _report(self, server: str, result: Result, now: float) -> None:
+        """Record the cluster of a server's own list. That may exclude this server, or others."""
+        if isinstance(result, Servers):
+            self.admission.report(server, result)
+            self._hold_unwanted(now)
+
+    def _hold_unwanted(self, now: float) -> None:
+        unwanted = self.admission.unwanted()
+        for server in unwanted:
+            self._stop_using(server, now)
+        for server in unwanted:  # afterwards, because calls may have moved from one of them to the next
+            self._exchange.discard_unsent(server)
+            self.admission.hold(server, now)
+        self.admission.update_views()
+
+    def _on_held_reply(self, server: str, request: int, body: ReplyBody, now: float) -> None:
+        if (servers := self.admission.answered(server, request, body, now + ASK_S * self.fleet.slowdown)) is None:
+            return
+        self.admission.report(server, servers)
+        if self.admission.admits(server):
+            del self.admission.held[server]
+            self._admit(server, now, servers)
+            self._on_list(servers, now)
+        elif not self.admission.reaches_own:
+            self._doubt_cluster(now)
+            self._on_foreign_list(server, servers, now)
+        self._hold_unwanted(now)
+        self.tick(now)
+
+    def _listed(self, now: float) -> None:
+        """Postpone the periodic request for the list if the first connection brings one."""
+        if len(self.servers.up) == 1:
+            self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown
+
+    def _doubt_cluster(self, now: float) -> None:
+        self._switch.begin(now)
+        self.servers.ask_all = True
+
     def _watch_list(self, server: str, now: float) -> None:
         """Ask a server for its list, which also says whether it reads write batches. After a
         reconnect it may run an older version."""
@@ -484,10 +559,10 @@ class ClientCore:
 
         def answered(result: Result, now: float) -> None:
             link.reads_batches = result.write_batches if isinstance(result, Servers) else None
+            self._report(server, result, now)
             self._on_list(result, now)
 
-        if len(self.servers.up) == 1:
-            self._listed_at, self._list_at = now, now + _LIST_S * self.fleet.slowdown
+        self._listed(now)
         self._start_internal(ServersRequest(watch=True), now, answered, timeout=_LIST_S / 2, server=server)
 
     def _request_list(self, now: float) -> None:
@@ -499,8 +574,7 @@ class ClientCore:
 
     def _on_list(self, result: Result, now: float) -> None:
         if isinstance(result, Servers) and self.servers.is_foreign(result):
-            self._switch.begin(now)
-            self.servers.ask_all = True
+            self._doubt_cluster(now)
             for server in sorted(self.servers.up):
                 self._start_internal(
                     ServersRequest(), now, partial(self._on_foreign_list, server), timeout=ASK_S, server=server
@@ -522,6 +596,7 @@ class ClientCore:
     def _on_foreign_list(self, server: str, result: Result, now: float) -> None:
         """Handle one server's list while the cluster is suspected to have been bootstrapped
         again."""
+        self._report(server, result, now)
         if not self._switch or not isinstance(result, Servers):
             return
         if not self.servers.is_foreign(result):
@@ -530,8 +605,9 @@ class ClientCore:
         self.servers.suspect(server, now)
         if result.cluster_id:
             self._switch.heard(server, result)
-        if (new_cluster := self._switch.decide(*self.servers.given, self.servers.members, now)) is None:
-            if text := self._switch.report(now):
+        new_cluster = self._switch.decide(*self.servers.given, self.servers.members, now)
+        if new_cluster is None or not self.admission.accepts(new_cluster.cluster_id):
+            if self.admission.accepts(result.cluster_id) and (text := self._switch.report(now)):
                 self.warnings.append(text)
             return
         self.warnings.append(
@@ -541,6 +617,8 @@ class ClientCore:
         self._switch.close()
         self.servers.ask_all = False
         self.servers.move_to(new_cluster)
+        self._hold_unwanted(now)
+        self.admission.poll_soon(now)
         self._prober.switch_cluster()
         self._placement.switch_cluster(now)
 

@@ -152,6 +152,9 @@ class Exchange:
             self._after_loss(call, now)
         self.release_held(now)
 
+    def discard_unsent(self, server: str) -> None:
+        self._outbox.queued = [item for item in self._outbox.queued if item.server != server]
+
     def blocking_servers(self) -> set[str]:
         """Return the servers at which blocking reads wait."""
         return {call.attempts[request] for request, call in self._blocking_attempts()}

@@ -30,6 +30,7 @@ then also supplies the addresses of servers that have replaced the known ones.
 import heapq
 import itertools
 import math
+from collections.abc import Set
 from typing import NamedTuple
 
 from coordd.client import request_types
@@ -130,6 +131,12 @@ class CoreWithGroups:
             if group.core.registration
         ]
         return at_root + in_groups
+
+    def accept_clusters(self, cluster_ids: Set[str] | None, now: float) -> None:
+        """Set `Admission.accepted`. A group then accepts no other cluster: the shard map names its successor."""
+        self.root.accept_clusters(cluster_ids, now)
+        for core in self.group_cores:
+            core.accept_clusters(None if cluster_ids is None else frozenset(), now)
 
     def reset(self, now: float) -> None:
         self.root.reset(now)
@@ -400,7 +407,11 @@ class CoreWithGroups:
     def _new_core(self, group: GroupInfo, now: float) -> ClientCore:
         if self.root.servers.agent:
             return self.root.sibling(self.root.servers.targets, now, datacenter=group.name)
-        return self.root.sibling({server.address: server.public_key for server in group.servers}, now)
+        core = self.root.sibling({server.address: server.public_key for server in group.servers}, now)
+        if self.root.admission.accepted is not None:
+            core.servers.cluster_id = group.cluster_id
+            core.accept_clusters(frozenset(), now)
+        return core
 
     def _is_cut_off(self, info: GroupInfo, now: float) -> bool:
         """Return whether the group may have been removed: none of its servers is connected, and the

@@ -49,6 +49,8 @@ class Lanes:
             exchange.on_quiet, exchange.on_silent = self._ping_main, self._silent
 
     def connected(self, server: str, now: float) -> None:
+        if server not in self._servers.up:  # it has just been held (`admission.py`)
+            return
         self._servers.peers[server].link.is_urgent_up = True
         self._exchange.resend_urgent(server, now)
         self.tick(now)

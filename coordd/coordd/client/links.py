@@ -145,10 +145,20 @@ class Links:
         times = list(self._reopen_at.values())
         if self._resolve_at is not None:
             times.append(self._resolve_at)
+        if len(self._core.servers.up) < len(self._keys) and self._has_key_to_try():
+            times.append(self._poll_all_at)  # no descriptor reports a failed handshake
         if (core := self._core.next_deadline) is not None:
             self._tick_at = core
             times.append(core)
         return min(times, default=None)
+
+    def _has_key_to_try(self) -> bool:
+        """Return whether a server that is not connected may have another key."""
+        peers = self._core.servers.peers
+        return any(
+            not self._links[address, False].up and address in peers and set(peers[address].other_keys) - {key}
+            for address, key in self._keys.items()
+        )
 
     def close(self) -> None:
         for link in list(self._links.values()):

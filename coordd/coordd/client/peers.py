@@ -61,8 +61,8 @@ class Peer:
 
     keys: dict[Origin, str] = field(default_factory=dict)
     """The server's public key, according to each origin that has this address."""
-    other_key: str | None = None
-    """The key to try if the server rejects the first one."""
+    other_keys: tuple[str, ...] = ()
+    """The keys to try in turn if the server rejects the first one."""
     key_in_use: str = ""
     """The key with which the client last wanted to connect."""
     is_rejecting: bool = False

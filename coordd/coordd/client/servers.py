@@ -15,12 +15,13 @@ It switches only if, for five seconds:
 
 - no server claims to belong to the client's cluster,
 - more than half of the seeds lead to the other cluster,
-- the other cluster has a leader, and more than half as many voters as the old one.
+- the other cluster has a leader, and more than half as many voters as the old one,
+- the client accepts the other cluster (`admission.py`).
 
 **Names.** `links.py` resolves host names, and reports their addresses with `resolved`.
 
-**Key rotation.** A server may have its old or its new key. If it rejects one, the client tries the
-other.
+**Several keys for one address.** A server may have its old or its new key, and a list may still have
+a dead member at the address of its replacement. If a server rejects one key, the client tries the next.
 
 **State.** Each address has one `Peer`, and there is one `Leader` (`peers.py`). Only the events below
 change which server is connected, silent or leading. `targets`, `up` and `leader` are derived from the
@@ -29,7 +30,7 @@ records after each such event, because every request reads them.
 
 import math
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from types import MappingProxyType
 
 from coordd.client.peers import Leader, Link, Origin, Peer
@@ -62,11 +63,13 @@ class ServerList:
         self.fault = ""
         """Why none of the names could be resolved, or why the agent's socket can't be opened."""
         self.cluster_id = ""
+        self.foreign: Sequence[str] = ()
+        """Servers that respond but get no requests, because they are not in the client's cluster."""
         self.members: tuple[ServerInfo, ...] = ()
         """The cluster's servers, from the last list."""
         self.peers = {address: Peer({Origin.SEED: key}) for address, key in seeds.items()}
         for address, key in other_keys.items():
-            self._peer(address).other_key = key
+            self._peer(address).other_keys = (key,)
         self._leader = Leader()
         self._list_index = -1
         self._ask_all = False
@@ -204,13 +207,12 @@ class ServerList:
             return
         self.cluster_id, self._list_index = servers.cluster_id, servers.index
         for peer in self.peers.values():
-            peer.other_key = None
+            peer.other_keys = ()
         listed = {}
-        for server in servers.servers[:MAX_SERVERS]:
-            address, key, other = server.client_address, server.public_key, server.next_key
-            if other and self.targets.get(address) == other:
-                key, other = other, key  # the connection has shown that the server uses the other key
-            listed[address], self._peer(address).other_key = key, other or None
+        for address, members in _by_address(servers.servers[:MAX_SERVERS]).items():
+            peer = self._peer(address)
+            listed[address], *others = _keys_to_try(members, self.targets.get(address, ""), is_up=peer.link.is_up)
+            peer.other_keys = tuple(others)
         named = next((server.client_address for server in servers.servers if server.leader), "")
         is_outdated = 0 < servers.term < self._leader.term
         if not is_outdated or {server.id for server in self.members} != {server.id for server in servers.servers}:
@@ -233,13 +235,13 @@ class ServerList:
         self._doubt(address)
 
     def rejected(self, address: str) -> None:
-        """Note a failed handshake. If the server may have a second key, that is tried next."""
+        """Note a failed handshake. If the server may have another key, that is tried next."""
         if address not in self.targets:
             return
         peer = self.peers[address]
         peer.is_rejecting = True
-        if (other := peer.other_key) is not None:
-            peer.other_key = self.targets[address]
+        if peer.other_keys:
+            other, peer.other_keys = peer.other_keys[0], (*peer.other_keys[1:], self.targets[address])
             peer.keys = {origin: key if origin is Origin.RESOLVED else other for origin, key in peer.keys.items()}
             self._derive()
 
@@ -372,7 +374,7 @@ class ServerList:
         self.targets, self.known = listed if is_enough else every, listed or every
         for address, peer in list(self.peers.items()):
             peer.key_in_use = self.targets.get(address, peer.key_in_use)
-            if not (peer.keys or peer.other_key or peer.link.is_up or address in (leader.address, leader.seed)):
+            if not (peer.keys or peer.other_keys or peer.link.is_up or address in (leader.address, leader.seed)):
                 del self.peers[address]
         if leader.seed and leader.seed not in self.targets:
             self._leader = leader = leader._replace(seed="", confirmed=False, doubted=False)
@@ -380,6 +382,25 @@ class ServerList:
             self._sticky = ""
         self._trusted = leader.reached_at if leader.reached_at in self.targets and not leader.doubted else ""
         self.confirmed = self._trusted if leader.confirmed else ""
+
+
+def _by_address(servers: Sequence[ServerInfo]) -> dict[str, list[ServerInfo]]:
+    """Group members by their client address, those that are most likely alive first."""
+    groups: dict[str, list[ServerInfo]] = {server.client_address: [] for server in servers}
+    for server in sorted(servers, key=lambda server: (not server.leader, not server.voter)):
+        groups[server.client_address].append(server)
+    return groups
+
+
+def _keys_to_try(members: Sequence[ServerInfo], current: str, *, is_up: bool) -> list[str]:
+    """Return the keys of the members at one address. The `current` one stays first, because rejections
+    may have led to it, unless it has no connection and another member there leads."""
+    first = members[0]
+    keys = list(dict.fromkeys(key for member in members for key in (member.public_key, member.next_key) if key))
+    if current in keys and (is_up or not first.leader or current == first.next_key):
+        at = keys.index(current)
+        return keys[at:] + keys[:at]
+    return keys or [""]
 
 
 def _after_list(known: Leader, named: str, term: int, listed: Collection[str]) -> Leader:

@@ -52,6 +52,13 @@ def seeds(servers: Addresses, agent: str) -> dict[str, str]:
     return {_checked(address): check_key(key) for address, key in listed}
 
 
+def shadowed_keys(servers: Addresses) -> dict[str, str]:
+    """Return the keys that `seeds` drops, because a later server has the same address."""
+    listed = [_pair(item) for item in ([servers] if isinstance(servers, str) else servers)]
+    last = dict(listed)
+    return {_checked(address): check_key(key) for address, key in listed if key != last[address]}
+
+
 def _checked(address: str) -> str:
     """Return the address in its usual form. Raises: ConfigError if it is malformed."""
     host, _, port = address.rpartition(":")

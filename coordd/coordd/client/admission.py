@@ -1,0 +1,112 @@
+"""Decides which connected servers may get a client's requests, by the cluster that they report. No I/O.
+
+An address and a key don't identify a cluster: a server that has lost its disk may keep both. A
+connection that is *held* stays open, but the rest of the client does not know it. It only gets
+requests for the server list, without a token, until its answer admits it.
+
+| The server reports | By default | With `accepted` |
+|---|---|---|
+| the client's cluster | admitted | admitted |
+| nothing yet, or no cluster | admitted | held |
+| another cluster, while the client's own responds | held | held |
+| another cluster, while the client's own does not | admitted | admitted if it is in `accepted` |
+"""
+
+import math
+from collections.abc import Mapping, Set
+from dataclasses import dataclass
+
+from coordd.client.exchange import Exchange
+from coordd.client.servers import ServerList
+from coordd.messages.client import ReplyBody, Servers, ServersRequest
+
+_ANSWER_S = 5.0
+"""How long a held server may take to answer before it is asked again."""
+
+Candidates = Mapping[str, Mapping[str, str]]
+"""Other clusters by id, each with the servers that have reported it, as address → public key."""
+
+
+@dataclass(slots=True)
+class _Held:
+    first_request: int
+    """Replies with a lower id belong to requests from before the connection was held."""
+    poll_at: float
+
+
+class Admission:
+    def __init__(self, servers: ServerList, exchange: Exchange) -> None:
+        self.accepted: Set[str] | None = None
+        """The ids of the other clusters that the client may use, or None for any."""
+        self.held: dict[str, _Held] = {}
+        self.candidates: Candidates = {}
+        """The clusters that lack only their place in `accepted`. Each change makes a new object."""
+        self.next_deadline = math.inf
+        self._servers = servers
+        self._exchange = exchange
+        self._reported: dict[str, str] = {}
+        """The cluster id that each connection has last reported, or "" for none."""
+
+    def accepts(self, cluster_id: str) -> bool:
+        return self.accepted is None or cluster_id in self.accepted
+
+    def admits(self, server: str) -> bool:
+        own, reported = self._servers.cluster_id, self._reported.get(server, "")
+        if own in ("", reported):
+            return True
+        if not reported:
+            return self.accepted is None
+        return self.accepts(reported) and not self.reaches_own
+
+    @property
+    def reaches_own(self) -> bool:
+        """Whether a server of the client's cluster is connected, and is not silent."""
+        responsive = self._servers.up - self._servers.silent
+        return any(self._reported.get(server) == self._servers.cluster_id for server in responsive)
+
+    def unwanted(self) -> list[str]:
+        """Return the admitted servers that must be held, because of what they have reported."""
+        return [server for server in sorted(self._servers.up & self._reported.keys()) if not self.admits(server)]
+
+    def report(self, server: str, servers: Servers) -> None:
+        self._reported[server] = servers.cluster_id
+
+    def hold(self, server: str, now: float) -> None:
+        self.held[server] = _Held(self._exchange.next_request(), now)
+        self.next_deadline = now
+
+    def lost(self, server: str) -> None:
+        self._reported.pop(server, None)
+        self.held.pop(server, None)
+
+    def answered(self, server: str, request: int, body: ReplyBody, poll_at: float) -> Servers | None:
+        """Process a frame from a held server, and return its list if it answers a poll with one."""
+        held = self.held[server]
+        if request < held.first_request:
+            return None
+        held.poll_at, self.next_deadline = poll_at, min(self.next_deadline, poll_at)
+        return body if isinstance(body, Servers) else None
+
+    def poll_soon(self, now: float) -> None:
+        for held in self.held.values():
+            held.poll_at = self.next_deadline = now
+
+    def tick(self, now: float) -> None:
+        for server, held in self.held.items():
+            if held.poll_at <= now:
+                held.poll_at = now + _ANSWER_S
+                request = self._exchange.next_request()
+                self._exchange.send_message(server, ServersRequest(watch=True), "", request, held.poll_at)
+        self.next_deadline = min((held.poll_at for held in self.held.values()), default=math.inf)
+
+    def update_views(self) -> None:
+        """Compute `candidates`, and the servers that the errors of calls name as foreign."""
+        own, targets = self._servers.cluster_id, self._servers.targets
+        foreign = {server: self._reported[server] for server in sorted(self.held.keys() & self._reported.keys())}
+        self._servers.foreign = [server for server, cluster_id in foreign.items() if cluster_id != own]
+        candidates: dict[str, dict[str, str]] = {}
+        for server, cluster_id in foreign.items():
+            if cluster_id not in ("", own) and server in targets and not (self.accepts(cluster_id) or self.reaches_own):
+                candidates.setdefault(cluster_id, {})[server] = targets[server]
+        if candidates != self.candidates:
+            self.candidates = candidates
