@@ -16,7 +16,7 @@ import msgspec
 
 from coordd.access.host_proofs import proofs_of_host
 from coordd.client.aio import AsyncClient
-from coordd.errors import CoorddError, InUseError
+from coordd.errors import CoorddError
 from coordd.messages.client import AgentBeat, ServerInfo, ServersRequest
 from coordd.messages.command import AgentRun
 from coordd.messages.query import Checks, ListChecks, QueryResult
@@ -35,25 +35,18 @@ from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
+from coordd_agent.cluster.guard import ClusterGuard
 from coordd_agent.cluster.relay import Relay
 from coordd_agent.cluster.remote import AnyQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.cluster_client import first_servers
-from coordd_agent.consul.application import Application
-from coordd_agent.consul.routes import Routes
 from coordd_agent.deps import Deps
-from coordd_agent.dns.names import names_of_node
 from coordd_agent.dns.resolver import Resolver
-from coordd_agent.dns.server import DnsServer
-from coordd_agent.httpserver.audit import Audit, Audited
-from coordd_agent.httpserver.cross_origin import CrossOriginGuard
-from coordd_agent.httpserver.protocol import Handler
-from coordd_agent.httpserver.rate_limit import RateLimiter
-from coordd_agent.httpserver.server import HttpServer
-from coordd_agent.httpserver.tls import Certificates
+from coordd_agent.httpserver.audit import Audit
 from coordd_agent.info import Metrics
 from coordd_agent.internal_errors import log_exceptions
 from coordd_agent.keys.replicas import Replicas
+from coordd_agent.listeners import Components, Listeners
 from coordd_agent.log_monitor import RecentLog
 from coordd_agent.requests.agent_info import AboutAgent
 from coordd_agent.requests.control import Control
@@ -67,7 +60,7 @@ from coordd_agent.services.registrar import CriticalServices, Registrar
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 from coordd_agent.services.services_files import read_files
-from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
+from coordd_agent.settings import AgentSettings, HttpSettings
 from coordd_agent.settings_file import SettingsFile
 
 log = logging.getLogger(__name__)
@@ -97,16 +90,7 @@ class Agent:
         """Whether the task group takes tasks. The client may report a pushed list while it shuts down."""
         self._tokens = Tokens(settings)
         files = read_files(settings.services_dir)
-        self._dns_sockets = [deps.bind_dns(address) for address in (settings.dns.address, *settings.dns.more_addresses)]
-        self._http_sockets = _http_sockets(settings.http, deps)
-        tls = settings.http.tls if settings.http is not None else TlsSettings()
-        self._certificates = Certificates(tls) if tls.address else None
-        https_addresses = (tls.address, *tls.more_addresses) if tls.address else ()
-        self._https_sockets = [deps.bind_http(address) for address in https_addresses]
-        self._etcd_socket = deps.bind_etcd(settings.etcd)
-        self._etcd_certificates = (
-            Certificates(tls, ("h2", "http/1.1"), defer_client_check=True) if settings.etcd.tls else None
-        )
+        self._listeners = Listeners(settings, deps)
         self._audit_file = open_audit(settings.audit)
         self._persistence = Persistence(settings.data_dir)
         self._registry = Registry(self._registry_changed, self._persistence.save_results_soon, inherited(settings))
@@ -118,7 +102,11 @@ class Agent:
         node = self._host.node
         run = self._run = self._persistence.new_run()
         self._client = self._make_client(remembered)
+        self._guard = ClusterGuard(
+            self._client, self._persistence, self._configured_servers, deps.connector, self._spawn
+        )
         self._permissions = OwnToken(self._client, on_answer=lambda: self._cache.renew())
+        self._permissions.on_validated = lambda: self._guard.set_acl_enabled(self._permissions.acl_enabled is not False)
         self._anti_entropy = AntiEntropy(
             node,
             self._registry,
@@ -203,6 +191,7 @@ class Agent:
             heartbeats=self._heartbeats,
             cache=self._cache,
             log=self._log,
+            apply_settings=self._apply_settings,
         )
         self._local_requests = LocalRequests(
             self._registry,
@@ -226,6 +215,7 @@ class Agent:
             node=self._host.node.name,
             dns=self._settings.dns,
             client=self._client,
+            guard=self._guard,
             heartbeats=self._heartbeats,
             permissions=self._permissions,
             registry=self._registry,
@@ -237,8 +227,6 @@ class Agent:
             subscriptions=self._subscriptions,
             started_at=time.monotonic(),
         )
-        if self._etcd_socket is not None:
-            self._metrics.is_etcd_ready = lambda: False  # the HTTP API opens before etcd's
         relay = Relay(self._subscriptions, self._spawn)
         path = self._settings.local_socket
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -271,11 +259,20 @@ class Agent:
     def _own_tokens(self) -> tuple[str, set[str]]:
         return self._dns_token, {self._dns_token, self._client.token, self._tokens.default}
 
-    async def _serve(self, stop: asyncio.Event, ready: Callable[[], None]) -> None:
-        self._is_running = True
+    def _restore(self) -> None:
+        """Restore what the last run knew about its cluster, before the client connects."""
         if self._has_saved_servers:
             self._last_known.restore()
+        self._guard.restore(has_saved_servers=self._has_saved_servers, cached_acl=self._authorizers.enabled)
+        self._guard.accept(self._settings.accept_cluster)
+        if self._guard.is_active and self._authorizers.enabled is False:  # the disk cache is written less often
+            self._authorizers.enabled = True
+
+    async def _serve(self, stop: asyncio.Event, ready: Callable[[], None]) -> None:
+        self._is_running = True
+        self._restore()
         for forever in (
+            self._guard.run(),
             self._last_known.run(),
             self._persistence.run(self._registry.saved_results),
             self._registrar.run(),
@@ -299,23 +296,7 @@ class Agent:
                     if self._client.connected and not self._anti_entropy.is_stalled:
                         await self._wait_until_alive(pushed.index)
         self._start(self._local.run())
-        async with contextlib.AsyncExitStack() as stack:
-            for pair in self._dns_sockets:
-                dns = await stack.enter_async_context(DnsServer(self._resolver, pair, self._spawn))
-                self._metrics.dns_servers.append(dns)
-            for listener in self._http_sockets:
-                http = self._http_server(listener)
-                self._metrics.http_servers.append(await stack.enter_async_context(http))
-            self._control.reload_certificates = self._reload_certificates
-            if (certificates := self._certificates) is not None:
-                for listener in self._https_sockets:
-                    https = self._http_server(listener, certificates)
-                    self._metrics.http_servers.append(await stack.enter_async_context(https))
-                self._metrics.certificates = certificates
-                self._start(certificates.remind())
-            if self._etcd_socket is not None:
-                api = self._etcd_server(self._etcd_socket)
-                self._metrics.http_servers.append(await stack.enter_async_context(api))
+        async with self._listeners.serving(self._components()):
             facts = {
                 "node": self._host.node.name,
                 "dns": self._metrics.dns_address,
@@ -388,7 +369,7 @@ class Agent:
             return False
         return not (self._tokens.agent and enrolment.tried.is_set())  # a saved secret may not be valid yet
 
-    def _http_server(self, listener: socket.socket, tls: Certificates | None = None) -> HttpServer:
+    def _components(self) -> Components:
         settings, node = self._settings.http or HttpSettings(), self._host.node
         about = AboutAgent(
             node.name,
@@ -407,61 +388,26 @@ class Agent:
             datacenters=self._datacenters,
             list_former_servers=lambda: self._saved_members or self._seeds,
         )
-        rates = RateLimiter(settings.requests_per_s, self._authorizers.is_known_management)
-        answers: Handler = Application(
-            about,
-            self._requests,
-            self._authorizers.of,
-            self._authorizers.proves_management,
-            Routes(),
-            lambda: self._tokens.default,
-            self._browsers(settings, tls),
-            rates,
-            self._datacenters,
-        )
-        if self._audit is not None:
-            answers = Audited(answers, self._audit)
-        context = tls.context if tls is not None else None
-        return HttpServer(
-            answers, settings, listener, context, self._authorizers.is_management, accepted=self._authorizers.accepted
+        return Components(
+            about=about,
+            host=self._host,
+            client=self._client,
+            resolver=self._resolver,
+            requests=self._requests,
+            replicas=self._replicas,
+            authorizers=self._authorizers,
+            tokens=self._tokens,
+            audit=self._audit,
+            metrics=self._metrics,
+            is_enrolling=self._is_enrolling,
+            start=self._start,
+            spawn=self._spawn,
         )
 
-    def _browsers(self, settings: HttpSettings, tls: Certificates | None = None) -> CrossOriginGuard:
-        dns = self._settings.dns
-        domains, datacenter = dns.domains, dns.datacenter
-
-        def current_names() -> frozenset[str]:
-            node = self._host.node
-            names = names_of_node(node.name, node.node_id, node.address, domains, datacenter)
-            return names | tls.names if tls is not None else names
-
-        return CrossOriginGuard((*settings.hosts, self._host.node.name, socket.gethostname()), current_names)
-
-    def _reload_certificates(self) -> None:
-        """Reload the TLS certificates. Raises: ConfigError."""
-        for certificates in (self._certificates, self._etcd_certificates):
-            if certificates is not None:
-                certificates.reload(self._settings_file.tls)
-
-    def _etcd_server(self, listener: socket.socket) -> HttpServer:
-        from coordd_agent.etcd.connection.server import (
-            Api,  # imported here, because it needs protobuf, which is an extra
-        )
-
-        api = Api(
-            self._settings,
-            self._requests,
-            self._replicas,
-            self._authorizers,
-            self._tokens,
-            self._client,
-            self._audit,
-            lambda: self._host.node.address,
-        )
-        self._metrics.is_etcd_ready = api.is_ready
-        self._start(api.enable_history(self._is_enrolling))
-        limits = self._settings.http or HttpSettings()
-        return api.server(listener, limits, self._browsers(limits, self._etcd_certificates), self._etcd_certificates)
+    def _apply_settings(self) -> None:
+        """Apply the reloaded settings. Raises: ConfigError."""
+        self._guard.accept(self._settings_file.accept_cluster)
+        self._listeners.reload_certificates(self._settings_file.tls)
 
     def _start(self, work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
         if self._tasks is None:
@@ -486,12 +432,15 @@ class Agent:
         members = tuple(msgspec.structs.replace(server, leader=False) for server in servers)
         if not self._is_running:
             return
+        self._guard.update()
         self._start(self._publish_servers())
         if members != self._saved_members:
             self._saved_members = members
             self._start(self._persistence.save_members(members))
 
     async def _permissions_changed(self) -> None:
+        if self._authorizers.enabled:
+            self._guard.set_acl_enabled(True)
         self._last_known.changed()
         await self._publish_servers()
         if self._cache.denied and self._authorizers.known(self._dns_token) is not None:
@@ -574,17 +523,3 @@ def _named_by_address(keys: Mapping[str, str]) -> tuple[ServerInfo, ...]:
     return tuple(
         ServerInfo(ServerId(address), "", address, key, voter=True, leader=False) for address, key in keys.items()
     )
-
-
-def _http_sockets(settings: HttpSettings | None, deps: Deps) -> list[socket.socket]:
-    """Bind the HTTP listeners. Raises: InUseError, but only if [http] is configured explicitly."""
-    effective = settings or HttpSettings()
-    try:
-        return [deps.bind_http(address) for address in (effective.address, *effective.more_addresses) if address]
-    except InUseError as error:
-        if settings is not None:
-            raise
-        # The configuration may predate the HTTP API, and a Consul agent on this host may own the
-        # port.
-        log.warning("no HTTP API: %s; set another address in [http]", error)
-        return []

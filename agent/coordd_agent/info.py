@@ -15,6 +15,7 @@ from coordd_agent.access.tokens import OwnToken
 from coordd_agent.catalog.anti_entropy import AntiEntropy
 from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.cluster.cache import Cache
+from coordd_agent.cluster.guard import ClusterGuard
 from coordd_agent.cluster.remote import AnyQuery, RemoteQuery
 from coordd_agent.cluster.subscriptions import Subscriptions
 from coordd_agent.dns.resolver import Resolver
@@ -37,6 +38,7 @@ class Metrics:
     node: str
     dns: DnsSettings
     client: AsyncClient
+    guard: ClusterGuard
     heartbeats: Heartbeats
     permissions: OwnToken
     registry: Registry
@@ -74,6 +76,12 @@ class Metrics:
             leaders and f"the leader at {leaders} can't be reached, so followers forward: check the firewall and route"
         )
 
+    @property
+    def _problem(self) -> str:
+        """Return the problem that is most likely the cause of any others, or ""."""
+        admission = self.guard.problem or self._enrolment_problem
+        return admission or self.anti_entropy.problem or self.cache.problem or self._detour
+
     def info(self) -> Info:
         now = time.monotonic()
         ages = self.cache.ages()
@@ -84,6 +92,7 @@ class Metrics:
             "datacenter": self.dns.datacenter,
             "servers_connected": bool(self.client.connected),
             "servers_contact_ms": _since(self.heartbeats.accepted_at, now),
+            "cluster_refused": bool(self.guard.problem),
             "leader_unreachable": bool(self.client.unreachable_leaders),
             "requests_forwarded": self.client.forwarded_requests,
             "token": self._token_state(),
@@ -123,7 +132,7 @@ class Metrics:
             "checks_critical": statuses.count("critical"),
             "unsynced": self.anti_entropy.unsynced,
             "last_sync_ms": _since(self.anti_entropy.synced_at, now),
-            "problem": self._enrolment_problem or self.anti_entropy.problem or self.cache.problem or self._detour,
+            "problem": self._problem,
         }
 
     def _dns_metrics(self) -> dict[str, str | int]:
@@ -139,7 +148,7 @@ class Metrics:
             "dns_dropped": counters.dropped,
             "dns_passed_on": counters.passed_on,
             "dns_failed": counters.failed,
-            "dns_tcp_connections": sum(server.tcp_connections for server in self.dns_servers),
+            "dns_tcp_connections": self.dns_servers[0].tcp_connections if self.dns_servers else 0,
             "packed_entries": sum(map(len, packed)),
             "packed_bytes": sum(each.bytes for each in packed),
         }

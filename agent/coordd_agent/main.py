@@ -1,7 +1,7 @@
 """The command `coordd-agent --config FILE`.
 
 The exit code is 0 after a clean shutdown, 2 for a configuration error, 3 for a data directory
-error, 4 if an address or the directory is in use, and 1 otherwise. Variables such as
+error, 4 if an address, the directory or a file is not available now, and 1 otherwise. Variables such as
 COORDD_AGENT_ADDRESS override the file, and can replace it (`coordd.settings.environment`).
 
 SIGTERM and SIGINT shut the agent down gracefully; a second one kills it. SIGHUP reloads the
@@ -29,6 +29,7 @@ from coordd.settings.environment import AGENT, has_variables, unknown_variables
 from coordd.version import ShowVersion
 
 if TYPE_CHECKING:
+    from coordd_agent.agent import Agent
     from coordd_agent.settings import AgentSettings
 
 log = logging.getLogger(__name__)
@@ -113,10 +114,23 @@ def _fail(error: BaseException) -> int:
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), 1)
 
 
-async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> None:
+def _create_agent(read: Callable[[], "AgentSettings"]) -> "Agent":
+    """Raises: as `Agent`. If an agent that has run before lacks a file, that may be on a file system
+    that is mounted late, so the error is an InUseError, after which systemd restarts the agent."""
     from coordd_agent.agent import Agent
+    from coordd_agent.services.persistence import has_run_before
 
-    agent = Agent(read(), read)
+    settings = read()
+    try:
+        return Agent(settings, read)
+    except ConfigError as error:
+        if isinstance(error.__cause__, FileNotFoundError) and has_run_before(settings.data_dir):
+            raise InUseError(f"{error}; mount its file system, or restore it") from error
+        raise
+
+
+async def _run(read: Callable[[], "AgentSettings"], manager: ServiceManager) -> None:
+    agent = _create_agent(read)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
 

@@ -463,6 +463,11 @@ class AgentSettings:
     servers: tuple[ServerEntry, ...] = setting(
         "instead of `join`: seed servers with their keys; one is enough", default=()
     )
+    accept_cluster: str = setting(
+        "id of a cluster without access control to which this agent may move from one that has it; the agent logs "
+        "the id when it refuses to move",
+        default="",
+    )
     meta: dict[str, str] = setting("arbitrary node metadata; served as TXT records in DNS", default={})
     tagged_addresses: dict[str, str] = setting(
         "additional addresses of this host; lan_ipv4 and lan_ipv6 are used for A and AAAA", default={}, form=HOST
@@ -485,6 +490,11 @@ class AgentSettings:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "data_dir", find_data(self.data_dir, AGENT))
+
+    @property
+    def uses_tls(self) -> bool:
+        """Return whether any listener needs the files of [http.tls]."""
+        return self.etcd.tls or bool(self.http and self.http.tls.address)
 
     def conflicts(self) -> Iterator[tuple[str, str]]:
         if not self.servers and not self.join:

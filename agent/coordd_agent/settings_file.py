@@ -1,5 +1,5 @@
 """Loads the agent's configuration at startup, for `--check` and on reload. A reload applies DNS
-settings and HTTPS certificates immediately. Other settings need a restart."""
+settings, certificates and `accept_cluster` immediately. Other settings need a restart."""
 
 import dataclasses
 import logging
@@ -19,7 +19,7 @@ from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.services.config_warnings import definition_warnings
 from coordd_agent.services.registrations import NO_REGISTRATIONS, apply_files
 from coordd_agent.services.services_files import definition_files, read_all
-from coordd_agent.settings import AgentSettings, TlsSettings
+from coordd_agent.settings import AgentSettings, HttpSettings, TlsSettings
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +48,8 @@ def require_startable(settings: AgentSettings) -> None:
     """Raise ConfigError or StorageError if the agent would not start with these settings."""
     Tokens(settings)
     definition_files(settings.services_dir)
-    if settings.http is not None and settings.http.tls.address:
-        Certificates(settings.http.tls)
+    if settings.uses_tls:
+        Certificates((settings.http or HttpSettings()).tls)
     require_writable(settings.audit)
 
 
@@ -96,9 +96,13 @@ class SettingsFile:
 
     @property
     def tls(self) -> TlsSettings | None:
-        """The HTTPS settings as last read, or None if the file no longer has any."""
+        """The TLS settings as last read, or None if no listener in the file uses them."""
         http = self._last.http
-        return http.tls if http is not None and http.tls.address else None
+        return http.tls if http is not None and self._last.uses_tls else None
+
+    @property
+    def accept_cluster(self) -> str:
+        return self._last.accept_cluster
 
     def reload(self) -> None:
         """Reread the file and apply its settings. Raises: ConfigError or StorageError if the agent
@@ -118,4 +122,4 @@ class SettingsFile:
 def is_reloadable(key: str) -> bool:
     """Return whether a reload applies a change of the setting with this dotted key."""
     table, _, name = key.partition(".")
-    return key in _FILES or (table == "dns" and name not in RESTART_ONLY)
+    return key in (*_FILES, "accept_cluster") or (table == "dns" and name not in RESTART_ONLY)

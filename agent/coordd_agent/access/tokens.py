@@ -51,6 +51,8 @@ class OwnToken:
         """Set while the cluster says that the token is not valid."""
         self.on_unknown: Callable[[], None] = lambda: None
         """Called when the cluster does not know the token."""
+        self.on_validated: Callable[[], None] = lambda: None
+        """Called after each response of the cluster, once `acl_enabled` is updated."""
         self._fingerprint: int | None = None
         """None while the token is being resolved, or is not valid."""
         self.slowdown = 1.0
@@ -89,6 +91,7 @@ class OwnToken:
             if await self._validate():
                 backoff.reset()
                 pause = _ASK_EVERY_S * self.slowdown
+                self.on_validated()
                 self._notify()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):

@@ -96,6 +96,7 @@ class Application:
         browsers: CrossOriginGuard | None = None,
         rates: RateLimiter | None = None,
         datacenters: Datacenters | None = None,
+        plans: Plans | None = None,
     ) -> None:
         """`authorizer` returns a token's permissions, and raises DeniedError for an unknown token.
         `default_token` returns the token for requests without one."""
@@ -108,7 +109,7 @@ class Application:
         self._browsers = browsers or CrossOriginGuard(())
         self._rates = rates or RateLimiter(0, lambda token: False)
         self._datacenters = datacenters
-        self._plans = Plans()
+        self._plans = Plans() if plans is None else plans
         self._unrouted = CONSUL_REQUESTS[OTHER]
         self._kv_put = route.methods.get("PUT") if (route := routes.find("/v1/kv/key")) else None
         self._yes_or_no: dict[tuple[bool, str], Reply] = {}

@@ -32,8 +32,8 @@ SERVER_S = 1.0
 """Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
 fail."""
 _APIS = {"consul": CONSUL_REQUESTS, "etcd": ETCD_REQUESTS}
-_PUBLIC = ("servers_connected", "cache_expired")
-"""The metrics that need no permission. Error messages and /v1/coordd/ready reveal them too."""
+_PUBLIC = ("servers_connected", "cache_expired", "cluster_refused")
+"""The metrics that need no permission. Error messages and /v1/coordd/ready reveal as much."""
 
 
 def _text(content: bytes) -> Answer:
@@ -142,17 +142,21 @@ async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) ->
     if not servers:
         raise NoLeaderError("no server is known")
 
-    async def ask(address: str) -> Values:
+    ids = {server.id for server in servers}
+
+    async def ask(server: ServerInfo) -> Values:
         try:
             async with asyncio.timeout(SERVER_S):
-                info = await request.cluster.ask(InfoRequest(), Info, server=address)
+                info = await request.cluster.ask(InfoRequest(), Info, server=server.client_address)
         except DeniedError:  # the other servers would deny it too
             raise
         except (CoorddError, TimeoutError):
             return {"up": False}
+        if info.figures.get("server") in ids - {server.id}:  # another member has taken this one's address
+            return {"up": False}
         return {"up": True, **info.figures, **info.histograms}
 
-    return await asyncio.gather(*(ask(server.client_address) for server in servers))
+    return await asyncio.gather(*(ask(server) for server in servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------

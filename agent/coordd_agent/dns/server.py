@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from itertools import repeat
 from operator import itemgetter
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from coordd.errors import InUseError
 from coordd.settings.config import split_address
@@ -73,7 +73,11 @@ def _transport(is_loopback: bool) -> Transport:
     return Transport.LOOPBACK if is_loopback else Transport.UDP
 
 
+StartTask: TypeAlias = Callable[[Coroutine[None, None, None]], asyncio.Task[None]]
+
+
 class _Queued(NamedTuple):
+    server: "DnsServer"
     packet: bytes
     sender: Sender
     transport: Transport
@@ -92,6 +96,16 @@ class _Lane:
         return self.running + len(self.queue)
 
 
+class DnsLoad:
+    """The waiting queries and the TCP connections of all listeners, which share their limits."""
+
+    def __init__(self) -> None:
+        self.fetching, self.forwarding = _Lane(MAX_FETCHING), _Lane(MAX_FORWARDING)
+        self.turn = asyncio.Lock()
+        """Held into the next loop iteration after a slow answer, so that many connections can't each add one."""
+        self.connections: set[asyncio.Task[None]] = set()
+
+
 class DnsServer:
     """Serves DNS during an `async with` block, on bound sockets that it closes at the end."""
 
@@ -99,18 +113,19 @@ class DnsServer:
         self,
         resolver: Resolver,
         sockets: tuple[socket.socket, socket.socket],
-        start_task: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
+        start_task: StartTask,
+        load: DnsLoad | None = None,
     ) -> None:
+        """The servers that share a `load` must stop together."""
+        load = load or DnsLoad()
         self._resolver = resolver
         self._udp, self._tcp = sockets
         self._datagrams = Datagrams(self._udp)
         self._start_task = start_task
-        self._fetching, self._forwarding = _Lane(MAX_FETCHING), _Lane(MAX_FORWARDING)
+        self._fetching, self._forwarding = load.fetching, load.forwarding
         self._misses: deque[tuple[bytes, Sender, Transport]] = deque()
         """The queries of the last batch that are not in the packet cache, and are not answered yet."""
-        self._turn = asyncio.Lock()
-        """Held into the next loop iteration after a slow answer, so that many connections can't each add one."""
-        self._connections: set[asyncio.Task[None]] = set()
+        self._turn, self._connections = load.turn, load.connections
         self._server: asyncio.Server | None = None
         self._is_closed = False
         self._max_connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_CONNECTION
@@ -122,6 +137,7 @@ class DnsServer:
 
     @property
     def tcp_connections(self) -> int:
+        """The connections of all servers that share this one's `DnsLoad`."""
         return len(self._connections)
 
     async def __aenter__(self) -> "DnsServer":
@@ -195,7 +211,7 @@ class DnsServer:
             self._start_task(self._work(lane, pending, sender))
         else:
             expires_at = asyncio.get_running_loop().time() + max(MAX_QUEUED_S, settings.max_wait_ms / 1000)
-            lane.queue.append(_Queued(pending.packet, sender, pending.transport, expires_at))
+            lane.queue.append(_Queued(self, pending.packet, sender, pending.transport, expires_at))
 
     def _displace(self, other: _Lane, lane: _Lane) -> bool:
         """Drop the newest query of the other lane if that lane is longer, and return whether it was."""
@@ -210,7 +226,8 @@ class DnsServer:
         try:
             self._send(await self._resolver.complete(pending), sender)
             while lane.queue:
-                await self._answer_queued(lane.queue.popleft())
+                queued = lane.queue.popleft()
+                await queued.server._answer_queued(queued)
                 await asyncio.sleep(0)  # many queued queries may be answered from the cache by now
         finally:
             lane.running -= 1

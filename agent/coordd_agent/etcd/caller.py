@@ -114,7 +114,7 @@ class Backend:
         default_token: Callable[[], str] = lambda: "",
         endpoint: Callable[[], EtcdEndpoint] = EtcdEndpoint,
         connected: Callable[[], bool] = lambda: True,
-        requests_per_s: int = 0,
+        rates: RateLimiter | None = None,
         audit: Audit | None = None,
         token_of: Callable[[str], str] = lambda user: "",
         progress_s: float = 600.0,
@@ -126,10 +126,10 @@ class Backend:
         `own_token` returns the agent's token, and `default_token` the token for requests without
         one. `endpoint` returns this agent's etcd endpoint. `connected` returns whether a server is
         reachable. `token_of` returns the token of a user authenticated by certificate.
-        `requests_per_s` and `progress_s` are the settings `http.requests_per_s` and
-        `etcd.progress_s`. Without `replicas`, all reads and watches go to the servers.
+        `progress_s` is the setting `etcd.progress_s`. Without `replicas`, all reads and watches go
+        to the servers.
         """
-        self.rates = RateLimiter(requests_per_s, authorizers.is_known_management)
+        self.rates = rates or RateLimiter(0, authorizers.is_known_management)
         self.connected = connected
         self.audit = audit
         self.token_of = token_of

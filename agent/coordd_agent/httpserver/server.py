@@ -18,7 +18,7 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
@@ -174,6 +174,24 @@ class Handshake:
             self._client.close()
 
 
+@dataclasses.dataclass(slots=True)
+class ConnectionCounts:
+    """The connections to all listeners of one API, without the surplus ones."""
+
+    total: int = 0
+    by_address: Counter[str] = dataclasses.field(default_factory=Counter)
+
+    def add(self, address: str) -> None:
+        self.total += 1
+        self.by_address[address] += 1
+
+    def remove(self, address: str) -> None:
+        self.total -= 1
+        self.by_address[address] -= 1
+        if not self.by_address[address]:
+            del self.by_address[address]
+
+
 class HttpServer:
     """Serves HTTP inside `async with HttpServer(…)`, and closes the listening socket at the end."""
 
@@ -183,23 +201,22 @@ class HttpServer:
         settings: HttpSettings,
         listener: socket.socket,
         tls: ssl.SSLContext | None = None,
-        unbounded: Callable[[str], bool] = lambda token: False,
+        *,
         protocol_factory: ProtocolFactory = Connection,
-        accepted: Container[str] = (),
+        memory: BodyMemory | None = None,
+        counts: ConnectionCounts | None = None,
     ) -> None:
-        """`unbounded` returns whether a token is known to be a management token. `accepted` has the
-        tokens that are known to be valid."""
+        """`memory` and `counts` may be shared with other listeners."""
         self._protocol_factory = protocol_factory
         self._answers = answers
         self._settings = settings
         self._listener = listener
         self._tls = tls
-        self.memory = BodyMemory(unbounded, accepted=accepted)
+        self.memory = BodyMemory() if memory is None else memory
         self._connections: set[Counted] = set()
         self._crowded: set[Counted] = set()
         """The surplus connections. They are in `_connections` too."""
-        self._by_address: Counter[str] = Counter()
-        """Connections of each client address, without the surplus ones."""
+        self._counts = counts or ConnectionCounts()
         self._descriptors = descriptors_for_connections()
         self._retry: asyncio.TimerHandle | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
@@ -265,7 +282,7 @@ class HttpServer:
         limit = self._reached_limit(connection.address)
         self._connections.add(connection)
         if limit is None:
-            self._by_address[connection.address] += 1
+            self._counts.add(connection.address)
             return
         if not is_recorded:
             record_refusal(limit.name, limit.reason, setting=limit.setting)
@@ -279,11 +296,11 @@ class HttpServer:
     def _reached_limit(self, address: str) -> _Limit | None:
         """Return the limit that one more connection from this address would exceed, or None."""
         maximum, per_address = self._settings.connections, self._settings.connections_per_address
-        if self._by_address[address] >= per_address and other_host(address):
+        if self._counts.by_address[address] >= per_address and other_host(address):
             reason = f"{address} has {per_address} connections"
             return _Limit("connections_per_address", reason, "http.connections_per_address")
-        if len(self._connections) - len(self._crowded) >= maximum:
-            return _Limit("connections", f"the listener has {maximum} connections", "http.connections")
+        if self._counts.total >= maximum:
+            return _Limit("connections", f"the API has {maximum} connections", "http.connections")
         usable = self._descriptors - min(MANAGEMENT_CONNECTIONS, self._descriptors // 8)
         if sum(len(server) - len(server._crowded) for server in _LISTENERS) >= usable:
             return _Limit(
@@ -297,10 +314,8 @@ class HttpServer:
         self._connections.discard(connection)
         if connection in self._crowded:
             self._crowded.discard(connection)
-            return
-        self._by_address[connection.address] -= 1
-        if not self._by_address[connection.address]:
-            del self._by_address[connection.address]
+        else:
+            self._counts.remove(connection.address)
 
     def _check_deadlines(self) -> None:
         self._deadline_timer = asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check_deadlines)

@@ -1,4 +1,4 @@
-"""HTTPS: the agent's certificate, and the CAs that client certificates are verified against."""
+"""TLS for both APIs: the agent's certificate, and the CAs that client certificates are verified against."""
 
 import asyncio
 import logging
@@ -35,33 +35,48 @@ class _ReloadableContext(ssl.SSLContext):
 
 
 class Certificates:
+    """The agent's certificate files, with a TLS context for each kind of listener."""
+
     def __init__(
         self, settings: TlsSettings, protocols: Sequence[str] = (), *, defer_client_check: bool = False
     ) -> None:
-        """Load the files. `protocols` are offered by ALPN. With `defer_client_check`, clients can
-        connect without a certificate even if the settings require one; the caller must check them
-        with `lacks_certificate`. Raises: ConfigError."""
+        """Load the files. The options are those of `add_context`, for `context`. Raises: ConfigError."""
         self._settings = settings
-        self._protocols = protocols
-        self.context = _ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
-        """The context for a server. It stays valid after a reload."""
-        self._defer_client_check = defer_client_check
+        self._builders: dict[_ReloadableContext, Callable[[TlsSettings], ssl.SSLContext]] = {}
+        self.context = self.add_context(protocols, defer_client_check=defer_client_check)
         self.names: frozenset[str] = frozenset()
         self.expires_at: float | None = None
         """When the first certificate expires, in seconds since 1970, or None if that is unknown."""
-        self.reload()
+        self._inspect()
+
+    def add_context(self, protocols: Sequence[str], *, defer_client_check: bool) -> ssl.SSLContext:
+        """Return a context for a server, which stays valid after a reload. `protocols` are offered by
+        ALPN. With `defer_client_check`, clients can connect without a certificate even if the settings
+        require one; the caller must check them with `lacks_certificate`. Raises: ConfigError."""
+
+        def build(settings: TlsSettings) -> ssl.SSLContext:
+            context = _read(settings)
+            if protocols:
+                context.set_alpn_protocols(protocols)
+            if defer_client_check and context.verify_mode == ssl.CERT_REQUIRED:
+                context.verify_mode = ssl.CERT_OPTIONAL
+            return context
+
+        context = _ReloadableContext(ssl.PROTOCOL_TLS_SERVER)
+        context.current, self._builders[context] = build(self._settings), build
+        return context
 
     def reload(self, settings: TlsSettings | None = None) -> None:
         """Read the files again, for new connections. Raises: ConfigError; then nothing has changed."""
         settings = settings or self._settings
-        context = _read(settings)
-        if self._protocols:
-            context.set_alpn_protocols(self._protocols)
-        self.context.current = context
+        loaded = {context: build(settings) for context, build in self._builders.items()}
+        for context, current in loaded.items():
+            context.current = current
         self._settings = settings
-        if self._defer_client_check and context.verify_mode == ssl.CERT_REQUIRED:
-            context.verify_mode = ssl.CERT_OPTIONAL
-        self.expires_at, self.names = expiry_of(settings), names_of(settings)
+        self._inspect()
+
+    def _inspect(self) -> None:
+        self.expires_at, self.names = expiry_of(self._settings), names_of(self._settings)
         self._warn()
 
     async def remind(self) -> None:

@@ -269,12 +269,15 @@ AGENT_METRICS: tuple[Metric, ...] = (
     _label("datacenter", "The datacenter's name."),
     _label("token", "Whether the servers accept the agent's token."),
     _label(
-        "problem", "Why enrolment or anti-entropy fails, or the leader is reached only through followers; or empty."
+        "problem",
+        "Why a cluster is refused, enrolment or anti-entropy fails, or the leader is reached only through "
+        "followers; or empty.",
     ),
     _gauge("uptime_ms", "milliseconds", "Time since the agent started."),
     _gauge("memory_bytes", "bytes", "Resident memory."),
     _gauge("servers_connected", "boolean", "Whether the agent is connected to a server."),
     _gauge("servers_contact_ms", "milliseconds", "Time since a server accepted a heartbeat."),
+    _gauge("cluster_refused", "boolean", "Whether the agent refuses to move to a cluster without access control."),
     _gauge("leader_unreachable", "boolean", "Whether the agent reaches the leader only through followers."),
     _counter("requests_forwarded", "Requests that a follower has answered on behalf of the leader."),
     _gauge("acl_enabled", "boolean", "Whether access control is on."),

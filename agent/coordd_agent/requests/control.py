@@ -39,8 +39,8 @@ class Control:
     cache: Cache
     log: RecentLog
     close: Callable[[], None] = lambda: None
-    reload_certificates: Callable[[], None] = lambda: None
-    """Reads the certificates again. Raises: ConfigError."""
+    apply_settings: Callable[[], None] = lambda: None
+    """Passes the reloaded settings on, and reads the certificates again. Raises: ConfigError."""
 
     async def reload(self) -> dict[str, str]:
         """Reload all files, and return the errors by service file. Those files keep their previous
@@ -48,7 +48,7 @@ class Control:
         RequestError."""
         self.settings.reload()
         self.tokens.read()
-        self.reload_certificates()
+        self.apply_settings()
         await self.registrar.reload()
         if not self._use_tokens() and self.permissions.state == "denied":
             log.warning("the agent's token is not valid: %s", self.tokens.renewal())

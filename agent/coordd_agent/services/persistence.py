@@ -1,9 +1,10 @@
-"""The agent's data directory: registrations, check results, the node id, run ids and known servers.
+"""The agent's data directory: registrations, check results, the node id, run ids, its cluster and known servers.
 Writes run in a thread, so the event loop never waits for the disk."""
 
 import asyncio
 import contextlib
 import logging
+import os
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -28,10 +29,24 @@ _CONFIGURED_FILE = "configured-servers.json"
 """What `[[servers]]` contained when the known servers were learned."""
 _MEMBERS_FILE = "server-list.json"
 """The last server list, with names and roles. Only monitoring uses it."""
+_CLUSTER_FILE = "cluster.json"
 _RUNS_FILE = "runs"
 MAX_RUNS = 15
 RESULTS_FILE = "ttl-reports.json"
 """The name is historical: the file holds the results of all checks."""
+
+
+class KnownCluster(msgspec.Struct, frozen=True):
+    """The cluster that the agent belongs to (`cluster/guard.py`)."""
+
+    id: str
+    acl_enabled: bool
+    keys: tuple[str, ...]
+    """The public keys that the agent's settings had."""
+
+
+def has_run_before(directory: Path) -> bool:
+    return os.path.exists(directory / _RUNS_FILE)
 
 
 class Persistence:
@@ -132,6 +147,17 @@ class Persistence:
 
     async def save_members(self, members: tuple[ServerInfo, ...]) -> None:
         await self._save(_MEMBERS_FILE, msgspec.json.encode(members))
+
+    def cluster(self) -> KnownCluster | None:
+        """Return the saved cluster, or None if there is none. Raises: StorageError."""
+        content = read_small(self.directory / _CLUSTER_FILE)
+        try:
+            return None if content is None else msgspec.json.decode(content, type=KnownCluster)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise StorageError(f"{self.directory / _CLUSTER_FILE} can't be read: {error}") from error
+
+    async def save_cluster(self, cluster: KnownCluster) -> None:
+        await self._save(_CLUSTER_FILE, msgspec.json.encode(cluster))
 
     async def save_registrations(self, content: bytes) -> None:
         """Write the registrations. They are on disk on return. Raises: StorageError, DiskFullError."""

@@ -192,6 +192,41 @@ def test_invalid_configuration_exits_without_creating_data(
     assert not (agent.directory / "data").exists()
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        'token_file = "mnt/token"',
+        'join = ["127.0.0.1:1"]\nsecret_file = "mnt/secret"',
+        '[audit]\nfile = "mnt/audit.log"',
+        '[etcd]\ntls = true\n[http.tls]\ncert_file = "mnt/cert.pem"\nkey_file = "mnt/key.pem"',
+    ],
+)
+def test_missing_file_lets_systemd_restart_an_agent_that_has_run(agent: AgentProcess, lines: str) -> None:
+    working = agent.config.read_text()
+    agent.config.write_text(working + lines if lines.startswith("[") else f"{lines}\n{working}")
+    assert agent.fail()[0] == 2
+    (agent.directory / "data").mkdir(exist_ok=True)
+    (agent.directory / "data" / "runs").write_text("an-earlier-run\n")
+    code, message = agent.fail()
+    assert (code, "mnt/" in message, "mount its file system" in message) == (4, True, True)
+
+
+@pytest.mark.parametrize("setting", ["dns.address", "http.address", "http.tls.address", "etcd.address"])
+def test_missing_address_lets_systemd_restart_the_agent(agent: AgentProcess, certificate: Path, setting: str) -> None:
+    absent = "192.0.2.1:8500"
+    files = f'cert_file = "{certificate}"\nkey_file = "{certificate.with_name("key.pem")}"\n'
+    text = agent.config.read_text()
+    texts = {
+        "dns.address": text.replace(f"{HOST}:{agent.port}", absent),
+        "http.address": text.replace('address = ""', f'address = "{absent}"'),
+        "http.tls.address": f'{text}[http.tls]\naddress = "{absent}"\n{files}',
+        "etcd.address": f'{text}[etcd]\naddress = "{absent}"\n',
+    }
+    agent.config.write_text(texts[setting])
+    code, message = agent.fail()
+    assert (code, absent in message) == (4, True)
+
+
 def test_corrupt_registrations_stop_the_agent_and_stay_unchanged(agent: AgentProcess) -> None:
     data = agent.directory / "data"
     data.mkdir()

@@ -1,6 +1,7 @@
 """Assembles the etcd API server inside the agent."""
 
 import socket
+import ssl
 from collections.abc import Callable
 from functools import partial
 
@@ -19,8 +20,9 @@ from coordd_agent.etcd.method import Method
 from coordd_agent.etcd.probes import Probes
 from coordd_agent.httpserver.audit import Audit
 from coordd_agent.httpserver.cross_origin import CrossOriginGuard
+from coordd_agent.httpserver.protocol import BodyMemory
+from coordd_agent.httpserver.rate_limit import RateLimiter
 from coordd_agent.httpserver.server import HttpServer, for_etcd
-from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.keys.replicas import Replicas
 from coordd_agent.requests.dispatch import Requests
 from coordd_agent.settings import AgentSettings, HttpSettings
@@ -47,9 +49,9 @@ class Api:
         client: AsyncClient,
         audit: Audit | None,
         address: Callable[[], str],
+        rates: RateLimiter,
     ) -> None:
         """`address` returns this host's advertised address."""
-        self._authorizers = authorizers
         self._cluster = Backend(
             requests.queued(),
             authorizers,
@@ -57,7 +59,7 @@ class Api:
             default_token=lambda: tokens.default,
             endpoint=lambda: etcd_endpoint(settings, address()),
             connected=lambda: bool(client.connected),
-            requests_per_s=(settings.http or HttpSettings()).requests_per_s,
+            rates=rates,
             audit=audit,
             token_of=tokens.of_certificate,
             progress_s=settings.etcd.progress_s,
@@ -72,7 +74,8 @@ class Api:
         listener: socket.socket,
         limits: HttpSettings,
         browsers: CrossOriginGuard,
-        certificates: Certificates | None,
+        tls: ssl.SSLContext | None,
+        memory: BodyMemory,
     ) -> HttpServer:
         """Return the etcd API server. It uses the HTTP API's connection `limits`."""
         gateway = JsonGateway(
@@ -80,17 +83,8 @@ class Api:
         )
         answers = Probes(self._cluster, gateway)
         calls = Calls(self._cluster, {method.name: method for method in METHODS}, answers)
-        tls = certificates.context if certificates is not None else None
         protocol_factory = partial(ProtocolDetector, calls, Probes(self._cluster, None))
-        return HttpServer(
-            answers,
-            for_etcd(limits),
-            listener,
-            tls,
-            self._authorizers.is_management,
-            protocol_factory,
-            self._authorizers.accepted,
-        )
+        return HttpServer(answers, for_etcd(limits), listener, tls, protocol_factory=protocol_factory, memory=memory)
 
     async def enable_history(self, is_enrolling: Callable[[], bool]) -> None:
         await history.enable_history(self._cluster, is_enrolling)

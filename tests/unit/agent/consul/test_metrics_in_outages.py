@@ -3,7 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
+from coordd.messages.client import Servers
+from coordd.server.requests.status import Overview
+from coordd.types import ServerId
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.unit.agent.consul.prometheus import samples
@@ -22,6 +26,21 @@ async def scrape(host: SimulatedHost, path: str = "/metrics/servers") -> dict[st
     for (metric, labels), value in samples(response.text).items():
         values.setdefault(metric, {})[dict(labels).get("name", "")] = value
     return values
+
+
+async def test_dead_member_is_down_although_its_address_responds(
+    cluster_of_three: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listed = Overview.servers
+
+    def with_dead_member(overview: Overview) -> Servers:
+        servers = listed(overview)
+        dead = replace(servers.servers[0], id=ServerId("dead#1"), voter=False, leader=False)
+        return replace(servers, servers=(*servers.servers, dead))
+
+    monkeypatch.setattr(Overview, "servers", with_dead_member)
+    values = await scrape(await cluster_of_three.start_agent())
+    assert values["coordd_up"] == {**dict.fromkeys(NAMES, 1), "dead": 0}
 
 
 @pytest.mark.parametrize("acls", [False, True])
@@ -43,7 +62,8 @@ async def test_outage_is_reported_after_an_agent_restart(cluster_of_three: Simul
         own = await scrape(host, path)
         assert own["coordd_agent_servers_connected"] == {"": 0}
         if acls:
-            assert own.keys() == {f"coordd_agent_{name}" for name in ("servers_connected", "cache_expired", "info")}
+            public = ("servers_connected", "cache_expired", "cluster_refused", "info")
+            assert own.keys() == {f"coordd_agent_{name}" for name in public}
     if acls:
         assert (await host.http("GET", "/v1/agent/metrics", token=SCRAPER)).status == 500
     listed = (await host.http("GET", "/v1/coordd/servers", token=SCRAPER)).json["Servers"]

@@ -27,7 +27,7 @@ BLOCKING = "index=1000000&wait=10m"
 
 
 def http_memory() -> int:
-    return sum(listener.memory.taken for listener in server._LISTENERS)
+    return sum(memory.taken for memory in {listener.memory for listener in server._LISTENERS})
 
 
 async def held_by(agent: Probe, data: bytes) -> tuple[int, int]:

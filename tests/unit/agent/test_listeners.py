@@ -1,0 +1,112 @@
+"""Limits and metrics hold on each kind of listener alone, and an additional one multiplies none."""
+
+import asyncio
+import dataclasses
+import logging
+from pathlib import Path
+
+import pytest
+
+from coordd.errors import ConfigError
+from coordd_agent.httpserver import server as http_server
+from coordd_agent.httpserver import tls
+from coordd_agent.settings import DnsSettings, EtcdSettings, HttpSettings, TlsSettings
+from coordd_agent.settings_file import require_startable
+from coordd_cli.commands.access.certificates import create_authority, create_certificate
+from tests.correctness.sim.agents import http
+from tests.correctness.sim.agents.cluster import SimulatedCluster
+from tests.correctness.sim.agents.host import SimulatedHost
+
+pytestmark = pytest.mark.slow
+
+HTTP, MORE, ETCD, HTTPS = "127.0.0.1:8500", "127.0.0.2:8500", "127.0.0.1:2379", "127.0.0.1:8501"
+REMOTE = "203.0.113.7"
+
+
+def certificate(directory: Path, name: str, days: int) -> TlsSettings:
+    (directory / name).mkdir()
+    authority = create_authority(directory / name, "ca", 4000)
+    written = create_certificate(authority, directory / name, name, days, ["localhost"], [], client=False)
+    return TlsSettings(cert_file=written.certificate, key_file=written.key)
+
+
+async def metric(host: SimulatedHost, name: str) -> float:
+    return (await host.client().info()).figures[name]
+
+
+async def read(host: SimulatedHost, address: str) -> int:
+    """Read a key as another host, and return the status."""
+    request = ("POST", "/v3/kv/range", b'{"key": "YQ=="}') if address == ETCD else ("GET", "/v1/catalog/nodes", b"")
+    return (await http.request(host.listeners[address], *request, {}, REMOTE)).status
+
+
+@pytest.mark.parametrize("address", [HTTPS, ETCD])
+async def test_certificate_is_monitored_and_reloaded(
+    cluster: SimulatedCluster,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    address: str,
+) -> None:
+    def settings(name: str, days: int) -> HttpSettings:
+        files = certificate(tmp_path, name, days)
+        return HttpSettings(tls=dataclasses.replace(files, address=HTTPS if address == HTTPS else ""))
+
+    monkeypatch.setattr(tls, "REMIND_S", 5.0)
+    monkeypatch.setattr(tls, "WARN_S", 10**10)  # the certificate has real dates, and the clock is virtual
+    host = await cluster.start_agent(http=settings("old", 3000), etcd=EtcdSettings(address=ETCD, tls=address == ETCD))
+    caplog.clear()
+    with caplog.at_level(logging.WARNING):
+        await asyncio.sleep(11)
+    assert caplog.text.count("replace it, and send SIGHUP") == 2
+    before = await metric(host, "certificate_expires_ms")
+
+    host.settings = dataclasses.replace(host.settings, http=settings("new", 3045))
+    host.loop.call_soon(host.agent.reload)
+    await asyncio.sleep(1)
+    assert (await metric(host, "certificate_expires_ms") - before) / 86_400_000 == pytest.approx(45, abs=0.1)
+
+    host.settings.http.tls.key_file.unlink()
+    with pytest.raises(ConfigError, match="key_file"):
+        require_startable(host.settings)
+
+
+@pytest.mark.parametrize("first", [HTTP, MORE, ETCD])
+async def test_rate_limit_is_shared_by_all_listeners(cluster: SimulatedCluster, first: str) -> None:
+    host = await cluster.start_agent(http=HttpSettings(more_addresses=(MORE,), requests_per_s=1))
+    assert [await read(host, first) for _ in range(3)] == [200, 200, 429]
+    assert [await read(host, address) for address in (HTTP, MORE, ETCD)] == [429] * 3
+    assert await metric(host, "limit_refusals.rate") >= 4
+
+
+@pytest.mark.parametrize("limit", ["connections", "connections_per_address"])
+@pytest.mark.parametrize("first", [HTTP, MORE, ETCD])
+async def test_connection_limit_is_shared_by_the_listeners_of_one_api(
+    cluster: SimulatedCluster, first: str, limit: str
+) -> None:
+    host = await cluster.start_agent(http=HttpSettings(more_addresses=(MORE,), **{limit: 16}))
+    streams = [host.listeners[first].connect(REMOTE)[1] for _ in range(16)]
+    await asyncio.sleep(0.1)
+    assert await metric(host, "http_connections") == 16
+    statuses = [await read(host, address) for address in (HTTP, MORE, ETCD)]
+    assert statuses == ([200, 200, 429] if first == ETCD else [429, 429, 200])
+    for stream in streams:
+        stream.close()
+    await asyncio.sleep(0.1)
+    assert [await read(host, address) for address in (HTTP, MORE, ETCD)] == [200] * 3
+
+
+async def test_memory_quota_is_shared_by_all_listeners(cluster: SimulatedCluster, tmp_path: Path) -> None:
+    https = dataclasses.replace(certificate(tmp_path, "h1", 50), address=HTTPS)
+    await cluster.start_agent(http=HttpSettings(more_addresses=(MORE,), tls=https))
+    assert len(http_server._LISTENERS) == 4
+    assert len({listener.memory for listener in http_server._LISTENERS}) == 1
+
+
+async def test_dns_connection_limit_is_shared_by_all_listeners(cluster: SimulatedCluster) -> None:
+    addresses = "127.0.0.1:8600", "127.0.0.2:8600"
+    host = await cluster.start_agent(dns=DnsSettings(more_addresses=addresses[1:], tcp_connections=3))
+    connections = [host.listeners[address].connect(REMOTE) for address in addresses * 2]
+    await asyncio.sleep(0.1)
+    assert (await metric(host, "dns_tcp_connections"), await metric(host, "dns_dropped")) == (3, 1)
+    assert sum(reader.at_eof() for reader, _ in connections) == 1
