@@ -131,9 +131,14 @@ class Link:
             with self._direct([server], self._resolved.settings.timeout_s) as direct:
                 direct.ask(request_types.request(body, None, server.client_address))
 
+    def ask_server(self, server: ServerInfo, body: Body, kind: type[T]) -> T:
+        """Send a request to one server, bypassing the agent, with a short timeout."""
+        with self._direct([server], SERVER_TIMEOUT_S) as direct:
+            return request_types.expect(direct.ask(request_types.request(body, None, server.client_address)), kind)
+
     def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
         """Fetch the status of all servers concurrently. Return the replies by public key, omitting
-        unreachable servers."""
+        unreachable servers, and those at whose address another server answers."""
         if not servers:
             return {}
         direct = self._direct(servers, SERVER_TIMEOUT_S)
@@ -141,7 +146,8 @@ class Link:
             pending: dict[str, Future[Info]] = {
                 server.public_key: direct.start(request_types.info(server.client_address)) for server in servers
             }
-            return {key: answer for key, future in pending.items() if (answer := _answer(future)) is not None}
+            answers = {server: _answer(pending[server.public_key]) for server in servers}
+            return {server.public_key: info for server, info in answers.items() if info and info.is_from(server)}
         finally:
             direct.close()
 

@@ -28,6 +28,8 @@ class ExitCode(IntEnum):
     LOCK_LOST = 6
     OUTCOME_UNKNOWN = 7
     DIFFERENT = 8
+    NOT_NOW = 9
+    NO_REDUNDANCY = 10
     TIMED_OUT = 124
 
 

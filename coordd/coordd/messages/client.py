@@ -26,7 +26,7 @@ from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.renewals import Renewal, RenewalResult
 from coordd.messages.stream import Checkpoint, Delta
-from coordd.types import Index, ServerId, Term
+from coordd.types import Index, ServerId, Term, server_name
 
 PROTOCOL_VERSION = 1
 PUSHED = 0
@@ -466,6 +466,11 @@ class Info(Wire, frozen=True, tag="in"):
     """Metrics of the last few minutes, oldest first, if requested."""
     histograms: dict[str, Histogram] = {}
 
+    def is_from(self, server: ServerInfo) -> bool:
+        """Return whether the sender has this server's name. Another server may have taken over its address."""
+        sender = ServerId(str(self.figures.get("server", server.id)))
+        return not server.id or server_name(sender) == server_name(server.id)
+
 
 class ServerHealth(Row, frozen=True):
     id: ServerId
@@ -481,6 +486,8 @@ class ServerHealth(Row, frozen=True):
     """How long the server has been healthy."""
     standby: bool = False
     zone: str = ""
+    problem: str = ""
+    """Why the server is not healthy (`server_health.Problem`). Older servers leave it empty."""
 
 
 class GroupHealth(Row, frozen=True):

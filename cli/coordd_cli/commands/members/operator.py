@@ -30,6 +30,7 @@ from coordd.processes.advice import shell_command
 from coordd.types import ServerId, server_name
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.commands.members import upgrade
+from coordd_cli.commands.members.can_stop import can_stop
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
@@ -43,6 +44,7 @@ app = noun("Manage the servers of the cluster.")
 raft = noun("List, add and remove servers, transfer leadership, and inspect the Raft log.")
 app.add_typer(raft, name="raft")
 app.add_typer(upgrade.app, name="upgrade")
+raft.command("can-stop")(can_stop)
 
 
 Name = Annotated[str, typer.Argument(help="The server's name.", autocompletion=completion.servers)]
