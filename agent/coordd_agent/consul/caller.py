@@ -137,18 +137,23 @@ class Caller:
         if not inputs.keys() - {query}:
             return await (self.read_after(query, options.index) if options.index else self.read(query))
         index = max(inputs.values())
-        if index <= options.index:
-            index = max(index, (await self.first_change({query, *inputs})).index)
-        result = await self.read(query)
+        woken = await self._first_changes({query, *inputs}) if index <= options.index else {}
+        index = max([index, *(result.index for result in woken.values())])
+        result = woken.get(query)
+        if result is None or result.index < index:
+            result = await self.read(query)
         return msgspec.structs.replace(result, index=max(index, result.index))
 
     async def first_change(self, queries: Iterable[Query]) -> ReadResult:
         """Return the result of the first query to pass the request's `index`, or of any query when
         `wait` expires."""
-        reads = [asyncio.ensure_future(self.read_after(query, self.options.index)) for query in queries]
+        return max((await self._first_changes(queries)).values(), key=lambda result: result.index)
+
+    async def _first_changes(self, queries: Iterable[Query]) -> dict[Query, ReadResult]:
+        reads = {asyncio.ensure_future(self.read_after(query, self.options.index)): query for query in queries}
         try:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
-            return max((read.result() for read in done), key=lambda result: result.index)
+            return {reads[read]: read.result() for read in done}
         finally:
             for task in reads:
                 task.cancel()

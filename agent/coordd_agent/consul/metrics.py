@@ -137,22 +137,22 @@ def _derived(server: ServerInfo, reported: Values, health: ClusterHealth | None)
 
 
 async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) -> list[Values]:
-    """Return each server's metrics. A server that times out reports only `up`. Raises: DeniedError;
-    NoLeaderError if `servers` is empty."""
+    """Return each server's metrics. A server that times out, or at whose address another one answers,
+    reports only `up`. Raises: DeniedError; NoLeaderError if `servers` is empty."""
     if not servers:
         raise NoLeaderError("no server is known")
 
-    async def ask(address: str) -> Values:
+    async def ask(server: ServerInfo) -> Values:
         try:
             async with asyncio.timeout(SERVER_S):
-                info = await request.cluster.ask(InfoRequest(), Info, server=address)
+                info = await request.cluster.ask(InfoRequest(), Info, server=server.client_address)
         except DeniedError:  # the other servers would deny it too
             raise
         except (CoorddError, TimeoutError):
             return {"up": False}
-        return {"up": True, **info.figures, **info.histograms}
+        return {"up": True, **info.figures, **info.histograms} if info.is_from(server) else {"up": False}
 
-    return await asyncio.gather(*(ask(server.client_address) for server in servers))
+    return await asyncio.gather(*map(ask, servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------

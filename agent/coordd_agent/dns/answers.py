@@ -199,7 +199,7 @@ class Resolution:
         nodes = self.views.nodes_by_address()
         if nodes is None:
             return DnsAnswer(SERVFAIL)
-        servers = (server.node for server in self.views.servers() if make.ip_of(server.node.address) == lookup.address)
+        servers = (server for server in self.views.server_nodes() if make.ip_of(server.address) == lookup.address)
         node = nodes.get(lookup.address) or next(servers, None)
         target = self._node_name(node) if node else None
         if target is None:
@@ -317,7 +317,7 @@ class Resolution:
             matched = find_by_id(listed, name, lambda candidate: candidate.id)
             node = (matched,) if matched else node
         if not node:
-            servers = (server.node for server in self.views.servers())
+            servers = self.views.server_nodes()
             return tuple(server for server in servers if server.name.lower() == name)[:1] or node
         return node
 
@@ -446,12 +446,13 @@ class Resolution:
         return []
 
     def _name_servers(self) -> tuple[list[ResourceRecord], list[ResourceRecord]]:
-        """Return NS and glue records for up to three servers.
+        """Return NS and glue records for up to three healthy servers, or for any if none is healthy.
 
         As in Consul, the servers are always local, even if the name is in a remote datacenter.
         """
         self._switch_datacenter("")
-        servers = [server.node for server in self.views.servers()]
+        verdicts = select(self.views.server_instances() or (), "", self.settings)
+        servers = [server.node for server, reason in verdicts if not reason] or list(self.views.server_nodes())
         self.rng.shuffle(servers)
         self.shuffled |= len(servers) > 1
         ttl = self.settings.node_ttl_s

@@ -33,7 +33,7 @@ from coordd.messages.query import (
     ServiceNames,
 )
 from coordd.services.query_selection import Selector
-from coordd.services.server_instances import SERVERS, server_entry
+from coordd.services.server_instances import SERVERS, instance_of, server_entry
 from coordd.types import server_name
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.prepared_queries import instances_query
@@ -151,8 +151,7 @@ class Views:
         if not isinstance(result, Health):
             return None
         if not result.entries:
-            servers = self._servers_on_nodes() if name == SERVERS and not mesh else []
-            return None if servers is None else tuple(map(_instance, servers))
+            return self.server_instances() if name == SERVERS and not mesh else ()
         if mesh:
             return self._conversions.get(query, result, lambda: service_view(result, name))
         return self._conversions.get(query, result, lambda: self._conversions.each(query, result.entries, _instance))
@@ -180,10 +179,11 @@ class Views:
         result = self._lookup(self._in_datacenter(query))
         if not isinstance(result, Health):
             return None
-        are_servers = not result.entries and query.service.lower() == SERVERS and not query.mesh
-        entries = self._servers_on_nodes() if are_servers else result.entries
         reason = Selector(prepared.query).exclusion_reason
-        return None if entries is None else [(_instance(entry), reason(entry)) for entry in entries]
+        if result.entries or query.service.lower() != SERVERS or query.mesh:
+            return [(_instance(entry), reason(entry)) for entry in result.entries]
+        servers = self._servers_on_nodes()
+        return None if servers is None else [(instance, reason(entry)) for instance, entry in servers]
 
     def instances_at(self, address: str) -> tuple[Instance, ...] | None:
         """Return the instances of any service whose service address is `address`."""
@@ -224,21 +224,21 @@ class Views:
             query, result, lambda: {node.lower(): coordinate for node, coordinate in result.nodes}
         )
 
-    def servers(self) -> tuple[Instance, ...]:
-        """Return the cluster's servers as instances, although they are not registered as a service."""
-        return tuple(_instance(server_entry(server)) for server in self._server_list() or ())
+    def server_nodes(self) -> tuple[NodeView, ...]:
+        """Return the names and addresses of all servers, whatever their health. This needs no local view."""
+        return tuple(_node(server_entry(server).node) for server in self._server_list() or ())
 
-    def _servers_on_nodes(self) -> list[HealthEntry] | None:
-        """Return the cluster's servers with the metadata of their nodes, where an agent runs."""
+    def server_instances(self) -> tuple[Instance, ...] | None:
+        """Return the cluster's servers as instances, although they are not registered as a service."""
+        servers = self._servers_on_nodes()
+        return None if servers is None else tuple(instance for instance, _ in servers)
+
+    def _servers_on_nodes(self) -> list[tuple[Instance, HealthEntry]] | None:
         servers = self._server_list()
         if servers is None:
             return None
-        entries: list[HealthEntry] = []
-        for server in servers:
-            node = self._lookup(self._in_datacenter(NodeCatalog(server_name(server.id).lower())))
-            node_entries = node.entries if isinstance(node, Catalog) else ()
-            entries.append(server_entry(server, node_entries[0].node if node_entries else None))
-        return entries
+        entries = [instance_of(server, lambda query: self._lookup(self._in_datacenter(query))) for server in servers]
+        return [(_server_instance(server, entry), entry) for server, entry in zip(servers, entries, strict=True)]
 
     def _server_list(self) -> tuple[ServerInfo, ...] | None:
         """Return the servers that DNS may list, or None if a view is missing.
@@ -343,6 +343,14 @@ def _instance(entry: HealthEntry) -> Instance:
         weight=weight,
         later=entry.service.later,
     )
+
+
+def _server_instance(server: ServerInfo, entry: HealthEntry) -> Instance:
+    """Convert a server's entry. Records name the server, even if its node has another name."""
+    instance, name = _instance(entry), server_name(server.id)
+    if instance.node.name.lower() == name.lower():
+        return instance
+    return msgspec.structs.replace(instance, node=_node(server_entry(server).node))
 
 
 def _node(node: NodeInfo) -> NodeView:

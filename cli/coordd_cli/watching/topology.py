@@ -13,11 +13,11 @@ import msgspec
 from coordd.client import AnyClient, request_types
 from coordd.client.long_poll import LongPoll
 from coordd.errors import CoorddError
-from coordd.messages.client import ReadResult, ServerInfo, Servers, ServersRequest, View
+from coordd.messages.client import ReadResult, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
-from coordd.messages.query import Catalog, Health, HealthEntry, NodeCatalog, Query, ServiceHealth
-from coordd.services.server_instances import SERVERS, server_entry
-from coordd.types import Index, server_name
+from coordd.messages.query import Health, Query, ServiceHealth
+from coordd.services.server_instances import SERVERS, instance_of
+from coordd.types import Index
 
 T = TypeVar("T")
 POLL_S = 10.0
@@ -67,13 +67,7 @@ def _servers(client: AnyClient, datacenter: str) -> Health:
     def read(query: Query) -> ReadResult:
         return send(request_types.read(query, consistency="stale"))
 
-    def entry(server: ServerInfo) -> HealthEntry:
-        nodes = request_types.expect(read(NodeCatalog(server_name(server.id))).value, Catalog).entries
-        if not nodes:
-            return server_entry(server)
-        return server_entry(server, nodes[0].node, tuple(info for info in nodes[0].checks if not info.check.service_id))
-
     if read(ServiceHealth(SERVERS)).filtered:
         return Health(())
     servers = request_types.expect(send(request_types.request(ServersRequest())), Servers).servers
-    return Health(tuple(map(entry, servers)))
+    return Health(tuple(instance_of(server, lambda query: read(query).value) for server in servers))

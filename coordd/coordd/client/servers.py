@@ -68,7 +68,7 @@ class ServerList:
         for address, key in other_keys.items():
             self._peer(address).other_key = key
         self._leader = Leader()
-        self._list_index = -1
+        self._list_index = (-1, 0)
         self._ask_all = False
         self._sticky = ""
         self._rng = rng
@@ -194,15 +194,16 @@ class ServerList:
 
     def move_to(self, servers: Servers) -> None:
         """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
-        self.cluster_id, self._list_index, self._sticky = "", -1, ""
+        self.cluster_id, self._list_index, self._sticky = "", (-1, 0), ""
         self._leader = Leader(epoch=self._leader.epoch)
         self.follow(servers)
 
     def follow(self, servers: Servers) -> None:
         """Replace the list, unless the new one is empty, older, or from another cluster."""
-        if self.is_foreign(servers) or not servers.servers or servers.index < self._list_index:
+        index = servers.index, servers.status_index
+        if self.is_foreign(servers) or not servers.servers or index < self._list_index:
             return
-        self.cluster_id, self._list_index = servers.cluster_id, servers.index
+        self.cluster_id, self._list_index = servers.cluster_id, index
         for peer in self.peers.values():
             peer.other_key = None
         listed = {}

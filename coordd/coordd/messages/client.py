@@ -402,6 +402,8 @@ class ServerInfo(Row, frozen=True):
     """Another key that the server may be using already, or will use soon."""
     client_name: str = ""
     """The client address with a host name, if it was set so."""
+    status: str = ""
+    """Its `server_health.Status`, or "" below feature level 15."""
 
 
 class ServerState(Row, frozen=True):
@@ -429,6 +431,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     """Whether the server that answers reads write batches (`write_batch.py`)."""
     term: Term = 0
     """The term of the server that is marked as leader; 0 if none is, and from older servers."""
+    status_index: Index = 0
+    """The index of the last change of a server's status."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
@@ -467,9 +471,10 @@ class Info(Wire, frozen=True, tag="in"):
     histograms: dict[str, Histogram] = {}
 
     def is_from(self, server: ServerInfo) -> bool:
-        """Return whether the sender has this server's name. Another server may have taken over its address."""
-        sender = ServerId(str(self.figures.get("server", server.id)))
-        return not server.id or server_name(sender) == server_name(server.id)
+        """Return False if another server has taken over this member's address. A seed has no id to
+        compare with."""
+        name, sender = server_name(server.id), ServerId(str(self.figures.get("server", server.id)))
+        return name == server.id or name == server_name(sender)
 
 
 class ServerHealth(Row, frozen=True):

@@ -37,6 +37,7 @@ from coordd.messages.lock import LockCancel as LockCancel
 from coordd.messages.lock import LockGrant as LockGrant
 from coordd.messages.lock import LockRelease as LockRelease
 from coordd.messages.lock import ReleaseLocks as ReleaseLocks
+from coordd.messages.server_health import SetServerStatus as SetServerStatus
 from coordd.messages.shapes import CommandOfLevel1, CommandOfLevel2, CommandOfLevel12
 from coordd.messages.shapes import RecordShape as _Record
 from coordd.messages.timeline import BringPast as BringPast
@@ -397,6 +398,7 @@ Command: TypeAlias = (
     | mirror.CopyKeys
     | NoteLeader
     | NoteLeaderMove
+    | SetServerStatus
     | groups.AddGroup
     | groups.RemoveGroup
     | groups.MoveKeys

@@ -122,6 +122,7 @@ ABSENT_CLAIMS = Feature(14, 'The selector `"NAME" in value` of a binding rule is
 LARGE_POLICIES = Feature(
     15, "A policy may be [larger](reference/limits.md), and a token's policies have a total limit."
 )
+SERVER_STATUSES = Feature(15, "DNS and Consul's API show [each server's health](server-health.md).")
 
 NAMES = int(HOST_NAMES)
 """The released name of `HOST_NAMES`."""

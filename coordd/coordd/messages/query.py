@@ -14,6 +14,7 @@ from coordd.messages.event import ListEvents
 from coordd.messages.groups import ListGroups
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
 from coordd.messages.results import *  # noqa: F403  # programs import them from here
+from coordd.messages.server_health import GetServerStatuses
 from coordd.messages.shapes import Row as Row
 from coordd.messages.shapes import Wire as Wire
 from coordd.messages.timeline import ListTimeline
@@ -220,6 +221,7 @@ Query: TypeAlias = (
     | ListEvents
     | acl.AclQuery
     | GetAutopilot
+    | GetServerStatuses
     | GetUsage
     | keyspace.KvRead
     | keyspace.ListKvEvents

@@ -23,6 +23,7 @@ from coordd.messages.groups import Groups
 from coordd.messages.keyspace import HistoryInfo, KeyDelta, KvEvents, KvOutcome, TxnResult
 from coordd.messages.keyspace import KvPair as KvPair
 from coordd.messages.lock import LockGraph, LockHolder, LockUser, PastHolder, SessionLocks
+from coordd.messages.server_health import ServerStatuses
 from coordd.messages.shapes import Row, Wire
 from coordd.messages.timeline import Timeline
 from coordd.messages.usage import Usage
@@ -392,6 +393,7 @@ QueryResult: TypeAlias = (
     | prepared.PreparedQueries
     | Events
     | AutopilotInfo
+    | ServerStatuses
     | Usage
     | Registered
     | acl.AclResult

@@ -44,6 +44,10 @@ class CommandOfLevel12(CommandShape, frozen=True):
     introduced = 12
 
 
+class CommandOfLevel15(CommandShape, frozen=True):
+    introduced = 15
+
+
 class RecordShape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base of structs inside commands."""
 

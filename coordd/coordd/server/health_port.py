@@ -1,7 +1,7 @@
 """A small HTTP listener for liveness and readiness probes (Kubernetes, load balancers, `curl`).
 
     GET /alive    200 while the server's loop runs
-    GET /ready    200 once the server votes, or has caught up as a standby; until then 503 and the reason
+    GET /ready    200 while the server is a healthy voter or standby; otherwise 503 and the reason
 
 The port is open only if `health_address` is set. It is unauthenticated, so responses are fixed
 sentences without names, addresses or counts. With 32 connections open, a new one evicts the oldest,
@@ -9,17 +9,18 @@ so idle clients can't block the probe that decides whether the server is restart
 """
 
 import errno
+import math
 import socket
 from collections import deque
 from contextlib import suppress
 from typing import NamedTuple
 
 from coordd.errors import ConfigError, InUseError
-from coordd.server.consensus.role import Role
+from coordd.messages.autopilot import Autopilot
+from coordd.messages.server_health import Observation, find_problem
+from coordd.server.consensus.node import Node
 from coordd.settings.formats import split_address
 
-CURRENT_S = 5.0
-"""Maximum age of a state that counts as caught up. Subscribers leave a server at the same age."""
 _CONNECTIONS = 32
 _BACKLOG = 128
 """Connections that the kernel holds while the loop is busy or has not started yet."""
@@ -27,9 +28,9 @@ _MAX_BYTES = 2048
 _REQUEST_TIMEOUT_S = 2.0
 
 
-def find_obstacle(node: Role, now: float) -> str:
-    """Return why this server is not ready, or "" if a rolling restart may proceed to the next
-    server."""
+def find_obstacle(node: Node, now: float) -> str:
+    """Return why this server is not ready, or "" if it is a healthy voter or standby. The server
+    judges itself: the age of its state stands for both its contact with the leader and its lag."""
     replica = node.raft.replica
     configuration = node.configuration
     if configuration is None:
@@ -37,11 +38,14 @@ def find_obstacle(node: Role, now: float) -> str:
     member = configuration.member(replica.me)
     if member is None:
         return "is not a member of the cluster"
-    if replica.resyncing or not node.has_state:
-        return "is resyncing from the other servers"
     age = node.age(now)
-    if age is None or age > CURRENT_S:
-        return "has not caught up with a leader"
+    seen = Observation(
+        is_resyncing=replica.resyncing or not node.has_state,
+        trailing_s=math.inf if age is None else age,
+        is_disk_full=node.disk_full,
+    )
+    if problem := find_problem(seen, Autopilot()):
+        return problem.value
     return "" if member.voter or member.standby is True else "has no vote yet"
 
 
@@ -72,7 +76,7 @@ class HealthPort:
         number: int = self._socket.getsockname()[1]
         return number
 
-    def run_once(self, node: Role, now: float) -> None:
+    def run_once(self, node: Node, now: float) -> None:
         """Accept new connections and answer requests that are complete."""
         for _ in range(_CONNECTIONS):
             try:
@@ -95,7 +99,7 @@ class HealthPort:
             caller.connection.close()
         self._socket.close()
 
-    def _serve(self, caller: _Caller, node: Role, now: float) -> bool:
+    def _serve(self, caller: _Caller, node: Node, now: float) -> bool:
         """Answer a request if it is complete. Returns whether to close the connection."""
         try:
             chunk = caller.connection.recv(_MAX_BYTES)
@@ -111,7 +115,7 @@ class HealthPort:
         return not chunk or len(caller.heard) > _MAX_BYTES
 
 
-def _answer(request: bytes, node: Role, now: float) -> bytes:
+def _answer(request: bytes, node: Node, now: float) -> bytes:
     method, _, rest = request.partition(b" ")
     path = rest.partition(b" ")[0].partition(b"?")[0]
     if method not in (b"GET", b"HEAD"):

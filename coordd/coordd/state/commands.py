@@ -30,7 +30,7 @@ from coordd.state.events import events, timeline
 from coordd.state.keys import commits, etcd_operations, intents, kv, mvcc, transactions
 from coordd.state.locks import forced_release, locks, sessions
 from coordd.state.rows import Rows
-from coordd.state.services import catalog, health, prepared_queries
+from coordd.state.services import catalog, health, prepared_queries, server_statuses
 
 Result: TypeAlias = CommandResult | Transacted | KvOutcome
 
@@ -84,6 +84,7 @@ _ROWS = (
     Kind(c.RaiseFeatureLevel, levels.raise_level, INTERNAL),
     Kind(c.NoteLeader, timeline.note_leader, INTERNAL),
     Kind(c.NoteLeaderMove, timeline.note_leader_move, INTERNAL),
+    Kind(c.SetServerStatus, server_statuses.set_status, INTERNAL),
     Kind(c.BringPast, timeline.import_timeline, ACL_WRITE),
     Kind(prepared_query.PutPreparedQuery, prepared_queries.put, permissions.prepared_query_put),
     Kind(

@@ -101,7 +101,7 @@ from coordd.state.limits import Limits
 from coordd.state.locks import locks, sessions
 from coordd.state.rows import Rows
 from coordd.state.schema import MetaRow
-from coordd.state.services import prepared_queries
+from coordd.state.services import prepared_queries, server_statuses
 from coordd.state.stream.changelog import Changelog
 from coordd.state.stream.feeds import Feeds
 from coordd.state.topics import KV, Topic
@@ -407,6 +407,7 @@ class Machine(LeaderQueries):
                 raise InvariantError(f"this version can't read the configuration at index {index}: {error}") from error
             if before is not None:
                 timeline.note_servers(self._rows, before, after)
+                server_statuses.members_changed(self._rows)
             self._configuration_text = msgspec.json.encode(after).decode()
             self.configuration_index = index
         else:

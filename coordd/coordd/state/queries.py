@@ -23,6 +23,7 @@ from coordd.messages.mirror import ListAside, ListCopies, ReadCopy
 from coordd.messages.prepared_query import FindPreparedQuery, ListPreparedQueries, PreparedQueries
 from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.results import Troubles
+from coordd.messages.server_health import GetServerStatuses
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.two_phase import ListIntents
 from coordd.messages.usage import GetUsage, Usage
@@ -40,7 +41,7 @@ from coordd.state.locks import deadlock as lock_graph
 from coordd.state.locks import views as lock_views
 from coordd.state.rows import Rows, from_json, to_json
 from coordd.state.schema import CheckRow, LockRow, ServiceRow, SessionRow
-from coordd.state.services import health, health_counts, prepared_queries
+from coordd.state.services import health, health_counts, prepared_queries, server_statuses
 from coordd.state.services.case_folding import known_ids_in_step
 from coordd.state.stream.keys import events_or_delta
 from coordd.state.topics import KV, KV_PREFIX, PERMISSIONS, Topic, fold, topic_to_watch
@@ -532,6 +533,7 @@ _KINDS: dict[type, _Kind] = {
     q.ReadPart: _Kind(intents.read_part, lambda query: transactions.topics(query.steps), whole, INTERNAL),
     GetUsage: _Kind(_get_usage, lambda query: (("nodes",), ("services",), (KV_PREFIX, "")), whole, OPERATOR_READ),
     GetAutopilot: _Kind(settings.autopilot, _on("settings"), whole, OPERATOR_READ),
+    GetServerStatuses: _Kind(server_statuses.listed, _on(server_statuses.TOPIC), whole),
     q.ReadTransaction: _Kind(_read_transaction, lambda query: transactions.topics(query.steps), scopes.transaction),
 }
 invariant(set(_KINDS) == set(get_args(q.Query)), "every kind of query has a row")

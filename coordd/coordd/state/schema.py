@@ -325,6 +325,12 @@ class AdmissionRow(NamedTuple):
     allowed: int
 
 
+class ServerStatusRow(NamedTuple):
+    server: str
+    status: str
+    modify_index: int
+
+
 class DatacenterRow(NamedTuple):
     """A joined datacenter. It is not archived: a different cluster must join on its own."""
 
@@ -484,6 +490,7 @@ class Tables:
     key_retention: Annotated[Table[KeyRetentionRow], Facts(since=13)]
     deleted_ranges: Annotated[Table[DeletedRangeRow], Facts(since=13)]
     held_keys: Annotated[Table[HeldKeysRow], Facts(since=13)]
+    server_statuses: Annotated[Table[ServerStatusRow], Facts(since=15)]
 
 
 class Declared(NamedTuple):

@@ -17,6 +17,7 @@ change to what it names.
     ("prepared-queries",)                any prepared query
     ("events",)   ("event", name)        any event; those of one name
     ("settings",)                        settings of the cluster
+    ("servers",)                         the members and their statuses, from feature level 15 on
     ("timeline",)                        what has happened
     ("datacenters",)                     joined datacenters
     ("groups",)                          groups, and where keys live

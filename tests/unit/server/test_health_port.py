@@ -10,8 +10,9 @@ import msgspec
 import pytest
 
 from coordd.errors import InUseError
+from coordd.messages.server_health import CURRENT_S
 from coordd.server.consensus.node import Node
-from coordd.server.health_port import CURRENT_S, HealthPort, find_obstacle
+from coordd.server.health_port import HealthPort, find_obstacle
 from tests.support.ports import own_ports
 from tests.support.server.harness import NodeHarness
 

@@ -13,6 +13,7 @@ from coordd.messages import query as q
 from coordd.messages.autopilot import GetAutopilot
 from coordd.messages.event import ListEvents
 from coordd.messages.lock import GetLockGraph, ListSessionLocks
+from coordd.messages.server_health import GetServerStatuses
 from coordd.messages.timeline import ListTimeline
 from coordd.messages.usage import GetUsage
 
@@ -53,6 +54,7 @@ QUERIES: dict[type, q.Query] = {
         mirror.ListAside("other/"),
         ListTimeline(),
         groups.ListGroups(),
+        GetServerStatuses(),
         two_phase.ListIntents(),
         q.ReadPart(()),
     )
@@ -64,7 +66,7 @@ QUERIES_WITH_PERMISSION = (
     {q.KvGet, GetAutopilot, GetUsage, q.ListPolicies, q.ListTokens} | KEYSPACE_QUERIES | ACL_QUERIES
 )
 """Queries that are denied without a permission. The others omit the rows that the token may not read."""
-OPEN_QUERIES = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups}
+OPEN_QUERIES = {q.ResolveToken, acl_query.OwnToken, p.FindPreparedQuery, groups.ListGroups, GetServerStatuses}
 """Queries that need no permission and are not filtered."""
 
 

@@ -6,10 +6,21 @@ from functools import partial
 import msgspec
 
 from coordd.client import request_types
-from coordd.errors import CoorddError
-from coordd.messages.client import Read, ReadResult, ServerInfo, Servers, ServersRequest
+from coordd.errors import ConflictError, CoorddError
+from coordd.messages.client import (
+    ClusterHealth,
+    HealthRequest,
+    Read,
+    ReadResult,
+    RemoveServersRequest,
+    ServerInfo,
+    Servers,
+    ServersRequest,
+)
 from coordd.messages.command import Deregister
 from coordd.messages.query import Checks, ListChecks, ListNodes, NodeInfo, Nodes
+from coordd.messages.server_health import FAILED_S, Problem
+from coordd.processes.advice import shell_command
 from coordd.services.check_kinds import NODE_CHECK
 from coordd.services.server_instances import CONSUL_VERSION, PROTOCOL
 from coordd.settings.config import split_address, split_host_port
@@ -36,6 +47,7 @@ VERSION = version()
 BUILD_DATE = "1970-01-01T00:00:00Z"
 NODE_REASON = "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
 _ALIVE, _FAILED = 1, 4
+_NODE_WRITE = Access("cluster", "node", "write", named="node")
 _PROTOCOL = {"vsn": "2", "vsn_min": "2", "vsn_max": "3"}
 """Versions of Consul's gossip protocol, for `consul members`. coordd does not speak that protocol."""
 LEADER_S = 1.0
@@ -178,8 +190,13 @@ async def _servers(request: Request) -> tuple[ServerInfo, ...]:
     return request.agent.servers or (await request.cluster.ask(ServersRequest(), Servers)).servers
 
 
+def _state(server: ServerInfo) -> int:
+    return _FAILED if server.status == "critical" else _ALIVE
+
+
 async def _members(request: Request) -> Answer[list[Member]]:
-    """Return all agents and servers. An agent and a server with the same name are one member."""
+    """Return all agents and servers. An agent and a server with the same name are one member,
+    which has failed if either has."""
     authorizer = await request.cluster.authorizer()
     servers = {server_name(server.id): server for server in await _servers(request)}
     wan = bool(request.first("wan"))
@@ -189,13 +206,14 @@ async def _members(request: Request) -> Answer[list[Member]]:
         raise HttpError(500, "Network segments are not supported in this version of Consul")
     nodes, hidden = ({}, False) if wan else await _nodes(request)
     await request.cluster.budget.acquire_for(nodes, size := ROW_BYTES * len(nodes), request.token)
-    members = [
-        _member(request, name, node.address, state, servers.pop(name, None)) for name, (node, state) in nodes.items()
-    ]
+    members = []
+    for name, (node, state) in nodes.items():
+        own = servers.pop(name, None)
+        members.append(_member(request, name, node.address, _state(own) if own and state == _ALIVE else state, own))
     for name, server in servers.items():
         if may_see_node(authorizer, name):
             shown = f"{name}.{request.agent.datacenter}" if wan else name
-            members.append(_member(request, shown, split_host_port(server.raft_address)[0], _ALIVE, server))
+            members.append(_member(request, shown, split_host_port(server.raft_address)[0], _state(server), server))
         else:
             hidden = True
     return Answer(members, filter="member", headers=acl_filter_headers(hidden, request.token), size=size)
@@ -216,14 +234,39 @@ async def _join(request: Request) -> Answer:
 
 
 async def _force_leave(request: Request) -> Answer:
-    """Remove a node whose agent has failed. A live agent would reappear with its next heartbeat."""
+    """Remove a dead server from the Raft configuration, and a node whose agent has failed. A live
+    agent would reappear with its next heartbeat."""
     name = request.arguments["node"]
     known = (await _nodes(request))[0].get(name)
-    if known is None and name not in {server_name(server.id) for server in request.agent.servers}:
+    servers = [server for server in await _servers(request) if server_name(server.id).lower() == name.lower()]
+    if known is None and not servers:
         raise HttpError(500, f"agent: No node found with name '{name}'")
-    if known is not None and known[1] == _FAILED:
+    has_failed = known is not None and known[1] == _FAILED
+    if servers:  # first, because the node's check may be all that shows the failure
+        if has_failed:
+            _NODE_WRITE.require(await request.cluster.authorizer(), request)
+        await _remove_if_dead(request, servers)
+    if has_failed:
         await request.cluster.write(Deregister(name))
     return Answer()
+
+
+async def _remove_if_dead(request: Request, servers: list[ServerInfo]) -> None:
+    """Remove those of the servers that have failed. Raises: HttpError if one is silent and stays a
+    member; DeniedError without operator:write."""
+    statuses = {server.id: server.status for server in servers}
+    health = await request.cluster.ask(HealthRequest(), ClusterHealth)
+    for row in health.servers:
+        if row.id not in statuses or row.healthy or row.problem not in ("", Problem.SILENT):
+            continue
+        name = server_name(row.id)
+        advice = f"to remove it, run `{shell_command('coordctl operator raft remove-peer {}', name)}`"
+        if statuses[row.id] != "critical" and row.contact_ms < FAILED_S * 1000:
+            raise HttpError(500, f"server {name} is not healthy, but was heard in the last {FAILED_S:.0f} s; {advice}")
+        try:
+            await request.cluster.request(RemoveServersRequest((row.id,)))
+        except ConflictError as error:
+            raise HttpError(500, f"server {name} was not removed: {error.text}; {advice}") from error
 
 
 # --- operator actions -------------------------------------------------------------------------------------------------
@@ -288,7 +331,7 @@ ENDPOINTS = (
         (Parameter("wan", "Only servers, named with their datacenter", "boolean"),),
     ),
     Endpoint("PUT", "/v1/agent/join/{address}", _join, "Succeeds for an address of this cluster", WRITE),
-    Endpoint("PUT", "/v1/agent/force-leave/{node}", _force_leave, "Remove a failed node", OPERATOR_WRITE),
+    Endpoint("PUT", "/v1/agent/force-leave/{node}", _force_leave, "Remove a failed node or server", OPERATOR_WRITE),
     Endpoint("PUT", "/v1/agent/leave", _leave, "Deregister this node and stop its agent", WRITE),
     Endpoint("PUT", "/v1/agent/reload", _reload, "Reload token and service files", WRITE),
     Endpoint(

@@ -19,8 +19,10 @@ from coordd.messages.client import (
 )
 from coordd.messages.command import Done
 from coordd.messages.durations import format_duration
+from coordd.messages.query import Health, ServiceHealth
+from coordd.messages.server_health import Problem
 from coordd.messages.usage import GetUsage, Usage
-from coordd.services.server_instances import CONSUL_VERSION
+from coordd.services.server_instances import CONSUL_VERSION, SERVERS
 from coordd.types import server_name
 from coordd_agent.consul import schemas
 from coordd_agent.consul.endpoint import Access, Answer, Endpoint, Parameter, Request
@@ -201,7 +203,8 @@ async def _show_health(request: Request) -> Answer[schemas.ServersHealth]:
 
 
 def _status(server: ServerHealth) -> str:
-    return "alive" if server.healthy else "failed"
+    """Return "failed" for a silent server. Older leaders don't report why a server is not healthy."""
+    return "failed" if not server.healthy and server.problem in ("", Problem.SILENT) else "alive"
 
 
 async def _show_state(request: Request) -> Answer[schemas.ServersState]:
@@ -231,10 +234,12 @@ async def _show_state(request: Request) -> Answer[schemas.ServersState]:
 async def _usage(request: Request) -> Answer[schemas.UsageReport]:
     result = await request.cluster.read(GetUsage())
     usage = request_types.expect(result.value, Usage)
+    is_registered = (await request.cluster.find(ServiceHealth(SERVERS), Health)).entries
+    servers = 0 if is_registered else len(request.agent.servers)
     counts: schemas.UsageOfDatacenter = {
         "Nodes": usage.nodes,
-        "Services": usage.services,
-        "ServiceInstances": usage.instances,
+        "Services": usage.services + bool(servers),
+        "ServiceInstances": usage.instances + servers,
         "ConnectServiceInstances": {kind: usage.mesh_instances.get(kind, 0) for kind in _MESH_KINDS},
         "BillableServiceInstances": usage.instances - sum(usage.mesh_instances.values()),
     }

@@ -92,14 +92,14 @@ async def _versions(request: Request, servers: Sequence[ServerInfo]) -> list[str
     """Return each server's version, or "" after 0.3 s without an answer, because the web UI is
     waiting."""
 
-    async def ask(address: str) -> str:
+    async def ask(server: ServerInfo) -> str:
         with contextlib.suppress(CoorddError, TimeoutError):
             async with asyncio.timeout(VERSION_S):
-                info = await request.cluster.ask(InfoRequest(), Info, server=address)
-                return str(info.figures.get("version", ""))
+                info = await request.cluster.ask(InfoRequest(), Info, server=server.client_address)
+                return str(info.figures.get("version", "")) if info.is_from(server) else ""
         return ""
 
-    return await asyncio.gather(*(ask(server.client_address) for server in servers))
+    return await asyncio.gather(*map(ask, servers))
 
 
 async def _health(request: Request) -> ClusterHealth:

@@ -136,11 +136,14 @@ async def _services(request: Request) -> Read[dict[str, list[str]]] | Answer:
     wanted = node_meta(request)
     if request.first("filter"):
         return await _services_that_fit(request, wanted)
-    authorizer = await request.cluster.authorizer()
+    if wanted:
+        has_servers = any(has_meta(entry.node.meta, wanted) for entry in await entries(request, SERVERS))
+    else:
+        has_servers = may_see_service(await request.cluster.authorizer(), SERVERS) and bool(request.agent.servers)
 
     def show(result: ServiceNames) -> Json:
         names = dict(result.services)
-        if request.agent.servers and not wanted and may_see_service(authorizer, SERVERS):
+        if has_servers:
             names.setdefault(SERVERS, ())
         return dict(sorted(unless_peer(request, names.items())))
 

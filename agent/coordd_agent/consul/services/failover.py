@@ -9,10 +9,13 @@ import msgspec
 from coordd.errors import CoorddError
 from coordd.messages.prepared_query import PreparedQueryInfo
 from coordd.messages.query import Health, HealthEntry, Query, ResolveToken
+from coordd.messages.server_health import GetServerStatuses, ServerStatuses
 from coordd.services.query_selection import select_instances
+from coordd.services.server_instances import SERVERS
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
 from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.consul.endpoint import Request
+from coordd_agent.consul.services.server_service import instance_of, with_statuses
 from coordd_agent.requests.datacenters import TIMEOUT_S
 
 
@@ -54,9 +57,28 @@ async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
         result = Failover((), name, result.attempts + 1)
         target = query if name == here else _AuthorizedQuery(name, query, rules_hash)
         health = await _try_read(request, target, request.token)
+        if health == Health(()) and name != here and query.service.lower() == SERVERS and not query.mesh:
+            health = await _remote_servers(request, name)
         if isinstance(health, Health) and (instances := select_instances(prepared.query, health)):
             return result._replace(instances=instances)
     return result
+
+
+async def _remote_servers(request: Request, datacenter: str) -> Health | None:
+    """Return the instances of `consul` in a datacenter that has allowed a read of that service."""
+
+    async def read(query: Query) -> object:
+        return await _try_read(request, RemoteQuery(datacenter, query), request.token)
+
+    try:
+        servers = (await request.agent.datacenters.find(datacenter)).servers
+    except CoorddError:
+        return None
+    if any(server.status for server in servers) and isinstance(
+        stored := await read(GetServerStatuses()), ServerStatuses
+    ):
+        servers = with_statuses(servers, stored)
+    return Health(tuple([await instance_of(server, read) for server in servers]))
 
 
 async def _try_read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> object:

@@ -1,31 +1,23 @@
-"""Finds the nodes on which coordd's servers run, for lists of the service `consul`: the node with
-the server's name, or else one with its address and an agent."""
+"""Reads the instances of the service `consul` (`coordd.services.server_instances`) for an HTTP
+request. The request's index and wait cover these reads."""
 
-from coordd.messages.client import ServerInfo
-from coordd.messages.query import (
-    Catalog,
-    CatalogEntry,
-    HealthEntry,
-    ListNodes,
-    NodeCatalog,
-    NodeInfo,
-    Nodes,
-    ServiceInfo,
-)
-from coordd.services.check_kinds import NODE_CHECK
-from coordd.services.server_instances import SERVERS, host_of, server_entry
+from collections.abc import Awaitable, Callable, Iterable
+
+import msgspec
+
+from coordd.messages.client import ServerInfo, Servers, ServersRequest
+from coordd.messages.query import CatalogEntry, CheckInfo, HealthEntry, ListChecks, Query, ServiceInfo
+from coordd.messages.server_health import GetServerStatuses, ServerStatuses
+from coordd.services.server_instances import SERVERS, is_status_check, look_up, runs_on, server_entry
 from coordd.types import server_name
 from coordd_agent.access.local_permissions import may_see_server
-from coordd_agent.consul.caller import Caller
 from coordd_agent.consul.endpoint import Request
 from coordd_agent.requests.agent_info import AboutAgent
-
-_MAX_CANDIDATES = 8
 
 
 def server_of(agent: AboutAgent, entry: CatalogEntry) -> ServiceInfo | None:
     """Return the server that runs on this node, or None."""
-    local_server = next((server for server in agent.servers if _runs_on(server, entry)), None)
+    local_server = next((server for server in agent.servers if runs_on(server, entry)), None)
     return server_entry(local_server, entry.node).service if local_server is not None else None
 
 
@@ -33,26 +25,79 @@ async def entries(request: Request, service: str) -> tuple[HealthEntry, ...]:
     """Return the servers that the caller may see, with their nodes, if `service` is `consul`."""
     if service.lower() != SERVERS:
         return ()
+    return await _visible_instances(request, await _current_servers(request))
+
+
+async def failing_checks(request: Request, query: ListChecks) -> list[CheckInfo]:
+    """Return the checks of unhealthy servers that belong in the result of `query`."""
+    if query.status == "passing" or query.service.lower() not in ("", SERVERS):
+        return []
+    servers = request.agent.servers
+    if query.node and not any(_is_unhealthy(s) or server_name(s.id).lower() == query.node.lower() for s in servers):
+        return []
+    if not (unhealthy := list(filter(_is_unhealthy, await _current_servers(request)))):
+        return []
+    return [
+        check
+        for entry in await _visible_instances(request, unhealthy)
+        for check in entry.checks
+        if is_status_check(check)
+        and query.status in ("", check.check.status)
+        and query.node.lower() in ("", check.node.lower())
+        and query.service.lower() in ("", check.service_name)
+    ]
+
+
+async def entries_if_unhealthy(request: Request) -> tuple[HealthEntry, ...]:
+    """Return all servers that the caller may see if any server is unhealthy, and otherwise none."""
+    servers = await _current_servers(request)
+    return await _visible_instances(request, servers) if any(map(_is_unhealthy, servers)) else ()
+
+
+def status_queries(request: Request) -> tuple[Query, ...]:
+    """Return the query for the servers' statuses, or none if some server may not know it."""
+    return (GetServerStatuses(),) if any(server.status for server in request.agent.servers) else ()
+
+
+def _is_unhealthy(server: ServerInfo) -> bool:
+    return server.status not in ("", "passing")
+
+
+async def instance_of(server: ServerInfo, read: Callable[[Query], Awaitable[object]]) -> HealthEntry:
+    """Run `look_up` with a coroutine function that returns the value of a query."""
+    lookup, value = look_up(server), None
+    while True:
+        try:
+            query = lookup.send(value)
+        except StopIteration as finished:
+            entry: HealthEntry = finished.value
+            return entry
+        value = await read(query)
+
+
+async def _visible_instances(request: Request, servers: Iterable[ServerInfo]) -> tuple[HealthEntry, ...]:
+    async def read(query: Query) -> object:
+        return (await request.cluster.read(query)).value
+
     authorizer = await request.cluster.authorizer()
-    servers = [server for server in request.agent.servers if may_see_server(authorizer, server_name(server.id))]
-    known = (await request.cluster.find(ListNodes(), Nodes)).nodes
-    return tuple([await _entry(request.cluster, server, known) for server in servers])
+    visible = [server for server in servers if may_see_server(authorizer, server_name(server.id))]
+    return tuple([await instance_of(server, read) for server in visible])
 
 
-async def _entry(cluster: Caller, server: ServerInfo, nodes: tuple[NodeInfo, ...]) -> HealthEntry:
-    name, host = server_name(server.id), host_of(server)
-    candidates = [node.node for node in nodes if node.node.lower() == name.lower() or node.address == host]
-    for candidate in sorted(candidates, key=lambda node: node.lower() != name.lower())[:_MAX_CANDIDATES]:
-        result = await cluster.find(NodeCatalog(candidate), Catalog)
-        if result.entries and _runs_on(server, result.entries[0]):
-            entry = result.entries[0]
-            return server_entry(
-                server, entry.node, tuple(check for check in entry.checks if not check.check.service_id)
-            )
-    return server_entry(server)
+async def _current_servers(request: Request) -> tuple[ServerInfo, ...]:
+    """Return the servers with their statuses from the state, which the agent's list follows a moment later."""
+    servers = request.agent.servers
+    if not status_queries(request):
+        return servers
+    stored = await request.cluster.find(GetServerStatuses(), ServerStatuses)
+    if not stored.statuses.keys() <= {server.id for server in servers}:
+        servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
+    return with_statuses(servers, stored)
 
 
-def _runs_on(server: ServerInfo, entry: CatalogEntry) -> bool:
-    if entry.node.node.lower() == server_name(server.id).lower():
-        return True
-    return entry.node.address == host_of(server) and any(check.check.id == NODE_CHECK for check in entry.checks)
+def with_statuses(servers: tuple[ServerInfo, ...], stored: ServerStatuses) -> tuple[ServerInfo, ...]:
+    """Return those of the servers that are still members, with their stored statuses."""
+    if not stored.statuses:  # a stale read from a server that is far behind
+        return servers
+    members = (server for server in servers if server.id in stored.statuses)
+    return tuple(msgspec.structs.replace(server, status=stored.statuses[server.id]) for server in members)

@@ -23,11 +23,13 @@ from coordd.messages.query import (
     ServiceNames,
 )
 from coordd.messages.results import Trouble, Troubles, status_of, trouble_of
+from coordd.services.server_instances import SERVERS
 from coordd_agent.consul.caller import REQUEST_S
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Request
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.replies import query_meta_headers
 from coordd_agent.consul.services.selection import instances_of
+from coordd_agent.consul.services.server_service import entries_if_unhealthy, status_queries
 
 _COALESCE_S = 0.5
 """Requests woken by a change wait for the next multiple of this interval and share one read. So an
@@ -45,6 +47,9 @@ async def _troubles(request: Request) -> Answer:
     result = (await request.cluster.find(ListServices(troubles=True), ServiceNames)).troubles
     if result is None:
         result = await _troubles_from_legacy_server(request)
+    services = {service.name: service for service in result.services}
+    if servers := await entries_if_unhealthy(request):
+        services.setdefault(SERVERS, trouble_of(SERVERS, [entry.status for entry in servers], ""))
     shown: Json = {
         "Nodes": [
             {"Name": node.name, "Status": node.status, "Reason": node.reason, "Since": moment(node.since)}
@@ -59,7 +64,7 @@ async def _troubles(request: Request) -> Answer:
                 "Instances": service.instances,
                 "Since": moment(service.since),
             }
-            for service in result.services
+            for _, service in sorted(services.items())
         ],
     }
     return Answer(
@@ -86,8 +91,8 @@ async def _troubles_from_legacy_server(request: Request) -> Troubles:
 
 
 async def _next_change(request: Request) -> ReadResult:
-    """Return the newest of two reads, of checks and of services. With an `index`, wait for either."""
-    queries: tuple[Query, ...] = ListChecks(only_index=True), ListServices()
+    """Return the newest of the reads of checks, services and servers. With an `index`, wait for any."""
+    queries: tuple[Query, ...] = ListChecks(only_index=True), ListServices(), *status_queries(request)
     if request.cluster.options.index:
         return await request.cluster.first_change(queries)
     return max(await asyncio.gather(*map(request.cluster.read, queries)), key=lambda result: result.index)

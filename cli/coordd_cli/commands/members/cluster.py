@@ -18,7 +18,8 @@ from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import noun
 from coordd_cli.render import as_object
 
-_DATA_LOST = "data lost"
+_UNREACHABLE, _DATA_LOST = "unreachable", "data lost"
+_SERVER_STATES = {"warning": "unhealthy", "critical": "failed"}
 _STATES = {"passing": "alive", "warning": "leaving", "critical": "failed"}
 
 
@@ -92,7 +93,7 @@ def _cut_off(servers: Iterable[ServerInfo], answers: Mapping[str, Info]) -> Iter
     metrics = {
         server_name(server.id): answers[server.public_key].figures
         for server in servers
-        if _server_state(server, answers) == "alive"
+        if _server_state(server, answers) not in (_UNREACHABLE, _DATA_LOST)
     }
     leader = next((name for name, own in metrics.items() if own.get("role") == "leader"), "")
     for name, own in metrics.items():
@@ -119,12 +120,13 @@ def _server_rows(servers: Iterable[ServerInfo], answers: Mapping[str, Info], gro
 
 
 def _server_state(server: ServerInfo, answers: Mapping[str, Info]) -> str:
-    """Return `alive`, `unreachable` or `data lost`. A server with an empty data directory reports
-    an id that differs from the member's. Before bootstrap, listed servers have no id."""
+    """Return the state of a server that answers, from its status, or else `unreachable` or `data lost`.
+    A server with an empty data directory reports an id that differs from the member's. Before
+    bootstrap, listed servers have no id."""
     if server.public_key not in answers:
-        return "unreachable"
+        return _UNREACHABLE
     own = answers[server.public_key].figures.get("server", server.id)
-    return "alive" if server.id in (own, server_name(server.id)) else _DATA_LOST
+    return _SERVER_STATES.get(server.status, "alive") if server.id in (own, server_name(server.id)) else _DATA_LOST
 
 
 def _agents(call: Call) -> list[dict[str, str]]:

@@ -77,6 +77,9 @@ def autopilot(call: Call) -> None:
         for server in health.servers
     ]
     call.render.rows(rows, list(rows[0]))
+    for server in health.servers:
+        if server.problem:
+            call.render.done(f"{server_name(server.id)} {server.problem}.")
     for group in health.groups:
         state = f"leader {group.leader or 'none'}, voters {', '.join(group.voters) or 'unknown'}"
         call.render.done(f"Group {group.name}: {state}, failure tolerance {group.failure_tolerance}.")

@@ -51,6 +51,7 @@ class AutopilotRunner:
         self._links = deps.links
         self._levels = levels
         self._servers = servers
+        self._propose = propose
         self.health = HealthWatch(node, levels)
         self.admissions = Admissions(node, self.health, deps.links.address_of, admit)
         self.reports = Reports(node, deps)
@@ -61,6 +62,8 @@ class AutopilotRunner:
     def run_once(self, now: float) -> None:
         """Make the changes that are due."""
         self.health.run_once(now)
+        for command in self.health.status_changes(now):
+            self._propose(command, now)
         self.changes.run_once(now)
         self._change_automatically(now)
         # The root cluster also places the leaders of its groups, once its servers exchange reports.
@@ -99,9 +102,7 @@ class AutopilotRunner:
         """In a Raft group, take the root cluster's membership and return the group's status."""
         self.health.root_view, self._levels.root_level = view, view.feature_level
         status = self._sampler.sample(self._deps.settings.cluster_name, now)
-        return msgspec.structs.replace(
-            status, servers=self._servers().for_remote() if self._node.ready else ()
-        )
+        return msgspec.structs.replace(status, servers=self._servers().for_remote() if self._node.ready else ())
 
     def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
         """Return the reported servers of a Raft group or, in a group, of the root cluster."""

@@ -1,11 +1,12 @@
 """Monitor server health on the leader, for operators and autopilot.
 
-A server is healthy if the leader has heard from it recently, it lags by few entries, and its disk
-is not full. The leader measures how long a server has been healthy only from the start of its own
-term.
+`HealthWatch` observes the followers, `messages/server_health.py` judges the observations, and the
+resulting statuses are written to the state. The leader measures how long a server has been healthy
+only from the start of its own term.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import NamedTuple
@@ -15,6 +16,17 @@ from coordd.messages.autopilot import Autopilot, AutopilotInfo, GetAutopilot
 from coordd.messages.client import ClusterHealth, ServerHealth
 from coordd.messages.diagnosis import problems_of
 from coordd.messages.reports import RootView
+from coordd.messages.server_health import (
+    CURRENT_S,
+    GetServerStatuses,
+    Observation,
+    Problem,
+    ServerStatuses,
+    SetServerStatus,
+    find_problem,
+    next_status,
+)
+from coordd.raft.progress import ProgressState
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import MIN_SILENCE, REPLACED_S, Advice, Server, advise
 from coordd.server.leader.group_voters import follow_root
@@ -24,6 +36,10 @@ from coordd.types import Index, Member, ServerId, Term
 _DOWN_S = 3.0
 """Silence after which operations no longer wait for a server. It is longer than an election and
 shorter than the usual deadline of a request."""
+_MAX_MEASURED = 4096
+"""How many trailing entries are measured in bytes, which bounds the cost."""
+_PUBLISH_S = 1.0
+"""Minimum interval between changes of statuses, so that a change is applied before it is due again."""
 
 
 class _Seen(NamedTuple):
@@ -52,6 +68,9 @@ class HealthWatch:
         self._voters: dict[ServerId, float] = {}
         """Since when each voter has been one, or `-inf` if it was one at the beginning of this
         term. A replacement takes over the time of the voter that it replaces."""
+        self._commits: deque[tuple[float, Index]] = deque()
+        """When the commit index was seen to rise, and to what, over the last seconds."""
+        self._publish_at = 0.0
 
     def run_once(self, now: float) -> None:
         """Update the health of all servers. To be called about ten times a second."""
@@ -64,7 +83,9 @@ class HealthWatch:
             return
         if self._term != replica.term:
             self._term, self._since, self._full = replica.term, {}, {}
+            self._commits.clear()
             self._voters = {member.id: -math.inf for member in self._node.members if member.voter}
+        self._record_commit(replica.log.commit, now)
         settings = self.info.settings
         members = self._node.members
         self._follow_voters({member.id for member in members if member.voter}, now)
@@ -76,6 +97,30 @@ class HealthWatch:
         self._full = {server: self._full.get(server, now) for server in full}
         for gone in self._since.keys() - {member.id for member in members}:
             del self._since[gone]
+
+    def _record_commit(self, commit: Index, now: float) -> None:
+        if not self._commits or commit > self._commits[-1][1]:
+            self._commits.append((now, commit))
+        while len(self._commits) > 1 and now - self._commits[1][0] > CURRENT_S:
+            self._commits.popleft()
+
+    def status_changes(self, now: float) -> list[SetServerStatus]:
+        """Return the statuses to write to the state. To be called after `run_once`."""
+        if not self._can_assess or now < self._publish_at:
+            return []
+        stored = self._node.machine.query(GetServerStatuses(), ALLOW_ALL).value
+        statuses = stored.statuses if isinstance(stored, ServerStatuses) else {}
+        settings, awake = self.info.settings, now - self._awake_since
+        changes = []
+        for member in self._node.members:
+            if (old := statuses.get(member.id)) is not None:
+                # While this server was suspended, it could not hear the others.
+                lasted, silent = now - self._since[member.id][1], self._seen(member, now).contact
+                new = next_status(old, self._problem(member, settings, now), min(lasted, awake), min(silent, awake))
+                changes += [SetServerStatus(member.id, new)] if new != old else []
+        if changes:
+            self._publish_at = now + _PUBLISH_S
+        return changes
 
     def _follow_voters(self, voters: set[ServerId], now: float) -> None:
         vacated = sorted(since for server, since in self._voters.items() if server not in voters)
@@ -171,25 +216,46 @@ class HealthWatch:
 
     def _report_one(self, member: Member, address: str, settings: Autopilot, now: float) -> ServerHealth:
         replica, seen, hello = self._node.raft.replica, self._seen(member, now), self._levels.hello_of(member)
+        problem = self._problem(member, settings, now)
         return ServerHealth(
             member.id,
             address,
             member.voter,
             member.id == replica.leader,
-            self._is_healthy(member, settings, now),
+            problem is None,
             int(seen.contact * 1000),
             replica.log.term(seen.match) or 0,
             seen.match,
             int(self._stable(member.id, now) * 1000),
             bool(member.standby),
             hello.zone if hello else "",
+            problem.value if problem else "",
         )
 
     def _is_healthy(self, member: Member, settings: Autopilot, now: float) -> bool:
-        seen = self._seen(member, now)
-        lacking = self._node.raft.replica.log.last - seen.match
-        heard = seen.contact * 1000 <= settings.last_contact_ms
-        return heard and lacking <= settings.max_trailing_logs and not seen.full
+        return self._problem(member, settings, now) is None
+
+    def _problem(self, member: Member, settings: Autopilot, now: float) -> Problem | None:
+        return find_problem(self._observe(member, now), settings)
+
+    def _observe(self, member: Member, now: float) -> Observation:
+        replica = self._node.raft.replica
+        if member.id == replica.me:
+            return Observation(is_disk_full=self._node.disk_full)
+        progress = replica.leading.peers.get(member.id) if replica.leading else None
+        if progress is None or not progress.boot:
+            return Observation(math.inf)
+        log, match = replica.log, progress.match
+        return Observation(
+            now - progress.contact,
+            progress.resyncing or progress.stateless,
+            progress.state is ProgressState.SNAPSHOT,
+            log.last - match,
+            # Entries leave the memory only when many bytes have followed them.
+            log.size_between(match + 1, min(log.commit, match + _MAX_MEASURED)) if match + 1 >= log.first else math.inf,
+            next((now - at for at, commit in self._commits if commit > match), 0.0),
+            progress.full,
+        )
 
     def _stable(self, server: ServerId, now: float) -> float:
         """Return the seconds for which a server has been healthy, or 0 if it is not."""

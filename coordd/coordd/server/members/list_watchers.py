@@ -1,4 +1,5 @@
-"""Sends the server list to the clients that watch it, whenever the members or the leader change.
+"""Sends the server list to the clients that watch it, whenever the members, their statuses or the
+leader change.
 
 A client that only polled could miss a whole replacement of the servers, and then know none that runs.
 """
@@ -16,7 +17,7 @@ from coordd.transport.clients import ClientSocket
 
 _SENDS_PER_TICK = 1024
 _COMPARE_S = 1.0
-"""Addresses can change without a log entry, so the whole list is compared at this interval."""
+"""Addresses and statuses change without a new configuration, so the whole list is compared at this interval."""
 _UNCHECKED, _CHECKS_PER_WATCH = 1024, 2
 """Beyond this many watchers, each new one has that many others checked for a closed connection."""
 _DELIVERY_S, _MAX_DELIVERY_S = 0.5, 10.0

@@ -3,10 +3,14 @@ their history."""
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
+from coordd.access.authorizer import ALLOW_ALL
+from coordd.errors import StorageError
 from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.metrics_history import Sample
+from coordd.messages.server_health import GetServerStatuses, ServerStatuses
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
@@ -69,11 +73,17 @@ class Overview:
         self._levels = levels
         self._log = log
         self._history = History(node, deps.metrics)
+        self._published = ServerStatuses({})
 
     def run_once(self, now: float) -> None:
-        """Take a sample for the history if one is due. To be called about ten times a second."""
+        """Take a sample for the history if one is due, and read the servers' statuses. To be called
+        about ten times a second."""
         self._now = now
         self._history.run_once(now)
+        if self._node.has_state:
+            with suppress(StorageError):  # clients need the server list even if the state is damaged
+                stored = self._node.machine.query(GetServerStatuses(), ALLOW_ALL).value
+                self._published = stored if isinstance(stored, ServerStatuses) else self._published
 
     def leader_address(self) -> str:
         """Return the client address of another server that seems to lead, or ""."""
@@ -131,12 +141,14 @@ class Overview:
                 m.id == replica.leader,
                 m.next_key or "",
                 self._name(m),
+                self._published.statuses.get(m.id, ""),
             )
             for m in known
         )
         if configuration is not None:
             term = replica.term if any(member.leader for member in members) else 0
-            return wire.Servers(cluster_id, cluster_name, members, replica.configuration_index, term=term)
+            index, changed = replica.configuration_index, self._published.changed
+            return wire.Servers(cluster_id, cluster_name, members, index, term=term, status_index=changed)
         listed = tuple(
             wire.ServerInfo(
                 ServerId(c.name),

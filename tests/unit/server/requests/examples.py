@@ -41,7 +41,9 @@ from coordd.messages.datacenter import (
 )
 from coordd.messages.event import FireEvent
 from coordd.messages.lock import WantedLock
+from coordd.messages.server_health import SetServerStatus
 from coordd.messages.timeline import BringPast, NoteLeader, NoteLeaderMove
+from coordd.types import ServerId
 from tests.support.server.builders import key, write
 
 REMOTE = (ServerElsewhere("10.2.0.1:8311", key("s1")),)
@@ -109,6 +111,7 @@ COMMANDS: dict[type, c.Command] = {
         mirror.CopyKeys("other/", "dc2"),
         NoteLeader(1, "s1"),
         NoteLeaderMove("", "s2", "s1 has a slow disk"),
+        SetServerStatus(ServerId("s2#2"), "critical"),
         BringPast(1),
         groups.AddGroup("metrics", "dc1", "a secret of the group"),
         groups.RemoveGroup("metrics"),

@@ -41,6 +41,7 @@ from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
+from coordd.messages.server_health import GetServerStatuses, SetServerStatus
 from coordd.messages.timeline import NoteLeader, NoteLeaderMove
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
@@ -89,6 +90,7 @@ INTERNAL = {
     mirror.CopyKeys,
     NoteLeader,
     NoteLeaderMove,
+    SetServerStatus,
     groups.BelongTo,
     groups.EndMove,
     c.PrepareTransaction,
@@ -167,6 +169,7 @@ def test_query_hides_what_the_token_may_not_read(shared: RequestHarness, kind: t
         mirror.ListCopies,
         mirror.ListAside,
         groups.ListGroups,
+        GetServerStatuses,
     }
     if kind not in empty | ACL_QUERIES:
         assert msgspec.structs.astuple(whole.value)[0] != ()

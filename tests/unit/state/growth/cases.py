@@ -32,6 +32,7 @@ from coordd.messages.timeline import Before, ListTimeline
 from coordd.messages.usage import GetUsage
 from coordd.state.access.lookups import derived_policy_id
 from coordd.state.machine import Machine
+from coordd.types import ServerId
 from tests.support.state.harness import hashed, result_of
 from tests.unit.state.example_queries import with_examples
 from tests.unit.state.growth.population import LARGE_LEASE, NOW, SERVERS, TERM, host, uuid
@@ -265,6 +266,7 @@ COMMANDS: list[c.Command | Case] = [
     c.RaiseFeatureLevel(TERM, 1),
     c.NoteLeader(TERM, "a", 5),
     c.NoteLeaderMove("", "b", "a has a slow disk"),
+    c.SetServerStatus(ServerId("b#2"), "critical"),
     c.BringPast(1, (Before(5, "node", "n0", "registered", "n0"),)),
     PutPreparedQuery(uuid(999), PreparedQuery("common", "new"), owner="token-7"),
     PutPreparedQuery("new", PreparedQuery("common", "new-", template=True)),
