@@ -744,6 +744,11 @@ STORY += [  # from level 15 on, policies may be large
     a.AclRemovePolicy("p15"),
     c.AclDeletePolicy("large"),
 ]
+STORY += [  # from level 15 on, servers have a status
+    c.SetServerStatus(SERVERS[2].id, "critical"),
+    c.SetServerStatus(SERVERS[2].id, "passing"),
+    c.SetServerStatus(ServerId("stranger#0"), "warning"),
+]
 LAST: list[c.Command] = [
     BelongTo("first", "c0", THERE, "recorded", "token"),
     BelongTo("first", "c0", THERE, "recorded", "token"),

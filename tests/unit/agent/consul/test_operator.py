@@ -88,7 +88,8 @@ async def test_usage_counts_nodes_services_and_instances(consul: ConsulApi) -> N
     web = ServiceDefinition("web1", "web"), ServiceDefinition("web2", "Web")
     consul.cluster.state.done(Register("here", "10.0.0.1", services=web))
     usage = (await consul.get("/v1/operator/usage")).json["Usage"]["dc1"]
-    assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 1, 2)
+    assert (usage["Nodes"], usage["Services"], usage["ServiceInstances"]) == (1, 2, 3)
+    assert usage["BillableServiceInstances"] == 2  # as in Consul, without the servers
 
 
 @for_each(

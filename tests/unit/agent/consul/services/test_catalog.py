@@ -344,12 +344,12 @@ async def test_check_lists_are_filtered(catalog: ConsulApi) -> None:
     assert await ids("/v1/health/state/ANY") == []
 
 
-@pytest.mark.parametrize("path", ["health/state/any", "health/checks/web"])
-async def test_blocking_query_wakes_for_a_new_node(catalog: ConsulApi, path: str) -> None:
+@pytest.mark.parametrize(("path", "queries"), [("health/state/any", 3), ("health/checks/web", 2)])
+async def test_blocking_query_wakes_for_a_new_node(catalog: ConsulApi, path: str, queries: int) -> None:
     target = f"/v1/{path}?node-meta=rack:r1"
     before = await catalog.get(target)
     waiting = asyncio.create_task(catalog.get(f"{target}&index={before.index}&wait=1m"))
-    await eventually(lambda: len(catalog.cluster.proxy.subscriptions) == 2)
+    await eventually(lambda: len(catalog.cluster.proxy.subscriptions) == queries)
     new = {**EXTERNAL, "Node": "ext-9", "ID": ""}
     await register_node(catalog, new)
     assert len((await asyncio.wait_for(waiting, 30)).json) > len(before.json)
@@ -368,7 +368,7 @@ async def test_servers_appear_as_the_consul_service(catalog: ConsulApi) -> None:
     (entry,) = (await catalog.get("/v1/health/service/consul")).json
     await catalog.ask("POST", "/v1/query", {"Name": "q", "Service": {"Service": "Consul"}})
     assert (await catalog.get("/v1/query/q/execute")).json["Nodes"] == [entry]
-    assert (entry["Node"]["Node"], entry["Checks"]) == ("here", [])
+    assert (entry["Node"]["Node"], [check["Status"] for check in entry["Checks"]]) == ("here", ["passing"])
 
 
 async def test_each_spelling_of_a_service_name_has_its_own_tags(catalog: ConsulApi) -> None:
