@@ -10,6 +10,7 @@ import dns.query
 
 from tests.support.agents import AgentProcess, coordctl, coordctl_output, run_coordctl
 from tests.support.cluster import ServerCluster
+from tests.support.group_cluster import GroupCluster
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 CAN_STOP = ("operator", "raft", "can-stop")
@@ -45,3 +46,19 @@ def test_dead_server_without_an_agent(tmp_path: Path) -> None:
             call(agent, f"agent/force-leave/{dead.name}?prune", "PUT")
             wait_for(lambda: sorted(cluster.members()) == alive, "the removal")
             assert coordctl(cluster, *CAN_STOP, alive[0], "--wait", "1h").returncode == 10
+
+
+def test_can_stop_needs_only_operator_read(tmp_path: Path) -> None:
+    with GroupCluster(tmp_path / "cluster", 3) as cluster:
+        cluster.bootstrap()
+        cluster.add_group("metrics")
+        cluster.wait_for_group("metrics")
+        root, reader = tmp_path / "root.token", tmp_path / "reader.token"
+        root.write_text(json.loads(run_coordctl(cluster, "acl", "bootstrap", "-o", "json"))["secret"])
+        run_coordctl(cluster, "acl", "policy", "write", "reader", 'operator = "read"', "--token-file", root)
+        created = run_coordctl(
+            cluster, "acl", "token", "create", "--policy", "reader", "-o", "json", "--token-file", root
+        )
+        reader.write_text(json.loads(created)["secret"])
+        run_coordctl(cluster, *CAN_STOP, "s1", "--wait", f"{TIMEOUT_S:g}s", "--token-file", reader)
+        assert "operator" in coordctl_output(cluster, *CAN_STOP, "s1", status=4)

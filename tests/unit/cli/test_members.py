@@ -10,7 +10,7 @@ from coordd.messages.command import CheckDefinition, Register, ServiceDefinition
 from coordd.messages.query import Checks, NodeInfo, Query
 from coordd.services.check_kinds import CONFLICT_CHECK, NODE_CHECK, SCRIPTS_OFF
 from coordd.types import ServerId
-from coordd_cli.commands.members.cluster import _agents, _cut_off, _same_addresses
+from coordd_cli.commands.members.cluster import _agents, _cut_off, _same_addresses, _server_state
 from tests.support.state.harness import StateHarness
 
 
@@ -63,3 +63,19 @@ def test_server_without_a_leader_is_noted_if_another_leads(
     servers = [ServerInfo(ServerId(f"{name}#1"), "", "", name, voter=True, leader=False) for name in "abc"]
     notes = _cut_off(servers, {"a": Info({"role": role_of_a}), "b": Info(metrics_of_b)})
     assert [note.partition(": check")[0] for note in notes] == ["b: cut off from the leader a"] * is_noted
+
+
+@pytest.mark.parametrize(
+    ("status", "state"), [("", "alive"), ("passing", "alive"), ("warning", "unhealthy"), ("critical", "failed")]
+)
+def test_server_that_answers_has_the_leaders_status(status: str, state: str) -> None:
+    server = ServerInfo(ServerId("a#1"), "", "", "key", voter=True, leader=False, status=status)
+    assert _server_state(server, {"key": Info({"server": "a#1"})}) == state
+
+
+@pytest.mark.parametrize(
+    ("member", "is_own"), [("delta#1", True), ("delta#0", True), ("gamma#1", False), ("seed", True)]
+)
+def test_answer_belongs_to_the_member_with_the_senders_name(member: str, is_own: bool) -> None:
+    server = ServerInfo(ServerId(member), "", "", "key", voter=True, leader=False)
+    assert Info({"server": "delta#1"}).is_from(server) is is_own

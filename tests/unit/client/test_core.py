@@ -817,6 +817,14 @@ def test_old_empty_or_foreign_server_list_is_ignored() -> None:
         assert servers.targets == {"a": "key-a", "b": "key-b"}
 
 
+def test_server_list_with_older_statuses_is_ignored() -> None:
+    servers = ServerList({"a": "key-a"}, random.Random(1))
+    newer = (row("a", "key-a"), msgspec.structs.replace(row("b", "key-b"), status="critical"))
+    servers.follow(Servers("c1", "", newer, 5, status_index=9))
+    servers.follow(Servers("c1", "", (row("a", "key-a"), row("b", "key-b")), 5, status_index=8))
+    assert servers.members == newer
+
+
 def test_connection_to_a_leader_that_removes_itself_stays_until_its_reply() -> None:
     harness = CoreHarness("a", "b", connect=False)
     for address in ("a", "b"):
