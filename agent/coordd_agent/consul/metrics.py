@@ -137,12 +137,10 @@ def _derived(server: ServerInfo, reported: Values, health: ClusterHealth | None)
 
 
 async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) -> list[Values]:
-    """Return each server's metrics. A server that times out reports only `up`. Raises: DeniedError;
-    NoLeaderError if `servers` is empty."""
+    """Return each server's metrics. A server that times out, or at whose address another one answers,
+    reports only `up`. Raises: DeniedError; NoLeaderError if `servers` is empty."""
     if not servers:
         raise NoLeaderError("no server is known")
-
-    ids = {server.id for server in servers}
 
     async def ask(server: ServerInfo) -> Values:
         try:
@@ -152,11 +150,9 @@ async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) ->
             raise
         except (CoorddError, TimeoutError):
             return {"up": False}
-        if info.figures.get("server") in ids - {server.id}:  # another member has taken this one's address
-            return {"up": False}
-        return {"up": True, **info.figures, **info.histograms}
+        return {"up": True, **info.figures, **info.histograms} if info.is_from(server) else {"up": False}
 
-    return await asyncio.gather(*(ask(server) for server in servers))
+    return await asyncio.gather(*map(ask, servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------
