@@ -312,24 +312,28 @@ class Authorizers:
         the token may be new. The leader must also confirm that access control has been turned off,
         because a server that lags or has lost its disk allows everything."""
         try:
-            rules, is_age_known = await self._resolved(token, "stale")
+            rules, is_credible = await self._resolved(token, "stale")
         except DeniedError as unknown:
             self._valid.pop(token_key(token))  # requests must not fall back on it while the leader is slow
             try:
                 return (await self._resolved(token, "default"))[0]
             except CoorddError:
                 raise unknown from None
-        if rules.enabled or self.enabled is False or (self.enabled is None and is_age_known):
+        if rules.enabled or self.enabled is False or (self.enabled is None and is_credible):
             return rules
         return (await self._resolved(token, "default"))[0]
 
     async def _resolved(self, token: str, consistency: Consistency) -> tuple[TokenRules, bool]:
-        """Return a token's rules, and whether the server knows how old its state is."""
+        """Return a token's rules, and whether an agent that knows nothing yet may believe them. It may if
+        the server knows how old its state is, or has a state and no leader that could confirm it."""
         known = self._valid.large.known()
-        read = Read(ResolveToken(known=tuple(known)), consistency)
+        read = Read(ResolveToken(known=tuple(known), with_changes=self.enabled is None), consistency)
         reply = await self._cluster.ask(request_types.relay(read, token, _LOOKUP_TIMEOUT_S))
         result = request_types.expect(reply, ReadResult)
-        return with_known(request_types.expect(result.value, TokenRules), known), result.age_ms >= 0
+        rules = with_known(request_types.expect(result.value, TokenRules), known)
+        has_state = rules.changes is not None and rules.changes.until > 0  # the server's applied index
+        is_credible = result.age_ms >= 0 or (has_state and not result.known_leader)
+        return msgspec.structs.replace(rules, changes=None), is_credible
 
     def _store(self, token: str, known: _CacheEntry) -> None:
         key = token_key(token)

@@ -62,6 +62,24 @@ async def test_new_agent_is_not_ready(cluster_of_three: SimulatedCluster) -> Non
     assert (await host.http("GET", "/v1/coordd/ready")).status == 503
 
 
+async def test_new_agent_uses_a_restarted_minority_without_access_control(cluster_of_three: SimulatedCluster) -> None:
+    cluster = cluster_of_three
+    await register(await cluster.start_agent("h1"), "web", "")
+    await asyncio.sleep(1)
+    host, survivor = cluster.add_host("h2"), cluster.followers[1]
+    await lose_quorum(cluster)
+    survivor.stop()
+    survivor.start()  # it no longer knows how old its state is
+    await host.start()
+    await asyncio.sleep(8)
+    assert await host.resolve(WEB) == [HERE]
+    services = await host.http("GET", "/v1/catalog/services?stale")
+    assert (services.status, "web" in services.text) == (200, True)
+    assert await host.resolve("consul.service.consul")
+    await register(host, "db", "")
+    assert await host.resolve("db.service.consul") == [THERE]
+
+
 async def test_local_changes_apply(cluster_of_three: SimulatedCluster, host: SimulatedHost) -> None:
     token = cluster_of_three.token
     await lose_quorum(cluster_of_three)

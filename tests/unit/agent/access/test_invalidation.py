@@ -13,6 +13,7 @@ from coordd.messages.acl import AclConfigure
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View
 from coordd.messages.command import AclBootstrap, AclDeleteToken, AclPutPolicy, AclPutToken
 from coordd.messages.query import ResolveToken, TokenRules
+from coordd.messages.results import TokenChanges
 from coordd_agent.access import authorizers as authorizers_module
 from coordd_agent.access import invalidation
 from coordd_agent.access.authorizers import Authorizers
@@ -102,7 +103,7 @@ async def test_revocation_does_not_wait_for_the_cache_to_expire(cluster: UnitClu
 
 def answer_from_empty_state(cluster: UnitCluster, *, has_leader: bool = True) -> None:
     """Answer stale lookups and subscriptions as a server does that has not caught up after losing its disk."""
-    disabled = TokenRules("", enabled=False, management=False, rules=())
+    disabled = TokenRules("", enabled=False, management=False, rules=(), changes=TokenChanges(0, 0, ()))
 
     def on_reply(request: Request, reply: ReplyBody) -> ReplyBody | NoLeaderError:
         if isinstance(reply, View) and isinstance(reply.value, TokenRules):
