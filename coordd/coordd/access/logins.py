@@ -260,12 +260,14 @@ def bound(rules: Iterable[BindingRuleInfo], who: Identity, datacenter: str) -> B
         name = _VARIABLE.sub(lambda match: who.value.get(match[1], ""), rule.bind_name)
         if values and not _is_valid_name(rule.bind_type, name, values):
             refusal = f"binding rule {rule.id} gives the invalid {rule.bind_type} name {name[:64]!a}"
+        elif name == GLOBAL_MANAGEMENT:
+            continue
         elif all(values):
             names[rule.bind_type].append(name)
         elif rule.bind_type in _MAY_DENY:
             withheld.append((rule.bind_type, name))
     grants = Grants(
-        tuple(name for name in dict.fromkeys(names["policy"]) if name != GLOBAL_MANAGEMENT),
+        tuple(dict.fromkeys(names["policy"])),
         tuple(ServiceIdentity(name.lower()) for name in names["service"]),
         tuple(NodeIdentity(name.lower(), datacenter) for name in names["node"]),
     )

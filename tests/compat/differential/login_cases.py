@@ -26,6 +26,7 @@ UNEXPLAINED = "unexplained differences"
 
 _SIGNER = Signer("key")
 _ROLES = ("dev", "Guest", "team-", "team-dev")
+_IN_ANOTHER_CASE = {"role dev": '"Dev"', "role team-dev": '"Dev"', "role Guest": '"guest"'}
 _NAMES = ("a", "b", "c-d")
 _KEYS = ("role", "role", "groups", "org", "a/b", "m~n", "0", "")
 _INDEXES = ("0", "0", "0", "1", "1", "7", "-", "-1", "00", "+0")
@@ -161,11 +162,11 @@ def compare(case: Case, consul: Answers, coordd: Answers) -> Iterator[tuple[str,
         elif theirs is None or not set(ours or ()) <= set(theirs):
             verdict = UNEXPLAINED  # coordd never grants more
         else:
-            verdict = _reason_for_less(case, theirs, ours) or UNEXPLAINED
+            verdict = _reason_for_less(case, login[0], theirs, ours) or UNEXPLAINED
         yield verdict, f"{about}\n  login {login}\n  Consul {theirs}\n  coordd {ours}"
 
 
-def _reason_for_less(case: Case, theirs: list[str], ours: list[str] | None) -> str:
+def _reason_for_less(case: Case, claims: dict[str, Any], theirs: list[str], ours: list[str] | None) -> str:
     """Return why coordd grants less than Consul, or "" if that is not intended."""
     empty = [name for name in _NAMES if f"value-{name}" not in theirs]
     has_empty_variable = any(f"value.{name}" in rule[2] for name in empty for rule in case["rules"])
@@ -174,6 +175,8 @@ def _reason_for_less(case: Case, theirs: list[str], ours: list[str] | None) -> s
             return "accepted: an array index that RFC 6901 forbids refuses the login"
         if has_empty_variable and "role team-" in theirs:
             return "accepted: an empty variable in the name of an existing role refuses the login"
+        if any(role in theirs and claim in json.dumps(claims) for role, claim in _IN_ANOTHER_CASE.items()):
+            return "accepted: a role that exists only in another case refuses the login"
         return ""
     selectors = {name: selector for selector, _, name in case["rules"]}
     reason = ""

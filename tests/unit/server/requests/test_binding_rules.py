@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod, BindType
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetRole, BindType
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -100,12 +100,29 @@ def test_skipped_rule_that_might_deny_refuses_the_login(sso: RequestHarness, bin
     assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["denied"]
 
 
-@pytest.mark.parametrize(("stored", "team"), [("no-web", "Web"), ("no-Web", "Web"), ("No-web", "web")])
-def test_policy_is_bound_in_any_case(sso: RequestHarness, stored: str, team: str) -> None:
-    add_rules(sso, "", "")
-    denial = c.AclPutPolicy(stored, '{"service": {"s0": "deny"}}')
-    sso.write_all(denial, AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT)
-    assert (sso.codes(sso.send(login(team))), writable_services(sso)) == (["Written"], [1])
+@pytest.mark.parametrize("bind_type", ["policy", "role"])
+@pytest.mark.parametrize(
+    ("stored", "team", "code"),
+    [
+        ("admin", "ADMIN", "denied"),
+        ("Admin", "admin", "denied"),
+        ("Admin", "Admin", "Written"),
+        ("admin", "OTHER", "Written"),
+    ],
+)
+def test_name_in_another_case_is_neither_bound_nor_left_out(
+    sso: RequestHarness, bind_type: BindType, stored: str, team: str, code: str
+) -> None:
+    add_rules(sso, "")
+    link = c.AclPutPolicy(stored, "{}") if bind_type == "policy" else AclSetRole("id", stored)
+    sso.write_all(link, AclSetBindingRule("link", "sso", bind_type, "${value.team}"), token=ROOT)
+    assert sso.codes(sso.send(login(team))) == [code]
+
+
+def test_role_named_global_management_is_not_bound(sso: RequestHarness) -> None:
+    rule = AclSetBindingRule("link", "sso", "role", "${value.team}")
+    sso.write_all(AclSetRole("id", "global-management"), rule, token=ROOT)
+    assert sso.codes(sso.send(login("global-management"))) == ["denied"]
 
 
 @pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a b", "denied"), ("a/b", "Written")])

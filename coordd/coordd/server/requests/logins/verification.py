@@ -166,9 +166,9 @@ def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, lo
             raise DeniedError(
                 f"permission denied: the login is refused: a missing or empty claim names {bind_type} {name}"
             )
-    bound_roles = tuple(dict.fromkeys(ids[stored] for name in bindings.roles if (stored := _stored_name(name, ids))))
-    policies = (_stored_policy(machine, name) for name in bindings.grants.policies)
-    grants = replace(bindings.grants, policies=tuple(dict.fromkeys(filter(None, policies))))
+    bound_roles = tuple(ids[name] for name in bindings.roles if _exists("role", name, _stored_name(name, ids)))
+    policies = (name for name in bindings.grants.policies if _exists("policy", name, _stored_policy(machine, name)))
+    grants = replace(bindings.grants, policies=tuple(policies))
     if not (grants.policies or grants.services or grants.nodes or bound_roles):
         raise DeniedError("permission denied: no binding rule grants this login any permissions")
     return AclSetToken(
@@ -183,8 +183,18 @@ def _token_command(machine: Machine, method: AuthMethodInfo, bindings: Bound, lo
     )
 
 
+def _exists(bind_type: str, name: str, stored: str) -> bool:
+    """Return whether a bound name is stored. Raises: DeniedError if it is stored only in another case. Binding it
+    would let the claim `ADMIN` name the role `admin`, and leaving it out might drop a denial."""
+    if stored and stored != name:
+        raise DeniedError(
+            f"permission denied: the login is refused: a binding rule names {bind_type} {name}, which is spelled {stored}"
+        )
+    return bool(stored)
+
+
 def _stored_name(name: str, stored: Collection[str]) -> str:
-    """Return the stored spelling of a name, or "". As in Consul, case is ignored unless a name matches exactly."""
+    """Return the stored spelling of a name, or "". Case is ignored unless a name matches exactly."""
     return name if name in stored else min((other for other in stored if other.lower() == name.lower()), default="")
 
 
