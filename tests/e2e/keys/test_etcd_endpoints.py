@@ -34,10 +34,16 @@ def client_urls(api: EtcdAgent) -> set[str]:
 
 
 def test_new_cluster_is_healthy_only_once_it_accepts_puts(tmp_path: Path) -> None:
-    """A new cluster begins at a feature level without the key history. Here it stays there until the restart."""
+    """A bootstrap with an older server begins at a feature level without the key history. Here that lasts until the
+    restart."""
     with ServerCluster(tmp_path, 1) as cluster, ExitStack() as stack:
         cluster.bootstrap(
-            preload=["from coordd.server.members.feature_levels import Levels", "Levels.due = lambda _: None"],
+            preload=[
+                "from coordd.server.members.feature_levels import Levels",
+                "Levels.due = lambda _: None",
+                "from coordd.server.bootstrap import participant",
+                "participant.initial_entries = lambda *_: ()",
+            ],
             wait_for_level=False,
         )
         api = EtcdAgent(cluster, registers=False)

@@ -1,8 +1,18 @@
 """Configures servers to bootstrap from a shared secret, and reads the outcome from their logs."""
 
+from pathlib import Path
+
 from coordd.transport.security import ClusterSecret
 from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
+
+TOKEN = "the-management-token"
+
+
+def initial_acl(directory: Path) -> dict[str, Path]:
+    """Write `TOKEN` to a file, and return the table `[initial_acl]`."""
+    (path := directory / "management.token").write_text(TOKEN)
+    return {"management_token_file": path}
 
 
 def share_secret(cluster: ServerCluster, expect: int = 3, **settings: object) -> tuple[list[str], ClusterSecret]:

@@ -6,6 +6,7 @@ every vote and acknowledge every entry while `peers_respond` is true. `NodeHarne
 """
 
 import copy
+import dataclasses
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -399,6 +400,11 @@ class NodeHarness:
         self.close()
         self.now += 10.0
         self.open()
+
+    def reconfigure(self, **changes: Any) -> None:
+        """Restart with other settings."""
+        self.settings = dataclasses.replace(self.settings, **changes)
+        self.restart()
 
     def persist(self, count: int = 1000) -> None:
         for completion in self.disk.perform(count):

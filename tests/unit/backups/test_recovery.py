@@ -146,6 +146,18 @@ def test_plan_omits_old_keys_that_were_lost_with_the_data_directories(stopped: S
     assert steps[5] == "run the `add-peer` command from the log of s2"
 
 
+@pytest.mark.parametrize(
+    ("seeds", "expected"), [(("s2", "s3"), '"s2", "s3", "s1=10.0.0.1:8312"'), (("s1.example.com",), '"s1.example.com"')]
+)
+def test_plan_points_emptied_servers_to_the_survivor(
+    stopped: StoppedServer, seeds: tuple[str, ...], expected: str
+) -> None:
+    content = stopped.inspect()
+    assert f'public_key = "{content.member.public_key}"' in plan(content, [content.end]).steps[4][1]
+    shared = msgspec.structs.replace(content, joining="secret", seeds=seeds)
+    assert f"set `expect = 0` and `join = [{expected}]`" in plan(shared, [content.end]).steps[4][1]
+
+
 def test_plan_for_a_raft_group_adds_no_servers(stopped: StoppedServer) -> None:
     content = msgspec.structs.replace(stopped.inspect(), joining="group")
     assert [step for _, step in plan(content, [content.end]).steps if "add-peer" in step] == []

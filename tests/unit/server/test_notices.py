@@ -1,5 +1,6 @@
 """Tests the warnings that a server logs for operators, and how often it repeats them."""
 
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
@@ -7,8 +8,9 @@ import pytest
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import RaiseFeatureLevel
 from coordd.server.notices import Notices
+from coordd.server.peers.foreign_clusters import Sighting
 from coordd.types import ServerId
-from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, partial_deps
+from tests.support.server.harness import MakeNode, MakeServer, NodeHarness
 
 
 class NoticesFixture:
@@ -16,7 +18,6 @@ class NoticesFixture:
 
     def __init__(self, harness: NodeHarness) -> None:
         self.harness = harness
-        self.is_requested = False
         self.knows_cluster = False
         self.refusal = ""
         self.step = "bootstrap one"
@@ -24,9 +25,9 @@ class NoticesFixture:
         self.up: set[ServerId] = set()
         self.warnings: list[tuple[float, str]] = []
         self.start = harness.now
-        self.notices = Notices(
-            harness.node, partial_deps(links=self, log=self, is_group=False), cast(Any, self), cast(Any, self)
-        )
+        self.cluster_id = "c1"
+        self.deps = replace(harness.deps, links=cast(Any, self), log=cast(Any, self))
+        self.notices = Notices(harness.node, self.deps, cast(Any, self), cast(Any, self))
 
     def next_step(self) -> str:
         return self.step
@@ -39,6 +40,8 @@ class NoticesFixture:
 
     def warning(self, event: str, **fields: Any) -> None:
         self.warnings.append((round(self.harness.now - self.start), event))
+
+    error = warning
 
     def wait(self, seconds: int) -> None:
         for _ in range(seconds * 10):
@@ -68,8 +71,9 @@ def test_election_alone_logs_no_notice(make_node: MakeNode) -> None:
 def test_server_without_a_cluster_logs_the_next_step_once(
     make_node: MakeNode, requested: bool, expected: list[tuple[int, str]]
 ) -> None:
-    fixture = NoticesFixture(make_node(3, bootstrapped=False))
-    fixture.is_requested = requested
+    harness = make_node(3, bootstrapped=False)
+    harness.reconfigure(bootstrap=requested)
+    fixture = NoticesFixture(harness)
     fixture.wait(100)
     assert fixture.warnings == expected
     fixture.knows_cluster, fixture.step = True, "join that one"
@@ -94,6 +98,16 @@ def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
             fixture.notices.run_once(server.now)
         assert len(fixture.warnings) == count, command
     assert all("everything is allowed" in event for _, event in fixture.warnings)
+
+
+def test_other_cluster_is_logged_once_and_counted_until_it_is_silent(make_node: MakeNode) -> None:
+    fixture = NoticesFixture(make_node(1, lead=True))
+    fixture.deps.foreign_clusters.record("c1", "c2", Sighting("s9", 7, fixture.harness.now))
+    fixture.wait(30)
+    assert fixture.harness.metrics.foreign_clusters == 1
+    fixture.wait(40)
+    assert fixture.harness.metrics.foreign_clusters == 0
+    assert sum("s9 belongs to c2" in text for _, text in fixture.warnings) == 1
 
 
 def test_unresolvable_name_is_logged_once(make_node: MakeNode) -> None:

@@ -74,7 +74,8 @@ class BootstrapState:
             raise ConflictError(f"this server can only join a cluster, not bootstrap one: {remedy}")
         self._require_management_token(waiter.token)
         if self.heard_of and not request.force:
-            raise ConflictError(has_heard_of(settings.name, settings.cluster_name, self.heard_of))
+            joining = f"; {self.next_step()}" if self._roster.vouched else ""
+            raise ConflictError(has_heard_of(settings.name, settings.cluster_name, self.heard_of) + joining)
         if self._links.cluster_id or (self.refusal and not request.force):
             raise ConflictError(self.next_step())
         if len(self._waiters) >= _MAX_WAITING:

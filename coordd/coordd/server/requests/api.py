@@ -347,6 +347,8 @@ class Api:
             return
         if self._node.configuration is None:
             raise NoLeaderError(bootstrap.next_step())
+        if type(body) is wire.Read and body.consistency == "consistent":
+            return  # it waits for a leader's read index, and is authorized then
         if needs_leader(body) or (type(body) is wire.Read and body.consistency == "default"):
             self._require_leader()
         raise NoLeaderError("this server has no state yet: try another server")

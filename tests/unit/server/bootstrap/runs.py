@@ -5,8 +5,8 @@
 The network loses, duplicates and delays messages. Servers are killed during writes, and disks are wiped. Raft is
 modelled by one rule: once a majority has adopted a configuration, a leader replicates it to the other members.
 
-The servers support different feature levels, and in half of the runs they wait for an operator, who repeats the
-request until there is a cluster. Servers outside of a configuration hear of it from the servers that have adopted it.
+The servers support different feature levels. With `announces`, servers outside of a configuration hear of it, and in
+half of the runs all wait for an operator, who repeats the request until there is a cluster.
 """
 
 import random
@@ -36,7 +36,7 @@ class Incarnation:
 
     def __init__(self, name: str, rng: random.Random) -> None:
         self.member = Member(make_server_id(name, f"{rng.getrandbits(128):032x}"), f"{name}:1", f"{name}:2", name, True)
-        self.level = rng.randint(2, 5)
+        self.level = 2 + int(self.member.id[-1], 16) % 4
         self.record = BootstrapRecord()
         self.participant: BootstrapParticipant | None = None
         self.replicated: Configuration | None = None
@@ -50,11 +50,12 @@ class Incarnation:
 class Run:
     """A network of servers. A name may resolve to two incarnations, if a replaced server keeps running."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, announces: bool) -> None:
         self.rng = random.Random(seed)
         self.names = [f"s{n}" for n in range(1, self.rng.choice([1, 2, 3, 3, 3, 4, 5, 5]) + 1)]
         self.healed = False
-        self.needs_operator = self.rng.random() < 0.5
+        self.announces = announces
+        self.needs_operator = announces and self.rng.random() < 0.5
         self.lost = self.rng.choice([0, 1, 1]) if len(self.names) > 2 else 0
         self.present = {name: Incarnation(name, self.rng) for name in self.names}
         self.servers = {server.member.id: server for server in self.present.values()}
@@ -118,7 +119,7 @@ class Run:
             if self.healed or self.rng.random() < 0.3:
                 self.start(server)
         elif server.adopted is None or not self.has_quorum(server.adopted):
-            if self.rng.random() < 0.2:
+            if self.announces and self.rng.random() < 0.2:
                 self.announce(server)
             if self.needs_operator and (self.healed or self.rng.random() < 0.3):
                 server.participant.request()
@@ -181,9 +182,9 @@ class Run:
             server.participant = None
 
 
-def run(seed: int) -> Counter[str]:
+def run(seed: int, *, announces: bool = False) -> Counter[str]:
     """Run one seed, and assert that exactly one cluster forms."""
-    model = Run(seed)
+    model = Run(seed, announces)
     for _ in range(model.rng.randrange(ROUNDS)):
         model.inject_faults()
         model.round()
@@ -213,7 +214,7 @@ if __name__ == "__main__":
     total: Counter[str] = Counter()
     for seed in range(int(sys.argv[1])):
         try:
-            total += run(seed)
+            total += run(seed, announces=seed % 2 == 1)
         except AssertionError as error:
             sys.exit(f"seed {seed}: {error}")
     print(dict(total))

@@ -9,6 +9,7 @@ from coordd.errors import ConfigError
 from coordd.messages import client as wire
 from coordd.messages import levels
 from coordd.messages.command import Done
+from coordd.messages.datacenter import DatacentersRequest
 from coordd.messages.entry import encode_configuration
 from coordd.messages.query import KvGet
 from coordd.server.bootstrap.participant import initial_entries
@@ -18,7 +19,7 @@ from coordd.state.machine import Machine
 from coordd.types import Configuration
 from tests.support.server.builders import expect, sid
 from tests.support.server.harness import MakeServer, member
-from tests.unit.server.requests.examples import REQUESTS
+from tests.unit.server.requests.examples import BODIES
 
 FILES = {"management": "m-secret\n", "agent": "a-secret\n", "rules": 'node_prefix "" { policy = "write" }'}
 
@@ -33,7 +34,9 @@ def write_files(directory: Path, **changes: str | None) -> InitialAclSettings:
 
 @pytest.mark.parametrize("default", ["deny", "allow"])
 def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str) -> None:
-    entries = initial_entries(levels.SUPPORTED, read_initial_acl(replace(write_files(tmp_path), default_policy=default)))
+    entries = initial_entries(
+        levels.SUPPORTED, read_initial_acl(replace(write_files(tmp_path), default_policy=default))
+    )
     assert not any(b"-secret" in entry for entry in entries)
     machine = Machine.open(":memory:")
     first = encode_configuration(Configuration("c1", "test", (member(sid("s1")),)))
@@ -68,9 +71,10 @@ def test_unusable_file_is_an_error(tmp_path: Path, changes: dict[str, str | None
 
 
 def test_server_without_a_state_serves_no_anonymous_request(make_server: MakeServer, tmp_path: Path) -> None:
-    server = make_server(bootstrapped=False, lead=False, initial_acl=write_files(tmp_path))
-    needs_no_token = (wire.ServersRequest, wire.Keepalive, wire.Credit, wire.Unsubscribe, wire.DatacentersRequest)
-    bodies = [body for body, _ in REQUESTS.values() if not isinstance(body, needs_no_token)]
+    server = make_server(bootstrapped=False)
+    server.reconfigure(join=("s1",), expect=1, initial_acl=write_files(tmp_path))
+    needs_no_token = (wire.ServersRequest, wire.Keepalive, wire.Credit, wire.Unsubscribe, DatacentersRequest)
+    bodies = [body for body, _ in BODIES.values() if not isinstance(body, needs_no_token)]
     for body in [*bodies, wire.Read(KvGet("a"), "stale"), wire.Read(KvGet("a"), "consistent")]:
         error = expect(wire.Error, server.request(body))
         assert error.code == ("denied" if isinstance(body, wire.BootstrapRequest) else "no-leader"), body

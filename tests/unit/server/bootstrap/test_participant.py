@@ -35,7 +35,9 @@ FIRST = (1, ONE.id)
 class Participant:
     """A `BootstrapParticipant` with its disk."""
 
-    def __init__(self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES, **options: Any) -> None:
+    def __init__(
+        self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES, **options: Any
+    ) -> None:
         self.disk = record or BootstrapRecord()
         self.full = False
         self.cluster_id = ""
@@ -65,7 +67,7 @@ class Participant:
 def test_rule_77_random_faults_bootstrap_exactly_one_cluster(seeds: range) -> None:
     """`python -m tests.unit.server.bootstrap.runs` runs more seeds."""
     for seed in seeds:
-        run(seed)
+        run(seed, announces=seed % 2 == 1)
 
 
 def test_rule_77_promise_is_durable_before_it_is_sent() -> None:
@@ -111,7 +113,7 @@ def test_commit_of_a_superseded_ballot_is_rejected() -> None:
     assert s2.protocol.configuration is None
     s1 = Participant(ONE, BootstrapRecord(FIRST, configuration, FIRST))
     s1.receive_replies(s2=BallotRejected((5, ONE.id), TWO.id))
-    assert ("s2", Prepare((6, ONE.id), "test", NAMES)) in s1.protocol.run_once()
+    assert ("s2", Prepare((6, ONE.id), "test", NAMES, initiator="operator")) in s1.protocol.run_once()
 
 
 def test_only_the_proposer_prepares_and_only_if_bootstrap_is_wanted() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from coordd.messages.peer import Hello, PeerMessage
 from coordd.server.members.handshake import Handshake
+from coordd.server.peers.foreign_clusters import ForeignClusters
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member, ServerId
 from tests.support.server.builders import hello, key, sid
@@ -28,7 +29,9 @@ class HandshakeFixture:
         self.log = RecordedLog()
         self.reached: dict[str, str] = {}
         self.node = _Node()
-        deps = partial_deps(me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log)
+        deps = partial_deps(
+            me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log, foreign_clusters=ForeignClusters()
+        )
         self.handshake = Handshake(cast(Any, self.node), deps, cast(Any, self.levels), cast(Any, self))
 
     def contacts(self) -> list[str]:

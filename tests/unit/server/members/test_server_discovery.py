@@ -13,6 +13,7 @@ from coordd.messages.client import Error, Reply, ReplyBody, ServerInfo, Servers,
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.server.join_settings import JoinSettings
 from coordd.server.members.server_discovery import ServerDiscovery, newer_members
+from coordd.server.peers.foreign_clusters import ForeignClusters
 from coordd.server.peers.roster import Contact, Roster
 from coordd.transport.clients import Connection
 from coordd.types import Member
@@ -70,7 +71,14 @@ class DiscoveryFixture:
         if harness.node.configuration:
             self.roster.follow([harness.node.configuration], [])
         given = settings(directory, join=join)
-        deps = partial_deps(links=self, roster=self.roster, resolver=literal(), settings=given, log=self)
+        deps = partial_deps(
+            links=self,
+            roster=self.roster,
+            resolver=literal(),
+            settings=given,
+            log=self,
+            foreign_clusters=ForeignClusters(),
+        )
         self.discovery = ServerDiscovery(harness.node, deps, cast(Any, None))
 
     def info(self, event: str, **fields: Any) -> None:
@@ -107,7 +115,7 @@ class DiscoveryFixture:
         [connection] = [
             connection for connection in self.connections if connection.key == key(by) and not connection.closed
         ]
-        assert connection.requests == [ServersRequest()]
+        assert connection.requests == [ServersRequest(state=True)]
         connection.replies.append(encode_reply(Reply(1, body)))
         self.run_once()
 

@@ -28,6 +28,7 @@ from coordd.messages.command import AclPutToken, AgentRun, KvPut, Register
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.messages.event import FireEvent
 from coordd.messages.peer import AppendEntries, Heartbeat, TimeoutNow
+from coordd.server.join_settings import JoinSettings
 from coordd.server.requests.log_text import log_record
 from coordd.storage.writer import ReadLog
 from coordd.types import LogSlice, ServerId, server_name
@@ -61,6 +62,7 @@ def names(server: RequestHarness) -> list[str]:
 
 def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
+    server.reconfigure(join=("s1", "s2", "s3"), expect=3)
     server.bootstrap_state.awaited = lambda: ["s2", "s3"]
     number = server.send(BootstrapRequest(), budget_ms=1_000)
     assert server.bootstrap_state.is_requested
@@ -72,6 +74,7 @@ def test_bootstrap_waits_for_the_others_and_names_the_missing_servers(make_serve
 
 def test_all_callers_are_answered_when_bootstrap_ends(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
+    server.reconfigure(join=("s1", "s2", "s3"), expect=3)
     first, second = server.send(BootstrapRequest()), server.send(BootstrapRequest())
     server.bootstrap_state.succeeded()
     assert not server.bootstrap_state.is_requested
@@ -84,7 +87,7 @@ def test_second_bootstrap_is_refused(make_server: MakeServer) -> None:
 
 def test_server_configured_to_join_does_not_bootstrap(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
-    server.roster._listed = {}
+    server.reconfigure(join=JoinSettings(address="10.0.0.2:8311", public_key="k" * 40))
     assert "[join]" in text(server.request(BootstrapRequest()))
 
 
@@ -464,6 +467,7 @@ def test_follower_names_the_leader_and_a_new_leader_reports_busy(server: Request
 
 def test_waiting_operator_requests_are_bounded(make_server: MakeServer) -> None:
     server = make_server(bootstrapped=False)
+    server.reconfigure(join=("s1", "s2", "s3"), expect=3)
     numbers = [server.send(BootstrapRequest()) for _ in range(65)]
     assert server.codes(numbers[64]) == ["busy"]
     assert all(server.replies.to(number) == [] for number in numbers[:64])

@@ -406,8 +406,25 @@ def test_cached_answer_does_not_keep_a_replaced_state_alive(server: RequestHarne
 # --- stale ------------------------------------------------------------------------------------------------------------
 
 
-def test_stale_read_is_served_by_any_server_with_its_age(make_server: MakeServer) -> None:
+def restarted_follower(make_server: MakeServer) -> RequestHarness:
+    """Return a follower that has a state, and has not heard from a leader since its start."""
+    server = make_server()
+    server.node.commit_state(server.now)
+    server.restart()
+    return server
+
+
+def test_stale_read_waits_for_the_first_entry_of_a_leader(make_server: MakeServer) -> None:
+    """Until then the state may lack the entries that enable access control."""
     server = make_server(lead=False)
+    server.receive_heartbeats(server.last_index + 1, server.last_index)
+    server.run()
+    assert server.node.machine.applied == 1
+    assert code(get(server, consistency="stale")) == "no-leader"
+
+
+def test_stale_read_is_served_by_any_server_with_its_age(make_server: MakeServer) -> None:
+    server = restarted_follower(make_server)
     body = expect(ReadResult, get(server, consistency="stale"))
     assert (body.age_ms, body.known_leader) == (-1, False)
     server.receive_heartbeats(server.last_index, server.last_index)
@@ -419,7 +436,7 @@ def test_stale_read_is_served_by_any_server_with_its_age(make_server: MakeServer
 
 @pytest.mark.parametrize(("bound", "expected"), [(1_000, "result"), (100, "no-leader"), (0, "result")])
 def test_stale_read_respects_max_staleness(make_server: MakeServer, bound: int, expected: str) -> None:
-    server = make_server(lead=False)
+    server = restarted_follower(make_server)
     server.receive_heartbeats(server.last_index, server.last_index)
     server.run()
     server.now += 0.2
@@ -429,7 +446,7 @@ def test_stale_read_respects_max_staleness(make_server: MakeServer, bound: int, 
 
 def test_rule_63_staleness_is_measured_against_the_leaders_commit_index(make_server: MakeServer) -> None:
     """The follower has applied its own commit index and gets heartbeats, but the leader has committed more."""
-    server = make_server(lead=False)
+    server = restarted_follower(make_server)
     last = server.last_index
     server.receive_heartbeats(last + 1, last)
     server.run()
@@ -438,7 +455,7 @@ def test_rule_63_staleness_is_measured_against_the_leaders_commit_index(make_ser
 
 
 def test_bounded_stale_read_fails_before_the_first_heartbeat(make_server: MakeServer) -> None:
-    assert code(get(make_server(lead=False), consistency="stale", max_stale_ms=60_000)) == "no-leader"
+    assert code(get(restarted_follower(make_server), consistency="stale", max_stale_ms=60_000)) == "no-leader"
 
 
 # --- blocking ---------------------------------------------------------------------------------------------------------
