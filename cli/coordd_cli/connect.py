@@ -27,6 +27,7 @@ from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
 from coordd.messages.query import Catalog, Query, Registered, RegisteredService
 from coordd.resolver.hosts import look_up
+from coordd_cli.released_advice import safe_errors, with_safe_advice
 from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket
 
 if TYPE_CHECKING:
@@ -97,7 +98,8 @@ class Link:
                     yield error
 
     def request(self, body: Body, kind: type[T], timeout: float | None = None) -> T:
-        return request_types.expect(self.client.ask(request_types.request(body, timeout)), kind)
+        with safe_errors():
+            return with_safe_advice(request_types.expect(self.client.ask(request_types.request(body, timeout)), kind))
 
     def local(self, body: LocalBody, kind: type[T], timeout: float | None = None) -> T:
         """Ask the agent about its own host. Raises: ConfigError if the settings name servers."""

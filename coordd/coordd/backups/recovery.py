@@ -160,8 +160,7 @@ def _inspect(directory: Path, name: str, joining: Joining, seeds: tuple[str, ...
 
 def _last_write(tail: LogSlice) -> str:
     for entry in reversed(tail.entries):
-        if entry[0] == COMMAND:
-            header, _ = decode_command(entry)
+        if entry[0] == COMMAND and (header := decode_command(entry)[0]).state_time:
             return datetime.fromtimestamp(header.state_time // 10**9, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     return ""
 

@@ -79,6 +79,7 @@ def test_cluster_waits_for_the_command_and_is_closed_after_all_disks_are_lost(tm
         third.start()
         wait_for(lambda: bootstrap(cluster, names[2], secret).returncode == 0 or bootstrapped_ids(cluster), "success")
         assert_closed(cluster)
+        assert cluster.metrics(first, TOKEN)["oldest_entry_age_s"] < 86_400, "the first entries have no time"
         assert "belongs to a cluster already" in bootstrap(cluster, names[0], secret).stderr
 
         wipe(*cluster.servers)

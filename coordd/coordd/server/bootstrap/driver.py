@@ -237,7 +237,7 @@ class BootstrapDriver:
         """Initialize the log with the agreed entries, and report the outcome to the operator."""
         if self._node.configuration is not None:
             self._listeners.logs_refused_keys = True
-            if self._state.is_requested:
+            if self._state.is_requested and self._node.is_initialized:
                 self._state.succeeded()
             return
         if self._participant.configuration is not None:

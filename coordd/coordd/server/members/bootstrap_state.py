@@ -116,6 +116,8 @@ class BootstrapState:
         return next_step(self._deps.settings, self._deps.me, key, cluster, members, self._rejection, self.heard_of)
 
     def _progress(self) -> str:
+        if self._node.configuration is not None:
+            return "the cluster is bootstrapped, but has no leader yet: a majority of its servers must run"
         missing = ", ".join(self.awaited()) or "the other servers"
         return f"still waiting for a handshake from {missing}; bootstrap completes when it arrives"
 

@@ -132,6 +132,7 @@ def _with_entries(reply: LogPiece, log_slice: LogSlice | None, count: int) -> Lo
 
 def _first_time(log_slice: LogSlice | None) -> float | None:
     for entry in log_slice.entries if log_slice is not None else ():
-        if entry[0] == COMMAND:
-            return decode_command(entry)[0].state_time / 1e9
+        # The commands of a bootstrap or a recovery have no time.
+        if entry[0] == COMMAND and (time := decode_command(entry)[0].state_time):
+            return time / 1e9
     return None
