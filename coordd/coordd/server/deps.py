@@ -89,9 +89,9 @@ class Deps:
         """Return whether this server belongs to a Raft group, and not to the root cluster."""
         return self.delegated_acl is not None
 
-    def describe_foreign_clusters(self, applied: Index) -> dict[str, str]:
+    def describe_foreign_clusters(self, last_index: Index) -> dict[str, str]:
         """Return a comparison with each other cluster of the same name, by its id."""
-        return self.foreign_clusters.reports(self.settings.cluster_name, self.links.cluster_id, applied, self.wall())
+        return self.foreign_clusters.reports(self.settings.cluster_name, self.links.cluster_id, last_index, self.wall())
 
     def report(self, event: str, text: str) -> None:
         log_event(self.log, event, detail=text)

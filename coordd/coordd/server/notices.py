@@ -92,7 +92,7 @@ class Notices:
 
     def _report_foreign_clusters(self, now: float) -> None:
         self._deps.foreign_clusters.expire(now)
-        reports = self._deps.describe_foreign_clusters(self._node.machine.applied)
+        reports = self._deps.describe_foreign_clusters(self._node.raft.replica.log.last)
         self._deps.server_metrics.foreign_clusters = len(reports)
         self._foreign_logged_at = {
             key: at for key, at in self._foreign_logged_at.items() if key in reports and now - at < _FOREIGN_AGAIN_S

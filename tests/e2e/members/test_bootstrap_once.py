@@ -14,8 +14,8 @@ from coordd.errors import DeniedError
 from coordd.messages import levels
 from coordd.messages.client import ClusterHealth, HealthRequest
 from coordd.transport.security import ClusterSecret
+from tests.e2e.members.recovery import recover, survivor
 from tests.e2e.members.shared_secret import TOKEN, bootstrapped_ids, initial_acl, share_secret
-from tests.e2e.members.test_lost_quorum import recover, survivor
 from tests.support import fork_server, released
 from tests.support.cluster import ServerCluster, ServerProcess, get_value, put, retry, wait_for_log
 from tests.support.ports import own_ports
@@ -152,7 +152,7 @@ def test_server_that_has_heard_of_its_cluster_bootstraps_only_by_force(tmp_path:
 
 @pytest.mark.parametrize("auto_bootstrap", [False, True])
 def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path, auto_bootstrap: bool) -> None:
-    """No member can reach it. If its settings let it bootstrap, the clusters meet once it names a member."""
+    """No member can reach it. If its settings let it bootstrap, the clusters meet once it is back at its old address."""
     with ServerCluster(tmp_path) as cluster:
         names, _ = share_secret(cluster, expect=1)
         first, *others = cluster.servers
@@ -171,9 +171,12 @@ def test_emptied_first_server_at_a_new_address_endangers_no_data(tmp_path: Path,
             return
         wait_for_log(first, "event=bootstrapped")
         (second,) = bootstrapped_ids(cluster) - {real}
-        first.kill()
+        for server in cluster.servers:
+            server.kill()
         edit(first, f'meeting_address = "{names[0].partition("=")[2]}"', f"join = {names}")
-        first.start()
+        for server in cluster.servers:  # without a quorum, s2 asks the second cluster's leader to admit it
+            server.start()
+            wait_for(lambda server=server: server is first or "two clusters" in server.log, "the clusters to meet")  # type: ignore[misc]
         for server in cluster.servers:
             wait_for_log(server, "two clusters are named test")
             (line, *_) = re.findall(r"two clusters.*", server.log)

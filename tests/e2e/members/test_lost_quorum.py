@@ -1,9 +1,7 @@
 """Tests `coordctl operator recover` after two of three disks are lost."""
 
-import re
 import shlex
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,24 +9,12 @@ import pytest
 from coordd.client import Client
 from coordd.errors import ConflictError
 from coordd.messages.client import AddServerRequest
-from tests.support import fork_server
+from tests.e2e.members.recovery import recover, survivor
 from tests.support.agents import AgentProcess
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, ServerProcess, get_value, put, wait_for_log
-from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.support.waiting import wait_for
 
 SWITCHED = "the cluster was bootstrapped again: switching"
-
-
-def recover(server: ServerProcess, *arguments: str, typed: str = "") -> subprocess.CompletedProcess[str]:
-    words = ["operator", "recover", "--config", str(server.config), *arguments]
-    return fork_server.run("coordctl", words, stdin=typed.encode(), timeout=3 * TIMEOUT_S)
-
-
-def survivor(server: ServerProcess) -> str:
-    result = recover(server)
-    match = re.search(r"^survivor +(\S+)$", result.stdout, re.MULTILINE)
-    assert match, result
-    return match[1]
 
 
 def content(server: ServerProcess) -> dict[str, bytes]:

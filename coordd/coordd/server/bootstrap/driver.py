@@ -93,19 +93,7 @@ class BootstrapDriver:
         self._log = deps.log
         self._now = 0.0
         self._resend_at = 0.0
-        self._participant = BootstrapParticipant(
-            me=me,
-            cluster_name=settings.cluster_name,
-            names=settings.initial_names,
-            record=bootstrap_record(settings.data_dir, me.id, recovered),
-            write=lambda record: write_bootstrap(settings.data_dir, me.id, record),
-            cluster_id=self._cluster_id,
-            draw_id=lambda: new_cluster_id(deps.wall()),
-            level=levels.FIRST if deps.is_group else levels.SUPPORTED,  # a group follows its root cluster's level
-            read_acl=lambda: read_initial_acl(settings.initial_acl),
-            needs_operator=not settings.auto_bootstrap,
-        )
-        self._participant.wanted = settings.bootstraps_by_itself
+        self._participant = self._new_participant(deps, recovered)
         # A Raft group's parent knows whether the group exists.
         is_root = not deps.is_group
         listens = is_root and (settings.bootstraps_alone or me.name in settings.expected_names)
@@ -135,6 +123,23 @@ class BootstrapDriver:
                 on_servers=discovery.handle_servers,
                 absent=self._absent if is_root else list,
             )
+
+    def _new_participant(self, deps: Deps, recovered: Recovered) -> BootstrapParticipant:
+        settings, me = deps.settings, self._me
+        participant = BootstrapParticipant(
+            me=me,
+            cluster_name=settings.cluster_name,
+            names=settings.initial_names,
+            record=bootstrap_record(settings.data_dir, me.id, recovered),
+            write=lambda record: write_bootstrap(settings.data_dir, me.id, record),
+            cluster_id=self._cluster_id,
+            draw_id=lambda: new_cluster_id(deps.wall()),
+            level=levels.FIRST if deps.is_group else levels.SUPPORTED,  # a group follows its root cluster's level
+            read_acl=lambda: read_initial_acl(settings.initial_acl),
+            needs_operator=not settings.auto_bootstrap,
+        )
+        participant.wanted = settings.bootstraps_by_itself
+        return participant
 
     def run_once(self, now: float) -> None:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:
@@ -179,9 +184,10 @@ class BootstrapDriver:
             self._state.heard_of = self._participant.heard_of
 
     def _with_index(self, servers: Servers) -> Servers:
-        """Add this server's position, which an operator needs if two clusters meet."""
-        node = self._node
-        return replace(servers, state=ServerState(node.raft.replica.term, node.machine.applied, 0, node.disk_full))
+        """Add the end of this server's log, which an operator needs if two clusters meet. The applied
+        index would be misleading: after a crash it can stay at 0 until there is a leader."""
+        replica = self._node.raft.replica
+        return replace(servers, state=ServerState(replica.term, replica.log.last, 0, self._node.disk_full))
 
     def _absent(self) -> list[tuple[str, str]]:
         """Return the name and host of each server that may be about to bootstrap a second cluster:

@@ -90,7 +90,7 @@ class AutopilotRunner:
 
     def _bootstrap_warnings(self) -> list[str]:
         members = self._node.members
-        foreign = list(self._deps.describe_foreign_clusters(self._node.machine.applied).values())
+        foreign = list(self._deps.describe_foreign_clusters(self._node.raft.replica.log.last).values())
         if len(members) == 1 or self._deps.is_group:
             return foreign
         hellos = map(self._levels.hello_of, members)

@@ -38,7 +38,7 @@ def describe_age(cluster_id: str, wall: float) -> str:
 
 class Sighting(NamedTuple):
     server: str
-    index: Index
+    last_index: Index
     """How far that server's copy of the log has come; 0 if it is not reported."""
     at: float
 
@@ -55,7 +55,7 @@ class ForeignClusters:
         if not own_id or cluster_id in ("", own_id):
             return
         known = self._sightings.get(cluster_id)
-        if known is not None and known.index > sighting.index:
+        if known is not None and known.last_index > sighting.last_index:
             self._sightings[cluster_id] = known._replace(at=sighting.at)
         elif known is not None or len(self._sightings) < _MAX_CLUSTERS:
             self._sightings[cluster_id] = sighting
@@ -69,7 +69,7 @@ class ForeignClusters:
             cluster_id: (
                 f"two clusters are named {name}: this one is {own_id} ({describe_age(own_id, wall)}, index {own_index}),"
                 f" and server {seen.server} belongs to {cluster_id} ({describe_age(cluster_id, wall)}, index"
-                f" {seen.index or 'unknown'}); {HOW_TO_DECIDE}"
+                f" {seen.last_index or 'unknown'}); {HOW_TO_DECIDE}"
             )
             for cluster_id, seen in self._sightings.items()
         }
