@@ -3,6 +3,8 @@
 import inspect
 import json
 from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import pytest
@@ -21,6 +23,8 @@ from coordd.messages import command as c
 from coordd.messages import levels
 from coordd.messages.acl import AclSetPolicy
 from coordd.messages.codec import MAX_COMMAND_BYTES
+from coordd.server.members.initial_acl import read_initial_acl
+from coordd.server.settings import InitialAclSettings, InitialToken
 from coordd.settings.hcl import read_hcl
 from coordd.state.access.scopes import narrowed
 from coordd_agent.etcd.errors import EtcdError
@@ -33,6 +37,18 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.etcd.served import EtcdApi
 from tests.unit.agent.support.cluster import UnitCluster
+
+
+def initial_acl(secret: str = "s", padding: int = 0) -> int:
+    """Read the files of `[initial_acl]`, and return the size of their commands."""
+    with TemporaryDirectory() as directory:
+        management, token, rules = (Path(directory, name) for name in "mtr")
+        for path, text in ((management, "m"), (token, secret), (rules, 'operator = "read"' + " " * padding)):
+            path.write_text(text)
+        tokens = (InitialToken(name="t", token_file=token, rules_file=rules),)
+        acl = read_initial_acl(InitialAclSettings(management_token_file=management, tokens=tokens))
+    assert acl is not None
+    return sum(len(c.encode(command)) for command in acl.commands())
 
 
 def apply(*commands: c.Command, level: int = levels.SUPPORTED) -> None:
@@ -110,6 +126,8 @@ CASES = (
     Case(limits.TOKEN_RULES, LARGE, lambda size: token_with(short_rules, size, 8_192)),
     Case(limits.TRANSACTION_RULES, LARGE, read_tree),
     Case(limits.POLICY_BODY, LARGE, put_body, "max size: 3145728 bytes"),
+    Case(limits.INITIAL_ACL, LARGE, lambda size: initial_acl(padding=size - initial_acl(padding=1000) + 1000)),
+    Case(limits.INITIAL_SECRET, LARGE, lambda size: initial_acl(secret="s" * size)),
     Case(limits.AUTH_METHOD_CONFIG, LARGE, lambda size: check_config(config().ljust(size))),
     Case(limits.AUTH_METHOD_KEYS, LARGE, lambda size: check_config(config(JWTValidationPubKeys=["k"] * size)), "16"),
     Case(limits.LOGIN_JWT, LARGE, lambda size: check_length("a" * size)),
