@@ -1,11 +1,21 @@
 """Configures servers to bootstrap from a shared secret, and reads the outcome from their logs."""
 
+from pathlib import Path
+
 from coordd.transport.security import ClusterSecret
 from tests.support.cluster import ServerCluster
 from tests.support.ports import own_ports
 
+TOKEN = "the-management-token"
 
-def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], ClusterSecret]:
+
+def initial_acl(directory: Path) -> dict[str, Path]:
+    """Write `TOKEN` to a file, and return the table `[initial_acl]`."""
+    (path := directory / "management.token").write_text(TOKEN)
+    return {"management_token_file": path}
+
+
+def share_secret(cluster: ServerCluster, expect: int = 3, **settings: object) -> tuple[list[str], ClusterSecret]:
     """Give all servers the same settings apart from their addresses, and return the `join` list and the secret."""
     ports = own_ports(len(cluster.servers))
     names = [f"{server.name}=127.0.0.1:{port}" for server, port in zip(cluster.servers, ports, strict=True)]
@@ -13,7 +23,7 @@ def share_secret(cluster: ServerCluster, expect: int = 3) -> tuple[list[str], Cl
     secret.write_text(text)
     for server, port in zip(cluster.servers, ports, strict=True):
         own = {"secret_file": secret, "expect": expect, "join": names, "meeting_address": f"127.0.0.1:{port}"}
-        server.configure("test", own | cluster.settings)
+        server.configure("test", own | {"bootstrap_wait_ms": 0} | cluster.settings | settings)
     return names, ClusterSecret(text)
 
 
