@@ -61,12 +61,22 @@ class Parts:
             self.duties,
             servers=self.overview.servers,
             propose=self._propose,
-            admit=lambda request, then, now: self.operator.admit(request, then, now),
+            admit=lambda request, then, now: self.operator.membership.admit(request, then, now),
         )
         self.operator: Operator = Operator(
             node, deps, self.levels, self.log_reader, self.overview, self.autopilot, self.bootstrap
         )
-        self.clients = ClientHandler(node, deps, self.operator, self.heartbeats, self.duties, self.levels)
+        self.clients = ClientHandler(
+            node,
+            deps,
+            self.operator,
+            self.heartbeats,
+            self.duties,
+            self.levels,
+            self.overview,
+            self.bootstrap,
+            self.autopilot,
+        )
         self.clients.gateway.colocated_servers = self.autopilot.colocated_servers
         self.maintenance = StateMaintenance(node, deps, snapshots=lambda: self.snapshots.indexes)
 

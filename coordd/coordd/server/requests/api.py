@@ -47,6 +47,7 @@ from coordd.server.forwarding import Forwarder, needs_leader
 from coordd.server.gateway import GatewayProcess
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay, Position
+from coordd.server.members.bootstrap_state import BootstrapState
 from coordd.server.members.list_watchers import ListWatchers
 from coordd.server.requests.audit import open_log
 from coordd.server.requests.backup import Saving
@@ -55,6 +56,7 @@ from coordd.server.requests.inbox import Inbox
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.reads import Reads
 from coordd.server.requests.renewals import Renewals
+from coordd.server.requests.status import Overview
 from coordd.server.requests.timing import RequestTimer
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
@@ -109,6 +111,8 @@ class Api:
         heartbeats: HeartbeatRelay,
         gateway: GatewayProcess,
         forwarder: Forwarder,
+        overview: Overview,
+        bootstrap: BootstrapState,
     ) -> None:
         self._node = node
         self._authority = barrier.authority
@@ -119,6 +123,8 @@ class Api:
         self._watches = watches
         self._duties = duties
         self._operator = operator
+        self._overview = overview
+        self._bootstrap = bootstrap
         self._heartbeats = heartbeats
         self._gateway = gateway
         self._clock, self._wall = deps.clock, deps.wall
@@ -127,7 +133,7 @@ class Api:
         deps.server_metrics.durations["request_duration_seconds"] = self._timer.durations
         self.inbox = Inbox(deps.requests)
         self.forwarder = forwarder
-        self.list_watchers = ListWatchers(node, deps.requests, operator.overview.servers)
+        self.list_watchers = ListWatchers(node, deps.requests, overview.servers)
         self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name, deps.links.reaches)
         self._position = Position(deps.me)
@@ -181,7 +187,7 @@ class Api:
     def _handle_batch(self, connection: bytes, batch: write_batch.WriteBatch, now: float) -> None:
         """Handle writes in order for one time slice, and return the rest to the inbox."""
         end, count = now + SLICE_S, 0
-        if self._node.ready and not self._audit and self._authority.delegated_acl is None and is_short(batch.token):
+        if self._node.ready and not self._audit and not self._authority.is_group and is_short(batch.token):
             count = self._writes.count_ordinary(batch, end)
         if count:
             self._propose_ordinary(connection, batch, count, now)
@@ -229,7 +235,7 @@ class Api:
             self._begin(request, waiter, size, source, now)
 
     def _is_follower_of(self, leader: str, connection: bytes) -> bool:
-        return type(connection) is not ForwardedConnection and leader == self._operator.overview.leader_address()
+        return type(connection) is not ForwardedConnection and leader == self._overview.leader_address()
 
     def _detour(self, request: wire.Request, waiter: Waiter, now: float) -> wire.Request | None:
         """Serve a client that can't reach the leader. Return the request that is left to handle here."""
@@ -340,7 +346,7 @@ class Api:
     def _require_leader(self) -> None:
         if not self._node.ready:
             if self._node.configuration is None:
-                raise NoLeaderError(self._operator.bootstrap.next_step())
+                raise NoLeaderError(self._bootstrap.next_step())
             self._operator.require_leader()
 
     # --- reads --------------------------------------------------------------------------------------------------------
@@ -349,7 +355,7 @@ class Api:
         if body.consistency == "default":
             self._require_leader()
         self._authority.require_state()  # the token is checked when the read is evaluated
-        if self._authority.delegated_acl is not None:  # Authorize now, so that `_answer` can retry a denial.
+        if self._authority.is_group:  # Authorize now, so that `_answer` can retry a denial.
             self._authority.require(request.token, body.query)
         query, coordinator = body.query, self._writes.coordinator
         if isinstance(query, ReadTransaction | KvList) and self._spans_groups(body):
@@ -403,7 +409,7 @@ class Api:
         return None, None if authorizer.unrestricted else machine.rules_of(accessor)
 
     def _datacenters(self, request: wire.Request, body: DatacentersRequest, waiter: Waiter, now: float) -> Datacenters:
-        own = self._operator.overview.servers()
+        own = self._overview.servers()
         joined = self._gateway.datacenters(groups=body.groups)
         if not self._is_operator(request.token):  # error texts contain addresses
             joined = tuple(msgspec.structs.replace(remote, fault="") for remote in joined)
@@ -484,19 +490,19 @@ class Api:
     # --- about the cluster --------------------------------------------------------------------------------------------
 
     def _servers(self, request: wire.Request, body: wire.ServersRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
-        servers = msgspec.structs.replace(self._operator.overview.servers(), write_batches=True)
+        servers = msgspec.structs.replace(self._overview.servers(), write_batches=True)
         if body.watch:
             self.list_watchers.add(waiter.connection)
         if not body.state:
             return servers
-        metrics = self._operator.overview.info(now).figures
+        metrics = self._overview.info(now).figures
         size, is_full = int(metrics.get("state_bytes", 0)), bool(metrics["disk_full"])
         in_use = min(size, self._node.machine.file_usage().used)  # new pages may be only in the WAL
         state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full, in_use)
         return msgspec.structs.replace(servers, state=state)
 
     def _info(self, request: wire.Request, body: wire.InfoRequest, waiter: Waiter, now: float) -> wire.ReplyBody:
-        return self._operator.overview.info(now, history=body.history)
+        return self._overview.info(now, history=body.history)
 
     def _save(self, request: wire.Request, body: SaveRequest, waiter: Waiter, now: float) -> wire.ReplyBody | None:
         if body.save:
@@ -508,7 +514,7 @@ class Api:
         self._require_leader()
         lag = self._duties.clock_lag(now, self._wall())
         begin = partial(self.saving.begin, body, request.token, lag=lag)
-        if self._authority.delegated_acl is None:
+        if not self._authority.is_group:
             return self._barrier.confirm(waiter, begin, now)
         # The root cluster may have committed an intent of this group, so the archive must have its writes.
         self._barrier.after_read_index(waiter, partial(self._barrier.intents.run, Footprint(ALL_KEYS), waiter, begin))

@@ -73,6 +73,10 @@ class Authority:
         whether it has an expiry. So a batch of requests resolves each token once."""
         self._resolved_in = 0, 0
 
+    @property
+    def is_group(self) -> bool:
+        return self.delegated_acl is not None
+
     def date(self) -> int:
         """Return the time on the majority of the servers' clocks, in Unix nanoseconds. Tokens
         expire by this time. The leader deletes an expired token later, once it trusts the
@@ -140,7 +144,7 @@ class Authority:
         """Authorize a request, and return the token's accessor and authorizer. Raises: DeniedError;
         in a Raft group also BusyError, and MovedError if the request belongs to the root
         cluster."""
-        if self.delegated_acl is not None:
+        if self.is_group:
             if not self._node.machine.has_datacenters:
                 raise BusyError("this group is bootstrapping: try again")
             if type(item) in _FROM_ROOT_CLUSTER and self._node.machine.two_phase.is_root_secret(token):

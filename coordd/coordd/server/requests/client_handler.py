@@ -21,14 +21,17 @@ from coordd.server.consensus.node import Node
 from coordd.server.deps import AppliedBatch, Deps
 from coordd.server.forwarding import Forwarder
 from coordd.server.gateway import GatewayProcess
+from coordd.server.leader.autopilot_runner import AutopilotRunner
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.heartbeats import HeartbeatRelay
+from coordd.server.members.bootstrap_state import BootstrapState
 from coordd.server.members.feature_levels import Levels
 from coordd.server.requests.api import Api
 from coordd.server.requests.barrier import ReadBarrier
 from coordd.server.requests.operator import Operator
 from coordd.server.requests.proposals import Proposals
 from coordd.server.requests.reads import Reads
+from coordd.server.requests.status import Overview
 from coordd.server.requests.two_phase.coordinator import Coordinator
 from coordd.server.requests.watches import Watches
 from coordd.server.requests.writes import Writes
@@ -114,10 +117,15 @@ class ClientHandler:
         heartbeats: HeartbeatRelay,
         duties: LeaderDuties,
         levels: Levels,
+        overview: Overview,
+        bootstrap: BootstrapState,
+        autopilot: AutopilotRunner,
     ) -> None:
         self._socket = deps.requests
         self._node = node
         self._operator = operator
+        self._overview = overview
+        self._autopilot = autopilot
         self._duties = duties
         self._wall = deps.wall
         self._was_leading = self._was_led = False
@@ -139,9 +147,7 @@ class ClientHandler:
         self.watches = Watches(limits.watches, limits.watch_idle_ms / 1000, lambda query: node.machine.topics(query))
         self.barrier = ReadBarrier(node, deps)
         self.reads = Reads(node, deps, self.barrier, self.watches)
-        self.gateway = GatewayProcess(
-            node, deps, lambda *args: self.writes.propose_for(*args), operator.overview.servers
-        )
+        self.gateway = GatewayProcess(node, deps, lambda *args: self.writes.propose_for(*args), overview.servers)
         self.coordinator = Coordinator(
             node, deps, self.barrier, duties, self.gateway, lambda *args: self.writes.propose_for(*args), self._wake
         )
@@ -158,6 +164,8 @@ class ClientHandler:
             heartbeats,
             self.gateway,
             Forwarder(node, deps, self.barrier.authority.admit, levels),
+            overview,
+            bootstrap,
         )
         self.inbox, self._renewals = self.api.inbox, self.api.renewals
         node.on_reads = self.reads_ready
@@ -292,6 +300,8 @@ class ClientHandler:
         self.barrier.intents.expire(now)
         self.writes.key_cache.tick(now)
         self._propose(now)
+        self._overview.run_once(now)
+        self._autopilot.run_once(now)
         self._operator.run_once(now)
         self.proposals.expire(now)
         self.reads.expire(now)
@@ -345,5 +355,5 @@ class ClientHandler:
         entries = self.proposals.take_batch(now)
         if entries:
             answer = self._node.propose(entries, now)
-            hint = self._operator.overview.leader_address() if answer is Refusal.NOT_LEADER else ""
+            hint = self._overview.leader_address() if answer is Refusal.NOT_LEADER else ""
             self.proposals.proposed(answer, hint)

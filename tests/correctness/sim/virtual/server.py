@@ -569,7 +569,7 @@ class VirtualServer:
         entries = self._proposals.take_batch(now)
         if entries:
             answer = self.node.propose(entries, now)
-            self._proposals.proposed(answer, self._operator.overview.leader_address())
+            self._proposals.proposed(answer, self.parts.overview.leader_address())
 
     def _apply(self, now: float) -> None:
         schedule, tuning = self.env.schedule, self.env.tuning
@@ -620,6 +620,8 @@ class VirtualServer:
         self.node.resync.run_once(now)
         self.maintenance.tick(now)
         if self.env.options.admit:
+            self.parts.overview.run_once(now)
+            self.parts.autopilot.run_once(now)
             self._operator.run_once(now)
         else:
             self.parts.autopilot.reports.tick(now)
@@ -629,7 +631,7 @@ class VirtualServer:
         """Handle the join request and the Hello of a server that has no leader."""
         self.parts.autopilot.admissions.greeted(request)
         self._levels.heard(request.member.public_key, hello)
-        self._operator._roster.greeted(request.member.id, request.member.public_key)
+        self._operator.membership._roster.greeted(request.member.id, request.member.public_key)
 
     def _on_log_event(self, event: LogEvent) -> None:
         """Fail the run on an internal error, which a real server would only report to the client."""

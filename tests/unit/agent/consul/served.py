@@ -140,7 +140,7 @@ class ConsulApi:
         self.remotes: list[UnitCluster] = []
         client = cluster.agent_client
         self._register_node()
-        self.agent = AgentStub(client, cluster.spawn, cluster.server.parts.operator.overview.servers().servers)
+        self.agent = AgentStub(client, cluster.spawn, cluster.server.parts.overview.servers().servers)
         authorizers = Authorizers(client)
         self.subscriptions = Subscriptions(client, cluster.spawn, authorizers)
         self.requests = Requests(client, self.subscriptions, authorizers, self.agent.local, cluster.spawn)

@@ -423,7 +423,7 @@ def test_transfer_to_a_silent_server_is_refused_without_pausing_writes(
     leading = server.node.raft.replica.leading
     assert leading is not None
     leading.peers[server.peers[0]].contact = server.now - silence
-    server.operator.run_once(server.now)
+    server.autopilot.run_once(server.now)
     answer = server.request(TransferRequest("s2"))
     assert (code(answer), leading.transfer) == (expected, None)
     assert "s2" in text(answer)

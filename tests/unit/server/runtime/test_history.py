@@ -43,7 +43,7 @@ def test_lagging_server_takes_no_samples(tmp_path: Path) -> None:
 
 
 def test_history_is_returned_on_request(server: RequestHarness) -> None:
-    server.operator.run_once(server.now)
+    server.parts.overview.run_once(server.now)
     plain, full = server.request(InfoRequest()), server.request(InfoRequest(history=True))
     assert isinstance(plain, Info)
     assert isinstance(full, Info)
