@@ -107,9 +107,10 @@ class Configuration(msgspec.Struct, frozen=True):
         return next((m for m in self.members if m.id == server), None)
 
     def named(self, name: str) -> Member | None:
-        """Return the member with this name. If two members have it, return the one that stays."""
+        """Return the member with this name. If two members have it, return the one that stays, or
+        else the voter."""
         matches = [m for m in self.members if m.name == name]
-        return next((m for m in matches if m.id not in self.leaving), matches[0] if matches else None)
+        return min(matches, key=lambda m: (m.id in self.leaving, not m.voter), default=None)
 
 
 TermRun: TypeAlias = tuple[Index, Term]

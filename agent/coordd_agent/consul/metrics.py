@@ -133,6 +133,7 @@ def _derived(server: ServerInfo, reported: Values, health: ClusterHealth | None)
         values |= {"voter": own.voter, "autopilot_server_healthy": own.healthy}
         if own.leader:
             values |= {"autopilot_healthy": health.healthy, "autopilot_failure_tolerance": health.failure_tolerance}
+            values["autopilot_standbys"] = sum(row.standby and row.healthy for row in health.servers)
     return values
 
 

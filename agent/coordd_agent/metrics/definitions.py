@@ -161,6 +161,9 @@ _STORAGE = (
     _former_gauge("states_lost", "Times that the state was found damaged and fetched from another server."),
     _gauge("state_damaged_at_start", "boolean", "Whether the state was damaged when the server started."),
     _gauge("refilling", "boolean", "Whether the server is fetching lost data from the leader."),
+    _gauge(
+        "identity_conflict", "boolean", "Whether the leader ignores the server, because another host used its identity."
+    ),
     _gauge("entries_forgotten", "", "Acknowledged log entries that were missing when the server started."),
 )
 
@@ -190,6 +193,7 @@ DERIVED = (
         "",
         "Voters that may fail before the cluster or a Raft group loses its quorum. Only the leader has this metric.",
     ),
+    _gauge("autopilot_standbys", "", "Healthy standbys. Only the leader has this metric."),
     _gauge("autopilot_server_healthy", "boolean", "Whether the leader considers the server healthy."),
 )
 """Metrics of servers that the agent computes during a scrape."""

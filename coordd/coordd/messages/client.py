@@ -180,10 +180,13 @@ class AddServerRequest(Wire, frozen=True, tag="oa"):
 
 class RemoveServersRequest(Wire, frozen=True, tag="or"):
     """Remove servers in one change, by name, or by full identity if a name is not unique.
-    Permission: operator:write. The reply is Ok when the change is complete."""
+    Permission: operator:write. The reply is Ok when the change is complete. Healthy standbys take the
+    places of voters in the same change."""
 
     servers: tuple[str, ...]
     force: bool = False
+    shrink: bool = False
+    """Promote no standby. Older servers never do."""
 
 
 class MoveServerRequest(Wire, frozen=True, tag="om"):
@@ -207,7 +210,8 @@ class UpgradeRequest(Wire, frozen=True, tag="ou"):
 class ChangeKeyRequest(Wire, frozen=True, tag="ok"):
     """Accept another public key of a member. Permission: operator:write. As soon as the member uses
     the new key, the old one is no longer accepted. To cancel an earlier request, give the present
-    key. The reply is Ok when the member itself has learned of the change."""
+    key. The reply is Ok when the member itself, and the others that it depends on, have learned of the
+    change."""
 
     server: str
     public_key: str
@@ -316,7 +320,7 @@ class Ok(Wire, frozen=True, tag="ok"):
     text: str = ""
     progress: Progress | None = None
     warnings: tuple[str, ...] = ()
-    """What a reload ignored or could not apply."""
+    """What a reload ignored or could not apply, or what a membership change puts at risk."""
 
 
 class Forwarding(Wire, frozen=True, tag="fo"):

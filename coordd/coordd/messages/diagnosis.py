@@ -14,7 +14,12 @@ def problems_of(name: str, figures: Mapping[str, str | int | float | bool]) -> l
     if figures.get("disk_full"):
         needed = f"{lacks / _MIB:.1f} MiB more are free" if lacks else "some space is free"
         problems.append(f"{name}: disk full, writes are refused there until {needed}")
-    if missing:
+    if figures.get("identity_conflict"):
+        problems.append(
+            f"{name}: two hosts have used its identity, with copies of one data directory, and the leader ignores the one"
+            f" that started first: make sure that only one runs, then restart {name}"
+        )
+    elif missing:
         problems.append(
             f"{name}: it was started with an older copy of its data, or its disk has lost some: {missing:.0f} entries that it had"
             " acknowledged were missing"

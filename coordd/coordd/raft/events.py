@@ -148,6 +148,8 @@ class RemoveServers(msgspec.Struct, frozen=True):
     committed (rule 69)."""
 
     servers: tuple[ServerId, ...]
+    successors: tuple[ServerId, ...] = ()
+    """Standbys that become voters in the same change."""
 
 
 class PromoteServer(msgspec.Struct, frozen=True):

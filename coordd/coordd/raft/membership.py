@@ -46,8 +46,8 @@ def changed(configuration: Configuration, change: Change) -> Configuration | Ref
     match change:
         case AddServer(member=member, replaces=replaces):
             return _with_learner(configuration, member, replaces)
-        case RemoveServers(servers=servers):
-            return _without(configuration, servers)
+        case RemoveServers(servers=servers, successors=successors):
+            return _without(configuration, servers, successors)
         case MoveServer():
             return _with_addresses(configuration, change)
         case ChangeKey():
@@ -109,10 +109,14 @@ def _with_learner(configuration: Configuration, member: Member, replaces: Server
     return _with_members(configuration, [*remaining, learner])
 
 
-def _without(configuration: Configuration, servers: Collection[ServerId]) -> Configuration | Refusal:
+def _without(
+    configuration: Configuration, servers: Collection[ServerId], successors: Collection[ServerId]
+) -> Configuration | Refusal:
     if any(configuration.member(server) is None for server in servers):
         return Refusal.UNKNOWN_SERVER
-    new = _begin_joint(configuration, (), servers)
+    if not {*successors} <= {m.id for m in configuration.members if m.standby}:
+        return Refusal.NO_STANDBY
+    new = _begin_joint(configuration, successors, servers)
     if not new.voters:
         return Refusal.LAST_VOTER
     return new if new.voters != configuration.voters else end_joint(new)
@@ -147,13 +151,13 @@ def _begin_joint(
 
 def keep_departing(old: Configuration, new: Configuration) -> Configuration:
     """Return `new` with the servers that it removes from `old` as departing learners. A server
-    whose name or key another member has taken can't stay."""
+    whose name, key or Raft address another member has taken can't stay."""
     staying = [m for m in new.members if m.id not in new.leaving]
-    taken = {label for m in staying for label in (m.name, m.public_key)}
+    taken = {label for m in staying for label in (m.name, m.public_key, m.raft_address)}
     kept = {
         m.id: msgspec.structs.replace(m, voter=False, promote=False, replaces=m.id, standby=msgspec.UNSET)
         for m in old.members
-        if taken.isdisjoint((m.name, m.public_key))
+        if taken.isdisjoint((m.name, m.public_key, m.raft_address))
     }
     members = [*(m for m in new.members if m.id not in kept), *kept.values()]
     leaving = tuple(server for server in new.leaving if server not in kept)
@@ -205,6 +209,8 @@ def request(r: Replica, event: ChangeRequested, now: float) -> Accepted | Refusa
     if isinstance(new, Refusal):
         return new
     if isinstance(event.change, ReplaceVoter) and event.change.standby not in _ready_to_vote(r, leading, now):
+        return Refusal.NO_STANDBY
+    if isinstance(event.change, RemoveServers) and not {*event.change.successors} <= _ready_to_vote(r, leading, now):
         return Refusal.NO_STANDBY
     moved = event.change.server if isinstance(event.change, MoveServer) else None
     affects_quorum = new.voters != configuration.voters or moved in new.voters

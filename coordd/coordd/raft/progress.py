@@ -7,6 +7,7 @@
 Invariant: 0 <= match < next.
 """
 
+import math
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -45,6 +46,11 @@ class Progress:
     state: ProgressState = ProgressState.PROBE
     boot: int = 0
     """The follower's boot id, or 0 before its first answer."""
+    boot_round: int = 0
+    """The last heartbeat round before the first answer of that boot."""
+    earlier_boot_at: float = -math.inf
+    """When an earlier boot last answered a later round. It runs on another host, with a copy of the
+    data directory."""
     probe_sent: bool = False
     """Whether a probe is in flight. The next probe waits for a heartbeat response."""
     reading: bool = False

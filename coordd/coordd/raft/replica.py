@@ -192,6 +192,8 @@ class Replica:
         self.missed: End = (0, 0)
         """The highest (term, index) found missing at boot, for operators. It is kept after the
         resync."""
+        self.is_superseded = False
+        """Whether the leader has heard a later boot of this server, from another host."""
         self.absent: tuple[Absent, ...] = ()
         """The unresponsive servers, as reported by the leader."""
         self.install_for: tuple[ServerId, int] | None = None

@@ -308,6 +308,7 @@ def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float
     progress = _progress_of(r, message.sender, message.session, message.boot, now)
     leading = r.leading
     if progress is None or leading is None:
+        _note_earlier_boot(r, message, now)
         return
     if message.round > progress.acked_round:
         progress.acked_round, progress.promise = message.round, message.promise
@@ -320,6 +321,14 @@ def handle_heartbeat_response(r: Replica, message: HeartbeatResponse, now: float
     waiting = progress.probe_sent if progress.state is ProgressState.PROBE else progress.match < r.log.last
     if waiting:
         _send_empty_append(r, progress, now)
+
+
+def _note_earlier_boot(r: Replica, message: HeartbeatResponse, now: float) -> None:
+    """Record an ignored response that is not merely late: its boot has outlived a later one."""
+    progress = r.leading.peers.get(message.sender) if r.leading else None
+    if progress is not None and progress.session == message.session and message.round > progress.boot_round:
+        progress.earlier_boot_at = now
+        progress.forgotten = 0  # the other host lacked those entries
 
 
 def _send_empty_append(r: Replica, progress: Progress, now: float) -> None:
@@ -340,6 +349,8 @@ def _progress_of(r: Replica, peer: ServerId, session: int, boot: int, now: float
     if progress is None or progress.session != session or boot < progress.boot:
         return None
     progress.contact = now
+    if boot != progress.boot and r.leading is not None:
+        progress.boot_round, progress.earlier_boot_at = r.leading.round, -math.inf
     if progress.boot not in (0, boot):
         r.log_event("peer restarted", peer=peer, match=progress.match)
         at = progress.match
@@ -419,6 +430,15 @@ def _reject(r: Replica, message: AppendEntries) -> None:
     )
 
 
+def _note_later_boot(r: Replica, message: Heartbeat) -> None:
+    """Record whether the leader has heard a later boot of this server, and so ignores this one."""
+    was_superseded, r.is_superseded = r.is_superseded, message.heard_in > r.boot
+    if r.is_superseded:
+        r.missed = max(r.missed, message.owed)  # this disk has lost nothing, so no loss is reported
+        if not was_superseded:
+            r.log_event("two hosts use one identity", advice="stop the server on the other host, then restart this one")
+
+
 def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
     r.timing.heard_leader(message.election_timeout)
     r.hear_leader(message.sender, now, message.rank)
@@ -431,6 +451,7 @@ def handle_heartbeat(r: Replica, message: Heartbeat, now: float) -> None:
         r.sit_out([message.sender, *(record.server for record in message.absent)], now)
     else:
         r.sit_out_until = now
+    _note_later_boot(r, message)
     if not r.installing:
         r.note_acked_before_restart(message.owed)
     # After a disk rollback, entries acked in an earlier boot may be gone and overwritten ones back

@@ -433,6 +433,8 @@ def test_operator_raft_commands(cli: Cli, server: SmallCluster) -> None:
     assert run("remove-peer", "s2", "s3", "--force") == "removed from the cluster: s2, s3\n"
     removals = [item for item in server.seen if isinstance(item, RemoveServersRequest)]
     assert removals == [RemoveServersRequest(("s4",)), RemoveServersRequest(("s2", "s3"), force=True)]
+    run("remove-peer", "s4", "--shrink")
+    assert RemoveServersRequest(("s4",), shrink=True) in server.seen
     server.replies[MoveServerRequest] = Ok(5)
     assert run("move-peer", "s4", "--raft", "1.1.1.2:1", "--force") == "updated the addresses of s4\n"
     assert MoveServerRequest("s4", "1.1.1.2:1", "", force=True) in server.seen

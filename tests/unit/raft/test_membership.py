@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from coordd.messages.entry import encode_configuration
-from coordd.messages.peer import AppendEntries, Heartbeat, RequestVote, TimeoutNow
+from coordd.messages.peer import AppendEntries, Heartbeat, HeartbeatResponse, RequestVote, TimeoutNow
 from coordd.raft import events, membership
 from coordd.raft.output import Accepted, Output, Refusal, Role
 from coordd.raft.progress import FULL
@@ -1037,3 +1037,49 @@ def test_departing_learner_is_kept_unless_its_name_is_taken() -> None:
     assert not any(m.replaces for m in changed(with_departing, add("e", replaces="c")).members)
     reborn = msgspec.structs.replace(member("d", voter=False), id=ServerId("c#2"))
     assert [m.id for m in replaced_by(reborn).members] == ["a", "b", "c#2"]
+
+
+def test_departing_learner_is_not_kept_if_its_address_is_taken() -> None:
+    new = msgspec.structs.replace(member("d", voter=False), raft_address=member("c").raft_address)
+    added = changed(ABC, events.AddServer(new, sid("c")))
+    final = membership.end_joint(membership.keep_departing(added, membership.begin_promotion(added, [new.id])))
+    assert [m.id for m in final.members] == ["a", "b", "d"]
+
+
+def test_successor_must_be_a_standby_that_has_caught_up() -> None:
+    cluster, _ = with_leader()
+    assert change(cluster, events.RemoveServers((sid("c"),), (sid("b"),))).change is Refusal.NO_STANDBY
+    cluster.add("d", empty=True)
+    cluster.isolate("d")
+    change_and_settle(cluster, add_standby("d"))
+    assert change(cluster, events.RemoveServers((sid("c"),), (sid("d"),))).change is Refusal.NO_STANDBY
+
+
+def test_new_leader_completes_a_removal_with_its_successor() -> None:
+    cluster, _ = with_leader()
+    cluster.add("d", empty=True)
+    change_and_settle(cluster, add_standby("d"))
+    cluster.run(4 * T)
+    assert isinstance(change(cluster, events.RemoveServers((sid("a"),), (sid("d"),))).change, Accepted)
+    cluster.deliver(AppendEntries)
+    cluster.crash("a")
+    cluster.run(6 * T)
+    assert (voters(cluster["b"]), members(cluster["b"]), joint(cluster["b"])) == ("bcd", "bcd", False)
+
+
+def test_server_that_has_outlived_a_later_boot_reports_that_and_no_lost_entries() -> None:
+    cluster, leader = with_leader()
+    cluster.replicate("a", "x")
+    leading, follower = leader.replica.leading, cluster["c"].replica
+    assert leading is not None
+    progress = leading.peers[sid("c")]
+    late = HeartbeatResponse(leader.replica.term, sid("c"), sid("a"), progress.session, follower.boot, leading.round)
+    cluster.receive(msgspec.structs.replace(late, boot=follower.boot + 1))
+    cluster.receive(late)
+    assert progress.earlier_boot_at < 0, "that response may have been delayed"
+    cluster.heartbeat("a")
+    (heartbeat,) = cluster.sent(Heartbeat, "a", "c")[-1:]
+    logged = [event.name for _ in range(2) for event in cluster.output_of(heartbeat).log_events]
+    assert logged == ["two hosts use one identity"]
+    cluster.settle()
+    assert progress.earlier_boot_at >= 0

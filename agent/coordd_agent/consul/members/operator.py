@@ -76,12 +76,12 @@ async def _remove(request: Request) -> Answer:
         raise HttpError(400, "Bad request: Must specify only one of ?id or ?address")
     ((kind, name),) = given
     servers = (await request.cluster.ask(ServersRequest(), Servers)).servers
-    target = next(
-        (server.id for server in servers if name in (server.id, server_name(server.id), server.raft_address)), None
-    )
-    if target is None:
+    targets = [server.id for server in servers if name in (server.id, server_name(server.id), server.raft_address)]
+    if len(targets) > 1:
+        raise HttpError(400, f'Bad request: {kind} "{name}" is ambiguous: use the id {" or ".join(targets)}')
+    if not targets:
         raise HttpError(500, f'{kind} "{name}" was not found in the Raft configuration')
-    await request.cluster.request(RemoveServersRequest((target,)))
+    await request.cluster.request(RemoveServersRequest((targets[0],)))
     return Answer(content_type="")
 
 

@@ -189,13 +189,23 @@ def add_peer(
 def remove_peer(
     call: Call,
     names: Annotated[
-        list[str], typer.Argument(metavar="NAME...", help="The servers' names.", autocompletion=completion.servers)
+        list[str],
+        typer.Argument(metavar="NAME...", help="The servers' names or ids.", autocompletion=completion.servers),
     ],
     force: Force = False,
+    shrink: Annotated[bool, typer.Option("--shrink", help="Leave fewer voters: promote no standby.")] = False,
 ) -> None:
-    """Remove servers from the cluster, all in one change."""
-    reply = call.link.request(RemoveServersRequest(tuple(names), force), Ok)
+    """Remove servers from the cluster, all in one change. Healthy standbys take the places of voters."""
+    reply = call.link.request(RemoveServersRequest(tuple(names), force, shrink), Ok)
     call.render.done(f"removed from the cluster: {', '.join(names)}", names=names, index=reply.index)
+    if promoted := reply.text.partition("; promoted: ")[2]:
+        call.render.note(f"promoted from standby to voter: {promoted}")
+    _warn(call, reply)
+
+
+def _warn(call: Call, reply: Ok) -> None:
+    for warning in reply.warnings:
+        call.render.note(f"warning: {warning}")
 
 
 @raft.command("move-peer")
@@ -225,6 +235,7 @@ def change_key(
     reply = call.link.request(ChangeKeyRequest(name, public_key), Ok)
     done = f"{name} may be restarted with its new key pair"
     call.render.done(done, name=name, public_key=public_key, index=reply.index)
+    _warn(call, reply)
 
 
 @raft.command("transfer-leader")

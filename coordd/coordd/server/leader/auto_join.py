@@ -10,6 +10,8 @@ as if by `add-peer`, provided that:
      and no connection uses its key.
   4. The other healthy voters form a quorum. The earlier incarnation counts as a dead voter.
   5. No other server is about to become a voter.
+  6. No other member has one of its addresses. But a silent member with the same Raft address counts
+     as its earlier incarnation, if it has none by name.
 
 Say voter s3 returns with an empty disk. The new s3 first becomes a learner, while the old one still
 counts toward every quorum. Once the new one has caught up, one joint-consensus change swaps them
@@ -26,11 +28,14 @@ from typing import NamedTuple
 from coordd.errors import BusyError, InvalidError, RequestError
 from coordd.messages.bootstrap import JoinRequest
 from coordd.messages.client import AddServerRequest, Error, ReplyBody
+from coordd.processes.advice import shell_command
 from coordd.raft.output import LogEvent
+from coordd.resolver.hosts import Resolver
 from coordd.server.consensus.node import Node
 from coordd.server.leader.autopilot import Server
 from coordd.server.leader.server_health import HealthWatch
 from coordd.server.members.bootstrap_advice import add_peer, has_other_data
+from coordd.server.members.lookup import occupants
 from coordd.server.members.server_discovery import misses_leader
 from coordd.server.peers.key_rotation import keys_of
 from coordd.server.rpc.validation import require_newcomer
@@ -55,6 +60,8 @@ class Membership(NamedTuple):
     """Members whose keys are in use by a connection to the leader."""
     root_members: Collection[str] | None = None
     """In a Raft group, the names of the root cluster's members, if they are known."""
+    occupants: Sequence[Member] = ()
+    """The members with another name that have one of the new server's addresses."""
 
 
 class Decision(NamedTuple):
@@ -72,18 +79,47 @@ def decide_admission(here: JoinRequest, cluster: Membership) -> Decision | None:
     earlier = [peer for peer in cluster.servers if peer.name == name]
     if here.cluster_id not in ("", cluster.id):
         return Decision(has_other_data(name))
+    was_removed = bool(here.cluster_id) and all(peer.silent < SILENT_S for peer in earlier)
+    replaces: bool | str = bool(earlier)
+    if cluster.occupants:
+        if obstacle := _address_obstacle(earlier, cluster):
+            return Decision(f"server {name} is not admitted: {obstacle}")
+        earlier = [peer for peer in cluster.servers if peer.id == cluster.occupants[0].id]
+        replaces = _unique_name(earlier[0], cluster)
     if not cluster.admit:
         reason = "is not admitted automatically: autopilot's setting Admit is off"
     elif cluster.root_members is not None and name not in cluster.root_members:
         return Decision(f"server {name} is not a member of the root cluster")
-    elif cluster.root_members is None and here.cluster_id and all(peer.silent < SILENT_S for peer in earlier):
+    elif cluster.root_members is None and was_removed:
         reason = "was removed from this cluster: stop it"
-    elif obstacle := _obstacle(name, earlier, cluster):
+    elif any(occupant.raft_address != here.member.raft_address for occupant in cluster.occupants):
+        reason = f"is not admitted automatically: it shares an address with {replaces}, which may only have moved"
+    elif obstacle := _obstacle(earlier[0].name if earlier else name, earlier, cluster):
         reason = f"is not admitted yet: {obstacle}"
     else:
         return Decision("", _addition(here.member, earlier))
-    command = add_peer(here.member, replaces=bool(earlier))
+    command = add_peer(here.member, replaces=replaces)
     return Decision(f"server {name} {reason}. To add it now, type `{command}`")
+
+
+def _unique_name(server: Server, cluster: Membership) -> str:
+    return server.id if sum(peer.name == server.name for peer in cluster.servers) > 1 else server.name
+
+
+def _address_obstacle(earlier: Sequence[Server], cluster: Membership) -> str:
+    """Return why the server can't replace the members at its addresses, or ""."""
+    ids = {member.id for member in cluster.occupants}
+    owners = [peer for peer in cluster.servers if peer.id in ids]
+    names = [_unique_name(peer, cluster) for peer in owners]
+    taken = f"its address belongs to {' and '.join(names)}"
+    if cluster.root_members is not None:
+        return f"{taken}, until the root cluster has removed or moved that server"
+    if any(peer.silent < SILENT_S for peer in owners):
+        return f"{taken}, heard less than {SILENT_S:.0f} s ago; if both run, one of them needs another address"
+    if earlier or len(owners) > 1:  # a server replaces only one member
+        command = shell_command("coordctl operator raft remove-peer {}", names)
+        return f"{taken}. If that server is permanently lost, type `{command}`"
+    return ""
 
 
 def _obstacle(name: str, earlier: Sequence[Server], cluster: Membership) -> str:
@@ -151,12 +187,14 @@ class Admissions:
         health: HealthWatch,
         address_of: Callable[[Member, float], str],
         add: Callable[[AddServerRequest, Callable[[ReplyBody], None], float], None],
+        resolver: Resolver,
     ) -> None:
         """Initialize. `add` starts adding a server, and calls back with the outcome."""
         self._node = node
         self._health = health
         self._address_of = address_of
         self._add = add
+        self._resolver = resolver
         self._greeted: dict[str, tuple[JoinRequest, float]] = {}
         """The last greeting under each name, and its time."""
         self._unheard: dict[str, JoinRequest] = {}
@@ -211,8 +249,9 @@ class Admissions:
         connected = {member.id for member in others if self._address_of(member, now)}
         root = self._health.current_root(now)
         root_members = (*root.voters, *root.non_voters) if root is not None else None
+        taken = occupants(members, name, (here.member.raft_address, here.member.client_address), self._resolver)
         verdict = decide_admission(
-            here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected, root_members)
+            here, Membership(configuration.cluster_id, self._health.info.admit, servers, connected, root_members, taken)
         )
         if verdict is None or verdict.request is None:
             self._refuse(name, verdict.text if verdict else "", now)

@@ -17,7 +17,8 @@ The rules are tried in order, and the first applicable change is made:
 
 Rules 1, 2, 4 and 5 apply only to clusters with standbys. Each change passes the same checks as an
 operator's (`raft/membership.py`): one at a time, and only with a healthy quorum. A Raft group
-follows its root cluster instead (`group_voters.py`).
+follows its root cluster instead (`group_voters.py`). `shared_addresses.py` has the rule for members
+with the same address.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,6 +26,7 @@ from typing import NamedTuple
 
 from coordd.messages.autopilot import Autopilot
 from coordd.messages.diagnosis import span
+from coordd.processes.advice import shell_command
 from coordd.raft.events import Change, PromoteServer, RemoveServers, ReplaceVoter
 from coordd.types import ServerId, server_name
 
@@ -33,7 +35,7 @@ REPLACED_S, DEAD_S = 60.0, 3 * 86_400.0
 server."""
 MIN_SILENCE = 5.0
 """Minimum seconds of silence before a standby replaces a voter, regardless of the settings."""
-_MIN_VOTERS = 3
+MIN_VOTERS = 3
 
 
 class Server(NamedTuple):
@@ -77,7 +79,7 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
     stable = settings.stabilization_ms / 1000
     voters = [server for server in servers if server.voter]
     standbys = [server for server in servers if server.standby and not server.joining]
-    ready = [server for server in standbys if _is_stable(server, settings)]
+    ready = [server for server in standbys if is_stable(server, settings)]
     advice = [
         *withdraw(servers),
         *_replace_dead(voters, standbys, ready, stable),
@@ -86,12 +88,12 @@ def advise(servers: Sequence[Server], settings: Autopilot) -> list[Advice]:
         *_report_pending_removal(voters, standbys, settings),
         *_remove_standbys(standbys, settings),
     ]
-    if not advice and all(_is_stable(server, settings) for server in voters):
+    if not advice and all(is_stable(server, settings) for server in voters):
         advice += _improve_voters(voters, ready, settings)
-    return advice
+    return advice or list(_report_idle_standbys(servers, standbys, settings))
 
 
-def _is_stable(server: Server, settings: Autopilot) -> bool:
+def is_stable(server: Server, settings: Autopilot) -> bool:
     """Return whether a server is healthy, and has been for the required time, which may be 0."""
     return server.stable > 0 and server.stable * 1000 >= settings.stabilization_ms
 
@@ -101,7 +103,7 @@ def withdraw(servers: Sequence[Server]) -> Iterator[Advice]:
     heard = {server.id for server in servers if server.voter and server.silent < 1}
     for server in servers:
         if server.admitted_for in heard:
-            text = f"the earlier {server.name} is back with its disk: the new one, {server.id}, is removed"
+            text = f"the earlier server is back with its disk: the new one, {server.id}, is removed"
             yield Advice(text, RemoveServers((server.id,)))
 
 
@@ -125,12 +127,12 @@ def _replace_dead(
             names = ", ".join(each.name for each in standbys)
             yield Advice(f"{reason}: no standby has been healthy for {span(stable)} to take its place ({names})")
         else:
-            chosen = _successor(server, voters, ready)
+            chosen = choose_successor(server, voters, ready)
             yield Advice(f"{reason}: {chosen.name} takes its place", ReplaceVoter(server.id, chosen.id))
 
 
-def _successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
-    """Choose the standby that replaces a dead voter. Prefer a zone without another voter,
+def choose_successor(dead: Server, voters: Sequence[Server], ready: Sequence[Server]) -> Server:
+    """Choose the standby that replaces a voter. Prefer a zone without another voter,
     especially the dead voter's own zone. Break ties by longest time healthy."""
     taken = {voter.zone for voter in voters if voter.id != dead.id and voter.zone}
 
@@ -145,7 +147,7 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
     if not dead:
         return
     others = [server for server in voters if server not in dead]
-    minimum = max(_MIN_VOTERS, settings.min_quorum)
+    minimum = max(MIN_VOTERS, settings.min_quorum)
     reason = f"{dead[0].name} has been silent for {span(dead[0].silent)}"
     if not settings.cleanup_dead_servers:
         yield Advice(f"{reason} and is not removed: CleanupDeadServers is off")
@@ -153,7 +155,7 @@ def _remove_voters(voters: Sequence[Server], settings: Autopilot) -> Iterator[Ad
         yield Advice(
             f"{reason} and is not removed: there would be {len(others)} healthy voters, and {minimum} must be left"
         )
-    elif not all(_is_stable(server, settings) for server in others):
+    elif not all(is_stable(server, settings) for server in others):
         yield Advice(
             f"{reason} and is not removed until all others have been healthy for {span(settings.stabilization_ms / 1000)}"
         )
@@ -188,9 +190,32 @@ def _promote_standbys(servers: Sequence[Server], ready: Sequence[Server], wanted
     voters = [server for server in servers if server.voter or server.joining]
     if len(voters) >= wanted or not ready:
         return
-    chosen = _successor(Server(ServerId(""), voter=True), voters, ready)
+    chosen = choose_successor(Server(ServerId(""), voter=True), voters, ready)
     text = f"there are {len(voters)} voters and MinQuorum is {wanted}: {chosen.name} becomes one"
     yield Advice(text, PromoteServer(chosen.id))
+
+
+def _report_idle_standbys(
+    servers: Sequence[Server], standbys: Sequence[Server], settings: Autopilot
+) -> Iterator[Advice]:
+    """Report healthy standbys beside voters that tolerate no failure, if no rule will promote them."""
+    voters = [server for server in servers if server.voter]
+    names = ", ".join(server.name for server in standbys if server.stable)
+    unhealthy = [server.name for server in voters if not server.stable]
+    if not names or len(voters) - len(unhealthy) > len(voters) // 2 + 1 or any(server.joining for server in servers):
+        return
+    problem = f"the cluster tolerates no voter failure, although it has standbys ({names})"
+    if len(voters) < settings.min_quorum:
+        yield Advice(
+            f"{problem}: they are promoted once they have been healthy for {span(settings.stabilization_ms / 1000)}"
+        )
+    elif len(voters) < MIN_VOTERS:
+        yield Advice(
+            f"{problem}: to promote them, set MinQuorum to {MIN_VOTERS} in /v1/operator/autopilot/configuration"
+        )
+    else:
+        command = shell_command("coordctl operator raft remove-peer {}", unhealthy[0])
+        yield Advice(f"{problem}: if {unhealthy[0]} stays unhealthy, `{command}` replaces it with one")
 
 
 def _improve_voters(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:

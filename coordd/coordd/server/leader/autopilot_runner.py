@@ -9,18 +9,21 @@ from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.messages.command import Command
 from coordd.messages.datacenter import ServerElsewhere
+from coordd.messages.diagnosis import problems_of
 from coordd.messages.reports import ClusterStatus, RootView
 from coordd.raft.events import MoveServer
 from coordd.raft.output import Accepted, LogEvent
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.leader.auto_join import Admissions
+from coordd.server.leader.autopilot import MIN_SILENCE, Advice
 from coordd.server.leader.duties import LeaderDuties
 from coordd.server.leader.group_voters import health_of, weakness
 from coordd.server.leader.membership_changes import MembershipChanges
 from coordd.server.leader.placer import Placer, StatusSampler
 from coordd.server.leader.reports import Reports
 from coordd.server.leader.server_health import HealthWatch
+from coordd.server.leader.shared_addresses import find_shared, resolve_shared
 from coordd.server.members import address_change
 from coordd.server.members.bootstrap_advice import bootstraps_alone
 from coordd.server.members.feature_levels import Levels
@@ -52,7 +55,7 @@ class AutopilotRunner:
         self._levels = levels
         self._servers = servers
         self.health = HealthWatch(node, levels)
-        self.admissions = Admissions(node, self.health, deps.links.address_of, admit)
+        self.admissions = Admissions(node, self.health, deps.links.address_of, admit, deps.resolver)
         self.reports = Reports(node, deps)
         self.changes = MembershipChanges(node, deps, duties, self.reports)
         self._sampler = StatusSampler(node, self.health)
@@ -79,7 +82,8 @@ class AutopilotRunner:
         healthy = self.health.healthy_voters(now)
         groups = tuple(health_of(status, healthy) for status in self.reports.groups(now))
         weak = [text for group in groups if (text := weakness(group, voters, root.failure_tolerance))]
-        warnings = (*weak, *self.changes.advice(now), *lost_names, *self._bootstrap_warnings())
+        conflicts = (*(advice.text for advice in self._address_advice(now)), *self._identity_warnings(now))
+        warnings = (*weak, *conflicts, *self.changes.advice(now), *lost_names, *self._bootstrap_warnings())
         return wire.ClusterHealth(
             root.healthy and not weak,
             min([root.failure_tolerance, *(group.failure_tolerance for group in groups)]),
@@ -87,6 +91,19 @@ class AutopilotRunner:
             (*root.advice, *warnings, *self.admissions.reasons, *self.placer.advice(now)),
             groups,
         )
+
+    def _address_advice(self, now: float) -> list[Advice]:
+        """Return advice on members that have the same address."""
+        shared = find_shared(self._node.members, self._resolver) if self._node.ready else []
+        servers = self.health.servers(now) if shared else []
+        return list(resolve_shared(shared, servers, self.health.info.settings)) if servers else []
+
+    def _identity_warnings(self, now: float) -> list[str]:
+        """Return a warning for each member whose identity two hosts use, or have used."""
+        leading = self._node.raft.replica.leading
+        ignored = [p.peer for p in leading.peers.values() if now - p.earlier_boot_at < MIN_SILENCE] if leading else []
+        problems = (text for peer in ignored for text in problems_of(server_name(peer), {"identity_conflict": True}))
+        return [*self._roster.hosts.advice(now), *problems]
 
     def _bootstrap_warnings(self) -> list[str]:
         members = self._node.members
@@ -99,9 +116,7 @@ class AutopilotRunner:
         """In a Raft group, take the root cluster's membership and return the group's status."""
         self.health.root_view, self._levels.root_level = view, view.feature_level
         status = self._sampler.sample(self._deps.settings.cluster_name, now)
-        return msgspec.structs.replace(
-            status, servers=self._servers().for_remote() if self._node.ready else ()
-        )
+        return msgspec.structs.replace(status, servers=self._servers().for_remote() if self._node.ready else ())
 
     def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
         """Return the reported servers of a Raft group or, in a group, of the root cluster."""
@@ -127,7 +142,7 @@ class AutopilotRunner:
                 }
                 self._node.on_event(LogEvent("moved", fields))
             return
-        for advice in self.health.advice(now):
+        for advice in (*self.health.advice(now), *self._address_advice(now)):
             if advice.change is not None:
                 if isinstance(self.changes.request(advice.change, now), Accepted):
                     self._node.on_event(LogEvent("autopilot", {"why": advice.text}))
@@ -156,7 +171,9 @@ class AutopilotRunner:
             return next(iter(known or addresses), "") or self._links.address_of(member, now)
 
         with_names = self._node.machine.feature_level >= features.HOST_NAMES
-        return address_change.due(members, address_of, advertised_by, self._resolver, with_names=with_names)
+        return address_change.due(
+            members, address_of, advertised_by, self._resolver, with_names=with_names, is_down=self.health.is_down
+        )
 
     def _key_in_use(self, member: Member) -> str | None:
         own = member.id == self._node.raft.replica.me

@@ -10,7 +10,7 @@ Every wait ends at the request's deadline. A membership change also fails when t
 down. The reply is then *outcome unknown*, unless nothing was proposed yet.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 import msgspec
@@ -19,13 +19,15 @@ from coordd.errors import BusyError, ConflictError, NotFoundError
 from coordd.messages import client as wire
 from coordd.messages import levels as features
 from coordd.raft.events import AddServer, MoveServer, RemoveServers
-from coordd.raft.output import Accepted, Refusal
+from coordd.raft.output import Accepted, LogEvent, Refusal
 from coordd.resolver.hosts import is_numeric
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
+from coordd.server.leader.autopilot import Server
 from coordd.server.leader.autopilot_runner import AutopilotRunner
+from coordd.server.leader.removal import Removal, plan_removal
 from coordd.server.members.feature_levels import Levels
-from coordd.server.members.lookup import find_member
+from coordd.server.members.lookup import find_member, occupants, shared_address, unique_name
 from coordd.server.peers import key_rotation
 from coordd.server.peers.roster import Contact
 from coordd.server.rpc.pending_replies import PendingReplies, PendingReply
@@ -44,6 +46,13 @@ class _Adding:
     request: wire.AddServerRequest
     automatic: bool = False
     """Whether the leader admits the server automatically, without an operator."""
+
+
+def _standby_not_ready(standbys: Iterable[ServerId]) -> BusyError:
+    names = ", ".join(map(server_name, standbys))
+    return BusyError(
+        f"standby {names} can't take a voter's place yet: try again, or add --shrink to leave fewer voters"
+    )
 
 
 class MembershipRequests:
@@ -82,8 +91,9 @@ class MembershipRequests:
         self._require_leader()
         require_newcomer(request)
         self._require_usable(request.raft_address, request.client_address)
+        old = self._replaced(request)
         if request.standby:
-            self._require_standby(request)
+            self._require_standby(old)
         contact = Contact(request.name, request.raft_address, request.client_address, request.public_key)
         configuration = self._node.configuration
         known = configuration.named(request.name) if configuration else None
@@ -94,11 +104,34 @@ class MembershipRequests:
             self._require_stopped(known)
         others = [m for m in self._node.members if m.name != replaced]
         key_rotation.require_free(others, request.public_key)
+        self._require_vacant(request, old)
         if any(adding.contact.name == request.name for adding in self._adding):
             raise BusyError(f"server {request.name} is already being added: wait for that to finish")
         self._roster.expect(contact)
         self._links.follow_roster()
         self._adding.append(_Adding(waiter, contact, request, automatic))
+
+    def _replaced(self, request: wire.AddServerRequest) -> Member | None:
+        """Return the member that a new server replaces. Its own name is never ambiguous: replacing a
+        learner also replaces the voter that the learner was to replace."""
+        if request.replaces == request.name:
+            namesakes = {member.id: member for member in self._node.members if member.name == request.name}
+            for member in namesakes.values():
+                if member.replaces in namesakes:
+                    return member
+        return find_member(self._node.configuration, request.replaces) if request.replaces else None
+
+    def _require_vacant(self, request: wire.AddServerRequest, old: Member | None) -> None:
+        """Raise ConflictError if a member has one of the new server's addresses, and is not replaced."""
+        members, addresses = self._node.members, (request.raft_address, request.client_address)
+        for member in occupants(members, request.name, addresses, self._resolver):
+            if old is None or member.id not in (old.id, old.replaces):
+                name = unique_name(member, members)
+                remedy = f"add --replaces {name}" if old is None else "remove it first"
+                raise ConflictError(
+                    f"server {name} has the address {shared_address(member, addresses, self._resolver)}, so nothing was"
+                    f" changed: if it is permanently lost, {remedy}; if it has moved, run `move-peer` first"
+                )
 
     def _require_stopped(self, member: Member) -> None:
         """Raise BusyError if a running voter is to be replaced under its own name. Raft groups know
@@ -122,12 +155,11 @@ class MembershipRequests:
                     raise ConflictError(f"{error}; nothing was changed")
                 raise BusyError(f"{address} is being looked up: try again")
 
-    def _require_standby(self, request: wire.AddServerRequest) -> None:
+    def _require_standby(self, replaced: Member | None) -> None:
         """Check that a standby can be added. Raises: ConflictError."""
         self._levels.require_level(features.STANDBYS, "a standby")
-        replaced = self._find(request.replaces) if request.replaces else None
-        if self._node.configuration and replaced in self._node.configuration.voters:
-            raise ConflictError(f"{request.replaces} votes, and a standby does not: add this one without --standby")
+        if replaced is not None and replaced.voter:
+            raise ConflictError(f"{replaced.name} votes, and a standby does not: add this one without --standby")
 
     def remove(self, request: wire.RemoveServersRequest, waiter: Waiter, now: float) -> None:
         self._require_leader()
@@ -135,7 +167,13 @@ class MembershipRequests:
             self._replies.send_to(waiter, wire.Ok(0, f"removed: {', '.join(request.servers)}"))
             return
         servers = tuple(map(self._find, request.servers))
-        self._require_accepted(self._changes.request(RemoveServers(servers), now, force=request.force))
+        plan = self._plan_removal(request, servers, now)
+        accepted = self._changes.request(RemoveServers(servers, plan.successors), now, force=request.force)
+        if accepted is Refusal.NO_STANDBY:
+            raise _standby_not_ready(plan.successors)
+        self._require_accepted(accepted)
+        for warning in plan.warnings:
+            self._node.on_event(LogEvent("fewer failures are tolerated", {"removed": servers, "detail": warning}))
         lost = self._lost()
 
         def remaining() -> list[Member]:
@@ -149,8 +187,34 @@ class MembershipRequests:
         def progress() -> str:
             return next(self._changes.advice(self._deps.clock()), "")
 
-        answer = wire.Ok(0, f"removed: {', '.join(servers)}")
+        promoted = f"; promoted: {', '.join(map(server_name, plan.successors))}" if plan.successors else ""
+        answer = wire.Ok(0, f"removed: {', '.join(servers)}{promoted}", warnings=plan.warnings)
         self._pending.add(PendingReply(waiter, lambda: not remaining(), lambda: answer, is_unknown, progress))
+
+    def _plan_removal(self, request: wire.RemoveServersRequest, removed: Collection[ServerId], now: float) -> Removal:
+        """Choose the standbys that succeed the removed voters. Raises: BusyError while a needed
+        standby responds but is unhealthy, as all are for a moment after an election."""
+        members = [member for member in self._node.members if not self._health.is_down(member.id)]
+        joining = {member.id for member in self._node.members if member.promote}
+        servers = [
+            Server(
+                s.id,
+                s.voter,
+                s.standby,
+                s.id in joining,
+                stable=1.0 + s.stable_ms / 1000 if s.healthy else 0.0,
+                zone=s.zone,
+            )
+            for s in self._health.report(now).servers
+        ]
+        staying = [member for member in members if member.id not in removed]
+        reserved = sum(member.promote and member.replaces in removed for member in staying)
+        # A Raft group's voters follow the root cluster's.
+        plan = plan_removal(servers, removed, shrink=request.shrink or self._deps.is_group, reserved=reserved)
+        awaited = [m.id for m in staying if m.standby and not m.promote and m.id not in plan.successors]
+        if plan.vacancies and awaited and not request.force:
+            raise _standby_not_ready(awaited)
+        return plan
 
     def _has_followed_removal(self, names: tuple[str, ...]) -> bool:
         """Return whether this is a Raft group, and these servers have left both it and the root cluster."""
@@ -172,8 +236,11 @@ class MembershipRequests:
         if not request.force:
             self._require_resolved(request.raft_address, request.client_address)
         for member in members:
-            if member.id != server and {raft, client} & {member.raft_address, member.client_address}:
-                raise ConflictError(f"server {member.name} has one of these addresses: nothing was changed")
+            if member.id != server and shared_address(member, (raft, client), self._resolver):
+                name = unique_name(member, members)
+                raise ConflictError(
+                    f"server {name} has one of these addresses, so nothing was changed: move or remove it first"
+                )
         self._require_accepted(self._changes.request(MoveServer(server, raft, client), now, force=request.force))
 
         def moved() -> bool:
@@ -195,17 +262,41 @@ class MembershipRequests:
         replica = self._node.raft.replica
         index = replica.configuration_index
 
-        def known() -> bool:
-            """Return whether the affected server has the committed entry or is down. A server that
-            is down queries the cluster when it starts."""
-            peer = replica.leading.peers.get(server) if replica.leading else None
-            informed = (
-                server == replica.me or (peer is not None and peer.match >= index) or self._health.is_down(server)
+        def awaited() -> list[Member]:
+            members, peers = self._node.members, replica.leading.peers.values() if replica.leading else ()
+            informed = {replica.me, *(progress.peer for progress in peers if progress.match >= index)}
+            if not change.next_key:  # a cancellation is followed by no restart
+                members = tuple(member for member in members if member.id == server)
+            return key_rotation.awaited(
+                members, server, informed, {m.id for m in members if self._health.is_down(m.id)}
             )
-            return replica.log.commit >= index and informed
 
-        text = f"{server} may start with the key {request.public_key}"
-        self._pending.add(PendingReply(waiter, known, lambda: wire.Ok(0, text), self._lost()))
+        def progress() -> str:
+            if not (others := [member for member in awaited() if member.id != server]):
+                return ""
+            why = "has not finished its own key rotation" if others[0].next_key else "does not have the new key yet"
+            return f"don't restart {server_name(server)} yet, because {others[0].name} {why}; repeat this command"
+
+        def answer() -> wire.Ok:
+            warnings = self._restart_warnings(server) if change.next_key else ()
+            return wire.Ok(0, f"{server} may start with the key {request.public_key}", warnings=warnings)
+
+        lost = self._lost()
+        self._pending.add(
+            PendingReply(
+                waiter, lambda: not lost() and replica.log.commit >= index and not awaited(), answer, lost, progress
+            )
+        )
+
+    def _restart_warnings(self, server: ServerId) -> tuple[str, ...]:
+        """Return a warning if other voters are down, and the cluster needs this one for its quorum."""
+        voters = [member for member in self._node.members if member.voter]
+        down = [member for member in voters if self._health.is_down(member.id)]
+        running = {member.id for member in voters if member not in down}
+        if down and server in running and 2 * (len(running) - 1) <= len(voters):
+            names = ", ".join(member.name for member in down)
+            return (f"the cluster has no quorum while {server_name(server)} restarts: first start {names}",)
+        return ()
 
     def _require_accepted(self, answer: Accepted | Refusal) -> None:
         if isinstance(answer, Refusal):
@@ -258,8 +349,9 @@ class MembershipRequests:
             standby=True if request.standby else msgspec.UNSET,
             admitted=True if adding.automatic else msgspec.UNSET,
         )
-        replaces = self._find(request.replaces) if request.replaces else None
-        answer = self._changes.request(AddServer(member, replaces), now, force=request.force)
+        old = self._replaced(request)
+        self._require_vacant(request, old)  # host names may have been resolved since
+        answer = self._changes.request(AddServer(member, old.id if old else None), now, force=request.force)
         if answer in (Refusal.CHANGE_PENDING, Refusal.NOT_READY, Refusal.TRANSFERRING, Refusal.UNHEARD):
             return False
         self._require_accepted(answer)

@@ -6,13 +6,17 @@ advertises a host name, the name is stored, so that the next move needs no chang
 
 Each server advertises its client address. If it listens on all interfaces, only the port is used,
 with the host of its Raft address.
+
+A member may turn up at the address of one that is down, as when containers restart. The absent member
+first gets the vacated address, so that no two share one. It keeps its role, and is found again by its
+key when it returns.
 """
 
 from collections.abc import Callable, Iterable
 
 from coordd.raft.events import MoveServer
 from coordd.resolver.hosts import Resolver, is_numeric, is_wildcard
-from coordd.types import Member
+from coordd.types import Member, ServerId
 
 
 def due(
@@ -22,6 +26,7 @@ def due(
     resolver: Resolver,
     *,
     with_names: bool,
+    is_down: Callable[[ServerId], bool] = lambda server: False,
 ) -> MoveServer | None:
     """Return the first change that is due.
 
@@ -29,21 +34,24 @@ def due(
     - `advertised_by` returns the Raft and client addresses that a member advertises, or "".
     - `with_names` is whether all servers can resolve host names.
     """
-    members = tuple(members)
+    wanted: dict[Member, tuple[str, str]] = {}
     for member in members:
         advertised_raft, advertised_client = advertised_by(member)
         raft = _raft_address(member.raft_address, address_of(member), advertised_raft, resolver, with_names)
         client = _client_address(member, raft, advertised_client if with_names or is_numeric(advertised_client) else "")
-        taken = {
-            address
-            for other in members
-            if other.id != member.id
-            for address in (other.raft_address, other.client_address)
-        }
-        changed = (raft, client) != (member.raft_address, member.client_address)
-        if changed and raft != client and not taken & {raft, client}:
+        wanted[member] = raft, client
+    displacement = None
+    for member, (raft, client) in wanted.items():
+        if (raft, client) == (member.raft_address, member.client_address) or raft == client:
+            continue
+        owners = [other for other in wanted if other.id != member.id and {raft, client} & {*wanted[other]}]
+        if not owners:
             return MoveServer(member.id, raft, client)
-    return None
+        for owner in owners:
+            if owner.raft_address == raft != member.raft_address and is_down(owner.id):
+                vacated = member.client_address if owner.client_address == client else owner.client_address
+                displacement = MoveServer(owner.id, member.raft_address, vacated)
+    return displacement
 
 
 def _raft_address(known: str, reached_at: str, advertised: str, resolver: Resolver, with_names: bool) -> str:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from coordd.processes.advice import shell_command
+from coordd.server.members.lookup import unique_name
 from coordd.server.settings import ServerSettings
 from coordd.settings.host_address import advertise_address
 from coordd.types import Member, ServerId
@@ -22,13 +23,14 @@ def bootstraps_alone(name: str) -> str:
     )
 
 
-def add_peer(member: Member, *, replaces: bool) -> str:
-    """Return the command that adds this server. With `replaces`, it replaces the member of the same
-    name."""
+def add_peer(member: Member, *, replaces: bool | str) -> str:
+    """Return the command that adds this server. `replaces` is the member that it replaces, or True
+    for the member of the same name."""
     replaced = " --replaces {}" if replaces else ""
     return shell_command(
         "coordctl operator raft add-peer {}" + replaced + " --raft {} --client {} --public-key '{}'",
-        *[member.name] * (1 + replaces),
+        member.name,
+        *([member.name if replaces is True else replaces] if replaces else []),
         member.raft_address,
         member.client_address,
         member.public_key,
@@ -76,6 +78,10 @@ def next_step(
     if by_id and settings.has_secret and answer != "":
         return answer or f"this server has asked the cluster of {', '.join(_names(by_id.values()))} to admit it"
     earlier = next((member for member in by_id.values() if member.name == name), None)
+    occupant = next((member for member in by_id.values() if member.raft_address == raft_address), None)
+    if earlier is None and occupant is not None:
+        replace = add_peer(own, replaces=unique_name(occupant, by_id.values()))
+        return f"this server has the address of the member {occupant.name}: if that one is lost, `{replace}`"
     if earlier is None:
         add = f"`{add_peer(own, replaces=False)}`"
         if by_id:

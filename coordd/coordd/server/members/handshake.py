@@ -107,7 +107,12 @@ class Handshake:
         )
 
     def heard(self, key: str, hello: Hello) -> None:
+        if not self._links.accepts_boot(key, hello, self._now):
+            for answer in (True, False):  # the answer comes first, or two servers could ask each other forever
+                self._links.send_to_key(key, self._hello(key, answer=answer))
+            return
         if self._roster.greeted(hello.sender, key, hello.raft_address):
+            self._roster.hosts.moved(key, self._now)
             self._log.info("peer address overridden", server=hello.name, raft=hello.raft_address)
             self._links.follow_roster()
         self._levels.heard(key, hello)

@@ -14,7 +14,7 @@ Agents and clients generate a key pair per run. They learn both keys of a server
 list, and try the other if a handshake fails.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import msgspec
 
@@ -47,6 +47,26 @@ def announced(members: Iterable[Member], server: ServerId, key: str) -> ChangeKe
     member = by_id.pop(server)
     require_free(by_id.values(), key)
     return ChangeKey(server, member.public_key, "" if key == member.public_key else key)
+
+
+def awaited(
+    members: Iterable[Member], server: ServerId, informed: Collection[ServerId], down: Collection[ServerId]
+) -> list[Member]:
+    """Return the members that must learn the new key before `server` restarts with it.
+
+    A member that is down asks the others for their keys when it starts, so it is not waited for.
+    But if it is itself restarting for a rotation, a second restart could cost the quorum, and further
+    ones leave it no peer whose key it knows. A server that is down itself waits for no other: its
+    start can only help.
+    """
+    if server in down:
+        return []
+    return [
+        member
+        for member in members
+        if member.id not in informed
+        and (member.next_key or (member.id not in down and (member.voter or member.id == server)))
+    ]
 
 
 def completed(members: Iterable[Member], key_in_use: Callable[[Member], str | None]) -> ChangeKey | None:

@@ -169,6 +169,20 @@ class PeerLinks:
         """Send a hello or a bootstrap message. These do not require the receiver's server id."""
         return self._sockets.send(ServerId(key), encode_peer("", message))
 
+    def accepts_boot(self, key: str, hello: Hello, now: float) -> bool:
+        """Return False if the hello may come from a second host with a member's identity
+        (`duplicate_hosts.py`)."""
+        hosts = self._roster.hosts
+        is_connected = self._roster.configured and key in self._sockets.connected_peers()
+        if hosts.accept(key, hello, now, is_connected=is_connected):
+            return True
+        connected_at, source = self._addresses.stable_address(key, now), self._sockets.host_of(key)
+        # The key's last message may have come from either host.
+        is_other = bool(connected_at) and source != split_address(connected_at)[0]
+        if advice := hosts.withhold(key, hello, hello.raft_address or (source if is_other else ""), connected_at, now):
+            self._log.error("two hosts use one identity", server=hello.name, advice=advice)
+        return False
+
     def connected(self, servers: list[ServerId]) -> frozenset[ServerId]:
         """Return those of these servers to which messages can be sent now."""
         keys = self._sockets.connected_peers()

@@ -15,6 +15,7 @@ from types import MappingProxyType
 
 import msgspec
 
+from coordd.server.peers.duplicate_hosts import DuplicateHosts
 from coordd.server.peers.key_rotation import keys_of, under_each_key
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import SERVER_ADDRESS
@@ -51,6 +52,7 @@ class Roster:
         new_keys: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         self._me = me
+        self.hosts = DuplicateHosts()
         self._keys: dict[ServerId, tuple[str, ...]] = {}
         """Cache of `keys_of`, which is called for every message."""
         self._configured: dict[ServerId, Member] = {}

@@ -165,6 +165,7 @@ class Overview:
             "applied_index": node.machine.applied,
             "base_index": log.base_index,
             "refilling": replica.resyncing,
+            "identity_conflict": replica.is_superseded,
             "lease": node.raft.lease_valid(now),
             "disk_full": node.disk_full,
             "acl_enabled": node.machine.acl_enabled,

@@ -79,6 +79,7 @@ async def test_partitioned_server_has_no_leader_and_lowers_the_tolerance(cluster
     values = await scrape(host)
     assert values["coordd_has_leader"] == values["coordd_autopilot_server_healthy"] == dict.fromkeys(NAMES, 1)
     assert values["coordd_autopilot_healthy"] == values["coordd_autopilot_failure_tolerance"] == {leader: 1}
+    assert values["coordd_autopilot_standbys"] == {leader: 0}
 
     cluster.partition([follower], NAMES)
     await asyncio.sleep(10)

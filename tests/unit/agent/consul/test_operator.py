@@ -5,7 +5,7 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 
-from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, TransferRequest
+from coordd.messages.client import ClusterHealth, RemoveServersRequest, ReplyBody, Request, Servers, TransferRequest
 from coordd.messages.command import KvPut, Register, ServiceDefinition
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
@@ -169,3 +169,16 @@ async def test_corrupt_snapshot_changes_nothing(consul: ConsulApi) -> None:
     applied = consul.cluster.state.index
     assert (await consul.put("/v1/snapshot", bytes(saved))).status == 500
     assert consul.cluster.state.index == applied
+
+
+@pytest.mark.parametrize("query", ["id=here", "address=10.0.0.1:8310"])
+async def test_ambiguous_peer_is_not_removed(consul: ConsulApi, query: str) -> None:
+    def add_namesake(request: Request, reply: ReplyBody) -> ReplyBody:
+        if not isinstance(reply, Servers):
+            return reply
+        return replace(reply, servers=(*reply.servers, replace(reply.servers[0], id="here#2", leader=False)))
+
+    consul.cluster.proxy.on_reply = add_namesake
+    response = await consul.ask("DELETE", f"{PEER}?{query}")
+    assert response.status == 400
+    assert f"{consul.cluster.server.id} or here#2" in response.text

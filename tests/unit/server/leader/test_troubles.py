@@ -11,8 +11,9 @@ from coordd.messages.diagnosis import problems_of
 from coordd.messages.peer import HeartbeatResponse
 from coordd.raft.output import LogEvent
 from coordd.server.runtime.metrics import ServerMetrics, log_event
-from tests.support.server.harness import RecordedLog
+from tests.support.server.harness import RecordedLog, RequestHarness
 from tests.unit.server.leader.health_harness import HealthFixture
+from tests.unit.server.leader.membership_harness import advice
 
 
 def test_healthy_and_older_servers_report_no_problem() -> None:
@@ -86,3 +87,19 @@ def test_failures_are_logged_above_info_level(event: str, level: str) -> None:
     log = RecordedLog()
     log_event(cast(Any, log), event, detail="why")
     assert log.lines == [(level, event)]
+
+
+def test_leader_advises_restarting_a_server_that_has_outlived_its_copy(server: RequestHarness) -> None:
+    leading = server.node.raft.replica.leading
+    assert leading is not None
+    copy = leading.peers[server.peers[1]]
+    server.receive(
+        HeartbeatResponse(server.node.raft.replica.term, copy.peer, server.me, copy.session, 2, leading.round)
+    )
+    copy.forgotten = 7
+    server.advance(1)  # the scripted peer responds with its first boot
+    assert "s3: two hosts have used its identity" in advice(server)
+    assert "then restart s3" in advice(server)
+    assert "disk" not in advice(server)
+    (problem,) = problems_of("s3", {"identity_conflict": True, "entries_forgotten": 7})
+    assert "disk" not in problem

@@ -41,6 +41,9 @@ class HandshakeFixture:
     def address_of_key(self, key: str, now: float) -> str:
         return self.addresses.get(key, "")
 
+    def accepts_boot(self, key: str, hello: Hello, now: float) -> bool:
+        return True
+
     def follow_roster(self) -> None:
         self.reached = self.roster.contacts()
 

@@ -190,3 +190,29 @@ def test_outdated_key_in_the_file_is_detected_after_the_rotation() -> None:
     assert not roster.listed_with_stale_key()
     roster.follow([AFTERWARDS], [])
     assert roster.listed_with_stale_key() == {"s2"}
+
+
+# --- several rotations ---
+
+
+@pytest.mark.parametrize("silent_s", [0.0, 3.5])
+def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: RequestHarness, silent_s: float) -> None:
+    upgrade(server, 2)
+    request_and_wait(server, ChangeKeyRequest("s2", NEW))
+    server.links.unreachable = {server.peers[0]}
+    server.advance(silent_s)
+    number = server.send(ChangeKeyRequest("s3", key("newer")), budget_ms=1_000)
+    server.advance(1)
+    assert server.codes(number) == ["outcome-unknown"]
+    assert "don't restart s3 yet, because s2 has not finished" in text(server.replies.to(number)[0])
+    server.links.unreachable = set()
+    assert request_and_wait(server, ChangeKeyRequest("s3", key("newer"))) == Ok(
+        0, f"{server.peers[1]} may start with the key {key('newer')}"
+    )
+
+
+def test_rotation_warns_if_the_restart_would_cost_the_quorum(server: RequestHarness) -> None:
+    upgrade(server, 2)
+    server.links.unreachable = {server.peers[0]}
+    reply = expect(Ok, request_and_wait(server, ChangeKeyRequest("s3", NEW)))
+    assert reply.warnings == ("the cluster has no quorum while s3 restarts: first start s2",)

@@ -1,0 +1,202 @@
+"""Tests that no two members keep one address, and that a shared name selects no member."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from coordd.messages.autopilot import Autopilot, SetAutopilot
+from coordd.messages.bootstrap import JoinRequest
+from coordd.messages.client import (
+    AddServerRequest,
+    ChangeKeyRequest,
+    MoveServerRequest,
+    RemoveServersRequest,
+    TransferRequest,
+)
+from coordd.messages.reports import RootView
+from coordd.server.members.bootstrap_advice import next_step
+from coordd.types import Member
+from tests.support.server.builders import hello, key, sid
+from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
+from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
+
+FOUR = at(sid("s4"), "10.0.0.3")
+"""A new server with the addresses of s3."""
+
+
+@pytest.fixture
+def leader(server: RequestHarness) -> RequestHarness:
+    upgrade(server)
+    server.write(SetAutopilot(Autopilot(stabilization_ms=0), admit=True))
+    server.resolver._look_up = lambda address: (f"10.0.0.3:{address.rpartition(':')[2]}",)
+    return server
+
+
+def addition(new: Member, **fields: Any) -> AddServerRequest:
+    return AddServerRequest(new.name, new.raft_address, new.client_address, new.public_key, **fields)
+
+
+def shake_hands(server: RequestHarness, new: Member) -> None:
+    server.roster.greeted(new.id, new.public_key)
+    server.levels.heard(new.public_key, hello(new.id))
+
+
+def ask_to_join(server: RequestHarness, new: Member, cluster_id: str = "") -> str:
+    """Greet the leader, and return why it does not admit the server."""
+    server.autopilot.admissions.greeted(JoinRequest(new, cluster_id, 1, 7))
+    server.advance(0.1)
+    shake_hands(server, new)
+    server.advance(0.5)
+    return "".join(server.autopilot.admissions.reasons)
+
+
+def add(server: RequestHarness, new: Member, **fields: Any) -> None:
+    number = server.send(addition(new, **fields))
+    shake_hands(server, new)
+    run_until(server, lambda: bool(server.replies.to(number)))
+    assert server.codes(number) == ["Ok"], server.replies.to(number)
+    server.advance(0.5)
+
+
+# --- new servers ---
+
+
+def test_admitted_server_replaces_the_dead_member_at_its_address(leader: RequestHarness) -> None:
+    silence(leader, leader.peers[1], 11)
+    assert ask_to_join(leader, FOUR) == ""
+    assert names(leader) == names(leader, voters=True) == ["s1", "s2", "s4"]
+
+
+def test_server_is_not_admitted_at_the_address_of_a_live_member(leader: RequestHarness) -> None:
+    reason = ask_to_join(leader, FOUR)
+    assert "its address belongs to s3, heard less than 10 s ago" in reason
+    assert "add-peer" not in reason, "that command would remove a running server"
+    assert names(leader) == ["s1", "s2", "s3"]
+
+
+@pytest.mark.parametrize(
+    ("new", "cluster_id", "reason"),
+    [
+        (at(sid("s4"), "host"), "", "add-peer s4 --replaces s3 --raft host:8310"),
+        (msgspec.structs.replace(FOUR, raft_address="10.0.0.4:8310"), "", "add-peer s4 --replaces s3"),
+        (at(sid("s2", 7), "10.0.0.3"), "", "`coordctl operator raft remove-peer s3`"),
+        (FOUR, "c1", "was removed from this cluster"),
+    ],
+)
+def test_doubtful_replacement_is_left_to_the_operator(
+    leader: RequestHarness, new: Member, cluster_id: str, reason: str
+) -> None:
+    silence(leader, leader.peers[1], 11)
+    assert reason in ask_to_join(leader, new, cluster_id)
+    assert names(leader) == ["s1", "s2", "s3"]
+
+
+def test_group_admits_a_server_once_the_root_cluster_has_removed_the_member_at_its_address(
+    leader: RequestHarness,
+) -> None:
+    def follow(*voters: str) -> None:
+        leader.autopilot.health.root_view = RootView(voters, ("s4",), (), current_at=leader.now + 100)
+
+    follow("s1", "s2", "s3")
+    silence(leader, leader.peers[1], 11)
+    assert "until the root cluster has removed" in ask_to_join(leader, FOUR)
+    follow("s1", "s2")
+    run_until(leader, lambda: names(leader) == ["s1", "s2"])
+    assert ask_to_join(leader, FOUR) == ""
+    assert names(leader) == ["s1", "s2", "s4"]
+
+
+@pytest.mark.parametrize(
+    "new", [FOUR, at(sid("s4"), "host"), msgspec.structs.replace(FOUR, raft_address="10.0.0.4:8310")]
+)
+def test_add_peer_at_a_members_address_must_replace_it(leader: RequestHarness, new: Member) -> None:
+    assert "add --replaces s3" in text(leader.request(addition(new, force=True)))
+    assert "server s3 has the address" in text(leader.request(addition(new, replaces="s2")))
+    add(leader, new, replaces="s3")
+    assert names(leader) == ["s1", "s2", "s4"]
+
+
+def test_new_server_logs_the_command_that_replaces_the_member_at_its_address(leader: RequestHarness) -> None:
+    members = [at(sid("s7"), "10.0.0.1"), at(sid("s8"), "10.0.0.8")]
+    assert "add-peer s1 --replaces s7 --raft" in next_step(leader.settings, leader.me, key("s1"), "", members)
+
+
+# --- moves ---
+
+
+def test_move_peer_refuses_a_name_that_resolves_to_a_members_address(leader: RequestHarness) -> None:
+    assert "server s3 has one of these" in text(request_and_wait(leader, MoveServerRequest("s2", "host:8310")))
+
+
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_member_that_turns_up_at_anothers_address_exchanges_it(leader: RequestHarness, is_dead: bool) -> None:
+    reached = {"s2": "10.0.0.3:8310", "s3": "" if is_dead else "10.0.0.2:8310"}
+    leader.links.address_of = lambda member, now: reached.get(member.name, member.raft_address)
+    if is_dead:
+        silence(leader, leader.peers[1], 4)
+    leader.advance(1)
+    assert [(peer.raft_address, peer.client_address) for peer in leader.node.members[1:]] == [
+        ("10.0.0.3:8310", "10.0.0.3:8311"),
+        ("10.0.0.2:8310", "10.0.0.2:8311"),
+    ]
+    assert names(leader, voters=True) == ["s1", "s2", "s3"]
+
+
+# --- duplicates from earlier releases ---
+
+
+@pytest.mark.parametrize("role", ["standby", "promote"])
+def test_dead_member_whose_address_is_taken_is_removed(leader: RequestHarness, role: str) -> None:
+    enter(leader, FOUR, **{role: True})
+    assert "s3 and s4 both have the address 10.0.0.3:8310: correct DNS" in advice(leader)
+    silence(leader, leader.peers[1], 11)
+    run_until(leader, lambda: names(leader) == names(leader, voters=True) == ["s1", "s2", "s4"], 2)
+    assert advice(leader) == ""
+
+
+@pytest.mark.parametrize(
+    ("new", "votes", "cleanup"), [(at(sid("s4"), "host"), True, True), (FOUR, False, True), (FOUR, True, False)]
+)
+def test_duplicate_that_is_unsafe_to_remove_gets_advice(
+    leader: RequestHarness, new: Member, votes: bool, cleanup: bool
+) -> None:
+    leader.write(SetAutopilot(Autopilot(cleanup_dead_servers=cleanup, stabilization_ms=0)))
+    enter(leader, new, promote=votes)
+    silence(leader, leader.peers[1], 11)
+    leader.advance(0.5)
+    assert names(leader) == ["s1", "s2", "s3", "s4"]
+    assert "if s3 is permanently lost, type `coordctl operator raft remove-peer s3`" in advice(leader)
+
+
+# --- names ---
+
+SECOND = at(sid("s3", 9), "10.0.0.9")
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        RemoveServersRequest(("s3",)),
+        MoveServerRequest("s3", "10.0.0.8:8310"),
+        ChangeKeyRequest("s3", key("new")),
+        TransferRequest("s3"),
+        addition(at(sid("s4"), "10.0.0.4"), replaces="s3"),
+    ],
+)
+def test_ambiguous_name_is_refused_with_both_ids(leader: RequestHarness, request_: Any) -> None:
+    enter(leader, SECOND, leader.peers[1], public_key=key("s9"))
+    before = leader.node.members
+    reply = request_and_wait(leader, request_)
+    assert code(reply) == "conflict"
+    assert f"{leader.peers[1]} (voter at 10.0.0.3:8310) or {SECOND.id} (learner at 10.0.0.9:8310)" in text(reply)
+    assert leader.node.members == before
+    assert code(request_and_wait(leader, RemoveServersRequest((SECOND.id,)))) == "Ok"
+
+
+@pytest.mark.parametrize("incarnation", [1, 9])
+def test_replaces_with_the_servers_own_name_replaces_both_namesakes(leader: RequestHarness, incarnation: int) -> None:
+    enter(leader, at(sid("s3", incarnation), "10.0.0.3"), leader.peers[1])
+    third = at(sid("s3", 5), "10.0.0.3")
+    add(leader, third, replaces="s3")
+    assert [(peer.id, peer.voter) for peer in leader.node.members[2:]] == [(third.id, True)]
