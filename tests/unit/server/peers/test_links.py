@@ -245,7 +245,7 @@ def make_handler(fixture: LinksFixture) -> tuple[PeerHandler, CallRecorder]:
         me=ONE, links=fixture.links, roster=fixture.roster, server_metrics=fixture.metrics, log=recorder
     )
     api = SimpleNamespace(take_forwarded=recorder.take_forwarded, forwarder=recorder)
-    components = dict.fromkeys(("node", "snapshots", "maintenance", "heartbeats", "operator"), recorder)
+    components = dict.fromkeys(("node", "snapshots", "maintenance", "heartbeats", "autopilot"), recorder)
     parts = cast(Any, SimpleNamespace(**components, clients=SimpleNamespace(api=api)))
     return PeerHandler(parts, deps, recorder, recorder, recorder), recorder
 
