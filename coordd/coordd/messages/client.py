@@ -26,7 +26,7 @@ from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.renewals import Renewal, RenewalResult
 from coordd.messages.stream import Checkpoint, Delta
-from coordd.types import Index, ServerId, Term
+from coordd.types import Index, ServerId, Term, server_name
 
 PROTOCOL_VERSION = 1
 PUSHED = 0
@@ -406,6 +406,8 @@ class ServerInfo(Row, frozen=True):
     """Another key that the server may be using already, or will use soon."""
     client_name: str = ""
     """The client address with a host name, if it was set so."""
+    status: str = ""
+    """Its `server_health.Status`, or "" below feature level 15."""
 
 
 class ServerState(Row, frozen=True):
@@ -433,6 +435,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     """Whether the server that answers reads write batches (`write_batch.py`)."""
     term: Term = 0
     """The term of the server that is marked as leader; 0 if none is, and from older servers."""
+    status_index: Index = 0
+    """The index of the last change of a server's status."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
@@ -470,6 +474,12 @@ class Info(Wire, frozen=True, tag="in"):
     """Metrics of the last few minutes, oldest first, if requested."""
     histograms: dict[str, Histogram] = {}
 
+    def is_from(self, server: ServerInfo) -> bool:
+        """Return False if another server has taken over this member's address. A seed has no id to
+        compare with."""
+        name, sender = server_name(server.id), ServerId(str(self.figures.get("server", server.id)))
+        return name == server.id or name == server_name(sender)
+
 
 class ServerHealth(Row, frozen=True):
     id: ServerId
@@ -485,6 +495,8 @@ class ServerHealth(Row, frozen=True):
     """How long the server has been healthy."""
     standby: bool = False
     zone: str = ""
+    problem: str = ""
+    """Why the server is not healthy (`server_health.Problem`). Older servers leave it empty."""
 
 
 class GroupHealth(Row, frozen=True):
