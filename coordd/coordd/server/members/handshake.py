@@ -108,7 +108,8 @@ class Handshake:
 
     def heard(self, key: str, hello: Hello) -> None:
         if not self._links.accepts_boot(key, hello, self._now):
-            for answer in (True, False):  # the answer comes first, or two servers could ask each other forever
+            # The answer comes first, or two servers could ask each other forever.
+            for answer in () if hello.answer else (True, False):
                 self._links.send_to_key(key, self._hello(key, answer=answer))
             return
         if self._roster.greeted(hello.sender, key, hello.raft_address):

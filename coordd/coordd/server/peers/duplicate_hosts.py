@@ -43,10 +43,14 @@ class DuplicateHosts:
     def accept(self, key: str, hello: Hello, now: float, *, is_connected: bool) -> bool:
         """Return whether the hello counts. If not, the caller must call `withhold`."""
         is_connecting = now - self._moved_at.get(key, -math.inf) < _CONNECT_S
-        if (is_connected or is_connecting) and not hello.answer and self._boots.get(key) != hello.boot:
+        known, withheld = self._boots.get(key, 0), self._withheld.get(key)
+        # A host that was suspended first answers the hellos that it received before.
+        has_persisted = withheld is not None and withheld.boot == hello.boot and now - withheld.since >= _PROOF_S
+        is_proven = hello.boot == known or (hello.answer and (hello.boot > known or has_persisted))
+        if (is_connected or is_connecting) and not is_proven:
             return False
         self._boots[key] = hello.boot
-        if (withheld := self._withheld.get(key)) is not None:
+        if withheld is not None:
             if withheld.boot == hello.boot:
                 del self._withheld[key]
             else:

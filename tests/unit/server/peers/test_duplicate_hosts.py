@@ -48,3 +48,9 @@ def test_second_host_does_not_interrupt_a_connection_that_is_being_made() -> Non
     hosts.moved(KEY, 0)
     assert not greet(hosts, 2, 1, is_connected=False)
     assert greet(hosts, 2, 3, is_connected=False)
+
+
+def test_earlier_boot_counts_only_if_it_keeps_answering() -> None:
+    hosts = DuplicateHosts()
+    greet(hosts, 2, 0, answer=True)
+    assert [greet(hosts, 1, now, answer=True) for now in (5, 5.1, 7)] == [False, False, True]
