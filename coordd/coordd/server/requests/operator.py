@@ -57,7 +57,7 @@ class Operator:
             raise BusyError("too many operator requests are pending: try again")
         match body:
             case wire.BootstrapRequest():
-                self._bootstrap.request(waiter)
+                self._bootstrap.request(body, waiter)
             case wire.AddServerRequest():
                 self.membership.add(body, waiter)
             case wire.RemoveServersRequest():
