@@ -101,6 +101,9 @@ def _via(waiter: Waiter) -> str:
     return server_name(waiter.connection.follower) if type(waiter.connection) is ForwardedConnection else ""
 
 
+_Handler = Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]
+
+
 class Api:
     """Dispatches client requests. Not thread-safe."""
 
@@ -143,7 +146,10 @@ class Api:
         self.renewals = Renewals(node, deps, barrier, duties, self._require_leader)
         self.saving = Saving(node, deps.settings.data_dir, deps.settings.cluster_name, deps.links.reaches)
         self._position = Position(deps.me)
-        self._handlers: dict[type, Callable[[wire.Request, Any, Waiter, float], wire.ReplyBody | None]] = {
+        self._handlers = self._handler_table()
+
+    def _handler_table(self) -> dict[type, _Handler]:
+        handlers: dict[type, _Handler] = {
             wire.Write: self._write,
             wire.Read: self._read,
             wire.Subscribe: self._subscribe,
@@ -162,9 +168,10 @@ class Api:
         }
         kinds = set(get_args(wire.Body))
         invariant(
-            kinds == set(self._handlers) == set(REQUEST_PERMISSIONS),
+            kinds == set(handlers) == set(REQUEST_PERMISSIONS),
             "every kind of request has a handler and permissions",
         )
+        return handlers
 
     def handle(self, connection: bytes, frame: bytes, now: float) -> int:
         """Handle one request or write batch, and return the number of requests. A frame that can't
