@@ -173,7 +173,7 @@ class MembershipRequests:
             raise _standby_not_ready(plan.successors)
         self._require_accepted(accepted)
         for warning in plan.warnings:
-            self._node.on_event(LogEvent("fewer failures are tolerated", {"removed": servers, "detail": warning}))
+            self._node.on_event(LogEvent("voters removed", {"removed": servers, "detail": warning}))
         lost = self._lost()
 
         def remaining() -> list[Member]:

@@ -139,7 +139,7 @@ _LEVELS = {
     "clock is wrong": "error",
     "damaged state deleted": "warning",
     "disk is slow": "warning",
-    "fewer failures are tolerated": "warning",
+    "voters removed": "warning",
     "lost contact with the quorum": "warning",
     "replacing a leader with a bad link": "warning",
     "scrub failed": "warning",
