@@ -8,6 +8,8 @@ from tests.support.server.builders import expect, hello, key, sid
 from tests.support.server.harness import MakeServer, RequestHarness, code, member, request_and_wait, text
 from tests.unit.server.leader.membership_harness import advice, enter, names, silence
 
+pytestmark = pytest.mark.slow
+
 NO_TOLERANCE = "the cluster now loses its quorum if one voter fails: add a server"
 
 

@@ -21,6 +21,8 @@ from tests.support.server.builders import hello, key, sid
 from tests.support.server.harness import RequestHarness, code, request_and_wait, run_until, text, upgrade
 from tests.unit.server.leader.membership_harness import advice, at, enter, names, silence
 
+pytestmark = pytest.mark.slow
+
 FOUR = at(sid("s4"), "10.0.0.3")
 """A new server with the addresses of s3."""
 
