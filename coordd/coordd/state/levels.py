@@ -9,6 +9,7 @@ from coordd.state.keys import held_keys
 from coordd.state.locks import claims as lock_claims
 from coordd.state.rows import Rows
 from coordd.state.schema import SCHEMA_VERSION
+from coordd.state.services import server_statuses
 
 
 def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
@@ -17,6 +18,7 @@ def raise_level(rows: Rows, command: RaiseFeatureLevel) -> Done:
         return Done(rows.index, ok=False)
     require_supported(f"entry {rows.index} of the log", command.level)
     rows.feature_level = command.level
+    server_statuses.wake_watchers(rows)
     if command.level >= levels.STORED_PASSWORD_SALT:
         keep_password_salt(rows.password_salts, rows.cluster_id())
     if command.level >= levels.FIFO_ETCD_CLAIMS and rows.key_history.count:

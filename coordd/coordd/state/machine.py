@@ -407,7 +407,7 @@ class Machine(LeaderQueries):
                 raise InvariantError(f"this version can't read the configuration at index {index}: {error}") from error
             if before is not None:
                 timeline.note_servers(self._rows, before, after)
-                server_statuses.members_changed(self._rows)
+                server_statuses.wake_watchers(self._rows)
             self._configuration_text = msgspec.json.encode(after).decode()
             self.configuration_index = index
         else:

@@ -26,7 +26,8 @@ def set_status(rows: Rows, command: SetServerStatus) -> Done:
     return Done(rows.index)
 
 
-def members_changed(rows: Rows) -> None:
+def wake_watchers(rows: Rows) -> None:
+    """Wake the watchers, after a change of the configuration or of the feature level."""
     if rows.feature_level >= levels.SERVER_STATUSES:
         rows.touch(TOPIC)
 
