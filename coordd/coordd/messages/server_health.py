@@ -83,7 +83,8 @@ def next_status(status: Status, problem: Problem | None, lasted_s: float, silent
 class SetServerStatus(CommandOfLevel15, frozen=True, tag="nss"):
     """Record a member's new status. The leader proposes this."""
 
-    server: ServerId
+    server: str
+    """The member's id."""
     status: Status
 
 

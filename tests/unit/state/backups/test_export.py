@@ -70,6 +70,7 @@ def full(tmp_path: Path) -> Iterator[StateHarness]:
     for command in EXTRA_COMMANDS:
         state.done(command)
     state.done(c.NoteLeader(state.term, "alpha"))
+    state.done(c.SetServerStatus(recording.SERVERS[0].id, "warning"))
     _follow(state)
     for session in ("holder", "waiter"):
         state.grant(c.LockAcquire("native", state.session(session, owner="t1"), wait_ms=60_000))

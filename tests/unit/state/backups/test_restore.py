@@ -65,7 +65,15 @@ def test_every_table_is_archived_or_has_a_reason_not_to_be(state: StateHarness) 
     transient = {"kv_delays", "locks", "lock_waiters", "events", "coordinates", "node_runs", "ending_sessions"}
     transient |= {"lock_grants", "lock_requests", "lost_locks", "held_keys"}
     transient |= {"intents", "commits", "commit_pauses"}  # a backup pauses commits and waits for them
-    cluster_bound = {"admission", "datacenters", "invitations", "copies", "copy_doubts", "kept_aside"}
+    cluster_bound = {
+        "admission",
+        "server_statuses",
+        "datacenters",
+        "invitations",
+        "copies",
+        "copy_doubts",
+        "kept_aside",
+    }
     cluster_bound |= {"groups", "homes", "offers", "datacenter_tokens"}
     cluster_bound |= {"clock", "timeline"}  # The timeline belongs to this cluster.
     tables = {name for name in state.machine.row_counts if not name.startswith("restored_")}
