@@ -27,6 +27,7 @@ from coordd.messages.groups import GroupInfo
 from coordd.messages.local import ListLocalServices, LocalBody
 from coordd.messages.query import Catalog, Query, Registered, RegisteredService
 from coordd.resolver.hosts import look_up
+from coordd_cli.released_advice import safe_errors, with_safe_advice
 from coordd_cli.settings import DEFAULT_HTTP, CliSettings, Resolved, default_agent_socket
 
 if TYPE_CHECKING:
@@ -97,7 +98,8 @@ class Link:
                     yield error
 
     def request(self, body: Body, kind: type[T], timeout: float | None = None) -> T:
-        return request_types.expect(self.client.ask(request_types.request(body, timeout)), kind)
+        with safe_errors():
+            return with_safe_advice(request_types.expect(self.client.ask(request_types.request(body, timeout)), kind))
 
     def local(self, body: LocalBody, kind: type[T], timeout: float | None = None) -> T:
         """Ask the agent about its own host. Raises: ConfigError if the settings name servers."""
@@ -131,9 +133,14 @@ class Link:
             with self._direct([server], self._resolved.settings.timeout_s) as direct:
                 direct.ask(request_types.request(body, None, server.client_address))
 
+    def ask_server(self, server: ServerInfo, body: Body, kind: type[T]) -> T:
+        """Send a request to one server, bypassing the agent, with a short timeout."""
+        with self._direct([server], SERVER_TIMEOUT_S) as direct:
+            return request_types.expect(direct.ask(request_types.request(body, None, server.client_address)), kind)
+
     def ask_servers(self, servers: Sequence[ServerInfo]) -> dict[str, Info]:
         """Fetch the status of all servers concurrently. Return the replies by public key, omitting
-        unreachable servers."""
+        unreachable servers, and those at whose address another server answers."""
         if not servers:
             return {}
         direct = self._direct(servers, SERVER_TIMEOUT_S)
@@ -141,7 +148,8 @@ class Link:
             pending: dict[str, Future[Info]] = {
                 server.public_key: direct.start(request_types.info(server.client_address)) for server in servers
             }
-            return {key: answer for key, future in pending.items() if (answer := _answer(future)) is not None}
+            answers = {server: _answer(pending[server.public_key]) for server in servers}
+            return {server.public_key: info for server, info in answers.items() if info and info.is_from(server)}
         finally:
             direct.close()
 

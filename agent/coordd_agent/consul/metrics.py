@@ -32,8 +32,8 @@ SERVER_S = 1.0
 """Timeout for one server. It is well below Prometheus' 10 s, after which the whole scrape would
 fail."""
 _APIS = {"consul": CONSUL_REQUESTS, "etcd": ETCD_REQUESTS}
-_PUBLIC = ("servers_connected", "cache_expired")
-"""The metrics that need no permission. Error messages and /v1/coordd/ready reveal them too."""
+_PUBLIC = ("servers_connected", "cache_expired", "cluster_refused")
+"""The metrics that need no permission. Error messages and /v1/coordd/ready reveal as much."""
 
 
 def _text(content: bytes) -> Answer:
@@ -133,26 +133,27 @@ def _derived(server: ServerInfo, reported: Values, health: ClusterHealth | None)
         values |= {"voter": own.voter, "autopilot_server_healthy": own.healthy}
         if own.leader:
             values |= {"autopilot_healthy": health.healthy, "autopilot_failure_tolerance": health.failure_tolerance}
+            values["autopilot_standbys"] = sum(row.standby and row.healthy for row in health.servers)
     return values
 
 
 async def metrics_of_servers(request: Request, servers: Sequence[ServerInfo]) -> list[Values]:
-    """Return each server's metrics. A server that times out reports only `up`. Raises: DeniedError;
-    NoLeaderError if `servers` is empty."""
+    """Return each server's metrics. A server that times out, or at whose address another one answers,
+    reports only `up`. Raises: DeniedError; NoLeaderError if `servers` is empty."""
     if not servers:
         raise NoLeaderError("no server is known")
 
-    async def ask(address: str) -> Values:
+    async def ask(server: ServerInfo) -> Values:
         try:
             async with asyncio.timeout(SERVER_S):
-                info = await request.cluster.ask(InfoRequest(), Info, server=address)
+                info = await request.cluster.ask(InfoRequest(), Info, server=server.client_address)
         except DeniedError:  # the other servers would deny it too
             raise
         except (CoorddError, TimeoutError):
             return {"up": False}
-        return {"up": True, **info.figures, **info.histograms}
+        return {"up": True, **info.figures, **info.histograms} if info.is_from(server) else {"up": False}
 
-    return await asyncio.gather(*(ask(server.client_address) for server in servers))
+    return await asyncio.gather(*map(ask, servers))
 
 
 # --- targets ------------------------------------------------------------------------------------------------------------

@@ -162,6 +162,9 @@ _STORAGE = (
     _former_gauge("states_lost", "Times that the state was found damaged and fetched from another server."),
     _gauge("state_damaged_at_start", "boolean", "Whether the state was damaged when the server started."),
     _gauge("refilling", "boolean", "Whether the server is fetching lost data from the leader."),
+    _gauge(
+        "identity_conflict", "boolean", "Whether the leader ignores the server, because another host used its identity."
+    ),
     _gauge("entries_forgotten", "", "Acknowledged log entries that were missing when the server started."),
 )
 
@@ -191,6 +194,7 @@ DERIVED = (
         "",
         "Voters that may fail before the cluster or a Raft group loses its quorum. Only the leader has this metric.",
     ),
+    _gauge("autopilot_standbys", "", "Healthy standbys. Only the leader has this metric."),
     _gauge("autopilot_server_healthy", "boolean", "Whether the leader considers the server healthy."),
 )
 """Metrics of servers that the agent computes during a scrape."""
@@ -270,12 +274,15 @@ AGENT_METRICS: tuple[Metric, ...] = (
     _label("datacenter", "The datacenter's name."),
     _label("token", "Whether the servers accept the agent's token."),
     _label(
-        "problem", "Why enrolment or anti-entropy fails, or the leader is reached only through followers; or empty."
+        "problem",
+        "Why a cluster is refused, enrolment or anti-entropy fails, or the leader is reached only through "
+        "followers; or empty.",
     ),
     _gauge("uptime_ms", "milliseconds", "Time since the agent started."),
     _gauge("memory_bytes", "bytes", "Resident memory."),
     _gauge("servers_connected", "boolean", "Whether the agent is connected to a server."),
     _gauge("servers_contact_ms", "milliseconds", "Time since a server accepted a heartbeat."),
+    _gauge("cluster_refused", "boolean", "Whether the agent refuses to move to a cluster without access control."),
     _gauge("leader_unreachable", "boolean", "Whether the agent reaches the leader only through followers."),
     _counter("requests_forwarded", "Requests that a follower has answered on behalf of the leader."),
     _gauge("acl_enabled", "boolean", "Whether access control is on."),

@@ -26,7 +26,7 @@ from coordd.messages.metrics_history import Histogram, Sample
 from coordd.messages.query import Query, QueryResult, Row, Transacted, Wire
 from coordd.messages.renewals import Renewal, RenewalResult
 from coordd.messages.stream import Checkpoint, Delta
-from coordd.types import Index, ServerId, Term
+from coordd.types import Index, ServerId, Term, server_name
 
 PROTOCOL_VERSION = 1
 PUSHED = 0
@@ -183,10 +183,13 @@ class AddServerRequest(Wire, frozen=True, tag="oa"):
 
 class RemoveServersRequest(Wire, frozen=True, tag="or"):
     """Remove servers in one change, by name, or by full identity if a name is not unique.
-    Permission: operator:write. The reply is Ok when the change is complete."""
+    Permission: operator:write. The reply is Ok when the change is complete. Healthy standbys take the
+    places of voters in the same change."""
 
     servers: tuple[str, ...]
     force: bool = False
+    shrink: bool = False
+    """Promote no standby. Older servers never do."""
 
 
 class MoveServerRequest(Wire, frozen=True, tag="om"):
@@ -210,7 +213,8 @@ class UpgradeRequest(Wire, frozen=True, tag="ou"):
 class ChangeKeyRequest(Wire, frozen=True, tag="ok"):
     """Accept another public key of a member. Permission: operator:write. As soon as the member uses
     the new key, the old one is no longer accepted. To cancel an earlier request, give the present
-    key. The reply is Ok when the member itself has learned of the change."""
+    key. The reply is Ok when the member itself, and the others that it depends on, have learned of the
+    change."""
 
     server: str
     public_key: str
@@ -319,7 +323,7 @@ class Ok(Wire, frozen=True, tag="ok"):
     text: str = ""
     progress: Progress | None = None
     warnings: tuple[str, ...] = ()
-    """What a reload ignored or could not apply."""
+    """What a reload ignored or could not apply, or what a membership change puts at risk."""
 
 
 class Forwarding(Wire, frozen=True, tag="fo"):
@@ -405,6 +409,8 @@ class ServerInfo(Row, frozen=True):
     """Another key that the server may be using already, or will use soon."""
     client_name: str = ""
     """The client address with a host name, if it was set so."""
+    status: str = ""
+    """Its `server_health.Status`, or "" below feature level 15."""
 
 
 class ServerState(Row, frozen=True):
@@ -432,6 +438,8 @@ class Servers(Wire, frozen=True, tag="sl"):
     """Whether the server that answers reads write batches (`write_batch.py`)."""
     term: Term = 0
     """The term of the server that is marked as leader; 0 if none is, and from older servers."""
+    status_index: Index = 0
+    """The index of the last change of a server's status."""
 
     def for_remote(self) -> tuple[ServerElsewhere, ...]:
         """Return the addresses, numeric and by host name, at which a remote cluster can reach these
@@ -469,6 +477,12 @@ class Info(Wire, frozen=True, tag="in"):
     """Metrics of the last few minutes, oldest first, if requested."""
     histograms: dict[str, Histogram] = {}
 
+    def is_from(self, server: ServerInfo) -> bool:
+        """Return False if another server has taken over this member's address. A seed has no id to
+        compare with."""
+        name, sender = server_name(server.id), ServerId(str(self.figures.get("server", server.id)))
+        return name == server.id or name == server_name(sender)
+
 
 class ServerHealth(Row, frozen=True):
     id: ServerId
@@ -484,6 +498,8 @@ class ServerHealth(Row, frozen=True):
     """How long the server has been healthy."""
     standby: bool = False
     zone: str = ""
+    problem: str = ""
+    """Why the server is not healthy (`server_health.Problem`). Older servers leave it empty."""
 
 
 class GroupHealth(Row, frozen=True):

@@ -8,6 +8,7 @@ import pytest
 
 from coordd.messages.peer import Hello, PeerMessage
 from coordd.server.members.handshake import Handshake
+from coordd.server.peers.foreign_clusters import ForeignClusters
 from coordd.server.peers.roster import Contact, Roster
 from coordd.types import Configuration, Member, ServerId
 from tests.support.server.builders import hello, key, sid
@@ -28,7 +29,9 @@ class HandshakeFixture:
         self.log = RecordedLog()
         self.reached: dict[str, str] = {}
         self.node = _Node()
-        deps = partial_deps(me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log)
+        deps = partial_deps(
+            me=ONE, hello=hello(ONE), links=self, roster=self.roster, log=self.log, foreign_clusters=ForeignClusters()
+        )
         self.handshake = Handshake(cast(Any, self.node), deps, cast(Any, self.levels), cast(Any, self))
 
     def contacts(self) -> list[str]:
@@ -40,6 +43,9 @@ class HandshakeFixture:
 
     def address_of_key(self, key: str, now: float) -> str:
         return self.addresses.get(key, "")
+
+    def accepts_boot(self, key: str, hello: Hello, now: float) -> bool:
+        return True
 
     def follow_roster(self) -> None:
         self.reached = self.roster.contacts()

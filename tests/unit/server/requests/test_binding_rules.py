@@ -10,7 +10,7 @@ from coordd.access import logins
 from coordd.access.jwks import parse_keys
 from coordd.expressions.filters import selects
 from coordd.messages import command as c
-from coordd.messages.acl import AclSetBindingRule, AclSetMethod
+from coordd.messages.acl import AclSetBindingRule, AclSetMethod, AclSetRole, BindType
 from coordd.messages.acl_query import Login
 from coordd.server.requests.logins import bindings
 from tests.support.identity_provider import Signer, jwks
@@ -91,6 +91,47 @@ def test_skipped_rule_is_logged(sso: RequestHarness) -> None:
     assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["Written"]
     assert writable_services(sso) == [1]
     assert sso.log.lines.count(("warning", "skipped binding rules")) == 1
+
+
+@pytest.mark.parametrize("bind_type", ["policy", "role"])
+def test_skipped_rule_that_might_deny_refuses_the_login(sso: RequestHarness, bind_type: BindType) -> None:
+    add_rules(sso, *[""] * 70)  # more than one step
+    sso.write_all(AclSetBindingRule("a", "sso", bind_type, "no", "value.team not matches `^(a|aa)+$`"), token=ROOT)
+    assert sso.codes(sso.send(login("a" * 100 + "b"))) == ["denied"]
+
+
+@pytest.mark.parametrize("bind_type", ["policy", "role"])
+@pytest.mark.parametrize(
+    ("stored", "team", "code"),
+    [
+        ("admin", "ADMIN", "denied"),
+        ("Admin", "admin", "denied"),
+        ("Admin", "Admin", "Written"),
+        ("admin", "OTHER", "Written"),
+    ],
+)
+def test_name_in_another_case_is_neither_bound_nor_left_out(
+    sso: RequestHarness, bind_type: BindType, stored: str, team: str, code: str
+) -> None:
+    add_rules(sso, "")
+    link = c.AclPutPolicy(stored, "{}") if bind_type == "policy" else AclSetRole("id", stored)
+    sso.write_all(link, AclSetBindingRule("link", "sso", bind_type, "${value.team}"), token=ROOT)
+    assert sso.codes(sso.send(login(team))) == [code]
+
+
+def test_role_named_global_management_is_not_bound(sso: RequestHarness) -> None:
+    rule = AclSetBindingRule("link", "sso", "role", "${value.team}")
+    sso.write_all(AclSetRole("id", "global-management"), rule, token=ROOT)
+    assert sso.codes(sso.send(login("global-management"))) == ["denied"]
+
+
+@pytest.mark.parametrize(("team", "code"), [("", "denied"), ("a b", "denied"), ("a/b", "Written")])
+def test_policy_that_a_claim_may_not_name_is_not_left_out_silently(sso: RequestHarness, team: str, code: str) -> None:
+    add_rules(sso, "")
+    sso.write_all(
+        c.AclPutPolicy("no-", "{}"), AclSetBindingRule("deny", "sso", "policy", "no-${value.team}"), token=ROOT
+    )
+    assert sso.codes(sso.send(login(team))) == [code]
 
 
 def test_login_does_not_read_the_rules_of_its_policies(sso: RequestHarness) -> None:
