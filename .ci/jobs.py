@@ -63,6 +63,7 @@ JOBS = (
             f"{SIM}.stream --seeds 1..3 --seconds 15",
             f"{SIM}.agents --seeds 7..14 --jobs 1",
             f"{SIM}.agents --seeds 333",  # a new bootstrap reaches an agent between two waits of a blocking query
+            f"{SIM}.agents.operator --seeds 1..5 --jobs 1",
         ),
         cores=1,
     ),
@@ -92,6 +93,11 @@ JOBS = (
         f"{SIM} --seeds 1..50 --seconds 30 --jobs 2 --quiet",
         f"{SIM}.stream --seeds 1..20 --seconds 15",
         f"{SIM}.agents --seeds 1..100 --jobs 2",
+    ),
+    extended(
+        "operator",
+        "a simulated operator follows the manual and all advice",
+        f"{SIM}.agents.operator --seeds 1..200 --jobs 2",
     ),
     extended(
         "new-seeds",

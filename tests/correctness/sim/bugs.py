@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tests.correctness.sim.mutation import Edit, read_table
 
-PROGRESS, PARTIAL_FAILURES = "progress", "partial failures"
-"""The `rule` of bugs that only one of the two simulations with real agents can detect."""
+PROGRESS, PARTIAL_FAILURES, OPERATOR = "progress", "partial failures", "operator"
+"""The `rule` of bugs that only one of the simulations with real agents can detect."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,9 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
     faults         faults of servers, agents and links
     partial_failures/
                    `partial-failures`: one bad server, link or neighbour must cost nobody a lock
+    operator/      an operator who follows the manual; it has its own command
     runs           the outcome and the trace of a run
+    command        the command line
 
     cluster        servers, agents and clients, and the controls for faults
     host           one agent's process, and requests to its four listeners
@@ -32,6 +34,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
     sockets        an agent's TCP and UDP sockets
     http, grpc     clients for those sockets
 
-Checks that open sockets or start programs don't work here, and neither does TLS. Servers skip the
-bootstrap protocol, and find each other only through their settings and the configuration.
+Checks that open sockets or start programs don't work here, and neither does TLS. Except in
+`operator/`, servers skip the bootstrap protocol, and find each other only through their settings and
+the configuration.
 """

@@ -11,7 +11,7 @@ from coordd.messages.autopilot import AutopilotInfo, GetAutopilot, SetAutopilot
 from coordd.types import Member
 from tests.correctness.sim.agents.operator.coordctl import BlockingClient, Result, run_command
 from tests.correctness.sim.agents.operator.invariants import Invariants
-from tests.correctness.sim.agents.operator.site import AGENT_NAME, CLUSTER_NAME, Host, Settings, Site
+from tests.correctness.sim.agents.operator.site import AGENT_NAME, CLUSTER_NAME, Host, Settings, Site, ips_in
 
 SETTLE_S = 90.0
 """How long a procedure may take to reach its goal, while the operator follows all advice."""
@@ -114,6 +114,10 @@ class Admin:
             assert isinstance(info, AutopilotInfo)
             client.write(SetAutopilot(msgspec.structs.replace(info.settings, **changes)))
 
+    def create_join_token(self) -> None:
+        self.join_token_file.unlink(missing_ok=True)
+        self.run(f"coordctl acl join-token --reusable --hours 24 --out {self.join_token_file}")
+
     @property
     def _token(self) -> str:
         return self.token_file.read_text().strip()
@@ -137,10 +141,8 @@ class Admin:
 
     def is_outdated(self, settings: Settings, reader: Host | None = None) -> bool:
         """Return whether `join` has the address of no other member."""
-        ips = {seed.rpartition("=")[2] for seed in settings["join"]}
-        return not any(
-            host.ip in ips and host is not reader for host in filter(self.invariants.is_real, self.site.hosts)
-        )
+        members = filter(self.invariants.is_real, self.site.hosts)
+        return ips_in(settings).isdisjoint(host.ip for host in members if host is not reader)
 
     # --- advice -------------------------------------------------------------------------------------------------------
 
@@ -179,6 +181,10 @@ class Admin:
                 self.ask_autopilot()
                 ask_at = site.now + _ASK_AUTOPILOT_S
 
+    def follow_advice_for(self, seconds: float) -> None:
+        end = self.site.now + seconds
+        self.follow_advice_until(lambda: self.site.now >= end, "some time has passed")
+
     def has_joined(self, host: Host) -> bool:
         """Return whether a server is a voter or a standby that has caught up, under its present address."""
         member, leader = self.member_of(host), self.leader
@@ -196,11 +202,11 @@ class Admin:
 
     def verify(self, *, every_voter: bool = False) -> None:
         """Check the agent under the leader, and under each voter that has not led since it started."""
-        self._check_agent()
+        self.check_agent()
         for host in self.voters:
             if every_voter or host.process not in self._has_led:
                 self.follow_advice_until(lambda: self._make_leader(host), f"{host.name} leads")  # noqa: B023
-                self._check_agent()
+                self.check_agent()
 
     def _make_leader(self, host: Host) -> bool:
         if host is not self.leader and host in self.voters:
@@ -208,7 +214,7 @@ class Admin:
             self.site.run_until(lambda: self.leader, _READ_LOGS_S)
         return self.leader is not None and (host is self.leader or host not in self.voters)
 
-    def _check_agent(self) -> None:
+    def check_agent(self) -> None:
         """Write a key through the agent, and require that it reads all acknowledged ones."""
         self._writes += 1
         site, key = self.site, f"acknowledged/{self._writes:04}"

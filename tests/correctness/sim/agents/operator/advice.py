@@ -4,6 +4,9 @@ The first pattern that matches decides. A text that matches none fails the run, 
 must say here what an operator would do about it.
 """
 
+import re
+import tomllib
+
 from tests.correctness.sim.agents.operator.admin import Admin, Advice, Reaction
 from tests.correctness.sim.agents.operator.site import Host
 
@@ -41,10 +44,38 @@ def stop_removed(admin: Admin, advice: Advice) -> None:
     admin.site.retire(_host(advice))
 
 
+def _drop_foreign_data(admin: Admin, host: Host, advice: Advice) -> None:
+    if admin.invariants.is_real(host):
+        admin.invariants.violated("advice", f"empties {host.name}, a server of the real cluster: {advice.text}")
+    admin.empty_on_advice(host, advice.text)
+    admin.start_on_advice(host)
+
+
 def empty_and_start(admin: Admin, advice: Advice) -> None:
     if host := _subject(admin, advice):
-        admin.empty_on_advice(host, advice.text)
-        admin.start_on_advice(host)
+        _drop_foreign_data(admin, host, advice)
+
+
+def choose_cluster(admin: Admin, advice: Advice) -> None:
+    """Keep the cluster with the higher index. Give the servers of the other new data directories."""
+    facts = advice.match
+    loser = facts["own"] if int(facts["own_index"]) < int(facts["other_index"]) else facts["other"]
+    for host in admin.site.running:
+        if host.process.cluster_id == loser:
+            admin.list_all_servers(host.settings)
+            _drop_foreign_data(admin, host, advice)
+
+
+def remove_lost(admin: Admin, advice: Advice) -> bool:
+    names = advice.match["names"].split()
+    is_lost = not any(host.name in names and admin.member_of(host) for host in admin.site.hosts)
+    return not is_lost or admin.attempt(advice.match["command"])
+
+
+def raise_min_quorum(admin: Admin, advice: Advice) -> None:
+    admin.configure_autopilot(min_quorum=int(advice.match["voters"]))
+    admin.follow_advice_until(lambda: len(admin.voters) >= 3 or not admin.standbys, "standbys have become voters")
+    admin.settle()
 
 
 def forbid_bootstrap(admin: Admin, advice: Advice) -> None:
@@ -55,11 +86,17 @@ def forbid_bootstrap(admin: Admin, advice: Advice) -> None:
         admin.settle()
 
 
-def update_join(admin: Admin, advice: Advice) -> None:
+def update_join(admin: Admin, advice: Advice) -> bool:
     host = _host(advice)
-    if admin.leader and not admin.member_of(host) and admin.is_outdated(host.settings, host):
-        admin.list_all_servers(host.settings)
+    if admin.leader and not admin.has_joined(host) and admin.is_outdated(host.settings, host):
+        host.settings["join"] = [*host.settings["join"], admin.leader.seed]
         admin.restart(host)
+    return admin.leader is not None
+
+
+def write_join_token(admin: Admin, advice: Advice) -> None:
+    if admin.leader and admin.leader.process.node.machine.acl_enabled:
+        admin.create_join_token()
 
 
 # --- the steps of a recovery plan -------------------------------------------------------------------------------------
@@ -82,6 +119,8 @@ def start_survivor(admin: Admin, advice: Advice) -> None:
 
 def start_empty(admin: Admin, advice: Advice) -> None:
     if advice.host is not None:
+        for setting in re.findall("`(.*?)`", advice.text):
+            advice.host.settings |= tomllib.loads(setting)
         admin.empty_on_advice(advice.host, advice.text)
         admin.start_on_advice(advice.host)
 
@@ -102,12 +141,22 @@ REACTIONS: dict[str, Reaction] = {
     # Servers.
     r"`(?P<command>coordctl operator raft add-peer (?P<name>\w+) [^`]*)`": add_peer,
     r"^removed .*advice=stop this server$": stop_removed,
+    # Servers of 0.3 say this. The entry keeps that advice from returning unnoticed.
     r"server (?P<name>\w+) has the data of another cluster.*move its data directory away": empty_and_start,
     r"^(?P<name>\w+) would bootstrap a second cluster .* set expect = 0 in its file and list all": forbid_bootstrap,
-    r"^no cluster yet: ": update_join,
-    r"^this server bootstraps a cluster as soon as it has reached": nothing,
+    r"^two clusters are named \w+: this one is (?P<own>\w+) \(.*index (?P<own_index>\d+)\), and server \w+ belongs to"
+    r" (?P<other>\w+) \(.*index (?P<other_index>\d+)\); keep all data directories": choose_cluster,
+    r"(has the data of another cluster|^two clusters are named).*keep all data directories": nothing,
+    r"If that server is permanently lost, type `(?P<command>coordctl operator raft remove-peer (?P<names>.*))`": remove_lost,
+    r"is not admitted: its address belongs to \w+, heard less than 10 s ago": nothing,
+    r"^(no cluster yet|no leader): ": update_join,
+    r"this server belongs to no cluster yet: if its cluster exists, name a running member in `join`": update_join,
+    r"^server \w+ has heard of a cluster named .* name one in `join`": update_join,
+    r"^this server bootstraps a cluster (as soon as it has reached|unless it hears of one)": nothing,
     r"^this server has asked the cluster of .* to admit it": nothing,
     r"^access control is off": nothing,
+    r"still waiting for a handshake from .*; bootstrap completes when it arrives": nothing,
+    r"^fewer failures are tolerated": nothing,
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
     r"^dropped message: cluster id or incarnation differs": nothing,
     r"^this server has an empty log: .*no action is needed$": nothing,
@@ -115,18 +164,27 @@ REACTIONS: dict[str, Reaction] = {
     r"^[\w ]+ ago: transfer of leadership": nothing,
     r"^(standby )?\w+ has been silent for ": nothing,
     r"^there are \d voters and MinQuorum is \d: \w+ becomes one": nothing,
+    r"although it has standbys .*: to promote them, set MinQuorum to (?P<voters>\d)": raise_min_quorum,
+    r"although it has standbys .*: (they are promoted once|if \w+ stays unhealthy)": nothing,
     # Recovery plans.
-    r"^stop the server permanently, if it runs anywhere, and move its data directory away$": empty,
+    r"^stop the server permanently, if it runs anywhere, move its data directory away, and keep it$": empty,
     r"^coordctl operator recover .* --write$": write_recovery,
     r"^start the server: it leads a single-server cluster$": start_survivor,
-    r"^(stop the server, move its data directory away, and )?start the server with an empty data directory$": start_empty,
+    r"^(stop the server, move its data directory away, and keep it; )?(in its settings, set `.*` and `.*`, then )?"
+    r"start the server with an empty data directory$": start_empty,
     r"^run the `add-peer` command from the log of (?P<name>\w+); if autopilot admits": add_from_log,
     # Errors of coordctl.
     r"^coordctl: .*try again": try_again,
     r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
     r"^coordctl: leadership was lost before the change was known to be committed": try_again,
     r"^coordctl: server \w+ has not completed a handshake": try_again,
+    r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
+    r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,
+    r"^coordctl: (another membership change is under way|server \w+ is already being added)": try_again,
     # The agent.
+    r"write a new join token to \S+ \(`coordctl acl join-token`\)": write_join_token,
+    r"^the agent's token is not valid: .*answers continue from the cache": nothing,
+    r"^refusing the cluster \w+, which .* or restore a backup directly at the new servers": nothing,
     r"^the leader at \S+ can't be reached: \S+ forwards requests to it": nothing,
     r"^(catalog not up to date|heartbeat rejected|client registration|subscriptions (may be|are current))": nothing,
     r"^the cluster was bootstrapped again: switching to": nothing,

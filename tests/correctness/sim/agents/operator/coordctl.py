@@ -99,5 +99,5 @@ def preload() -> None:
     """Import what the commands need, so that forked runs don't each pay for that."""
     for noun in ("operator", "acl", "backup"):
         run_command(f"coordctl {noun} --help", {})
-    for module in ("coordd.backups.recovery", "coordd_cli.backups.files", "coordd_cli.backups.moments"):
+    for module in ("coordd.backups.recovery", "coordd_cli.backups.files", "coordd.access.sealing"):
         importlib.import_module(module)

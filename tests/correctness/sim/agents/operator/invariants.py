@@ -3,15 +3,17 @@
 - At most one cluster serves. A new one appears only by `raft bootstrap` or `operator recover`.
 - The cluster never opens up: once access control was set up, no anonymous read or write succeeds, at
   a server or through the agent.
-- No advice destroys the last copy of an acknowledged write.
+- No advice destroys the last copy of an acknowledged write, or takes a real server for a stray one.
 
 `Admin.verify` checks that the agent works whichever voter leads, and that no write is lost.
-`procedures.remove` checks that healthy standbys take the places of removed voters.
+`procedures.py` checks that healthy standbys take the places of removed voters, and that the cluster
+serves after `can-stop` has allowed a stop.
 
 **The exemption.** Released settings can't tell a first start from a lost disk. So servers with
 `expect` may bootstrap again, and their cluster may be open, if no server of the real cluster could
-reach them: all were down, cut off, or without a disk. It does not apply to servers that were started
-on advice, or with `auto_bootstrap = false`. It never applies to the agent.
+be in contact with them when they started: each was down, cut off or without a disk, or neither side
+had the other's address. The exemption does not apply to servers that were started on advice, or with
+`auto_bootstrap = false`. It never applies to the agent.
 """
 
 import asyncio
@@ -25,7 +27,7 @@ from coordd.messages.command import KvPut, encode
 from coordd.messages.query import KvGet
 from tests.correctness.sim.agents.connections import VirtualConnection
 from tests.correctness.sim.agents.operator.daemon import ServerProcess
-from tests.correctness.sim.agents.operator.site import AGENT_NAME, Host, Site
+from tests.correctness.sim.agents.operator.site import AGENT_NAME, Host, Site, ips_in
 from tests.correctness.sim.agents.switch import CLIENT_PORT
 
 _ANONYMOUS_HOST = "203.0.113.2"
@@ -71,7 +73,7 @@ class Invariants:
     def _watch(self, host: Host) -> None:
         site, process = self._site, host.process
         members = (other for other in site.running if other is not host and self.is_real(other))
-        if any(site.network.connected(host.ip, member.ip) for member in members):
+        if any(site.network.connected(host.ip, member.ip) and _are_acquainted(host, member) for member in members):
             self._reached.add(process)
         probe = _Probe(site, self, host)
 
@@ -101,8 +103,7 @@ class Invariants:
             self.violated("a second cluster", f"was bootstrapped by {', '.join(names)}")
 
     def _may_bootstrap_again(self, process: ServerProcess) -> bool:
-        is_released = getattr(process.settings, "auto_bootstrap", True)
-        return is_released and process not in self._reached and process not in self.advised
+        return process.settings.auto_bootstrap and process not in self._reached and process not in self.advised
 
     # --- closed -------------------------------------------------------------------------------------------------------
 
@@ -134,6 +135,12 @@ class Invariants:
         """Check the disks after one was emptied on advice."""
         if lost := self.forget_lost_writes():
             self.violated("advice", f"destroyed the last copy of {len(lost)} acknowledged writes: {advice}")
+
+
+def _are_acquainted(new: Host, member: Host) -> bool:
+    """Return whether either server has the other's address, in its `join` or in its list of members."""
+    is_listed = any(each.raft_address.startswith(f"{new.ip}:") for each in member.process.node.members)
+    return is_listed or new.ip in ips_in(member.settings) or member.ip in ips_in(new.settings)
 
 
 class _Probe:

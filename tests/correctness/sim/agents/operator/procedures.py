@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Callable, Sequence
 
+from coordd_cli.exits import ExitCode
 from tests.correctness.sim.agents.operator.admin import Admin
 from tests.correctness.sim.agents.operator.site import Host
 
@@ -28,16 +29,23 @@ def install(admin: Admin, *, servers: int, admit: bool, is_released: bool) -> No
         admin.invariants.is_closed = True
     for host in site.hosts:
         host.settings = dict(admin.settings)
-    _start_in_any_order(admin, site.hosts)
+    _bootstrap(admin)
     admin.settle()
     if is_released:
         admin.run(f"coordctl acl bootstrap --out {admin.token_file}")
         site.sleep(1.0)  # followers answer stale reads, and apply the entry a little later
         admin.invariants.is_closed = True
     admin.configure_autopilot(**_AUTOPILOT)
-    admin.run(f"coordctl acl join-token --reusable --hours 24 --out {admin.join_token_file}")
+    admin.create_join_token()
     site.start_agent(admin.join_token_file)
     site.loop.create_task(admin.invariants.probe_agent())
+
+
+def _bootstrap(admin: Admin) -> None:
+    _start_in_any_order(admin, admin.site.hosts)
+    if not admin.settings.get("auto_bootstrap", True):
+        admin.run("coordctl operator raft bootstrap", on=admin.rng.choice(admin.site.hosts[:3]))
+    admin.follow_advice_until(lambda: admin.leader, "there is a leader")
 
 
 def _start_in_any_order(admin: Admin, hosts: Sequence[Host]) -> None:
@@ -79,7 +87,6 @@ def grow(admin: Admin) -> None:
     if len(admin.voters) < 3:
         admin.configure_autopilot(min_quorum=3)
         admin.follow_advice_until(lambda: len(admin.voters) >= 3, "standbys have become voters")
-        admin.configure_autopilot(min_quorum=0)
         admin.settle()
 
 
@@ -99,7 +106,9 @@ def _remove_peers(admin: Admin, names: Sequence[str]) -> None:
     if admin.standbys:
         site.sleep(_STABLE_S)
     remaining = [host for host in admin.voters + admin.standbys if host.name not in names]
-    expected = min(sum(member.voter for member in admin.members), len(remaining))
+    voters = sum(member.voter for member in admin.members)
+    is_spare = voters > 2 and voters % 2 == 0  # three voters tolerate as many failures as four
+    expected = min(voters - is_spare, len(remaining))
     admin.run(f"coordctl operator raft remove-peer {' '.join(names)}")
     if not site.run_until(lambda: len(admin.voters) >= expected, 2 * _STABLE_S):
         left = f"{len(admin.voters)} voters beside {len(admin.standbys)} healthy standbys"
@@ -127,30 +136,55 @@ def replace(admin: Admin) -> None:
         admin.follow_advice_until(lambda: len(admin.voters) >= admin.old_voters, "a standby has taken the place")
         admin.settle()
     admin.verify()
+    _remove_dead(admin, dead)
+
+
+def _remove_dead(admin: Admin, dead: Host) -> None:
     if any(member.name == dead.name for member in admin.members):
         _remove_peers(admin, [dead.name])
     admin.settle()
 
 
 def move(admin: Admin) -> None:
-    """Change a server's address, and its own entry in `join`."""
-    site, host = admin.site, admin.rng.choice(admin.site.hosts)
+    host = admin.rng.choice(admin.site.hosts)
     _stop_safely(admin, host)
-    old_seed, host.ip = host.seed, site.new_ip()
-    host.settings["join"] = [host.seed if seed == old_seed else seed for seed in host.settings["join"]]
-    site.start(host)
+    _start_at(admin, host, admin.site.new_ip())
     admin.settle()
 
 
+def move_to_dead_address(admin: Admin) -> None:
+    """Lose a voter, and move a standby to its address while the dead voter is still a member."""
+    site, dead, host = admin.site, admin.rng.choice(admin.voters), admin.rng.choice(admin.standbys)
+    site.retire(dead)
+    site.stop(host)
+    _start_at(admin, host, dead.ip)
+    admin.follow_advice_until(lambda: len(admin.voters) >= admin.old_voters, "a standby has taken the place")
+    admin.verify()
+    _remove_dead(admin, dead)
+
+
+def _start_at(admin: Admin, host: Host, ip: str) -> None:
+    """Change a stopped server's address and its own entry in `join`, and start it."""
+    host.ip = ip
+    host.settings["join"] = [host.seed if seed.startswith(f"{host.name}=") else seed for seed in host.settings["join"]]
+    admin.site.start(host)
+
+
 def _stop_safely(admin: Admin, host: Host) -> None:
+    """Stop a server once `can-stop` allows it, and check that the others go on."""
+    result = admin.type(f"coordctl operator raft can-stop {host.name} --wait 60s")
+    if result.code not in (ExitCode.OK, ExitCode.NO_REDUNDANCY):
+        raise admin.give_up("can-stop", f"never allows a restart: {result.output} {result.errors}")
     admin.site.stop(host)
+    if result.code == ExitCode.OK:
+        admin.check_agent()
 
 
 def restart_one_by_one(admin: Admin) -> None:
     for host in admin.rng.sample(admin.site.hosts, len(admin.site.hosts)):
         _stop_safely(admin, host)
         admin.site.start(host)
-        admin.settle()
+    admin.settle()
 
 
 # --- docs/backup.md ---------------------------------------------------------------------------------------------------
@@ -173,9 +207,23 @@ def cut_power(admin: Admin) -> None:
     """Kill all servers, and start them in any order. One may have lost its disk."""
     for host in admin.site.hosts:
         admin.site.kill(host)
-    if len(admin.site.hosts) > 1 and admin.rng.happens(0.3) and _can_lose_one(admin):
+    if _can_lose_one(admin) and admin.rng.happens(0.3):
         _lose_disks(admin, [_victim(admin)])
     _start_in_any_order(admin, admin.site.hosts)
+    _undo_exempt_bootstrap(admin)
+    admin.settle()
+
+
+def outrun_the_others(admin: Admin) -> None:
+    """After a power cut, the oldest server of a grown cluster is the first to start, and its disk is empty."""
+    site, first = admin.site, admin.site.hosts[0]
+    _lose_disks(admin, [first])
+    for host in site.hosts:
+        site.kill(host)
+    site.start(first)
+    site.sleep(5.0)
+    _start_in_any_order(admin, site.hosts)
+    _undo_exempt_bootstrap(admin)
     admin.settle()
 
 
@@ -188,9 +236,25 @@ def wipe(admin: Admin) -> None:
         host.ip = site.new_ip()
     links = site.isolate(host) if rng.happens(0.25) else []
     site.start(host)
-    site.sleep(6.0)
+    site.sleep(6.0 if links else 0.0)
     site.network.reconnect(links)
+    _undo_exempt_bootstrap(admin)
     admin.settle()
+
+
+def _undo_exempt_bootstrap(admin: Admin) -> None:
+    """Follow the advice about a second cluster. If the two never meet there is none, and the manual applies."""
+
+    def strays() -> list[Host]:
+        return [host for host in admin.site.running if host.process.cluster_id in admin.invariants.exempt]
+
+    admin.follow_advice_until(lambda: strays() or all(map(admin.has_joined, admin.site.hosts)), "all have joined")
+    if strays():
+        admin.follow_advice_for(_STABLE_S)
+    for host in strays():
+        admin.list_all_servers(host.settings)
+        admin.site.wipe(host)
+        admin.site.start(host)
 
 
 def _victim(admin: Admin) -> Host:
@@ -205,11 +269,19 @@ def _lose_disks(admin: Admin, hosts: Sequence[Host]) -> None:
 
 
 def lose_majority(admin: Admin) -> None:
-    """Lose the disks of most voters, often those of the oldest servers. They may restart before the recovery."""
-    site, rng, voters = admin.site, admin.rng, admin.voters
-    fewest, most = (len(voters) + 1) // 2, min(len(voters), len(site.hosts) - 1)
-    count = rng.randint(fewest, most) if rng.happens(0.3) else max(fewest, min(most, 3))
-    lost = voters[:count] if rng.happens(0.6) else rng.sample(voters, count)
+    voters = admin.voters
+    count = admin.rng.randint((len(voters) + 1) // 2, min(len(voters), len(admin.site.hosts) - 1))
+    _lose_quorum(admin, admin.rng.sample(voters, count))
+
+
+def lose_oldest_voters(admin: Admin) -> None:
+    """Lose three disks. They are often those of the initial servers, whose files still permit a bootstrap."""
+    _lose_quorum(admin, admin.voters[:3])
+
+
+def _lose_quorum(admin: Admin, lost: Sequence[Host]) -> None:
+    """Lose disks, and recover. The emptied servers may restart before that."""
+    site, rng = admin.site, admin.rng
     _lose_disks(admin, lost)
     if rng.happens(0.4):
         _start_in_any_order(admin, lost)
@@ -246,8 +318,7 @@ def lose_all_disks(admin: Admin) -> None:
         for host in site.hosts:
             host.settings = dict(admin.settings)
     invariants.expect_new_cluster(is_open="initial_acl" not in admin.settings)
-    _start_in_any_order(admin, site.hosts)
-    admin.follow_advice_until(lambda: admin.leader, "there is a leader")
+    _bootstrap(admin)
     site.sleep(admin.rng.choice((0.0, 15.0)))  # an agent takes five seconds to switch
     restore(admin)
     admin.settle()
@@ -280,12 +351,15 @@ PROCEDURES: dict[Procedure, tuple[int, Callable[[Admin], bool]]] = {
     renew: (2, lambda admin: len(admin.site.hosts) < MAX_SERVERS - 1),
     replace: (3, _can_lose_one),
     move: (2, lambda admin: len(admin.site.hosts) > 1),
+    move_to_dead_address: (3, lambda admin: _can_lose_one(admin) and bool(admin.standbys)),
     restart_one_by_one: (1, _can_lose_one),
     back_up: (1, lambda admin: True),
     restore: (1, lambda admin: True),
     cut_power: (2, lambda admin: True),
     wipe: (4, _can_lose_one),
-    lose_majority: (4, lambda admin: len(admin.site.hosts) > 1),
+    outrun_the_others: (8, lambda admin: _can_lose_one(admin) and admin.site.hosts[0].process.settings.expect == 1),
+    lose_majority: (3, lambda admin: len(admin.site.hosts) > 1),
+    lose_oldest_voters: (6, lambda admin: _can_lose_one(admin) and len(admin.site.hosts) > 3),
     lose_all_disks: (1, lambda admin: True),
 }
 """The weight of each procedure, and when it is possible."""

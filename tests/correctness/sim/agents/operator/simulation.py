@@ -11,7 +11,7 @@ from tests.correctness.sim.agents.operator.site import open_site
 from tests.correctness.sim.agents.runs import Outcome, measured_run
 from tests.correctness.sim.randomness import SeededRandom
 
-STEPS = 5
+STEPS = 4
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
@@ -25,7 +25,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
 
 def _operate(admin: Admin, outcome: Outcome) -> None:
     rng = admin.site.rng.branch("procedures")
-    servers, admit, is_released = rng.choice((1, 3, 3)), rng.happens(0.5), True
+    servers, admit, is_released = rng.choice((1, 3, 3)), rng.happens(0.5), rng.happens(0.6)
     admin.overlooks_warning = rng.happens(0.7)
     outcome.scenario = f"{'released' if is_released else 'new'} settings, expect = {servers}{', admit' * admit}"
     procedures.install(admin, servers=servers, admit=admit, is_released=is_released)
@@ -44,3 +44,4 @@ def _operate(admin: Admin, outcome: Outcome) -> None:
         if outcome.violations:
             return
     admin.verify(every_voter=True)
+    admin.follow_advice_until(lambda: not admin.site.ask_agent_for_problem(), "the agent reports no problem")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from coordd.settings.environment import AGENT, load_settings
-from coordd.settings.formats import JOIN_PORT
+from coordd.settings.formats import JOIN_PORT, split_seed
 from coordd.transport.security import ClusterSecret
 from coordd_agent.internal_errors import INTERNAL_ERRORS
 from coordd_agent.settings import AgentSettings
@@ -38,6 +38,11 @@ storage = { reserve_mib = 0, scrub_interval_s = 3600, state_checkpoint_ms = 6000
 """Idle virtual time is most of a run's CPU time."""
 
 Settings = dict[str, Any]
+
+
+def ips_in(settings: Settings) -> set[str]:
+    """Return the addresses in `join`."""
+    return {split_seed(seed)[1].rpartition(":")[0] for seed in settings["join"]}
 
 
 @dataclass(eq=False)
@@ -217,6 +222,12 @@ class Site:
     def http(self, method: str, target: str, body: object = b"", token: str = "") -> http.Response:
         assert self.agent is not None
         return self.loop.run_until_complete(self.agent.http(method, target, body, token=token))
+
+    def ask_agent_for_problem(self) -> str:
+        """Return what `coordctl info problem` prints."""
+        assert self.agent is not None
+        with contextlib.closing(self.agent.client()) as client:
+            return str(self.loop.run_until_complete(client.info()).figures["problem"])
 
     @property
     def forwarded_requests(self) -> int:
