@@ -156,7 +156,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^this server has asked the cluster of .* to admit it": nothing,
     r"^access control is off": nothing,
     r"still waiting for a handshake from .*; bootstrap completes when it arrives": nothing,
-    r"^fewer failures are tolerated": nothing,
+    r"^voters removed .* detail=(the number of voters has dropped|the cluster now loses its quorum if)": nothing,
     r"^(peer unreachable|no leader, |lost contact with the quorum|backing off from leadership|key refused)": nothing,
     r"^dropped message: cluster id or incarnation differs": nothing,
     r"^this server has an empty log: .*no action is needed$": nothing,
