@@ -182,7 +182,9 @@ class ServerDiscovery:
             return
         if reply.cluster_id and reply.servers:
             self.on_cluster(reply)
-            named = next((server for server in reply.servers if server.leader), reply.servers[0])
+            # The list may still have the name of a server that lost its disk, and is in this cluster now.
+            ours = {member.name for member in self._node.members}
+            named = min(reply.servers, key=lambda server: (not server.leader, server_name(server.id) in ours))
             sighting = Sighting(server_name(named.id), reply.state.applied if reply.state else 0, now)
             self._foreign_clusters.record(self._links.cluster_id, reply.cluster_id, sighting)
         replica = self._node.raft.replica

@@ -70,6 +70,7 @@ class DiscoveryFixture:
         )
         if harness.node.configuration:
             self.roster.follow([harness.node.configuration], [])
+        self.foreign_clusters = ForeignClusters()
         given = settings(directory, join=join)
         deps = partial_deps(
             links=self,
@@ -77,7 +78,7 @@ class DiscoveryFixture:
             resolver=literal(),
             settings=given,
             log=self,
-            foreign_clusters=ForeignClusters(),
+            foreign_clusters=self.foreign_clusters,
         )
         self.discovery = ServerDiscovery(harness.node, deps, cast(Any, None))
 
@@ -250,6 +251,12 @@ def test_removed_server_cannot_vouch_for_itself_while_there_is_a_leader(fixture:
     fixture.respond(servers(2, 9, index=10**12))
     fixture.receive_heartbeats(leader_commit=1, commit=1)
     assert not fixture.roster.accepts(sid("s9"), key("s9"))
+
+
+def test_leaderless_cluster_is_reported_by_a_server_that_is_not_ours(fixture: DiscoveryFixture) -> None:
+    """A server that has bootstrapped again after losing its disk is still in the other cluster's list."""
+    fixture.discovery.handle_servers(servers(1, 4, 5, cluster="c2"), fixture.harness.now)
+    assert "server s4 belongs to c2" in fixture.foreign_clusters.reports("test", "c1", 1, 0.0)["c2"]
 
 
 def test_outdated_answers_are_ignored() -> None:
