@@ -47,6 +47,8 @@ class Admin:
         """The file that a new server gets."""
         self.overlooks_warning = False
         """Whether the operator misses that a cluster which has grown should no longer have `expect = 1`."""
+        self.unwanted: list[Host] = []
+        """The servers that the operator has decided to remove."""
         self.old_voters = 0
         """The number of voters when the procedure began."""
         self.token_file = site.directory / "root.token"

@@ -33,15 +33,19 @@ def try_again(admin: Admin, advice: Advice) -> bool:
 
 
 def add_peer(admin: Admin, advice: Advice) -> bool:
+    """Run the command, unless the server has joined meanwhile, or was removed on purpose."""
     host = _subject(admin, advice)
-    if host is None or not host.up or admin.member_of(host):
+    if host is None or not host.up or admin.member_of(host) or host in admin.unwanted:
         return True
     return admin.leader is not None and admin.attempt(advice.match["command"])
 
 
 def stop_removed(admin: Admin, advice: Advice) -> None:
-    admin.empty_on_advice(_host(advice), advice.text)
-    admin.site.retire(_host(advice))
+    host = _host(advice)
+    if host not in admin.unwanted:
+        admin.invariants.violated("advice", f"stops {host.name}, which nobody has removed")
+    admin.empty_on_advice(host, advice.text)
+    admin.site.retire(host)
 
 
 def _drop_foreign_data(admin: Admin, host: Host, advice: Advice) -> None:
@@ -154,6 +158,7 @@ REACTIONS: dict[str, Reaction] = {
     r"^server \w+ has heard of a cluster named .* name one in `join`": update_join,
     r"^this server bootstraps a cluster (as soon as it has reached|unless it hears of one)": nothing,
     r"^this server has asked the cluster of .* to admit it": nothing,
+    r"^server not admitted .*reason=leadership was lost before the change": nothing,
     r"^access control is off": nothing,
     r"still waiting for a handshake from .*; bootstrap completes when it arrives": nothing,
     r"^voters removed .* detail=(the number of voters has dropped|the cluster now loses its quorum if)": nothing,
@@ -176,7 +181,7 @@ REACTIONS: dict[str, Reaction] = {
     # Errors of coordctl.
     r"^coordctl: .*try again": try_again,
     r"^coordctl: (no leader was elected|no response( from the leader)?) before the deadline": try_again,
-    r"^coordctl: leadership was lost before the change was known to be committed": try_again,
+    r"^coordctl: leadership was lost (before the change was known to be committed|to another server)": try_again,
     r"^coordctl: server \w+ has not completed a handshake": try_again,
     r"^coordctl: server \w+ is a member already; name it with --replaces": nothing,
     r"^coordctl: (no server \S+ in the configuration|server \w+ is already the leader)": nothing,

@@ -94,6 +94,7 @@ def remove(admin: Admin, hosts: Sequence[Host] = ()) -> None:
     """Remove running servers, by default a random one, together or one by one."""
     site = admin.site
     hosts = hosts or [admin.rng.choice(site.hosts)]
+    admin.unwanted += hosts
     for batch in [hosts] if admin.rng.happens(0.3) else [[host] for host in hosts]:
         _remove_peers(admin, [host.name for host in batch])
     admin.follow_advice_until(lambda: not set(hosts) & set(site.hosts), "the removed servers say that they may stop")
