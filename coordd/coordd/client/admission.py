@@ -22,6 +22,8 @@ from coordd.messages.client import ReplyBody, Servers, ServersRequest
 
 _ANSWER_S = 5.0
 """How long a held server may take to answer before it is asked again."""
+_LEADERLESS_S = 10.0
+"""How long the client's cluster may lack a leader beside another cluster before that is logged."""
 
 Candidates = Mapping[str, Mapping[str, str]]
 """Other clusters by id, each with the servers that have reported it, as address → public key."""
@@ -46,6 +48,8 @@ class Admission:
         self._exchange = exchange
         self._reported: dict[str, str] = {}
         """The cluster id that each connection has last reported, or "" for none."""
+        self._warn_at: float | None = None
+        """When `leaderless_warning` is due. None while it has no reason, and infinite once it was returned."""
 
     def accepts(self, cluster_id: str) -> bool:
         return self.accepted is None or cluster_id in self.accepted
@@ -61,8 +65,11 @@ class Admission:
     @property
     def reaches_own(self) -> bool:
         """Whether a server of the client's cluster is connected, and is not silent."""
+        return bool(self._own_servers())
+
+    def _own_servers(self) -> list[str]:
         responsive = self._servers.up - self._servers.silent
-        return any(self._reported.get(server) == self._servers.cluster_id for server in responsive)
+        return sorted(server for server in responsive if self._reported.get(server) == self._servers.cluster_id)
 
     def unwanted(self) -> list[str]:
         """Return the admitted servers that must be held, because of what they have reported."""
@@ -70,6 +77,23 @@ class Admission:
 
     def report(self, server: str, servers: Servers) -> None:
         self._reported[server] = servers.cluster_id
+
+    def leaderless_warning(self, server: str, other: Servers, now: float) -> str:
+        """Return a log message, once, if servers without a leader keep the client from a held server's cluster.
+        The client can't tell a recovered cluster from an empty one, so the operator must decide."""
+        if self._servers.leader:
+            self._warn_at = None
+        elif any(member.leader for member in other.servers):
+            if self._warn_at is None:
+                self._warn_at = now + _LEADERLESS_S
+            if self._warn_at <= now:
+                self._warn_at, own = math.inf, ", ".join(self._own_servers())
+                return (
+                    f"the cluster {self._servers.cluster_id} has no leader, and the cluster {other.cluster_id} at "
+                    f"{server} is not used while {own} responds: restore the quorum or, if "
+                    f"`coordctl operator recover` has replaced the cluster, stop {own}"
+                )
+        return ""
 
     def hold(self, server: str, now: float) -> None:
         self.held[server] = _Held(self._exchange.next_request(), now)

@@ -539,6 +539,8 @@ class ClientCore:
         elif not self.admission.reaches_own:
             self._doubt_cluster(now)
             self._on_foreign_list(server, servers, now)
+        elif text := self.admission.leaderless_warning(server, servers, now):
+            self.warnings.append(text)
         self._hold_unwanted(now)
         self.tick(now)
 

@@ -27,6 +27,7 @@ class Clusters(CoreHarness):
     def __init__(self, accepted: set[str] | None, **reported: str | None) -> None:
         super().__init__("a", "b", "c", connect=False)
         self.reported = reported
+        self.leaderless: set[str] = set()
         self.core.token, self.core.servers.cluster_id = "secret", "own"
         self.core.accept_clusters(accepted, self.now)
         for server in reported:
@@ -34,7 +35,8 @@ class Clusters(CoreHarness):
 
     def list_of(self, cluster_id: str) -> Servers:
         servers = [server for server, reported in self.reported.items() if reported == cluster_id]
-        return Servers(cluster_id, "test", tuple(member(name, name, leader=name == servers[0]) for name in servers), 5)
+        leader = "" if cluster_id in self.leaderless else servers[0]
+        return Servers(cluster_id, "test", tuple(member(name, name, leader=name == leader) for name in servers), 5)
 
     def run(self, seconds: int) -> set[str]:
         """Read ten times a second, and return the servers that have got the token."""
@@ -83,6 +85,22 @@ def test_accepted_cluster_is_used_even_without_a_majority_of_the_seeds(accepted:
     harness.core.connected("b", harness.now)
     harness.run(3)
     assert (harness.core.servers.cluster_id, harness.core.servers.up) == ("new", {"a", "b"})
+
+
+@pytest.mark.parametrize("accepted", [None, set()])
+@pytest.mark.parametrize("has_leader", [False, True])
+def test_old_server_that_hides_a_recovered_cluster_is_logged(accepted: set[str] | None, has_leader: bool) -> None:
+    """After `operator recover`, a server returns with its old disk."""
+    harness = Clusters(accepted, c="own", a="new", b="new")
+    harness.leaderless = set() if has_leader else {"own"}
+    harness.run(8)
+    assert not harness.core.warnings
+    assert harness.run(20) == {"c"}
+    expected = (
+        "the cluster own has no leader, and the cluster new at a is not used while c responds: "
+        "restore the quorum or, if `coordctl operator recover` has replaced the cluster, stop c"
+    )
+    assert list(harness.core.warnings) == ([] if has_leader else [expected])
 
 
 def test_client_leaves_an_own_server_that_stays_silent() -> None:
