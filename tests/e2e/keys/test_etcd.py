@@ -1,6 +1,7 @@
 """Tests etcd's API of a real agent: shared keys, watches under faults, TLS and users."""
 
 import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -24,6 +25,7 @@ from coordd_agent.etcd.connection import wire
 from tests.e2e.etcd_agent import EtcdAgent
 from tests.support.agents import coordctl, run_coordctl
 from tests.support.cluster import DirectConnection, ServerCluster
+from tests.support.ports import own_ports
 from tests.support.waiting import TIMEOUT_S, wait_for
 
 CHANGES = int(os.environ.get("COORDD_CHANGES", "120"))
@@ -179,7 +181,8 @@ def test_tls_client_fails_over_between_agents(cluster: ServerCluster) -> None:
         run_coordctl(cluster, "tls", *words, "--dir", files)
     names = {"cert_file": "host.pem", "key_file": "host-key.pem", "client_ca_file": "ca.pem"}
     tls = "tls = true\n[http.tls]\n" + "".join(f'{name} = "{files}/{file}"\n' for name, file in names.items())
-    agents = [EtcdAgent(cluster, name, tls) for name in ("a", "b")]
+    (https_port,) = own_ports(1)
+    agents = [EtcdAgent(cluster, "a", tls), EtcdAgent(cluster, "b", f'{tls}address = "127.0.0.1:{https_port}"\n')]
     target = "ipv4:" + ",".join(api.address for api in agents)
     ca, key, certificate = ((cluster.directory / name).read_bytes() for name in ("ca.pem", "app-key.pem", "app.pem"))
     options = [("grpc.ssl_target_name_override", "localhost")]
@@ -199,6 +202,13 @@ def test_tls_client_fails_over_between_agents(cluster: ServerCluster) -> None:
         (cluster.directory / file).replace(cluster.directory / file.replace("new", "host"))
     agents[1].agent.reload()
     wait_for(lambda: ssl.get_server_certificate((host, int(port))) != certificate, "the new certificate")
+    assert ssl.get_server_certificate((host, https_port)) == ssl.get_server_certificate((host, int(port)))
+    context, url = ssl.create_default_context(cadata=ca.decode()), f"https://localhost:{https_port}/v1/kv/a?raw"
+    with pytest.raises((OSError, http.client.HTTPException)):  # only etcd's port defers the check of the client
+        urllib.request.urlopen(url, timeout=TIMEOUT_S, context=context)
+    context.load_cert_chain(cluster.directory / "app.pem", cluster.directory / "app-key.pem")
+    with urllib.request.urlopen(url, timeout=TIMEOUT_S, context=context) as response:
+        assert response.read() == b"2"
     agents[1].agent.kill()
 
 

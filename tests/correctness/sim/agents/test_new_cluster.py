@@ -126,6 +126,16 @@ async def test_refusal_survives_a_restart(cluster: SimulatedCluster, host: Simul
         assert (await host.http("GET", "/v1/coordd/ready")).status == 200
 
 
+async def test_unreadable_file_does_not_exclude_an_own_open_cluster(cluster: SimulatedCluster) -> None:
+    host = await cluster.start_agent()
+    await host.stop()
+    (host.settings.data_dir / "cluster.json").write_text("{")
+    await host.start()
+    await assert_follows(cluster, host)
+    await cluster.bootstrap()
+    await assert_follows(cluster, host)
+
+
 async def test_access_control_is_saved_at_once(cluster: SimulatedCluster) -> None:
     host = await cluster.start_agent(token=MANAGEMENT_TOKEN)
     await cluster.enable_acls()
