@@ -48,7 +48,7 @@ class Observation(NamedTuple):
     trailing_entries: int = 0
     trailing_bytes: float = 0
     trailing_s: float = 0.0
-    """For how long it may have lacked a committed entry."""
+    """For how long it may have lacked an entry."""
     is_disk_full: bool = False
 
 
@@ -77,7 +77,7 @@ def next_status(status: Status, problem: Problem | None, lasted_s: float, silent
         return "passing" if lasted_s >= RECOVERED_S else status
     if problem is Problem.SILENT:
         return "critical" if silent_s >= FAILED_S else status
-    return "warning" if lasted_s >= DEGRADED_S else status
+    return "warning" if lasted_s >= DEGRADED_S or status == "critical" else status
 
 
 class SetServerStatus(CommandOfLevel15, frozen=True, tag="nss"):

@@ -68,8 +68,8 @@ class HealthWatch:
         self._voters: dict[ServerId, float] = {}
         """Since when each voter has been one, or `-inf` if it was one at the beginning of this
         term. A replacement takes over the time of the voter that it replaces."""
-        self._commits: deque[tuple[float, Index]] = deque()
-        """When the commit index was seen to rise, and to what, over the last seconds."""
+        self._log_ends: deque[tuple[float, Index]] = deque()
+        """When the log's last index was seen to rise, and to what, over the last seconds."""
         self._publish_at = 0.0
 
     def run_once(self, now: float) -> None:
@@ -83,9 +83,9 @@ class HealthWatch:
             return
         if self._term != replica.term:
             self._term, self._since, self._full = replica.term, {}, {}
-            self._commits.clear()
+            self._log_ends.clear()
             self._voters = {member.id: -math.inf for member in self._node.members if member.voter}
-        self._record_commit(replica.log.commit, now)
+        self._record_log_end(replica.log.last, now)
         settings = self.info.settings
         members = self._node.members
         self._follow_voters({member.id for member in members if member.voter}, now)
@@ -98,11 +98,17 @@ class HealthWatch:
         for gone in self._since.keys() - {member.id for member in members}:
             del self._since[gone]
 
-    def _record_commit(self, commit: Index, now: float) -> None:
-        if not self._commits or commit > self._commits[-1][1]:
-            self._commits.append((now, commit))
-        while len(self._commits) > 1 and now - self._commits[1][0] > CURRENT_S:
-            self._commits.popleft()
+    def _record_log_end(self, last: Index, now: float) -> None:
+        if not self._log_ends or last > self._log_ends[-1][1]:
+            self._log_ends.append((now, last))
+        while len(self._log_ends) > 1 and now - self._log_ends[1][0] > CURRENT_S:
+            self._log_ends.popleft()
+
+    def _log_end_at(self, moment: float) -> Index:
+        """Return the log's last index at an earlier time, or else the earliest that is known."""
+        if not self._can_assess:
+            return self._node.raft.replica.log.last
+        return max((last for at, last in self._log_ends if at <= moment), default=self._log_ends[0][1])
 
     def status_changes(self, now: float) -> list[SetServerStatus]:
         """Return the statuses to write to the state. To be called after `run_once`."""
@@ -236,9 +242,9 @@ class HealthWatch:
         return self._problem(member, settings, now) is None
 
     def _problem(self, member: Member, settings: Autopilot, now: float) -> Problem | None:
-        return find_problem(self._observe(member, now), settings)
+        return find_problem(self._observe(member, settings, now), settings)
 
-    def _observe(self, member: Member, now: float) -> Observation:
+    def _observe(self, member: Member, settings: Autopilot, now: float) -> Observation:
         replica = self._node.raft.replica
         if member.id == replica.me:
             return Observation(is_disk_full=self._node.disk_full)
@@ -246,14 +252,19 @@ class HealthWatch:
         if progress is None or not progress.boot:
             return Observation(math.inf)
         log, match = replica.log, progress.match
+        # Under heavy writes, even a healthy follower lacks many newer entries, which are in flight.
+        due = max(match, self._log_end_at(now - settings.last_contact_ms / 1000))
+        if match + 1 >= log.first:
+            size: float = log.size_between(match + 1, min(due, match + _MAX_MEASURED))
+        else:  # entries leave the memory only when many bytes have followed them
+            size = math.inf if due > match else 0
         return Observation(
             now - progress.contact,
             progress.resyncing or progress.stateless,
             progress.state is ProgressState.SNAPSHOT,
-            log.last - match,
-            # Entries leave the memory only when many bytes have followed them.
-            log.size_between(match + 1, min(log.commit, match + _MAX_MEASURED)) if match + 1 >= log.first else math.inf,
-            next((now - at for at, commit in self._commits if commit > match), 0.0),
+            due - match,
+            size,
+            next((now - at for at, last in self._log_ends if last > match), 0.0),
             progress.full,
         )
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from coordd.messages.autopilot import Autopilot, SetAutopilot
 from coordd.messages.client import ClusterHealth, HealthRequest, Servers, ServersRequest
 from coordd.messages.command import KvPut
 from coordd.messages.peer import AppendEntries, HeartbeatResponse, RaftMessage
@@ -59,6 +60,18 @@ def test_server_that_lacks_a_few_large_entries_does_not_count(
 ) -> None:
     stall_s2(leader, monkeypatch)
     leader.write_all(*(KvPut("k", bytes(MAX_TRAILING_BYTES // 20)) for _ in range(21)))
+    assert health_of_s2(leader) == ("", 1)
+    leader.advance(0.5)
+    assert health_of_s2(leader) == (Problem.LAGGING, 0)
+
+
+def test_entries_in_flight_are_not_lag(leader: RequestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader.write_all(SetAutopilot(Autopilot(max_trailing_logs=5)))
+    stall_s2(leader, monkeypatch)
+    leader.write_all(*(KvPut("k", b"") for _ in range(10)))
+    leader.advance(0.15)
+    assert health_of_s2(leader) == ("", 1)
+    leader.advance(0.35)
     assert health_of_s2(leader) == (Problem.LAGGING, 0)
 
 
@@ -114,6 +127,19 @@ def test_failure_outlasts_the_leader_and_ends_with_stable_health(leader: Request
     assert statuses(leader) == failed
     leader.advance(RECOVERED_S)
     assert statuses(leader) == ["passing"] * 3
+
+
+def test_failed_server_that_answers_again_is_not_critical_while_it_lags(
+    leader: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader.links.unreachable = {leader.peers[0]}
+    stall_s2(leader, monkeypatch)
+    leader.write_all(KvPut("k", b""))
+    leader.advance(FAILED_S + 0.5)
+    assert statuses(leader)[1] == "critical"
+    leader.links.unreachable = set()
+    leader.advance(RECOVERED_S)
+    assert statuses(leader)[1] == "warning"
 
 
 def test_held_upgrade_publishes_nothing(tmp_path: Path) -> None:
