@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coordd.messages.client import ClusterHealth, ServerHealth, ServerInfo
 from coordd.types import ServerId
 from coordd_cli.commands.members.stop_rules import Sample, Verdict, decide, too_small
+from tests.unit.cli.support import Cli
 
 COMMIT = 100
 
@@ -82,7 +83,21 @@ def test_server_is_not_down_while_the_leader_hears_it() -> None:
     cluster = reporting(down(sample(), "c"), "b")
     assert steady("b", cluster).result == "not-now"
     assert steady("b", cluster._replace(health=None)).result == "not-now"
-    assert steady("b", reporting(cluster, "a", leader="")._replace(health=None)).result == "yes"
+
+
+@pytest.mark.parametrize(("voters", "result"), [("abc", "not-now"), ("ab", "yes"), ("abcd", "not-now")])
+def test_unreachable_servers_may_be_a_quorum_beyond_a_partition(voters: str, result: str) -> None:
+    cluster = reporting(sample(voters), "a", leader="")._replace(health=None)
+    for name in voters[1:]:
+        cluster = reporting(cluster, name)
+    assert steady("b", cluster).result == result
+
+
+def test_group_process_may_run_beside_a_silent_root_server() -> None:
+    root = down(sample(), "b")
+    for group, result in ((down(sample(), "c"), "not-now"), (sample(), "yes"), (Sample((), {}), "yes")):
+        clusters = {"": root, "g": group}
+        assert decide("b", clusters, clusters).result == result
 
 
 def test_only_a_small_root_cluster_is_final() -> None:
@@ -94,3 +109,8 @@ def test_only_a_small_root_cluster_is_final() -> None:
     for group in (sample("ab"), Sample((), {})):
         clusters = {"": sample(), "g": group}
         assert decide("a", clusters, clusters).result == "not-now"
+
+
+@pytest.mark.processes
+def test_empty_name_does_not_mean_this_host(cli: Cli) -> None:
+    assert "name is empty" in cli("operator", "raft", "can-stop", "", status=2)

@@ -42,17 +42,19 @@ _OUTCOMES = {
 def can_stop(
     call: Call,
     server: Annotated[
-        str,
+        str | None,
         typer.Argument(help="The server's name; this host's by default.", autocompletion=completion.servers),
-    ] = "",
+    ] = None,
     wait: Annotated[int, duration("Wait this long for the answer to become yes.", is_maximum=True)] = 0,
 ) -> None:
     """Check that a server may be stopped now, without costing the cluster or a Raft group its quorum.
 
     Exit codes: 0 yes; 9 not now; 10 never, because the cluster has only one or two voters; 124 not within --wait.
     """
+    if server == "":  # probably an unset variable, and the answer would be about another server
+        raise UsageError("the server's name is empty: name one, or leave it out for this host's server")
     deadline = time.monotonic() + wait / 1000
-    name, verdict = _wait_for_verdict(call, server, deadline)
+    name, verdict = _wait_for_verdict(call, server or "", deadline)
     phrase, code = _OUTCOMES[verdict.result]
     facts = {"server": name, "can_stop": code is ExitCode.OK, **verdict._asdict()}
     call.render.done(f"{name} {phrase}: {verdict.reason}.", **facts)

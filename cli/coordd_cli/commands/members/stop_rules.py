@@ -52,14 +52,16 @@ def too_small(name: str, root: Sample) -> Verdict | None:
 
 def decide(name: str, first: Mapping[str, Sample], second: Mapping[str, Sample]) -> Verdict:
     """Return the verdict for all clusters. The root cluster has the key "", and Raft groups their names."""
-    if _is_down(name, first[""], second[""]):
-        return Verdict("yes", "it is already down")
     verdict = too_small(name, second[""]) or _in_cluster(name, first[""], second[""])
     if verdict.result != "yes":
         return verdict
+    is_down, name = _is_down(name, first[""], second[""]), server_name(ServerId(name))
     for group in sorted({*first, *second} - {""}):
         before, after = (samples.get(group, Sample((), {})) for samples in (first, second))
-        if (in_group := _in_cluster(server_name(ServerId(name)), before, after)).result != "yes":
+        # A group's process may keep running while the root server hangs.
+        if is_down and not any(server.id in after.figures for server in after.named(name)):
+            continue
+        if (in_group := _in_cluster(name, before, after)).result != "yes":
             return Verdict("not-now", f"in group {group}, {in_group.reason}")
     return verdict
 
@@ -107,8 +109,11 @@ def _is_down(name: str, first: Sample, second: Sample) -> bool:
     members = {server.id for server in second.named(name)}
     if not members or not second.figures or not members.isdisjoint({*first.figures, *second.figures}):
         return False
-    if second.health is None:  # a server that knows a leader shows that the fault may be on this side
-        return not _know_leader([*first.figures.values(), *second.figures.values()])
+    if second.health is None:
+        # The fault may be on this side if a server knows a leader, or if the silent voters could elect one.
+        voters = [server.id for server in second.servers if server.voter]
+        may_be_quorum = 2 * sum(voter not in second.figures for voter in voters) > len(voters)
+        return not may_be_quorum and not _know_leader([*first.figures.values(), *second.figures.values()])
     return all(_is_silent(row) for row in second.health.servers if row.id in members)
 
 
