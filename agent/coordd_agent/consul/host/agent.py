@@ -254,15 +254,16 @@ async def _force_leave(request: Request) -> Answer:
 async def _remove_if_dead(request: Request, servers: list[ServerInfo]) -> None:
     """Remove those of the servers that have failed. Raises: HttpError if one is silent and stays a
     member; DeniedError without operator:write."""
-    statuses = {server.id: server.status for server in servers}
+    named = {server.id for server in servers}
     health = await request.cluster.ask(HealthRequest(), ClusterHealth)
     for row in health.servers:
-        if row.id not in statuses or row.healthy or row.problem not in ("", Problem.SILENT):
+        if row.id not in named or row.healthy or row.problem not in ("", Problem.SILENT):
             continue
         name = server_name(row.id)
         advice = f"to remove it, run `{shell_command('coordctl operator raft remove-peer {}', name)}`"
-        if statuses[row.id] != "critical" and row.contact_ms < FAILED_S * 1000:
-            raise HttpError(500, f"server {name} is not healthy, but was heard in the last {FAILED_S:.0f} s; {advice}")
+        # The status is no proof: it stays critical for a while after a server has returned.
+        if row.contact_ms < FAILED_S * 1000:
+            raise HttpError(500, f"the leader has missed server {name} for less than {FAILED_S:.0f} s; {advice}")
         try:
             await request.cluster.request(RemoveServersRequest((row.id,)))
         except ConflictError as error:

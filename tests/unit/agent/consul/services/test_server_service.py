@@ -89,6 +89,13 @@ async def test_force_leave_keeps_the_node_of_a_server_that_stays(
     assert (await consul.get("/v1/health/service/consul?passing")).json == []
 
 
+async def test_force_leave_keeps_a_server_that_is_back_before_its_status_follows(consul: ConsulApi) -> None:
+    set_status(consul, "critical")
+    leader_reports(consul, Problem.SILENT, 300)
+    assert (await consul.put("/v1/agent/force-leave/here")).status == 500
+    assert not any(isinstance(body, RemoveServersRequest) for body in consul.cluster.proxy.bodies)
+
+
 async def test_force_leave_keeps_a_server_that_only_lags(consul: ConsulApi) -> None:
     leader_reports(consul, Problem.SNAPSHOT, 10)
     assert (await consul.put("/v1/agent/force-leave/here")).status == 200
