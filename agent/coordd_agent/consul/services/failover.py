@@ -12,6 +12,8 @@ from coordd.messages.query import Health, HealthEntry, Query, ResolveToken
 from coordd.messages.server_health import GetServerStatuses, ServerStatuses
 from coordd.services.query_selection import select_instances
 from coordd.services.server_instances import SERVERS
+from coordd.types import server_name
+from coordd_agent.access.local_permissions import may_see_server
 from coordd_agent.cluster.prepared_queries import failover_order, instances_query
 from coordd_agent.cluster.remote import JoinedNames, RemoteQuery
 from coordd_agent.consul.endpoint import Request
@@ -65,7 +67,8 @@ async def fail_over(request: Request, prepared: PreparedQueryInfo) -> Failover:
 
 
 async def _remote_servers(request: Request, datacenter: str) -> Health | None:
-    """Return the instances of `consul` in a datacenter that has allowed a read of that service."""
+    """Return the instances of `consul` in a datacenter that has allowed a read of that service, as
+    far as the caller may see them under the local rules."""
 
     async def read(query: Query) -> object:
         return await _try_read(request, RemoteQuery(datacenter, query), request.token)
@@ -78,7 +81,9 @@ async def _remote_servers(request: Request, datacenter: str) -> Health | None:
         stored := await read(GetServerStatuses()), ServerStatuses
     ):
         servers = with_statuses(servers, stored)
-    return Health(tuple([await instance_of(server, read) for server in servers]))
+    authorizer = await request.cluster.authorizer()
+    visible = [server for server in servers if may_see_server(authorizer, server_name(server.id))]
+    return Health(tuple([await instance_of(server, read) for server in visible]))
 
 
 async def _try_read(request: Request, query: Query | RemoteQuery | JoinedNames, token: str) -> object:

@@ -20,7 +20,7 @@ from coordd.messages.prepared_query import (
     PreparedQueryInfo,
     PutPreparedQuery,
 )
-from coordd.messages.query import Health
+from coordd.messages.query import Health, HealthEntry
 from coordd.services.query_selection import select_instances
 from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
@@ -282,7 +282,7 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
         result = msgspec.structs.replace(result, query=msgspec.structs.replace(query, mesh=True))
     nearest = await by_distance(request, request.first("near") or query.near, itself_first=True)
     servers = await entries(request, query.service) if not result.query.mesh else ()
-    remote = await _failover(request, result) if query.datacenters or query.nearest_datacenters else None
+    remote = await _failover(request, result, servers) if query.datacenters or query.nearest_datacenters else None
 
     def show(health: Health) -> schemas.QueryResult:
         known, datacenter = select_instances(query, Health(health.entries or servers)), request.agent.datacenter
@@ -304,10 +304,11 @@ async def _execute(request: Request) -> Read[schemas.QueryResult]:
     return Read(instances_query(result), show, waits=False)
 
 
-async def _failover(request: Request, prepared: PreparedQueryInfo) -> Failover | None:
-    """Fail over to the datacenters that the query names, if it has no local results."""
+async def _failover(request: Request, prepared: PreparedQueryInfo, servers: tuple[HealthEntry, ...]) -> Failover | None:
+    """Fail over to the datacenters that the query names, if it has no local results. `servers` are
+    the local instances of the service `consul`, if the query is for that service."""
     health = await request.cluster.find(instances_query(prepared), Health)
-    if select_instances(prepared.query, health):
+    if select_instances(prepared.query, Health(health.entries or servers)):
         return None
     return await fail_over(request, prepared)
 

@@ -14,6 +14,7 @@ from coordd.messages.command import AclBootstrap, KvPut, NodeStatus, Register, S
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance, encode_local_request
 from coordd.messages.mirror import FollowKeys
+from coordd.messages.server_health import SetServerStatus
 from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
 from coordd_agent.requests import blocking
@@ -139,6 +140,41 @@ async def test_prepared_query_prefers_local_instances(consul: ConsulApi) -> None
     await consul.ask("POST", "/v1/query", {"Name": "q", "Service": service})
     result = (await consul.get("/v1/query/q/execute")).json
     assert ([entry["Node"]["Node"] for entry in result["Nodes"]], result["Failovers"]) == (["here"], 0)
+
+
+SERVERS_QUERY = {"Name": "q", "Service": {"Service": "consul", "Failover": {"Datacenters": ["dc2"]}}}
+
+
+def fail_server(cluster: UnitCluster) -> None:
+    cluster.state.done(SetServerStatus(cluster.server.id, "critical"))
+
+
+async def test_prepared_query_fails_over_to_healthy_remote_servers(dc2: UnitCluster, consul: ConsulApi) -> None:
+    async def execute() -> tuple[list[str], int]:
+        result = (await consul.get("/v1/query/q/execute")).json
+        return [entry["Node"]["Datacenter"] for entry in result["Nodes"]], result["Failovers"]
+
+    await consul.ask("POST", "/v1/query", SERVERS_QUERY)
+    assert await execute() == (["dc1"], 0)
+    fail_server(consul.cluster)
+    assert await execute() == (["dc2"], 1)
+    fail_server(dc2)
+    assert await execute() == ([], 1)
+
+
+@pytest.mark.parametrize(("kinds", "count"), [(("service", "node"), 1), (("service",), 0), (("node",), 0)])
+async def test_failover_shows_remote_servers_only_with_both_permissions(
+    consul: ConsulApi, kinds: tuple[str, ...], count: int
+) -> None:
+    await consul.ask("POST", "/v1/query", SERVERS_QUERY)
+    fail_server(consul.cluster)
+    consul.cluster.state.done(AclStart("root", secret_hash("root")))
+    consul.agent.acl_enabled = True
+    root = {"X-Consul-Token": "root"}
+    rules = "\n".join(f'{kind}_prefix "" {{ policy = "read" }}' for kind in kinds)
+    await consul.ask("PUT", "/v1/acl/policy", {"Name": "p", "Rules": rules}, root)
+    token = (await consul.ask("PUT", "/v1/acl/token", {"Policies": [{"Name": "p"}]}, root)).json["SecretID"]
+    assert len((await consul.get("/v1/query/q/execute", **{"X-Consul-Token": token})).json["Nodes"]) == count
 
 
 async def test_registration_goes_to_the_datacenter_in_its_body(consul: ConsulApi) -> None:
