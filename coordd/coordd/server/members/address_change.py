@@ -8,15 +8,19 @@ Each server advertises its client address. If it listens on all interfaces, only
 with the host of its Raft address.
 
 A member may turn up at the address of one that is down, as when containers restart. The absent member
-first gets the vacated address, so that no two share one. It keeps its role, and is found again by its
+first gets a vacated address, so that no two share one. It keeps its role, and is found again by its
 key when it returns.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeAlias
 
 from coordd.raft.events import MoveServer
 from coordd.resolver.hosts import Resolver, is_numeric, is_wildcard
 from coordd.types import Member, ServerId
+
+_Addresses: TypeAlias = tuple[str, str]
+"""A Raft address and a client address."""
 
 
 def due(
@@ -34,24 +38,49 @@ def due(
     - `advertised_by` returns the Raft and client addresses that a member advertises, or "".
     - `with_names` is whether all servers can resolve host names.
     """
-    wanted: dict[Member, tuple[str, str]] = {}
+    wanted: dict[Member, _Addresses] = {}
     for member in members:
         advertised_raft, advertised_client = advertised_by(member)
-        raft = _raft_address(member.raft_address, address_of(member), advertised_raft, resolver, with_names)
+        reached_at = address_of(member)
+        raft = _raft_address(member.raft_address, reached_at, advertised_raft, resolver, with_names)
         client = _client_address(member, raft, advertised_client if with_names or is_numeric(advertised_client) else "")
-        wanted[member] = raft, client
-    displacement = None
+        is_absent = is_down(member.id) and not reached_at  # its last hello may name another's address by now
+        wanted[member] = _stored(member) if is_absent else (raft, client)
+    if all(new == _stored(member) for member, new in wanted.items()):
+        return None
+    for member, (raft, client) in _possible_moves(wanted).items():
+        return MoveServer(member.id, raft, client)
+    return _displacement(wanted, is_down)
+
+
+def _stored(member: Member) -> _Addresses:
+    return member.raft_address, member.client_address
+
+
+def _possible_moves(wanted: Mapping[Member, _Addresses]) -> dict[Member, _Addresses]:
+    """Return the moves after all of which no address is shared. A member that can't move keeps its
+    addresses, which may block further moves."""
+    moves = {member: new for member, new in wanted.items() if new != _stored(member) and new[0] != new[1]}
+
+    def is_blocked(member: Member) -> bool:
+        return any({*moves[member]} & {*moves.get(other, _stored(other))} for other in wanted if other != member)
+
+    while blocked := list(filter(is_blocked, moves)):
+        moves = {member: new for member, new in moves.items() if member not in blocked}
+    return moves
+
+
+def _displacement(wanted: Mapping[Member, _Addresses], is_down: Callable[[ServerId], bool]) -> MoveServer | None:
+    """Return the move of a member that is down, and whose address another has, to an address that none has."""
+    in_use = {raft for raft, _ in wanted.values()}
     for member, (raft, client) in wanted.items():
-        if (raft, client) == (member.raft_address, member.client_address) or raft == client:
-            continue
-        owners = [other for other in wanted if other.id != member.id and {raft, client} & {*wanted[other]}]
-        if not owners:
-            return MoveServer(member.id, raft, client)
-        for owner in owners:
-            if owner.raft_address == raft != member.raft_address and is_down(owner.id):
-                vacated = member.client_address if owner.client_address == client else owner.client_address
-                displacement = MoveServer(owner.id, member.raft_address, vacated)
-    return displacement
+        owners = (other for other in wanted if other.raft_address == wanted[other][0] == raft != member.raft_address)
+        owner = next((other for other in owners if is_down(other.id)), None)
+        moved = next((other for other in (member, *wanted) if other.raft_address not in in_use), None)
+        if owner is not None and moved is not None and raft != client:
+            vacated = moved.client_address if owner.client_address == client else owner.client_address
+            return MoveServer(owner.id, moved.raft_address, vacated)
+    return None
 
 
 def _raft_address(known: str, reached_at: str, advertised: str, resolver: Resolver, with_names: bool) -> str:

@@ -145,6 +145,38 @@ def test_member_that_turns_up_at_anothers_address_exchanges_it(leader: RequestHa
     assert names(leader, voters=True) == ["s1", "s2", "s3"]
 
 
+@pytest.mark.parametrize("silent_s", [1, 4])
+def test_member_that_returns_last_from_a_restart_at_shuffled_addresses_is_kept(
+    leader: RequestHarness, silent_s: float
+) -> None:
+    late = at(sid("s4"), "10.0.0.4")
+    enter(leader, late, standby=True)
+    silence(leader, late.id, silent_s)
+    reached = {"s2": "10.0.0.4:8310", "s3": "10.0.0.2:8310", "s4": ""}
+    leader.links.address_of = lambda member, now: reached.get(member.name, member.raft_address)
+    leader.advance(0.5)
+    silence(leader, late.id, 11)
+    leader.advance(1)
+    assert {peer.name: (peer.raft_address, peer.client_address) for peer in leader.node.members[1:]} == {
+        "s2": ("10.0.0.4:8310", "10.0.0.4:8311"),
+        "s3": ("10.0.0.2:8310", "10.0.0.2:8311"),
+        "s4": ("10.0.0.3:8310", "10.0.0.3:8311"),
+    }
+
+
+def test_absent_member_does_not_claim_the_client_address_that_it_last_advertised(leader: RequestHarness) -> None:
+    absent = at(sid("s4"), "10.0.0.4")
+    enter(leader, absent, standby=True)
+    leader.levels.heard(absent.public_key, msgspec.structs.replace(hello(absent.id), client_address="10.0.0.4:8311"))
+    silence(leader, absent.id, 11)
+    leader.links.address_of = lambda member, now: "10.0.0.4:8310" if member.name == "s3" else ""
+    leader.advance(1)
+    assert [(peer.name, peer.client_address) for peer in leader.node.members[2:]] == [
+        ("s3", "10.0.0.4:8311"),
+        ("s4", "10.0.0.3:8311"),
+    ]
+
+
 # --- duplicates from earlier releases ---
 
 

@@ -1,11 +1,14 @@
 """Tests how the leader updates members' addresses to those at which they are reached."""
 
+from itertools import permutations, product
+
+import msgspec
 import pytest
 
 from coordd.raft.events import MoveServer
 from coordd.resolver.hosts import Resolver
 from coordd.server.members.address_change import due
-from coordd.types import Member
+from coordd.types import Member, ServerId
 from tests.support.server.builders import key, sid
 
 NAMES = {"s2": "10.0.0.9", "old": "10.0.0.2"}
@@ -96,3 +99,28 @@ def test_forwarded_client_port_is_kept() -> None:
 
 def test_client_host_name_waits_for_the_feature_level() -> None:
     assert change(member(2), "10.0.0.2:8310", client="s2:8311", with_names=False) is None
+
+
+def settle(members: list[Member], hosts: dict[ServerId, int]) -> list[Member]:
+    """Make all moves that are due. `hosts` has the host of each running member; the others are down."""
+
+    def address_of(peer: Member) -> str:
+        return f"10.0.0.{hosts[peer.id]}:8310" if peer.id in hosts else ""
+
+    resolver = Resolver(look_up=look_up, start=lambda work: work())
+    for _ in range(2 * len(members)):
+        move = due(members, address_of, lambda _: ("", ""), resolver, with_names=True, is_down=lambda s: s not in hosts)
+        if move is None:
+            return members
+        new = {"raft_address": move.raft_address, "client_address": move.client_address}
+        members = [msgspec.structs.replace(peer, **new) if peer.id == move.server else peer for peer in members]
+    raise AssertionError("the moves do not end")
+
+
+def test_no_restart_at_shuffled_addresses_leaves_two_members_at_one() -> None:
+    members = [member(number) for number in (1, 2, 3, 4)]
+    for order, running in product(permutations(range(1, 6), 4), ((0, 1), (1, 3), (0, 2, 3), (0, 1, 2, 3))):
+        hosts = {members[position].id: order[position] for position in running}
+        settled = settle(members, hosts)
+        assert len({address for peer in settled for address in (peer.raft_address, peer.client_address)}) == 8
+        assert all(peer.raft_address == f"10.0.0.{hosts[peer.id]}:8310" for peer in settled if peer.id in hosts)
