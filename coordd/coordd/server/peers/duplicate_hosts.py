@@ -13,6 +13,7 @@ import math
 from dataclasses import dataclass
 
 from coordd.messages.peer import Hello
+from coordd.types import ServerId
 
 _CONNECT_S = 2.0
 """How long a connection to a newly advertised address counts as open, while it is being made."""
@@ -36,20 +37,21 @@ class DuplicateHosts:
     """The boots that speak under each peer's key."""
 
     def __init__(self) -> None:
-        self._boots: dict[str, int] = {}
+        self._boots: dict[str, tuple[ServerId, int]] = {}
         self._moved_at: dict[str, float] = {}
         self._withheld: dict[str, _Withheld] = {}
 
     def accept(self, key: str, hello: Hello, now: float, *, is_connected: bool) -> bool:
         """Return whether the hello counts. If not, the caller must call `withhold`."""
         is_connecting = now - self._moved_at.get(key, -math.inf) < _CONNECT_S
-        known, withheld = self._boots.get(key, 0), self._withheld.get(key)
+        (sender, known), withheld = self._boots.get(key, (hello.sender, 0)), self._withheld.get(key)
+        is_later = hello.boot > known or hello.sender != sender  # an empty disk starts with boot 1
         # A host that was suspended first answers the hellos that it received before.
         has_persisted = withheld is not None and withheld.boot == hello.boot and now - withheld.since >= _PROOF_S
-        is_proven = hello.boot == known or (hello.answer and (hello.boot > known or has_persisted))
+        is_proven = hello.boot == known or (hello.answer and (is_later or has_persisted))
         if (is_connected or is_connecting) and not is_proven:
             return False
-        self._boots[key] = hello.boot
+        self._boots[key] = hello.sender, hello.boot
         if withheld is not None:
             if withheld.boot == hello.boot:
                 del self._withheld[key]

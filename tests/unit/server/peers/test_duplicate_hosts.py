@@ -54,3 +54,10 @@ def test_earlier_boot_counts_only_if_it_keeps_answering() -> None:
     hosts = DuplicateHosts()
     greet(hosts, 2, 0, answer=True)
     assert [greet(hosts, 1, now, answer=True) for now in (5, 5.1, 7)] == [False, False, True]
+
+
+def test_server_that_lost_its_disk_but_kept_its_key_counts_at_its_first_answer() -> None:
+    hosts = DuplicateHosts()
+    greet(hosts, 2, 0, answer=True)
+    first_boot = msgspec.structs.replace(hello(sid("s2", 9)), boot=1, answer=True)
+    assert hosts.accept(KEY, first_boot, 5, is_connected=True)
