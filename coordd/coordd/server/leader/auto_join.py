@@ -114,6 +114,8 @@ def _address_obstacle(earlier: Sequence[Server], cluster: Membership) -> str:
     taken = f"its address belongs to {' and '.join(names)}"
     if cluster.root_members is not None:
         return f"{taken}, until the root cluster has removed or moved that server"
+    if any(member.is_departing for member in cluster.occupants):
+        return f"{taken}, until that server has been removed"
     if any(peer.silent < SILENT_S for peer in owners):
         return f"{taken}, heard less than {SILENT_S:.0f} s ago; if both run, one of them needs another address"
     if earlier or len(owners) > 1:  # a server replaces only one member

@@ -15,6 +15,8 @@ from coordd.messages.client import (
     TransferRequest,
 )
 from coordd.messages.reports import RootView
+from coordd.server.leader.auto_join import Decision, Membership, decide_admission
+from coordd.server.leader.autopilot import Server
 from coordd.server.members.bootstrap_advice import next_step
 from coordd.types import Member
 from tests.support.server.builders import hello, key, sid
@@ -92,6 +94,16 @@ def test_doubtful_replacement_is_left_to_the_operator(
     silence(leader, leader.peers[1], 11)
     assert reason in ask_to_join(leader, new, cluster_id)
     assert names(leader) == ["s1", "s2", "s3"]
+
+
+def test_server_waits_until_the_departing_member_at_its_address_has_left() -> None:
+    """A Raft group may still need that member, and its successor would be neither voter nor standby."""
+    departing = msgspec.structs.replace(at(sid("s3"), "10.0.0.3"), replaces=sid("s3"))
+    servers = [Server(sid("s1"), voter=True), Server(departing.id, voter=False, silent=11)]
+    decision = decide_admission(JoinRequest(FOUR, "", 1, 7), Membership("c1", True, servers, (), None, [departing]))
+    assert decision == Decision(
+        "server s4 is not admitted: its address belongs to s3, until that server has been removed"
+    )
 
 
 def test_group_admits_a_server_once_the_root_cluster_has_removed_the_member_at_its_address(
