@@ -274,8 +274,12 @@ class MembershipRequests:
         def progress() -> str:
             if not (others := [member for member in awaited() if member.id != server]):
                 return ""
-            why = "has not finished its own key rotation" if others[0].next_key else "does not have the new key yet"
-            return f"don't restart {server_name(server)} yet, because {others[0].name} {why}; repeat this command"
+            name, why = others[0].name, "does not have the new key yet;"
+            if others[0].next_key:
+                why = (
+                    f"has not finished its own key rotation: start {name}, or remove it if it is permanently lost, and"
+                )
+            return f"don't restart {server_name(server)} yet, because {name} {why} repeat this command"
 
         def answer() -> wire.Ok:
             warnings = self._restart_warnings(server) if change.next_key else ()

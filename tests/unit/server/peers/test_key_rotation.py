@@ -205,6 +205,7 @@ def test_rotation_waits_for_a_server_that_is_restarting_for_its_own(server: Requ
     server.advance(1)
     assert server.codes(number) == ["outcome-unknown"]
     assert "don't restart s3 yet, because s2 has not finished" in text(server.replies.to(number)[0])
+    assert "start s2, or remove it if it is permanently lost" in text(server.replies.to(number)[0])
     server.links.unreachable = set()
     assert request_and_wait(server, ChangeKeyRequest("s3", key("newer"))) == Ok(
         0, f"{server.peers[1]} may start with the key {key('newer')}"
