@@ -4,6 +4,7 @@ Requests go to the current leader and are not retried. A server that is in no co
 wiped, and can be added again with a new ID.
 """
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -37,6 +38,8 @@ class Operator:
         self._rng = rng
         self._twice = rng.branch("twice")
         """Decides whether two servers are added or removed together."""
+        self._retires = rng.branch("retires")
+        """Decides whether standbys succeed removed voters, instead of swapping roles with one."""
         self._interval = rng.choice([0.0, 1.5, 3.0, 8.0])
         """Mean seconds between membership changes; with 0, only broken servers are replaced."""
         if sim.env.options.standbys:
@@ -101,8 +104,8 @@ class Operator:
         kind = self._rng.choice(kinds)
         change: Change
         if kind == "swap":
-            standby = self._rng.choice([candidate.id for candidate in learners if candidate.standby])
-            change = ReplaceVoter(self._rng.choice(configuration.voters), standby)
+            change = self._swap(configuration.voters, [candidate.id for candidate in learners if candidate.standby])
+            kind = "retire" if isinstance(change, RemoveServers) else kind
         elif kind in ("add", "replace"):
             replaced = self._rng.choice(configuration.voters) if kind == "replace" else None
             change = self._addition(
@@ -125,6 +128,13 @@ class Operator:
             self._sim.faults.isolate(leader)
         if kind in ("add", "replace") and self._twice.happens(0.5):
             self._env.schedule.after(SECOND_ADDITION_S, self._add_another)
+
+    def _swap(self, voters: Sequence[ServerId], standbys: Sequence[ServerId]) -> Change:
+        standby, voter = self._rng.choice(standbys), self._rng.choice(voters)
+        if self._retires.happens(0.5):
+            return ReplaceVoter(voter, standby)
+        count = self._retires.randint(1, min(len(voters), len(standbys)))
+        return RemoveServers(tuple(self._retires.sample(voters, count)), tuple(self._retires.sample(standbys, count)))
 
     def _request(self, leader: VirtualServer, kind: str, request: ChangeRequested) -> bool:
         answer = leader.node.change(request, leader.now())
