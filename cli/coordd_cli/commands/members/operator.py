@@ -123,7 +123,7 @@ def history(
 def bootstrap(
     call: Call,
     force: Annotated[
-        bool, typer.Option("--force", help="Bootstrap even if the servers have heard of a cluster with their name.")
+        bool, typer.Option("--force", help="Bootstrap even if the servers have heard of a cluster that is gone.")
     ] = False,
 ) -> None:
     """Bootstrap a new cluster, once, from the servers listed in the contacted server's configuration file.

@@ -37,6 +37,8 @@ from coordd.transport.security import KeyPair
 from coordd.types import BOOTSTRAP_TERM, Configuration, Member, ServerId, server_name
 
 _RESEND_S = 0.5
+_SILENCE_S = 5.0
+"""For how long a cluster must have been silent before a forced bootstrap may replace it."""
 _MAX_FORMER = 8
 """To how many former members the cluster is announced."""
 
@@ -99,6 +101,7 @@ class BootstrapDriver:
         listens = is_root and (settings.bootstraps_alone or me.name in settings.expected_names)
         self._wait_seconds = settings.bootstrap_wait_ms / 1000 if listens else 0.0
         self._wait_until = math.inf
+        self._heard_at = -math.inf
         self._participant.paused = self._wait_seconds > 0
         self._former: dict[str, str] = {}
         """The hosts of this cluster's present and former members by name, the oldest first."""
@@ -145,6 +148,7 @@ class BootstrapDriver:
         """Send due messages, and bootstrap the node once the servers have agreed. Raises:
         StorageError, ConfigError."""
         self._now = now
+        self._participant.is_in_contact = now < self._heard_at + _SILENCE_S
         self._pass_on_request()
         if self._wait_seconds and self._node.configuration is None:
             self._await_existing_cluster(now)
@@ -181,6 +185,7 @@ class BootstrapDriver:
         """Give up bootstrapping, unless this server is in the list: then the bootstrap is its own."""
         if all(server.id != self._me.id for server in servers.servers):
             self._participant.hear_of(servers.cluster_id)
+            self._participant.is_in_contact, self._heard_at = True, self._now
             self._state.heard_of = self._participant.heard_of
 
     def _with_index(self, servers: Servers) -> Servers:

@@ -5,7 +5,8 @@ The caller transports them, and calls `run_once` about once a second while there
 retransmits whatever is still needed, because any message may be lost.
 
 A server that has heard of a cluster with its name makes no promise and creates no cluster, unless an
-operator forces it. It still helps to complete a bootstrap that has been decided.
+operator forces it after that cluster has fallen silent. It still helps to complete a bootstrap that has
+been decided.
 """
 
 import uuid
@@ -37,7 +38,7 @@ from coordd.messages.bootstrap import (
 from coordd.messages.command import RaiseFeatureLevel, encode
 from coordd.messages.entry import CommandHeader, encode_command
 from coordd.server.bootstrap import protocol
-from coordd.server.members.bootstrap_advice import has_heard_of, waits_for_operator
+from coordd.server.members.bootstrap_advice import has_heard_of, is_in_contact, waits_for_operator
 from coordd.server.members.initial_acl import InitialAcl
 from coordd.storage.bootstrap import BootstrapRecord
 from coordd.types import BOOTSTRAP_TERM, Configuration, Member, server_name
@@ -115,7 +116,9 @@ class BootstrapParticipant:
         """Whether an operator has asked for it. This is never stored."""
         self._forced_rounds = 0
         self.paused = False
-        """Whether this server must neither begin a bootstrap nor promise now, unless it is forced."""
+        """Whether this server must neither begin a bootstrap nor promise now."""
+        self.is_in_contact = False
+        """Whether a server of the cluster in `heard_of` seems to be running."""
         self._reported_missing = self._names[:1]
         """The servers that the proposer waits for, as far as this acceptor knows."""
         self._preparing = False
@@ -217,7 +220,7 @@ class BootstrapParticipant:
 
     def _is_active(self) -> bool:
         """Return whether this server, which has committed nothing, sends messages."""
-        if self._cluster_id() or (self.paused and not self._forced_rounds):
+        if self._cluster_id() or self.paused:
             return False
         if reason := self._existing_cluster(self._initiator):
             self.obstacles[self._me.name] = reason
@@ -227,8 +230,11 @@ class BootstrapParticipant:
 
     def _existing_cluster(self, initiator: Initiator) -> str:
         """Return why this server takes no part in a new cluster, or ""."""
-        is_blocked = self.heard_of and "force" not in (initiator, self._initiator)
-        return has_heard_of(self._me.name, self._cluster_name, self.heard_of) if is_blocked else ""
+        if not self.heard_of:
+            return ""
+        if "force" not in (initiator, self._initiator):
+            return has_heard_of(self._me.name, self._cluster_name, self.heard_of)
+        return is_in_contact(self._me.name, self._cluster_name) if self.is_in_contact else ""
 
     def _terms(self, acl: InitialAcl | None) -> Terms:
         return Terms(self._level, acl.digests if acl else ())
@@ -356,7 +362,7 @@ class BootstrapParticipant:
         if not reason and not self._cluster_id():
             if objection := self._objection(message.initiator):
                 return Refused(self._me.id, objection)
-            if self.paused and "force" not in (message.initiator, self._initiator):
+            if self.paused:
                 return None
             terms = self._terms(self._read_acl())
             reason = _acl_difference(proposer, message.acl, self._me.name, terms.acl)

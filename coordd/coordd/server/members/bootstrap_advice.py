@@ -35,6 +35,14 @@ def has_heard_of(name: str, cluster_name: str, cluster_id: str) -> str:
     )
 
 
+def is_in_contact(name: str, cluster_name: str) -> str:
+    return (
+        f"server {name} is in contact with a cluster named {cluster_name}, so its data still exists: join that cluster,"
+        " or run `coordctl operator recover` if it has lost its quorum; to abandon it, stop all its servers, and try again"
+        " a few seconds later"
+    )
+
+
 def add_peer(member: Member, *, replaces: bool) -> str:
     """Return the command that adds this server. With `replaces`, it replaces the member of the same
     name."""

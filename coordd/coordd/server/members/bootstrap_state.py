@@ -76,7 +76,7 @@ class BootstrapState:
         if self.heard_of and not request.force:
             joining = f"; {self.next_step()}" if self._roster.vouched else ""
             raise ConflictError(has_heard_of(settings.name, settings.cluster_name, self.heard_of) + joining)
-        if self._links.cluster_id or (self.refusal and not request.force):
+        if self._links.cluster_id or self.refusal:
             raise ConflictError(self.next_step())
         if len(self._waiters) >= _MAX_WAITING:
             raise BusyError("too many bootstrap requests are pending: try again")

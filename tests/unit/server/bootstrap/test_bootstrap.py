@@ -119,21 +119,48 @@ def test_member_announces_the_host_at_which_others_reach_it(
     assert join_port.call_args.kwargs["join_request"]().member.raft_address == expected
 
 
-@pytest.mark.parametrize("evidence", ["", "announcement", "refused peer"])
-def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(tmp_path: Path, evidence: str) -> None:
-    given = settings(tmp_path, join=("s1",), expect=1)
-    parts, deps = Mock(), Mock(me=ME, settings=given, is_group=False)
+OTHER_CLUSTER = Servers("c9", "test", (ServerInfo(sid("s2"), "", "", key("s2"), True, True),))
+
+
+def sole_server(
+    directory: Path, *, has_refused_peer: bool = False, is_forced: bool = False
+) -> tuple[driver.BootstrapDriver, Mock, Mock]:
+    """Return the driver of an empty server with `expect = 1`, its node, and its discovery."""
+    parts, deps = Mock(), Mock(me=ME, settings=settings(directory, join=("s1",), expect=1), is_group=False)
     parts.node.configuration = parts.node.raft.replica.vote = parts.node.raft.replica.leading = None
     parts.node.raft.replica.leader_contact, parts.node.raft.replica.election_timeout = -100.0, 0.3
-    parts.bootstrap.is_requested, parts.bootstrap.refusal = False, ""
+    parts.bootstrap.is_requested, parts.bootstrap.is_forced, parts.bootstrap.refusal = is_forced, is_forced, ""
     deps.links.cluster_id, deps.wall, discovery = "", lambda: 0.0, Mock()
-    listeners = Mock(meeting=None, has_refused_peer=evidence == "refused peer")
+    listeners = Mock(meeting=None, has_refused_peer=has_refused_peer)
     bootstrap = driver.BootstrapDriver(parts, deps, listeners, Mock(public=key("s1")), recovered(), discovery)
+    return bootstrap, parts.node, discovery
+
+
+@pytest.mark.parametrize(
+    ("evidence", "is_forced"),
+    [("", False), ("", True), ("announcement", False), ("refused peer", False), ("refused peer", True)],
+)
+def test_sole_server_bootstraps_after_its_wait_unless_a_cluster_exists(
+    tmp_path: Path, evidence: str, is_forced: bool
+) -> None:
+    bootstrap, node, discovery = sole_server(tmp_path, has_refused_peer=evidence == "refused peer", is_forced=is_forced)
     if evidence == "announcement":
-        discovery.on_cluster(Servers("c9", "test", (ServerInfo(sid("s2"), "", "", key("s2"), True, True),)))
+        discovery.on_cluster(OTHER_CLUSTER)
     for now in (10.0, 11.0, 12.0):
         bootstrap.run_once(now)
-    assert not parts.node.bootstrap.called
+    assert not node.bootstrap.called
     for now in (13.0, 14.0, 100.0):
         bootstrap.run_once(now)
-    assert parts.node.bootstrap.called is (not evidence)
+    assert node.bootstrap.called is (not evidence)
+
+
+def test_force_creates_no_cluster_beside_a_running_one(tmp_path: Path) -> None:
+    """Without `[initial_acl]` the request needs no token, even if the running cluster has access control."""
+    bootstrap, node, discovery = sole_server(tmp_path, is_forced=True)
+    for now in range(10, 30):
+        bootstrap.run_once(now)
+        discovery.on_cluster(OTHER_CLUSTER)
+    assert not node.bootstrap.called
+    for now in range(30, 40):
+        bootstrap.run_once(now)
+    assert node.bootstrap.called
