@@ -72,6 +72,7 @@ class Notices:
         if self._since is None:
             self._since, self._warn_at = now, now + _LEADERLESS_S
         if configuration is None:
+            self._warn_at = now + _LEADERLESS_S
             self._log_next_step(now - self._since)
         elif now >= self._warn_at and configuration.member(self._node.raft.replica.me):
             self._warn_at = now + _AGAIN_S

@@ -7,10 +7,11 @@ import pytest
 
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import RaiseFeatureLevel
+from coordd.raft.events import Bootstrapped
 from coordd.server.notices import Notices
 from coordd.server.peers.foreign_clusters import Sighting
-from coordd.types import ServerId
-from tests.support.server.harness import MakeNode, MakeServer, NodeHarness
+from coordd.types import Configuration, ServerId
+from tests.support.server.harness import MakeNode, MakeServer, NodeHarness, member
 
 
 class NoticesFixture:
@@ -79,6 +80,16 @@ def test_server_without_a_cluster_logs_the_next_step_once(
     fixture.knows_cluster, fixture.step = True, "join that one"
     fixture.wait(100)
     assert fixture.warnings == [*expected, (100, "join that one")]
+
+
+def test_wait_for_the_bootstrap_does_not_count_as_time_without_a_leader(make_node: MakeNode) -> None:
+    harness = make_node(3, bootstrapped=False)
+    fixture = NoticesFixture(harness)
+    fixture.wait(100)
+    members = tuple(map(member, (harness.deps.me, *harness.peers)))
+    harness.node.bootstrap(Bootstrapped(Configuration("c1", "test", members), False), harness.now)
+    fixture.wait(10)
+    assert [at for at, text in fixture.warnings if "no leader" in text] == [105]
 
 
 def test_disabled_access_control_is_logged(make_server: MakeServer) -> None:
