@@ -518,7 +518,7 @@ class Api:
             return servers
         metrics = self._operator.overview.info(now).figures
         size, is_full = int(metrics.get("state_bytes", 0)), bool(metrics["disk_full"])
-        in_use = min(size, self._node.machine.file_usage().used)  # new pages may be only in the WAL
+        in_use = int(metrics.get("state_used_bytes", 0))
         state = wire.ServerState(int(metrics["term"]), int(metrics["applied_index"]), size, is_full, in_use)
         return msgspec.structs.replace(servers, state=state)
 

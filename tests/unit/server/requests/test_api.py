@@ -6,6 +6,7 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
+from coordd.errors import DamagedError
 from coordd.messages import acl, acl_query, archive, groups, mirror, two_phase
 from coordd.messages import command as c
 from coordd.messages import query as q
@@ -980,6 +981,18 @@ def test_servers_and_info_requests_are_answered(server: RequestHarness) -> None:
     assert info.figures["extra"] == 1
     assert [peer.role for peer in info.peers] == ["leader", "voter", "voter"]
     assert isinstance(server.request(LogRequest()), LogTail)
+
+
+def test_server_with_a_damaged_state_file_still_lists_the_servers(
+    server: RequestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Servers without a leader send this request to each other."""
+
+    def file_usage(machine: object) -> None:
+        raise DamagedError("file is not a database")
+
+    monkeypatch.setattr(type(server.node.machine), "file_usage", file_usage)
+    assert len(expect(Servers, server.request(ServersRequest(state=True))).servers) == 3
 
 
 # --- token expiry and ACL reset ---
