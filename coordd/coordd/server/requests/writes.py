@@ -245,6 +245,11 @@ class Writes:
         assert isinstance(write.command, Transaction | KvPut | KvDelete)
         self.coordinator.write(write.command, write.waiter, decide, replay)
 
+    def _propose_acl_start(self, write: _Checked) -> None:
+        self._propose_plain(write)
+        with suppress(OSError):  # the restore of an older backup would make the file's index valid again
+            (self._directory / RESET_FILE).unlink()
+
     def _propose_plain(self, write: _Checked) -> None:
         self._add(write.body, write.raw, write.waiter, write.now, write.before)
         for change in changes_of(write.command):
@@ -457,6 +462,7 @@ _DEFAULT = _Special()
 _SPECIAL: dict[type, _Special] = {
     AclRemoveMethod: _Special(Writes._propose_method_removal),
     AclSetMethod: _Special(Writes._propose_method),
+    AclStart: _Special(Writes._propose_acl_start),
     FinishRestore: _Special(Writes._propose_revocation),
     FollowKeys: _Special(Writes._propose_mirror),
     ForceLockRelease: _Special(Writes._propose_revocation),

@@ -1025,6 +1025,7 @@ def test_acl_reset_needs_the_index_in_a_file_on_the_leader(guarded: RequestHarne
     file.write_text(f"{index}\n")
     assert isinstance(start(), c.Done)
     assert code(guarded.request(InfoRequest(), token="again")) == "Info"
+    assert not file.exists(), "the restore of an older backup makes its index valid again"
 
 
 # --- session ownership ---
