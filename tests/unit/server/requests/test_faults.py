@@ -146,6 +146,7 @@ def test_invalid_pattern_in_the_log_fails_only_its_query(
 ) -> None:
     """An earlier version accepted such patterns."""
     monkeypatch.setattr("coordd.server.rpc.validation.require_readable", lambda command: None)
+    monkeypatch.setattr("coordd.server.requests.logins.verification.Logins.check_method", lambda *arguments: True)
     query = PreparedQuery("web", name="team-", template=True, regexp=DEEP)
     written = expect(Written, upgraded.request(builders.write(PutPreparedQuery("t", query))))
     assert isinstance(written.result, Done)
