@@ -54,6 +54,62 @@ groups:
           description: "One cluster can hide the other's outage. Give the targets of each cluster their own `cluster` label."
           runbook_url: docs/troubleshooting.md#metrics-are-missing
 
+      # --- Cluster identity and access control ---
+
+      # An id that is less than an hour old has replaced another. The outage in between may last up to a day.
+      - alert: CoorddClusterIdChanged
+        expr: |
+          group without (instance, name) (
+            coordd_up
+            and on (job, cluster, instance) (
+              coordd_info{cluster_id!=""}
+              unless on (job, cluster, instance, cluster_id) last_over_time(coordd_info[1d] offset 1h)
+            )
+            and on (job, cluster, instance) (
+              last_over_time(coordd_info{cluster_id!=""}[1d])
+              unless on (job, cluster, instance, cluster_id) coordd_info
+            )
+          )
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster was bootstrapped again"
+          description: "Its id has changed. Unless an operator recovered it, it has none of its former data."
+          runbook_url: docs/troubleshooting.md#the-cluster-id-has-changed
+
+      # Only a leader counts: a server that waits for the bootstrap, or to be added, also reports 0.
+      - alert: CoorddAclDisabled
+        expr: |
+          min without (instance, name) (coordd_acl_enabled and on (job, cluster, instance, name) coordd_info{role="leader"}) == 0
+          and
+          max without (instance, name) (max_over_time(coordd_acl_enabled[7d])) == 1
+        for: 30s
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Access control is off: anyone may read and write"
+          description: "It was on within the last seven days."
+          runbook_url: docs/troubleshooting.md#access-control-is-off
+
+      - alert: CoorddDuplicateCluster
+        expr: max without (instance, name) (coordd_foreign_clusters) > 0
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster has this cluster's name"
+          description: "Clients may write to either. The servers' logs show the id, age and index of both."
+          runbook_url: docs/troubleshooting.md#two-clusters-have-the-same-name
+
+      - alert: CoorddAgentsRefuseCluster
+        expr: count without (instance) (coordd_agent_cluster_refused == 1)
+        for: 1m
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} of the agents refuse a new cluster without access control"
+          description: "They answer from their caches, and writes fail. `coordctl info problem` on their hosts names the cluster."
+          runbook_url: docs/troubleshooting.md#access-control-is-off
+
       # --- Servers and quorum ---
 
       # An agent that reaches no server may have an outdated list of them, so it counts only if no agent reaches one.
@@ -122,6 +178,19 @@ groups:
         annotations:
           summary: "The cluster loses its quorum if one more server fails"
           description: "`coordctl operator autopilot` shows which servers are unhealthy."
+          runbook_url: docs/troubleshooting.md#no-failure-tolerance
+
+      - alert: CoorddTooFewVoters
+        expr: |
+          max without (instance, name) (coordd_autopilot_standbys) > 0
+          and
+          max without (instance, name) (coordd_autopilot_failure_tolerance) == 0
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster tolerates no failure, although {{ $value }} of its servers are healthy standbys"
+          description: "A standby can't take over once the quorum is lost. Raise autopilot's MinQuorum."
           runbook_url: docs/troubleshooting.md#no-failure-tolerance
 
       - alert: CoorddElections

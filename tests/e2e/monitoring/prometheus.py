@@ -26,7 +26,7 @@ def _scaled(rule: str, *, keep_firing: bool, look_back: bool) -> str:
     rule = re.sub(r"(?<= )for: \w+", "for: 1s", rule)
     rule = re.sub(r"keep_firing_for: \w+", f"keep_firing_for: {'1h' if keep_firing else '0s'}", rule)
     rule = rule.replace("< 1073741824", "< 1").replace("oldest_seconds > 30", "oldest_seconds > 3")
-    return rule if look_back else re.sub(r"(\[|offset )\d+[mh]", r"\g<1>1s", rule).replace("< 3600", "< 1")
+    return rule if look_back else re.sub(r"(\[|offset )\d+[mhd]", r"\g<1>1s", rule).replace("< 3600", "< 1")
 
 
 class Prometheus:

@@ -25,6 +25,8 @@ _SERVER: dict[str, Value] = {
     "coordd_up": 1,
     "coordd_voter": 1,
     "coordd_has_leader": 1,
+    "coordd_acl_enabled": 1,
+    "coordd_foreign_clusters": 0,
     "coordd_uptime_seconds": 9000,
     "coordd_commit_index": 500,
     "coordd_applied_index": 500,
@@ -48,7 +50,9 @@ _SERVER: dict[str, Value] = {
     "coordd_copy_behind_seconds": 1,
 }
 _LEADER, _FOLLOWER = "coordd_info cluster_id=1 role=leader", "coordd_info cluster_id=1 role=follower"
-_AUTOPILOT = on("a", {"coordd_autopilot_healthy": 1, "coordd_autopilot_failure_tolerance": 1})
+_AUTOPILOT = on(
+    "a", {"coordd_autopilot_healthy": 1, "coordd_autopilot_failure_tolerance": 1, "coordd_autopilot_standbys": 0}
+)
 SERVERS = on("abc", _SERVER) | on("a", {_LEADER: 1}) | on("bc", {_FOLLOWER: 1}) | _AUTOPILOT
 HEALTHY = SERVERS | {
     "up job=coordd-servers": 1,
@@ -58,6 +62,7 @@ HEALTHY = SERVERS | {
     "coordd_agent_servers_connected": 1,
     "coordd_agent_views_oldest_seconds": 0,
     "coordd_agent_cache_expired": 0,
+    "coordd_agent_cluster_refused": 0,
     "coordd_agent_certificate_expires_seconds": 31 * 86400,
     "coordd_service_instances service=web status=passing": 2,
     "coordd_service_instances service=web status=warning": 0,
@@ -82,6 +87,7 @@ def _once(value: float, otherwise: float = 0, minute: int = 1) -> tuple[float, .
     return tuple(value if each == minute else otherwise for each in range(60))
 
 
+_NO_CLUSTER = on("abc", {_LEADER: None, _FOLLOWER: None})
 _DEGRADED = dict.fromkeys(_AUTOPILOT, 0)
 _MIRROR_FAILS = on("a", {"coordd_copies_failing": 1, "coordd_copy_behind_seconds": 90})
 _FULL = {"coordd_disk_full": 1, "coordd_disk_free_bytes": 1000}
@@ -90,7 +96,9 @@ _NOT_PASSING = {"coordd_service_instances service=web status=passing": 0}
 CASES = {
     "healthy": Case({}),
     "higher-index": Case(on("abc", {"coordd_commit_index": 10**6, "coordd_applied_index": 10**6})),
-    "single-server": Case(removed("bc") | on("a", {"coordd_autopilot_failure_tolerance": 0})),
+    "single-server": Case(
+        removed("bc") | on("a", {"coordd_autopilot_failure_tolerance": 0, "coordd_autopilot_standbys": 0})
+    ),
     "rolling-restart": Case(
         on("b", {"coordd_up": _once(0, 1), "coordd_uptime_seconds": 60})
         | on("c", {"coordd_up": _once(0, 1, minute=3), "coordd_uptime_seconds": 60})
@@ -104,6 +112,20 @@ CASES = {
     "service-scrapes-fail": Case({"up job=coordd-services": 0}, ("CoorddScrapeFails instance",)),
     "two-cluster-ids": Case(on("d", {"coordd_up": 1, "coordd_info cluster_id=2": 1}), ("CoorddClustersMixed",)),
     "server-without-cluster-id": Case(on("d", {"coordd_up": 1, "coordd_info role=follower": 1})),
+    "bootstrapped-again": Case(
+        _NO_CLUSTER | on("d", {"coordd_up": 1, "coordd_info cluster_id=2 role=leader": 1}), ("CoorddClusterIdChanged",)
+    ),
+    "waiting-for-bootstrap": Case(
+        _NO_CLUSTER | on("abc", {"coordd_info role=follower": 1, "coordd_acl_enabled": 0}), ("CoorddNoLeader",)
+    ),
+    "acl-disabled": Case(on("abc", {"coordd_acl_enabled": 0}), ("CoorddAclDisabled",)),
+    "empty-server-without-acl": Case(on("d", {"coordd_up": 1, "coordd_acl_enabled": 0})),
+    "duplicate-cluster": Case(on("bc", {"coordd_foreign_clusters": 1}), ("CoorddDuplicateCluster",)),
+    "agents-refuse-cluster": Case({"coordd_agent_cluster_refused": 1}, ("CoorddAgentsRefuseCluster",)),
+    "spare-standby": Case(on("a", {"coordd_autopilot_standbys": 1, "coordd_autopilot_failure_tolerance": 1})),
+    "one-voter-and-standbys": Case(
+        on("a", {"coordd_autopilot_standbys": 2, "coordd_autopilot_failure_tolerance": 0}), ("CoorddTooFewVoters",)
+    ),
     "one-of-three-down": Case(down("c") | _DEGRADED, ("CoorddServerDown name=c", "CoorddNoFailureTolerance")),
     "standby-down": Case(
         on("d", {"coordd_up": 0, "coordd_voter": 0}) | on("a", {"coordd_autopilot_healthy": 0}),

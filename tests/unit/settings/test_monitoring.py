@@ -24,7 +24,10 @@ INCIDENT = range(5, 20)
 RESTART = 17
 """The minute in which all scrapes of the servers and agents return nothing."""
 END = 85
-AN_HOUR = {"targets-disappear", "state-lost", "state-lost-before-first-scrape", "digests-differ"}
+AN_HOUR = {
+    *("targets-disappear", "state-lost", "state-lost-before-first-scrape", "digests-differ"),
+    *("bootstrapped-again", "two-cluster-ids"),
+}
 """The cases whose alerts last for an hour. The others resolve by minute 40."""
 ALWAYS = ("up", "coordd_up", "coordd_info", "coordd_agent_servers_connected")
 """promtool's time grows with the series, so a case has only these metrics and those that it overrides."""
@@ -73,10 +76,12 @@ def firing(minute: int, alerts: list[dict[str, str]], matchers: Mapping[str, str
     }
 
 
-def promtool_test(directory: Path, series: list[dict[str, str]], checks: list[dict[str, Any]]) -> None:
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+def promtool_test(
+    directory: Path, series: list[dict[str, str]], checks: list[dict[str, Any]], interval: str = "1m"
+) -> None:
+    test = {"interval": interval, "input_series": series, "promql_expr_test": checks}
     file = directory / "test.yml"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]}))
     done = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -135,6 +140,38 @@ def test_prometheus_without_targets_raises_an_alert(tmp_path: Path) -> None:
 def test_new_target_label_is_not_missing_data(tmp_path: Path) -> None:
     before = {"series": 'coordd_up{instance="h1",name="a",job="coordd-servers"}', "values": "1 1 stale"}
     promtool_test(tmp_path, [before, *scraped({}, {"instance": "h1", "cluster": "new"})], [firing(10, [])])
+
+
+def leader_series(cluster: str, values: Mapping[str, str]) -> list[dict[str, str]]:
+    """Return the input series of a cluster's only server. `values` is in promtool's notation."""
+    target = {"job": "coordd-servers", "instance": "h1", "cluster": cluster, "name": "a"}
+    return [
+        {"series": selector(name, labels | target), "values": text}
+        for (name, labels), text in zip(map(parse, values), values.values(), strict=True)
+    ]
+
+
+@pytest.mark.needs("promtool")
+def test_disabled_acl_fires_for_a_week_and_only_if_it_was_enabled(tmp_path: Path) -> None:
+    """There is a sample every six hours."""
+    always = {"coordd_up": "1x32", "coordd_info role=leader": "1x32"}
+    series = leader_series("opened", always | {"coordd_acl_enabled": "1 1 0x30"})
+    series += leader_series("always-open", always | {"coordd_acl_enabled": "0x32"})
+    alert = [{"alertname": "CoorddAclDisabled", "cluster": "opened"}]
+    day = 24 * 60
+    promtool_test(tmp_path, series, [firing(day, alert), firing(7 * day, alert), firing(8 * day, [])], "6h")
+
+
+@pytest.mark.needs("promtool")
+def test_new_cluster_id_after_a_long_outage_fires_for_an_hour(tmp_path: Path) -> None:
+    """There is a sample every ten minutes. The servers are down from minute 30 to minute 300."""
+    up = {"coordd_up": "1x2 0x26 1x9"}
+    series = leader_series("new", up | {"coordd_info cluster_id=1": "1x2", "coordd_info cluster_id=2": "_x30 1x9"})
+    series += leader_series("same", up | {"coordd_info cluster_id=3": "1x2 _x27 1x9"})
+    name = {"alertname": "CoorddClusterIdChanged"}
+    alert = [name | {"cluster": "new"}]
+    checks = [firing(290, [], name), firing(300, alert, name), firing(350, alert, name), firing(380, [], name)]
+    promtool_test(tmp_path, series, checks, "10m")
 
 
 def test_each_rule_has_a_case_with_the_labels_that_its_annotations_use() -> None:
