@@ -19,6 +19,9 @@ x-server: &server
     COORDD_EXPECT: 3
     COORDD_JOIN: s1,s2,s3
     COORDD_SECRET_FILE: /secret/cluster
+    # Everything is allowed, unless you create the files as in docs/containers.md, and uncomment these and the agent's line:
+    #COORDD_INITIAL_ACL_MANAGEMENT_TOKEN_FILE: /secret/management
+    #COORDD_INITIAL_ACL_TOKENS: name=agent token_file=/secret/agent rules_file=/secret/agent.hcl
 
 services:
   secret:
@@ -36,6 +39,7 @@ services:
     environment:
       COORDD_AGENT_JOIN: s1,s2,s3
       COORDD_AGENT_SECRET_FILE: /secret/cluster
+      #COORDD_AGENT_TOKEN_FILE: /secret/agent
     volumes: ['agent:/data', 'secret:/secret:ro']
     ports: ['127.0.0.1:${HTTP_PORT:-8500}:8500', '127.0.0.1:${DNS_PORT:-8600}:8600/udp', '127.0.0.1:${DNS_PORT:-8600}:8600']
 

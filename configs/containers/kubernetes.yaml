@@ -6,6 +6,7 @@
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
 # Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.
+# Everything is allowed, unless you first add the tokens and variables of its section "Access control without Helm".
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: coordd}
@@ -23,6 +24,7 @@ data:
     join = ["coordd-0.coordd", "coordd-1.coordd", "coordd-2.coordd"]
     secret_file = "/secret/cluster"
     data_dir = "/data"
+  agent.json: '{"node_prefix": {"": "write"}, "service_prefix": {"": "write"}}'
 ---
 # The service for pods: the agent of their own node.
 apiVersion: v1
@@ -161,9 +163,18 @@ spec:
             - {name: data, mountPath: /data}
             - {name: settings, mountPath: /etc/coordd, readOnly: true}
             - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tokens, mountPath: /tokens, readOnly: true}
       volumes:
         - {name: settings, configMap: {name: coordd}}
         - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
+        # The initial tokens of a new cluster: docs/kubernetes.md
+        - name: tokens
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: coordd-management, items: [{key: token, path: management}], optional: true}
+              - secret: {name: coordd-agent, items: [{key: token, path: agent}], optional: true}
+              - configMap: {name: coordd, items: [{key: agent.json, path: agent.json}]}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

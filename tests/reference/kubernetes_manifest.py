@@ -17,6 +17,7 @@ _HEADER = """\
 #     kubectl apply -f configs/containers/kubernetes.yaml
 #
 # Set `image`, in three places, to the image that you have built and pushed. docs/kubernetes.md has the rest.
+# Everything is allowed, unless you first add the tokens and variables of its section "Access control without Helm".
 """
 
 

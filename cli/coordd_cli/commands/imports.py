@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coordd import limits
-from coordd.access.token_file import secret_in
+from coordd.access.token_file import read_secret, secret_in
 from coordd.errors import DeniedError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
@@ -66,11 +66,12 @@ def consul(
     /etc/consul.d.
 
     The command writes the server and agent configuration, and reports how each setting was converted. If Consul
-    runs as a server here, the new server bootstraps a cluster; with --server ADDRESS@KEY it joins that server's
-    cluster, and the agent connects to that server. Existing files are not changed.
+    runs as a server here, the new server is the first of a new cluster; with --server ADDRESS@KEY it joins that
+    server's cluster, and the agent connects to that server. Existing files are not changed.
 
     --from imports keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the
-    running cluster. Entries with the same name or id are overwritten.
+    running cluster. Entries with the same name or id are overwritten. On the first server's host, it bootstraps the
+    cluster if needed.
     """
     if not places and not source:
         raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")
@@ -116,11 +117,11 @@ def _import_state(
     call: Call, old: "OldState", secret: str, out: Path, dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.consul.dropped_fields import dropped_fields
-    from coordd_cli.consul.transfer import target, transfer
+    from coordd_cli.consul.transfer import first_server, target, transfer
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
-    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
+    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run, first=first_server(out)):
         row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
         row[item.state] += 1
         if item.state == "refused":
@@ -163,7 +164,7 @@ def _import_files(
             " with --server ADDRESS@KEY"
         )
     public_key = _own_key(out / KEY_FILE, dry_run) if is_server else ""
-    converted = _convert(call, config, address, public_key)
+    converted = _convert(call, config, address, public_key, out)
     if not dry_run:
         make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, config.definitions)
@@ -196,15 +197,17 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
     return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
-def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
+def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str, out: Path) -> "Converted":
     from coordd_cli.consul.addresses import find_address, interfaces
-    from coordd_cli.consul.conversion import Host, convert
+    from coordd_cli.consul.conversion import MANAGEMENT_TOKEN_FILE, Host, convert
 
     known = list(interfaces())
     servers = tuple((server.address, server.public_key) for server in call.resolved.servers)
     host = Host(
         socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
     )
+    if exists(file := out / MANAGEMENT_TOKEN_FILE):  # a repeated import keeps it
+        host = host._replace(management_token=lambda: read_secret(file, str(file)))
     try:
         return convert(config.settings, host)
     except ValueError as error:

@@ -3,6 +3,7 @@
 each other, such as addresses and tokens."""
 
 import re
+import uuid
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ _WILDCARDS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # they are read, and nothi
 _EMPTY = (None, "")
 _AUTHORITIES = "client-ca.pem"
 """File for the certificates from Consul's `ca_path` directory."""
+MANAGEMENT_TOKEN_FILE = "management.token"  # noqa: S105  # a file name
 
 
 class Remark(NamedTuple):
@@ -47,6 +49,8 @@ class Host(NamedTuple):
     """Address and public key of each server that exists already."""
     read_directory: Callable[[str], str] = lambda folder: ""
     """Returns the concatenated contents of all files in a directory, or "" if there are none."""
+    management_token: Callable[[], str] = lambda: str(uuid.uuid4())
+    """Returns the secret for the first management token of a new cluster."""
 
 
 class Converted(NamedTuple):
@@ -105,7 +109,7 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     secrets, service_token = _tokens(source, files["agent"])
     _complete_agent(source, host, files["agent"], secrets, remarks)
     if has_server:
-        _complete_server(host, files)
+        _complete_server(source, host, files, secrets)
     else:
         remarks = [_without_server(remark) if remark.here.startswith("server.toml") else remark for remark in remarks]
     for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
@@ -310,7 +314,7 @@ def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:
     return secrets, services if services != own else ""
 
 
-def _complete_server(host: Host, files: Mapping[str, dict[str, Any]]) -> None:
+def _complete_server(given: _Given, host: Host, files: Mapping[str, dict[str, Any]], secrets: dict[str, str]) -> None:
     agent, server = files["agent"], files["server"]
     address = agent["address"]
     server |= {
@@ -326,7 +330,11 @@ def _complete_server(host: Host, files: Mapping[str, dict[str, Any]]) -> None:
         server["join"] = {"address": first, "public_key": key}
         return
     own = {name: server[name] for name in ("name", "raft_address", "client_address")}
-    server |= {"bootstrap": True, "servers": [{**own, "public_key": host.public_key}]}
+    server |= {"auto_bootstrap": False, "servers": [{**own, "public_key": host.public_key}]}
+    if _is_on(given, "acl.enabled") or (given.get("acl.enabled") is None and given.text("acl_datacenter")):
+        # It denies until --from imports the default policy, which these files may not all show.
+        server["initial_acl"] = {"management_token_file": MANAGEMENT_TOKEN_FILE}
+        secrets[MANAGEMENT_TOKEN_FILE] = host.management_token()
 
 
 def joined(address: str, port: int) -> str:

@@ -102,6 +102,7 @@ def next_steps(
         yield Step("here", change if agent.get("servers") else import_with("ADDRESS@PUBLIC KEY"))
         return
     yield Step("here", "systemctl enable --now coordd")
+    reached = f"{server['client_address']}@{public_key}"
     if "join" in server:
         own = server["name"], server["raft_address"], server["client_address"], public_key
         add = shell_command("coordctl operator raft add-peer {} --raft {} --client {} --public-key {}", *own)
@@ -109,7 +110,8 @@ def next_steps(
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
         yield Step("here", shell_command("coordctl import consul --from {}", source))
+        bootstrap = shell_command("coordctl --server {} operator raft bootstrap", reached)
+        yield Step("or, to start without Consul's state", bootstrap)
     yield Step("here", change)
     if "join" not in server:
-        reached = f"{server['client_address']}@{public_key}"
         yield Step("on the other hosts", import_with(reached))

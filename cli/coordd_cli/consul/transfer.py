@@ -3,12 +3,14 @@
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from coordd.access.policy_text import read_policies
 from coordd.access.sealing import first_token, unseal_key
+from coordd.access.token_file import read_secret
 from coordd.errors import (
     BusyError,
     ConfigError,
@@ -21,6 +23,7 @@ from coordd.errors import (
 )
 from coordd.messages.acl import AclConfigure
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
+from coordd.messages.client import BootstrapRequest, Ok, Servers, ServersRequest
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries
 from coordd.messages.query import (
@@ -64,11 +67,35 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     return replace(resolved, settings=replace(resolved.settings, servers=(server,)))
 
 
-def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
+class FirstServer(NamedTuple):
+    """This host's server, if it is the only initial server of its cluster."""
+
+    public_key: str
+    token: str
+    """The secret of the initial management token, or "" if there is none that this user can read."""
+
+
+def first_server(directory: Path) -> FirstServer | None:
+    """Return the server of `directory`/server.toml, if only an operator may bootstrap its cluster."""
+    values, token = {}, ""
+    with suppress(ConfigError):  # an import into another cluster needs neither file
+        values = read_toml(directory / "server.toml")
+        if name := values.get("initial_acl", {}).get("management_token_file"):
+            token = read_secret(directory / name, name)
+    if values.get("auto_bootstrap") is not False or len(values.get("servers", ())) != 1:
+        return None
+    return FirstServer(values["servers"][0].get("public_key", ""), token)
+
+
+def transfer(
+    old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, first: FirstServer | None = None
+) -> Iterator[Change]:
     """Write the state, and yield the outcome for each object. `secret` is Consul's token. Raises:
     CoorddError."""
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:
+        if first is not None and first.public_key in (server.public_key for server in resolved.servers):
+            resolved = _prepare(first, resolved, dry_run)
         link, own = _open(old, resolved, manager, dry_run)
     except (TransportError, TimedOutError, NoLeaderError):
         if not dry_run:
@@ -82,6 +109,26 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -
             yield from planned if dry_run else _write(link, planned)
     finally:
         link.close()
+
+
+def _prepare(first: FirstServer, resolved: Resolved, dry_run: bool) -> Resolved:
+    """Bootstrap the cluster unless it exists, and return the settings to continue with. A new
+    cluster knows only its initial token."""
+    with closing(Link(_with_token(resolved, ""))) as link:
+        is_new = not link.request(ServersRequest(), Servers).cluster_id
+        if is_new and dry_run:
+            raise NoLeaderError("the cluster is not bootstrapped")
+        if is_new:
+            link.request(BootstrapRequest(), Ok)
+    if not first.token:
+        return resolved
+    with_initial = _with_token(resolved, first.token)
+    with closing(Link(with_initial)) as link:
+        try:
+            _retry_until_ready(lambda: link.read(OwnToken(), Tokens))
+        except DeniedError:  # the operator has revoked it
+            return resolved
+    return with_initial
 
 
 def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: bool) -> tuple[Link, str]:

@@ -47,8 +47,8 @@ agents:
   tolerations: [{operator: Exists, effect: NoSchedule}]
 
 acl:
-  # Enable access control, with the management token in the Secret RELEASE-management. Setting this to false again, or
-  # rolling back, leaves access control on.
+  # Enable access control, with the management token in the Secret RELEASE-management. A new cluster has it from its
+  # first request. Setting this to false again, or rolling back, leaves access control on in the existing cluster.
   enabled: false
   # For requests that no rule matches. In a cluster that is in use, start with `allow`.
   defaultPolicy: deny

@@ -1,31 +1,118 @@
-"""The Helm chart's job that enables access control, against a real server."""
+"""The Helm chart's access control on real servers: their rendered settings, and the job."""
 
+import re
 import runpy
+import shutil
+import textwrap
+import tomllib
 import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 
+from coordd.client import Client
 from coordd.errors import DeniedError
+from coordd.messages.query import ListTokens
+from coordd.processes.children import clean_environment, write_toml
 from coordd.testing import Cluster
+from coordd.testing.programs import LocalProgram
+from coordd.transport.security import ClusterSecret
 from tests.support.agents import coordctl, run_coordctl
-from tests.support.helm import CHART
+from tests.support.helm import CHART, render
+from tests.support.launchers import python_launcher
+from tests.support.ports import own_ports
+from tests.support.released import is_in_history, unpack
+from tests.support.waiting import TIMEOUT_S
+
+set_up = runpy.run_path(str(CHART / "files" / "setup_acl.py"))["set_up"]
+NAMES = ("management", "agent", "metrics")
+LAST_RELEASE_WITHOUT_INITIAL_ACL = "a5af06c4"
 
 
-def test_job_is_idempotent_and_needs_the_management_token() -> None:
-    set_up = runpy.run_path(str(CHART / "files" / "setup_acl.py"))["set_up"]
-    tokens = {name: str(uuid.uuid4()) for name in ("management", "agent")}
+class Server(LocalProgram):
+    command, role = "coordd", "server"
+
+
+def add_tokens(directory: Path, *names: str) -> None:
+    """Write the files that the chart's projected volume has for these tokens."""
+    for name in names:
+        (directory / name).touch(0o600)
+        (directory / name).write_text(str(uuid.uuid4()))
+        if name != "management":
+            shutil.copy(CHART / "files" / f"{name}.json", directory)
+
+
+@contextmanager
+def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
+    """Start empty servers with the chart's file and variables, but local paths and ports. Yield `COORD_SERVERS`."""
+    text = "".join(render("acl.enabled=true", "prometheus.enabled=true", f"servers.replicas={replicas}"))
+    values = tomllib.loads(textwrap.dedent(re.findall(r"server.toml: \|\n((?:    .*\n)+)", text)[0]))
+    variables = dict(re.findall(r'name: (COORDD_(?!AGENT)\w+), value: "(.*)"', text.replace("/tokens", str(directory))))
+    secret, ports = ClusterSecret.generate(), own_ports(3 * replicas)
+    raft, client, join = ([f"127.0.0.1:{port}" for port in ports[offset::3]] for offset in range(3))
+    del values["secret_file"]
+    values |= {"secret": secret, "join": [f"coordd-{number}={address}" for number, address in enumerate(join)]}
+    values |= {"data_dir": "data", "storage": {"reserve_mib": 0}, "bootstrap_wait_ms": 0}
+    launcher = python_launcher(clean_environment(directory, **variables), source=source)
+    with ExitStack() as stack:
+        for number in range(replicas):
+            server = Server(directory / str(uuid.uuid4()), f"coordd-{number}", launcher=launcher)
+            own = {"raft_address": raft[number], "client_address": client[number], "join_listen_address": join[number]}
+            write_toml(server.config, values | own | {"name": server.name})
+            server.start()
+            stack.callback(server.kill)
+        yield ",".join(f"{address}@{ClusterSecret(secret).pair.public}" for address in join)
+
+
+def connect(servers: str, token_file: Path | None = None) -> Client:
+    return Client(servers.split(","), token=token_file.read_text() if token_file else "", timeout=TIMEOUT_S)
+
+
+def test_job_is_idempotent_and_needs_the_management_token(tmp_path: Path) -> None:
+    add_tokens(tmp_path, "management", "agent")
     with Cluster() as cluster:
         servers = cluster.environment["COORD_SERVERS"]
-        set_up(servers, tokens, "allow")
+        set_up(servers, tmp_path, "allow")
         run_coordctl(cluster, "kv", "put", "a", "1")
 
-        tokens["metrics"] = str(uuid.uuid4())
-        set_up(servers, tokens, "deny")
+        add_tokens(tmp_path, "metrics")
+        set_up(servers, tmp_path, "deny")
+        listed = run_coordctl(cluster, "--token-file", tmp_path / "management", "acl", "token", "list")
+        assert [sum(f"helm-{name}" in line for line in listed.splitlines()) for name in NAMES] == [1, 1, 1]
+
+        add_tokens(tmp_path, "management")
         with pytest.raises(DeniedError):
-            set_up(servers, tokens | {"management": str(uuid.uuid4())}, "allow")
+            set_up(servers, tmp_path, "allow")
         assert "denied" in coordctl(cluster, "kv", "put", "a", "2").stderr
 
-        cluster.directory.joinpath("management").touch(0o600)
-        cluster.directory.joinpath("management").write_text(tokens["management"])
-        listed = run_coordctl(cluster, "--token-file", cluster.directory / "management", "acl", "token", "list")
-        assert [sum(f"helm-{name}" in line for line in listed.splitlines()) for name in tokens] == [1, 1, 1]
+
+@pytest.mark.needs("helm")
+def test_new_cluster_is_closed_without_the_job_which_then_adds_no_token(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES)
+    with rendered_servers(tmp_path, 3) as servers, connect(servers, tmp_path / "management") as manager:
+        with connect(servers) as anonymous, pytest.raises(DeniedError):
+            anonymous.kv_put("a", "1")
+        before = manager.read(ListTokens()).value.tokens
+        assert {"helm-agent", "helm-metrics"} <= {token.description for token in before}
+        with connect(servers, tmp_path / "agent") as agent:
+            with pytest.raises(DeniedError):
+                agent.kv_put("a", "1")
+            (tmp_path / "agent.json").write_text('{"key_prefix": {"": "write"}}')
+            set_up(servers, tmp_path, "deny")
+            agent.kv_put("a", "the job has updated the initial token's policy")
+        assert manager.read(ListTokens()).value.tokens == before
+
+
+@pytest.mark.needs("helm")
+@pytest.mark.skipif(not is_in_history(LAST_RELEASE_WITHOUT_INITIAL_ACL), reason="needs the project's history")
+def test_older_image_ignores_the_initial_tokens_and_is_closed_by_the_job(tmp_path: Path) -> None:
+    add_tokens(tmp_path, *NAMES)
+    (tmp_path / "source").mkdir()
+    source = unpack(tmp_path / "source", LAST_RELEASE_WITHOUT_INITIAL_ACL)
+    with rendered_servers(tmp_path, 1, source) as servers, connect(servers) as anonymous:
+        anonymous.kv_put("a", "1")
+        set_up(servers, tmp_path, "deny")
+        with pytest.raises(DeniedError):
+            anonymous.kv_put("a", "2")

@@ -3,11 +3,12 @@
 import re
 from pathlib import Path
 
+from tests.e2e.systemd import anonymous
 from tests.e2e.systemd.hosts import Container
-from tests.support.waiting import wait_for
 
 DOCS = Path(__file__).parents[3] / "docs"
 NUMBERS = {"alpha": 1, "beta": 2, "gamma": 3, "h1": 21}
+SERVERS = ("alpha", "beta", "gamma")
 
 
 def blocks() -> list[tuple[list[str], str]]:
@@ -23,35 +24,33 @@ def first_block(page: str, heading: str) -> str:
 
 
 def set_up_cluster(hosts: dict[str, Container]) -> None:
-    """Run all blocks after the first, which installs the programs."""
-    (everywhere, _), *rest = blocks()
+    """Run all blocks after the first, which installs the programs. Fail if a request without a token ever succeeds."""
+    (everywhere, _), ([first], generate), *rest = blocks()
     assert everywhere == list(NUMBERS)
-    replaced: dict[str, str] = {}
-    for names, lines in rest:
-        for placeholder, value in replaced.items():
-            lines = lines.replace(placeholder, value)
-        for name in names:
-            if "list-peers" in lines:
-                wait_for_leader(hosts[name], lines)
-            if "acl bootstrap" in lines:
-                wait_for_feature_level(hosts[name])
-            printed = hosts[name].shell(lines)
-            if "keygen cluster" in lines:
-                replaced["SECRET OF THE CLUSTER"] = secret_in(printed)
-                replaced["PUBLIC KEY OF THE SECRET"] = public_key_in(printed)
+    printed = hosts[first].shell(generate)
+    replaced = {
+        "SECRET OF THE CLUSTER": secret_in(printed),
+        "PUBLIC KEY OF THE SECRET": public_key_in(printed),
+        "MANAGEMENT TOKEN": printed.split()[-1],
+    }
+    addresses = [f"{hosts[name].address}:8312" for name in SERVERS]
+    with anonymous.polling(hosts["h1"], public_key_in(printed), addresses) as attempts:
+        for names, lines in rest:
+            for placeholder, value in replaced.items():
+                lines = lines.replace(placeholder, value)
+            for name in names:
+                printed = hosts[name].shell(lines)
+            if "enable --now coordd\n" in lines:
+                attempts.wait_for_refusals()  # a person takes longer than this to begin the next step
             if "acl join-token" in lines:
                 replaced["SECRET OF THE JOIN TOKEN"] = secret_in(printed)
-
-
-def wait_for_leader(host: Container, lines: str) -> None:
-    """Repeat the guide's `list-peers`, which fails until a leader is elected."""
-    wait_for(lambda: " leader " in host.shell(lines.replace("list-peers", "list-peers || true")), "a leader")
-
-
-def wait_for_feature_level(host: Container) -> None:
-    """Wait until the new cluster has left feature level 1, which is faster than a person types."""
-    risen = re.compile(r"^feature_level +(?!1$)\d+$", re.MULTILINE)
-    wait_for(lambda: risen.search(host.shell("coordctl info || true")), "the feature level to rise")
+    assert anonymous.KEY not in hosts[first].shell("coordctl kv list"), "a write that timed out has taken effect"
+    for name in SERVERS:
+        hosts[name].shell("rm /etc/coordd/management.token")  # the guide allows it, so later tests run without it
+        if name != first:  # as docs/upgrade.md requires
+            token = replaced["MANAGEMENT TOKEN"]
+            hosts[name].shell(f"export COORD_SERVERS='{addresses[0]}@{replaced['PUBLIC KEY OF THE SECRET']}'")
+            hosts[name].shell(f"(umask 077; echo {token} > ~/root.token); export COORD_TOKEN_FILE=~/root.token")
 
 
 def secret_in(printed: str) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd.guide import NUMBERS, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import NUMBERS, SERVERS, first_block, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
@@ -108,6 +108,21 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
             assert re.match(r"leading \d|begin \d|\d+ .*orders/1", output), output
         else:
             app(run)
+
+
+def test_restart_waits_while_another_server_is_down(installed: dict[str, Container]) -> None:
+    alpha, gamma = installed["alpha"], installed["gamma"]
+    restart = first_block("upgrade.md", "Restart a server").strip()
+    pid = "systemctl show -P MainPID coordd"
+    before = alpha.shell(pid)
+    gamma.shell("coordctl operator raft can-stop --wait 5m && systemctl stop coordd")
+    alpha.shell(f"{restart.replace('5m', '1s')} || true")
+    assert alpha.shell(pid) == before
+    gamma.shell("systemctl start coordd")
+    for name in SERVERS:
+        before = installed[name].shell(pid)
+        installed[name].shell(f"coordctl validate\n{restart}")
+        assert installed[name].shell(pid) != before
 
 
 def test_stop_hands_leadership_over(installed: dict[str, Container]) -> None:

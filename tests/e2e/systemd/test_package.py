@@ -131,9 +131,9 @@ def test_running_server_starts_children_of_its_own_version(site: Hosts) -> None:
 
 
 def test_restart_runs_the_new_version(site: Hosts) -> None:
-    restart = first_block("upgrade.md", "Upgrade").splitlines()[1]
+    _, server, agent = first_block("upgrade.md", "Upgrade").splitlines()
     for name, host in site.items():
-        host.shell(restart.replace("restart coordd", f"restart {UNITS[name]}"))
+        host.shell(server if UNITS[name] == "coordd" else agent)
         assert set(running(host)) == {NEW}
         wait_for_value(site["alpha"])
 

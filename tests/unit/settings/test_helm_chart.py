@@ -3,11 +3,13 @@
 import re
 import textwrap
 import tomllib
+from pathlib import Path
 
 import pytest
 
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
+from coordd.settings.environment import SERVER, load_settings
 from tests.support.helm import render
 from tests.unit.settings.examples import CONFIGS
 
@@ -60,6 +62,29 @@ def test_options_reach_the_pods() -> None:
     assert '{name: COORDD_AGENT_LOG_FORMAT, value: "json"}' in text
     (hosts,) = re.findall(r'COORDD_AGENT_HTTP_HOSTS, value: "(.*)"', text)
     assert hosts.endswith(".svc.cluster.local,consul.example")
+
+
+@pytest.mark.parametrize("values", [EVERYTHING[:1], (*EVERYTHING, "acl.defaultPolicy=allow")])
+def test_initial_acl_names_only_mounted_files(values: tuple[str, ...]) -> None:
+    documents = render(*values)
+    (servers,), (config_map,) = of_kind("StatefulSet", documents), of_kind("ConfigMap", documents)
+    variables = dict(re.findall(r'name: (COORDD_\w+), value: "(.*)"', servers))
+    acl = load_settings(ServerSettings, CONFIGS / "server.toml", SERVER, variables).initial_acl
+    assert acl is not None
+    assert acl.default_policy == ("allow" if "acl.defaultPolicy=allow" in values else "deny")
+    files = {
+        acl.management_token_file,
+        *(file for token in acl.tokens for file in (token.token_file, token.rules_file)),
+    }
+    assert files == {Path("/tokens", name) for name in re.findall(r"path: ([\w.]+)\}\]", servers)}
+    assert all(f"\n  {token.rules_file.name}: " in config_map for token in acl.tokens)
+    assert "optional: true" not in servers
+
+
+def test_servers_need_no_token_without_acl() -> None:
+    (servers,) = of_kind("StatefulSet", render("prometheus.enabled=true"))
+    assert "INITIAL_ACL" not in servers
+    assert "optional: false" not in servers
 
 
 def test_prometheus_objects_have_all_alerts_and_their_jobs() -> None:

@@ -28,7 +28,7 @@ def test_example_loads() -> None:
 
 @pytest.mark.parametrize("table", tables(ServerSettings))
 def test_unknown_keys_are_refused_in_every_table(table: str) -> None:
-    check_strict(example() | {"initial_acl": {"management_token_file": "token"}}, ServerSettings, table)
+    check_strict(example(), ServerSettings, table)
 
 
 def test_initial_acl_can_be_set_by_variables() -> None:

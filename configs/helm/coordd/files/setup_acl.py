@@ -1,7 +1,8 @@
 """Enable access control: setup_acl.py HOST,HOST,… DIRECTORY allow|deny
 
-The directory has the cluster's secret and the tokens. Every step is idempotent, so the job can run after each upgrade,
-and after it was interrupted. The image may be of any version since 0.2.0.
+The directory has the cluster's secret, the tokens, and their rules as NAME.json. Every step is idempotent, so the job can
+run after each upgrade, after it was interrupted, and on a cluster that was bootstrapped with these tokens. The image may
+be of any version since 0.2.0.
 """
 
 import contextlib
@@ -18,52 +19,39 @@ from coordd.errors import ConflictError, CoorddError, DeniedError
 from coordd.messages.acl import AclConfigure
 from coordd.messages.command import AclPutPolicy, AclPutToken
 
-POLICIES = {
-    "agent": {"node_prefix": {"": "write"}, "service_prefix": {"": "write"}},
-    "metrics": {
-        "agent_prefix": {"": "read"},
-        "node_prefix": {"": "read"},
-        "service_prefix": {"": "read"},
-        "operator": "read",
-    },
-}
-"""The rules for each token file."""
 DEADLINE_S, RETRY_S = 240, 1
 
 
-def configure(client: Client, tokens: dict[str, str], default: str) -> None:
-    for name in POLICIES.keys() & tokens.keys():
-        policy = f"helm-{name}"
-        client.ask(request_types.write(AclPutPolicy(policy, json.dumps(POLICIES[name]))))
+def configure(client: Client, directory: Path, default: str) -> None:
+    for rules in sorted(directory.glob("*.json")):
+        policy, secret = f"helm-{rules.stem}", rules.with_suffix("").read_text().strip()
+        client.ask(request_types.write(AclPutPolicy(policy, rules.read_text())))
         with contextlib.suppress(ConflictError):  # a token has this secret already
-            client.ask(
-                request_types.write(AclPutToken(str(uuid.uuid4()), hash_of(tokens[name]), (policy,), policy, False))
-            )
+            client.ask(request_types.write(AclPutToken(str(uuid.uuid4()), hash_of(secret), (policy,), policy, False)))
     client.ask(request_types.write(AclConfigure(default)))
 
 
-def set_up(servers: str, tokens: dict[str, str], default: str) -> None:
+def set_up(servers: str, directory: Path, default: str) -> None:
     """Raises: DeniedError if the cluster has another management token, or any CoorddError while it is unavailable."""
+    management = (directory / "management").read_text().strip()
     with Client.from_environment({"COORD_SERVERS": servers}) as client:
         # The agents' token comes first, so that they are never denied. Setting the default turns access control on.
         with contextlib.suppress(DeniedError):
-            configure(client, tokens, default)
+            configure(client, directory, default)
         with contextlib.suppress(DeniedError):
-            client.ask(request_types.write(first_token(str(uuid.uuid4()), tokens["management"], "helm-management")))
-    with Client.from_environment({"COORD_SERVERS": servers, "COORD_TOKEN": tokens["management"]}) as client:
-        configure(client, tokens, default)
+            client.ask(request_types.write(first_token(str(uuid.uuid4()), management, "helm-management")))
+    with Client.from_environment({"COORD_SERVERS": servers, "COORD_TOKEN": management}) as client:
+        configure(client, directory, default)
 
 
 def main(hosts: str, directory: str, default: str) -> None:
     keygen = ["coordctl", "keygen", "cluster", "--secret-file", f"{directory}/cluster", "--output", "json"]
     key = json.loads(subprocess.check_output(keygen))["cluster_key"]
     servers = ",".join(f"{host}:8312@{key}" for host in hosts.split(","))
-    files = (Path(directory, name) for name in ("management", *POLICIES))
-    tokens = {file.name: file.read_text().strip() for file in files if file.exists()}
     deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
-            return set_up(servers, tokens, default)
+            return set_up(servers, Path(directory), default)
         except DeniedError as error:
             sys.exit(f"{error}; put a management token of this cluster into the Secret RELEASE-management")
         except CoorddError as error:

@@ -38,9 +38,5 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: {{ $name }}, items: [{key: cluster, path: cluster}]}
-              - secret: {name: {{ $name }}-management, items: [{key: token, path: management}]}
-              - secret: {name: {{ $name }}-agent, items: [{key: token, path: agent}]}
-              {{- if .Values.prometheus.enabled }}
-              - secret: {name: {{ $name }}-metrics, items: [{key: token, path: metrics}]}
-              {{- end }}
+              {{- include "coordd.tokenSources" . | trim | nindent 14 }}
 {{- end }}

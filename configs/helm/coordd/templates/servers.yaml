@@ -22,6 +22,9 @@ metadata: {name: {{ $name }}}
 data:
   server.toml: |
     {{- include "coordd.serverSettings" . | nindent 4 }}
+  {{- range include "coordd.tokens" . | splitList " " }}
+  {{ . }}.json: {{ printf "files/%s.json" . | $.Files.Get | trim | squote }}
+  {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -61,7 +64,7 @@ spec:
         - name: coordd
           image: {{ .Values.image }}
           command: [coordd, --config, /etc/coordd/server.toml]
-          {{- with merge (dict) $servers.env ($servers.upgradeHold | ternary (dict "COORDD_UPGRADE_HOLD" true) (dict)) }}
+          {{- with include "coordd.serverVariables" . | fromJson }}
           env:
             {{- include "coordd.env" . | trim | nindent 12 }}
           {{- end }}
@@ -81,9 +84,16 @@ spec:
             - {name: data, mountPath: /data}
             - {name: settings, mountPath: /etc/coordd, readOnly: true}
             - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: tokens, mountPath: /tokens, readOnly: true}
       volumes:
         - {name: settings, configMap: {name: {{ $name }}}}
         - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
+        # The initial tokens of a new cluster: docs/kubernetes.md
+        - name: tokens
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "coordd.tokenSources" . | trim | nindent 14 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -99,9 +99,7 @@ class AutopilotRunner:
         """In a Raft group, take the root cluster's membership and return the group's status."""
         self.health.root_view, self._levels.root_level = view, view.feature_level
         status = self._sampler.sample(self._deps.settings.cluster_name, now)
-        return msgspec.structs.replace(
-            status, servers=self._servers().for_remote() if self._node.ready else ()
-        )
+        return msgspec.structs.replace(status, servers=self._servers().for_remote() if self._node.ready else ())
 
     def colocated_servers(self, cluster: str, now: float) -> tuple[ServerElsewhere, ...]:
         """Return the reported servers of a Raft group or, in a group, of the root cluster."""
