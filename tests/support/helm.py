@@ -2,7 +2,10 @@
 
 import re
 import subprocess
+import textwrap
+import tomllib
 from pathlib import Path
+from typing import Any
 
 CHART = Path(__file__).parents[2] / "configs" / "helm" / "coordd"
 
@@ -15,3 +18,9 @@ def render(*values: str, release: str = "coordd") -> list[str]:
         raise ValueError(done.stderr)
     documents = re.split(r"^---\n# Source: .*\n", done.stdout, flags=re.MULTILINE)
     return [f"{document.strip()}\n" for document in documents if document.strip()]
+
+
+def server_settings(manifest: str) -> dict[str, Any]:
+    """Return the values of the servers' file in the ConfigMap."""
+    (text,) = re.findall(r"server.toml: \|\n((?:    .*\n)+)", manifest)
+    return tomllib.loads(textwrap.dedent(text))

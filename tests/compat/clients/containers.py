@@ -297,6 +297,7 @@ def run(rounds: int = ROUNDS) -> bool:
 
 def _replace_one(containers: Containers, load: Load, service: str) -> float:
     """Return the longest time without a write, until the server is ready again."""
+    podman("exec", containers.name("agent"), "coordctl", "operator", "raft", "can-stop", service, "--wait", "5m")
     began = time.monotonic()
     containers.replace(service)
     _await_ready(containers, load, service)

@@ -18,6 +18,7 @@ from pathlib import Path
 from tests.compat.clients.containers import build_image
 from tests.compat.clients.deployment import START_TIMEOUT_S
 from tests.compat.clients.kubernetes_cluster import (
+    CAN_STOP,
     IMAGE,
     Node,
     documented_commands,
@@ -32,6 +33,8 @@ from tests.support.waiting import wait_for
 __all__ = ["run"]
 
 RELEASED_IMAGE = f"localhost/coordd-tests:{LAST_RELEASE}"
+WITHOUT_CAN_STOP = "a5af06c4"
+"""The last release whose image lacks `can-stop`."""
 UPGRADE = "helm upgrade coordd configs/helm/coordd --reset-then-reuse-values"
 ROLLED_OUT = "kubectl rollout status statefulset/coordd; kubectl rollout status daemonset/coordd-agent"
 WRITE_INTERVAL_S = 0.05
@@ -147,7 +150,10 @@ class Release:
         print(f"{step}: {len(self._writer.acknowledged)} writes, none lost", flush=True)
 
     def upgrade_and_roll_back(self) -> None:
-        self.shell(self._page["Upgrade with Helm"])
+        upgrade = self._page["Upgrade with Helm"]
+        if LAST_RELEASE == WITHOUT_CAN_STOP:
+            upgrade = upgrade.replace(CAN_STOP, "kubectl wait --for=condition=Ready pod -l app=coordd")
+        self.shell(upgrade)
         self.check("upgraded", IMAGE)
         # The rollback must not bring the previous secret back.
         self.shell(self._page["Rotate the secret"])
@@ -157,7 +163,7 @@ class Release:
         self.check("rotated the secret", IMAGE)
         self.shell(self._page["Roll back with Helm"])
         self.check("rolled back", RELEASED_IMAGE)
-        self.shell(self._page["Upgrade with Helm"])
+        self.shell(upgrade)
         self._node.await_shell(f"{self._ctl}\nctl operator upgrade finalize")
         self.check("upgraded and finalized", IMAGE)
 
@@ -169,7 +175,7 @@ class Release:
         print("a pod logged in with its service account token", flush=True)
 
     def scale_up(self) -> None:
-        self.shell(f"{UPGRADE} --set servers.replicas=5")
+        self.shell(f"{CAN_STOP}\n{UPGRADE} --set servers.replicas=5")
         for name in ("coordd-3", "coordd-4"):
             advice = f"kubectl logs {name} | grep -o 'operator raft add-peer [^`]*' | tail -n 1 | grep ."
             self._node.await_shell(advice)

@@ -262,6 +262,10 @@ def storage(host: str = "127.0.0.1") -> Iterator[list[str]]:
                 agent.kill()
 
 
+CAN_STOP = "ctl operator raft can-stop coordd-2 --wait 5m"
+"""The manual's check before a rollout."""
+
+
 def documented_commands() -> dict[str, str]:
     """Return the first commands below each heading of docs/kubernetes.md."""
     text = (ROOT / "docs" / "kubernetes.md").read_text()
@@ -329,6 +333,7 @@ class Operator:
         print("the current manifest is applied over the released one, and all is there", flush=True)
 
     def _roll_out(self) -> None:
+        self._type(CAN_STOP)
         for pods in ("statefulset/coordd", "daemonset/coordd-agent"):
             self._node.shell(f"kubectl set image {pods} '*={NEXT_IMAGE}'; kubectl rollout status {pods}")
         running = "kubectl get pod -o jsonpath='{.items[*].spec.containers[*].image}'"

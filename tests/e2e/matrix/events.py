@@ -60,8 +60,8 @@ EVENTS = {
     "acl-allows": Event(ALLOW + "meanwhile", "keys held freed host watched"),
     "acl-denies": Event(f"meanwhile \n {DENY}", "keys held freed host watched"),
     "restored": Event(f"{SAVE} meanwhile \n mistake \n {RESTORE}"),
-    "port-changed": Event("meanwhile \n stop s2 \n move s2 \n start s2 \n lead s2", servers=3),
-    "address-changed": Event("meanwhile \n stop s2 \n readdress s2 \n start s2 \n lead s2", servers=3),
+    "port-changed": Event("meanwhile \n can-stop s2 \n stop s2 \n move s2 \n start s2 \n lead s2", servers=3),
+    "address-changed": Event("meanwhile \n can-stop s2 \n stop s2 \n readdress s2 \n start s2 \n lead s2", servers=3),
     "clock-was-wrong": Event(
         f"{SAVE} meanwhile \n stop agent \n bootstrap-with-clock -3500000 \n servers: {RESTORE} \n start agent"
     ),
@@ -115,7 +115,7 @@ EVENTS = {
         first=DENY,
     ),
     "leader-placed": Event(
-        "stop s2 \n prefer s2 \n start s2 \n meanwhile \n until chosen coordctl timeline",
+        "can-stop s2 \n stop s2 \n prefer s2 \n start s2 \n meanwhile \n until chosen coordctl timeline",
         "keys held freed host watched",
         servers=3,
         first=DENY,
@@ -126,7 +126,7 @@ _PROCEDURES = {
     "server-added-again": "remove s1 \n meanwhile \n start s1 \n add s1",
     "quorum-recovered": """meanwhile \n wait 1 \n stop agent \n kill s2 \n kill s3 \n stop s1 \n lose s2 \n lose s3
         recover s1 \n start s1 \n start agent \n grow""",
-    "log-resynced": "stop s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n lead s1",
+    "log-resynced": "can-stop s1 \n stop s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n lead s1",
     "state-damaged": "stop s1 \n meanwhile \n damage s1 state-*.db \n start s1 \n lead s1",
     "upgrade-rolled-back": "meanwhile \n roll-back",
     "upgrade-finalized": "meanwhile \n coordctl operator upgrade finalize",

@@ -113,7 +113,8 @@ class Procedures:
         """Restart the servers one at a time with this version, and then the agent."""
         for process in (*self._datacenter.servers.values(), self._datacenter.agent):
             if process.source != source:
+                if process is not self._datacenter.agent:
+                    self._steps.run(f"can-stop {process.name}")
                 process.close(signal.SIGTERM)
                 process.source = source
                 process.start()
-                self._voters()

@@ -104,6 +104,7 @@ class Steps:
             "export": lambda name: (datacenter.directory / name).write_text(self.run("coordctl kv export test/")),
             "process": self._keep_key,
             "stop": lambda name: self._process(name).close(),
+            "can-stop": self._wait_until_stoppable,
             "kill": lambda name: self._process(name).close(signal.SIGKILL),
             "start": lambda name: self._process(name).start(),
             "upgrade": lambda name: self._process(name).upgrade(),
@@ -250,6 +251,9 @@ class Steps:
     def _process(self, name: str) -> Process:
         return self.datacenter.agent if name == "agent" else self.datacenter.servers[name]
 
+    def _wait_until_stoppable(self, name: str) -> None:
+        self.run(f"servers: coordctl operator raft can-stop {name} --wait {TIMEOUT_S:.0f}s")
+
     def _lead(self, name: str) -> None:
         """Make the server the leader, unless it is already."""
 
@@ -274,7 +278,7 @@ class Steps:
         command = f"coordctl operator raft change-key {name} --public-key {shlex.quote(public)}"
         self._request(command, self.datacenter.token)  # a substitution could alter the key
         pair.rename(self.datacenter.directory / name / "server.key")
-        self.run(f"stop {name} \n start {name}")
+        self.run(f"can-stop {name} \n stop {name} \n start {name}")
         wait_for(lambda: self._peer(name).get("public_key") == public, f"the new key of {name}")
 
     def _prefer(self, name: str) -> None:

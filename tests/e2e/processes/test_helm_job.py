@@ -3,8 +3,6 @@
 import re
 import runpy
 import shutil
-import textwrap
-import tomllib
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,7 +18,7 @@ from coordd.testing import Cluster
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import ClusterSecret
 from tests.support.agents import coordctl, run_coordctl
-from tests.support.helm import CHART, render
+from tests.support.helm import CHART, render, server_settings
 from tests.support.launchers import python_launcher
 from tests.support.ports import own_ports
 from tests.support.released import is_in_history, unpack
@@ -48,7 +46,7 @@ def add_tokens(directory: Path, *names: str) -> None:
 def rendered_servers(directory: Path, replicas: int, source: str = "") -> Iterator[str]:
     """Start empty servers with the chart's file and variables, but local paths and ports. Yield `COORD_SERVERS`."""
     text = "".join(render("acl.enabled=true", "prometheus.enabled=true", f"servers.replicas={replicas}"))
-    values = tomllib.loads(textwrap.dedent(re.findall(r"server.toml: \|\n((?:    .*\n)+)", text)[0]))
+    values = server_settings(text)
     variables = dict(re.findall(r'name: (COORDD_(?!AGENT)\w+), value: "(.*)"', text.replace("/tokens", str(directory))))
     secret, ports = ClusterSecret.generate(), own_ports(3 * replicas)
     raft, client, join = ([f"127.0.0.1:{port}" for port in ports[offset::3]] for offset in range(3))

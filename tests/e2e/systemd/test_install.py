@@ -112,7 +112,7 @@ def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Con
 
 def test_restart_waits_while_another_server_is_down(installed: dict[str, Container]) -> None:
     alpha, gamma = installed["alpha"], installed["gamma"]
-    restart = first_block("upgrade.md", "Restart a server").strip()
+    restart = first_block("upgrade.md", "Upgrade").splitlines()[1]
     pid = "systemctl show -P MainPID coordd"
     before = alpha.shell(pid)
     gamma.shell("coordctl operator raft can-stop --wait 5m && systemctl stop coordd")
@@ -121,7 +121,7 @@ def test_restart_waits_while_another_server_is_down(installed: dict[str, Contain
     gamma.shell("systemctl start coordd")
     for name in SERVERS:
         before = installed[name].shell(pid)
-        installed[name].shell(f"coordctl validate\n{restart}")
+        installed[name].shell(restart)
         assert installed[name].shell(pid) != before
 
 

@@ -23,7 +23,7 @@ from typing import Any
 from coordd.client import Client
 from coordd.errors import RequestError
 from coordd.messages.levels import SUPPORTED
-from tests.support.agents import AgentProcess
+from tests.support.agents import AgentProcess, run_coordctl
 from tests.support.cluster import ServerCluster, ServerProcess
 from tests.support.ports import own_ports
 from tests.support.released import LAST_RELEASE, unpack
@@ -131,6 +131,7 @@ def _load(agents: tuple[VersionedAgent, VersionedAgent]) -> Iterator[Callable[[s
 
 
 def _restart_as_leader(cluster: ServerCluster, server: ServerProcess, environment: dict[str, str]) -> None:
+    run_coordctl(cluster, "operator", "raft", "can-stop", server.name, "--wait", f"{TIMEOUT_S:.0f}s")
     assert server.stop() == 0
     server.environment = environment
     server.start()

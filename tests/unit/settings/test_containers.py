@@ -1,8 +1,6 @@
 """The files in configs/containers and their docs use only valid settings."""
 
 import re
-import textwrap
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -12,6 +10,7 @@ from coordd.settings.config import build
 from coordd.settings.environment import AGENT, SERVER, unknown_variables
 from coordd_agent.settings import AgentSettings
 from package_version import PACKAGED
+from tests.support.helm import server_settings
 from tests.unit.settings.examples import CONFIGS
 
 PAGES = [CONFIGS.parent / "docs" / name for name in ("containers.md", "kubernetes.md")]
@@ -35,8 +34,7 @@ def test_misspelt_variable_is_detected() -> None:
 
 
 def settings_in_kubernetes() -> dict[str, object]:
-    text = (CONFIGS / "containers" / "kubernetes.yaml").read_text(encoding="utf-8")
-    return tomllib.loads(textwrap.dedent(text.partition("server.toml: |\n")[2].partition("---")[0]))
+    return server_settings((CONFIGS / "containers" / "kubernetes.yaml").read_text(encoding="utf-8"))
 
 
 def test_kubernetes_server_settings_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:

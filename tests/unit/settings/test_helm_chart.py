@@ -1,8 +1,6 @@
 """What the Helm chart renders. tests/compat/clients/helm.py installs it."""
 
 import re
-import textwrap
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -10,7 +8,7 @@ import pytest
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import build
 from coordd.settings.environment import SERVER, load_settings
-from tests.support.helm import render
+from tests.support.helm import render, server_settings
 from tests.unit.settings.examples import CONFIGS
 
 pytestmark = pytest.mark.needs("helm")
@@ -39,8 +37,7 @@ def test_releases_share_no_object_or_directory() -> None:
 def test_all_servers_bootstrap_the_cluster(replicas: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "blue-0")
     (config_map,) = of_kind("ConfigMap", render(f"servers.replicas={replicas}", release="blue"))
-    values = tomllib.loads(textwrap.dedent(config_map.partition("server.toml: |\n")[2]))
-    settings = build(ServerSettings, values, "server.toml")
+    settings = build(ServerSettings, server_settings(config_map), "server.toml")
     assert settings.expected_names == tuple(f"blue-{number}" for number in range(replicas))
 
 

@@ -71,7 +71,7 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
         ({"name": "beta"}, "servers has no entry for this server, whose name is 'beta'; it has alpha"),
         ({"servers.0.raft_address": "10.0.0.9:1"}, "servers[0].raft_address = '10.0.0.9:1': must be what this server"),
         ({"bootstrap": True, "auto_bootstrap": False}, "bootstrap = True: can't be combined with auto_bootstrap"),
-        ({"initial_acl.default_policy": "deny"}, "initial_acl.management_token_file is missing"),
+        ({"initial_acl": {"default_policy": "deny"}}, "initial_acl.management_token_file is missing"),
         (
             {
                 "initial_acl.management_token_file": "token",
