@@ -181,7 +181,9 @@ def _import_files(
         "leaves_dns": [risk._asdict() for risk in leaving],
         "next": [
             step._asdict()
-            for step in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
+            for step in next_steps(
+                converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places, out
+            )
         ],
     }
 

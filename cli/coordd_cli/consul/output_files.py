@@ -15,7 +15,7 @@ from coordd.processes.advice import shell_command
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists
 from coordd_cli.consul.config_files import Definitions
-from coordd_cli.consul.conversion import Converted
+from coordd_cli.consul.conversion import MANAGEMENT_TOKEN_FILE, Converted
 from coordd_cli.files import write_new
 
 SERVICE_USER = "coordd"
@@ -92,9 +92,10 @@ class Step(NamedTuple):
 
 
 def next_steps(
-    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path]
+    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path], directory: Path
 ) -> Iterator[Step]:
-    """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
+    """Yield the commands, in order. `public_key` is that of this host's server, if it has one.
+    `directory` has the new files."""
     change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
     import_with = partial(shell_command, "coordctl import consul {} --server {}", list(paths))
     if server is None:
@@ -110,7 +111,8 @@ def next_steps(
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
         yield Step("here", shell_command("coordctl import consul --from {}", source))
-        bootstrap = shell_command("coordctl --server {} operator raft bootstrap", reached)
+        token = ["--token-file", directory / MANAGEMENT_TOKEN_FILE] if "initial_acl" in server else []
+        bootstrap = shell_command("coordctl {} operator raft bootstrap", ["--server", reached, *token])
         yield Step("or, to start without Consul's state", bootstrap)
     yield Step("here", change)
     if "join" not in server:

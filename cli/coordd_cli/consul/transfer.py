@@ -114,19 +114,15 @@ def transfer(
 def _prepare(first: FirstServer, resolved: Resolved, dry_run: bool) -> Resolved:
     """Bootstrap the cluster unless it exists, and return the settings to continue with. A new
     cluster knows only its initial token."""
-    with closing(Link(_with_token(resolved, ""))) as link:
-        is_new = not link.request(ServersRequest(), Servers).cluster_id
-        if is_new and dry_run:
-            raise NoLeaderError("the cluster is not bootstrapped")
-        if is_new:
-            link.request(BootstrapRequest(), Ok)
-    if not first.token:
-        return resolved
-    with_initial = _with_token(resolved, first.token)
+    with_initial = _with_token(resolved, first.token) if first.token else resolved
     with closing(Link(with_initial)) as link:
+        if not link.request(ServersRequest(), Servers).cluster_id:
+            if dry_run:
+                raise NoLeaderError("the cluster is not bootstrapped")
+            link.request(BootstrapRequest(), Ok)
         try:
-            _retry_until_ready(lambda: link.read(OwnToken(), Tokens))
-        except DeniedError:  # the operator has revoked it
+            _retry_until_ready(lambda: link.read(ResolveToken(), TokenRules))
+        except DeniedError:  # the operator has revoked the initial token
             return resolved
     return with_initial
 

@@ -1,15 +1,16 @@
-"""A datacenter as docs/install.md sets it up: real servers and an agent, on a block of ports."""
+"""A datacenter with a shared secret: real servers and an agent, on a block of ports."""
 
 import re
 import shutil
 import signal
+import uuid
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from coordd.client import Client
-from coordd.messages.client import Servers, ServersRequest
+from coordd.messages.client import BootstrapRequest, Ok, Servers, ServersRequest
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing.programs import LocalProgram
 from coordd.transport.security import ClusterSecret, generate, write_key_file
@@ -72,21 +73,31 @@ def _is_removed(directory: Path) -> bool:
 
 class Datacenter:
     def __init__(
-        self, directory: Path, name: str = "dc1", servers: int = 1, source: str = "", disk_mib: int = 0, expect: int = 0
+        self,
+        directory: Path,
+        name: str = "dc1",
+        servers: int = 1,
+        source: str = "",
+        disk_mib: int = 0,
+        expect: int = 0,
+        *,
+        as_installed: bool = False,
     ) -> None:
-        """The first `expect` servers, or all, bootstrap the cluster and are listed in `join`."""
+        """The first `expect` servers, or all, bootstrap the cluster and are listed in `join`. With `as_installed`, they
+        wait for the command and have an initial token, as in docs/install.md."""
         (directory / "services.d").mkdir(parents=True)
         (directory / "backups").mkdir(mode=0o700)
         self._held = ExitStack()
         if disk_mib:
             self._held.enter_context(small_disk(directory / "s1", disk_mib))
         first_port = hold_port_block(self._held, range(PORTS))
-        self.directory, self.first_port, self.name, self.token = directory, first_port, name, ""
+        self.directory, self.first_port, self.name = directory, first_port, name
+        self._initial_token = self.token = str(uuid.uuid4()) if as_installed else ""
         self.http, self.etcd = (f"http://127.0.0.1:{first_port + offset}" for offset in (21, 22))
         self.dns = f"127.0.0.1:{first_port + 20}"
         raft, client = (f"127.0.0.1:{first_port + offset}" for offset in range(2))
         secret, pair = ClusterSecret.generate(), generate()
-        for file, text in (("secret", secret), ("token", "")):
+        for file, text in (("secret", secret), ("token", self.token)):
             (directory / file).write_text(text)
             (directory / file).chmod(0o600)
         write_key_file(directory / "key", pair)
@@ -100,6 +111,8 @@ class Datacenter:
             "expect": expect or servers,
             "join": join[: expect or None],
         }
+        if as_installed:
+            bootstrap |= {"auto_bootstrap": False, "initial_acl": {"management_token_file": "management.token"}}
         if servers == 1:
             bootstrap["bootstrap_wait_ms"] = 0
         discovery: dict[str, Any] = {"cluster_key": self.key, "join": self.seeds}
@@ -144,9 +157,16 @@ class Datacenter:
 
     def start(self) -> None:
         """Start all servers, and wait until the members are ready."""
+        token_file = self.directory / "management.token"
+        if self._initial_token:
+            token_file.touch(0o600)
+            token_file.write_text(self._initial_token)
         for server in self.servers.values():
             server.start()
-        with Client([f"{self.seeds[0]}@{self.key}"], timeout=2 * TIMEOUT_S) as client:
+        with Client([f"{self.seeds[0]}@{self.key}"], token=self._initial_token, timeout=2 * TIMEOUT_S) as client:
+            if self._initial_token:
+                expect(Ok, client.request(BootstrapRequest()))
+                token_file.unlink()  # the guide allows it
             client.kv_get("none")
             members = expect(Servers, client.request(ServersRequest())).servers
             wait_until_ready(lambda: [client.info(member.client_address).figures for member in members])

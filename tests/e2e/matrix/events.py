@@ -126,6 +126,10 @@ _PROCEDURES = {
     "server-added-again": "remove s1 \n meanwhile \n start s1 \n add s1",
     "quorum-recovered": """meanwhile \n wait 1 \n stop agent \n kill s2 \n kill s3 \n stop s1 \n lose s2 \n lose s3
         recover s1 \n start s1 \n start agent \n grow""",
+    "recovered-from-last": """meanwhile \n wait 1 \n stop agent \n kill s1 \n kill s2 \n stop s3 \n lose s1 \n lose s2
+        recover s3 \n start s3 \n start agent \n grow""",
+    "voter-retired": """remove s3 \n start s3 \n add-standby s3 \n meanwhile \n remove s1 \n votes s3
+        start s1 \n add s1""",
     "log-resynced": "can-stop s1 \n stop s1 \n meanwhile \n damage s1 raft.db \n resync s1 \n start s1 \n lead s1",
     "state-damaged": "stop s1 \n meanwhile \n damage s1 state-*.db \n start s1 \n lead s1",
     "upgrade-rolled-back": "meanwhile \n roll-back",

@@ -16,6 +16,8 @@ class InitialState:
     """The minimum number of servers."""
     expect: int = 0
     """How many of them bootstrap the cluster; 0 for all."""
+    as_installed: bool = False
+    """Whether it has the settings of docs/install.md. Otherwise it bootstraps by itself, and gets ACLs afterwards."""
     old: bool = False
     """Whether the cluster begins with the previous version."""
     check: str = ""
@@ -27,9 +29,11 @@ class InitialState:
 DRILLS = (
     *("disk-replaced", "server-added-again", "quorum-recovered", "log-resynced", "state-damaged", "snapshot-sent"),
     *("keys-rotated", "restored", "restored-to-moment", "prefix-restored", "restored-elsewhere"),
+    *("recovered-from-last", "voter-retired"),
 )
 
 INITIAL_STATES = {
+    "installed": InitialState(as_installed=True),
     "grown": InitialState("add s2 \n add s3", servers=3, expect=1),
     "shrunk": InitialState("remove s2 \n remove s3 \n grow", servers=3),
     "restored": InitialState(f"{SAVE} stop agent \n bootstrap \n servers: {RESTORE} \n start agent \n delete all.snap"),

@@ -6,6 +6,7 @@ Where the manual says that a log or a command prints the next command, that prin
 import json
 import re
 import signal
+import tomllib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 from coordd.client import Client
 from coordd.errors import DeniedError
 from coordd.messages.client import Servers, ServersRequest
+from coordd.processes.children import write_toml
 from coordd.types import server_name
 from tests.e2e.matrix.steps import Steps
 from tests.support import fork_server
@@ -26,6 +28,8 @@ class Procedures:
         self._steps, self._datacenter, self._size, self._old = steps, steps.datacenter, size, old
         self.commands: dict[str, Callable[..., Any]] = {
             "add": self._add,
+            "add-standby": lambda name: self._run_logged_add_peer(name, "--standby"),
+            "votes": self._await_voter,
             "remove": self._remove,
             "grow": self._grow,
             "recover": self._recover,
@@ -58,6 +62,10 @@ class Procedures:
             return {server.id for server in self._listed(client).servers if server.voter}
 
     def _add(self, name: str) -> None:
+        self._run_logged_add_peer(name)
+        self._await_voter(name)
+
+    def _run_logged_add_peer(self, name: str, options: str = "") -> None:
         """Run the `add-peer` command from the log of a server with an empty data directory."""
         server = self._datacenter.servers[name]
 
@@ -65,7 +73,10 @@ class Procedures:
             lines = [json.loads(line)["event"] for line in server.daemon.lines() if "add-peer" in line]
             return re.findall(r"coordctl operator raft add-peer .* --public-key '.{40}'", lines[-1])[0] if lines else ""
 
-        self._steps.type_literally(wait_for(command, f"the command that adds {name}"))
+        self._steps.type_literally(f"{wait_for(command, f'the command that adds {name}')} {options}")
+
+    def _await_voter(self, name: str) -> None:
+        server = self._datacenter.servers[name]
         incarnation = re.findall(r'"server": ?"([^"]*#[^"]*)"', "\n".join(server.daemon.lines()))[0]
         wait_for(lambda: incarnation in self._voters(), f"{name} to vote")
         self._await_groups()
@@ -92,8 +103,15 @@ class Procedures:
         for config in (self._datacenter.servers[name].config, *groups):
             command = ["operator", "recover", "--config", str(config)]
             inspected = json.loads(wait_for(lambda: self._offline("-o", "json", *command), "the server to stop"))  # noqa: B023
-            assert self._offline(*command, inspected["survivor"])
+            self._edit_settings(json.loads(self._offline("-o", "json", *command, inspected["survivor"]))["steps"])
             assert self._offline(*command, inspected["survivor"], "--write", answer=inspected["cluster"])
+
+    def _edit_settings(self, steps: list[list[str]]) -> None:
+        """Put the settings that a recovery plan names into each server's file."""
+        for name, step in steps:
+            if lines := re.findall(r"`(\w+ = [^`]*)`", step):
+                config = self._datacenter.servers[name].config
+                write_toml(config, tomllib.loads(config.read_text()) | tomllib.loads("\n".join(lines)))
 
     def _offline(self, *arguments: str, answer: str = "") -> str:
         done = fork_server.run("coordctl", arguments, self._datacenter.environment(), stdin=f"{answer}\n".encode())

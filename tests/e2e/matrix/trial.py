@@ -87,7 +87,12 @@ def run_trial(trial: Trial, old: str) -> list[Verdict]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="matrix-", ignore_cleanup_errors=True)))
         servers, source = max(event.servers, start.servers), old if event.old or start.old else ""
         datacenter = Datacenter(
-            directory / "dc1", servers=servers, source=source, disk_mib=event.disk_mib, expect=start.expect
+            directory / "dc1",
+            servers=servers,
+            source=source,
+            disk_mib=event.disk_mib,
+            expect=start.expect,
+            as_installed=start.as_installed,
         )
         scene = Scene(stack.enter_context(datacenter), stack)
         steps = Steps(scene, datacenter, {"own": "event"})
@@ -104,7 +109,7 @@ def run_trial(trial: Trial, old: str) -> list[Verdict]:
             "mistake": lambda: for_all(User.mistake),
         }
         steps.run('until {} POST /v3/kv/range {"key": "b64:none"}')
-        steps.run(DENY if trial.initial_state or any_feature.has_acls else "")
+        steps.run(DENY if (trial.initial_state or any_feature.has_acls) and not start.as_installed else "")
         steps.run(f"{start.lines} \n {event.first}")
         for_all(User.observe_unused)
         scene.source = datacenter.agent.source

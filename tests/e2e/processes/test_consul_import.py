@@ -1,6 +1,7 @@
 """The first server that `coordctl import consul` configures, as a real process."""
 
 import json
+import shlex
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -75,6 +76,17 @@ def test_import_of_the_state_bootstraps_the_cluster(tmp_path: Path) -> None:
         import_consul(tmp_path, "--from", str(SNAPSHOT))
         (tmp_path / "management.token").unlink()
         import_consul(tmp_path, "--from", str(SNAPSHOT))
+
+
+def test_printed_command_bootstraps_a_closed_cluster_without_the_state(tmp_path: Path) -> None:
+    with first_server(tmp_path, as_released=False) as address:
+        steps = import_consul(tmp_path, str(tmp_path / "consul.json"), "--address", "127.0.0.1")["next"]
+        (command,) = (step["command"] for step in steps if step["command"].endswith("bootstrap"))
+        words = shlex.split(command.replace("127.0.0.1:8311", address.partition("@")[0]))[1:]
+        done = fork_server.run("coordctl", words, clean_environment(tmp_path, COORD_TIMEOUT_S=str(TIMEOUT_S)))
+        assert done.returncode == 0, done.stderr
+        with Client([address], timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
+            client.kv_put("a", "1")
 
 
 def test_file_of_an_earlier_import_still_works(tmp_path: Path) -> None:

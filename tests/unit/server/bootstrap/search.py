@@ -122,7 +122,9 @@ class _Search:
         if incarnation.announced is not None:
             return None
         others = [str(name) for name in range(1, self.bounds.names)]
-        result = conclude(incarnation.record, Promise(ballot, member, self.terms(me)), answers, others, partial(self.create, me))
+        result = conclude(
+            incarnation.record, Promise(ballot, member, self.terms(me)), answers, others, partial(self.create, me)
+        )
         if result is None:
             return None
         record = commit(incarnation.record, member.id, ballot, result) or incarnation.record
@@ -213,7 +215,9 @@ class _Search:
 
     def unsafe(self, servers: Servers) -> str | None:
         for record in (incarnation.record for incarnation in servers):
-            terms = [self.terms(self.positions[m.id]) for m in record.configuration.members] if record.configuration else []
+            terms = (
+                [self.terms(self.positions[m.id]) for m in record.configuration.members] if record.configuration else []
+            )
             if any(record.entries != _entries(min(t.level for t in terms), each) for each in terms):
                 return "the entries break a member's terms"
         configurations = {incarnation.adopted for incarnation in servers if incarnation.adopted}

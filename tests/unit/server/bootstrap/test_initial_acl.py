@@ -33,7 +33,9 @@ def write_files(directory: Path, **changes: str | None) -> InitialAclSettings:
 
 @pytest.mark.parametrize("default", ["deny", "allow"])
 def test_first_entries_set_the_level_and_the_tokens(tmp_path: Path, default: str) -> None:
-    entries = initial_entries(levels.SUPPORTED, read_initial_acl(replace(write_files(tmp_path), default_policy=default)))
+    entries = initial_entries(
+        levels.SUPPORTED, read_initial_acl(replace(write_files(tmp_path), default_policy=default))
+    )
     assert not any(b"-secret" in entry for entry in entries)
     machine = Machine.open(":memory:")
     first = encode_configuration(Configuration("c1", "test", (member(sid("s1")),)))

@@ -77,9 +77,7 @@ class JoiningServer:
         )
         settings = SimpleNamespace(name=name, seeds=seeds, cluster_name="test")
         self.port = JoinPort(
-            support.partial_deps(
-                settings=settings, links=self.links, resolver=Resolver(), log=self.log
-            ),
+            support.partial_deps(settings=settings, links=self.links, resolver=Resolver(), log=self.log),
             cast(Any, listeners),
             self.pair,
             self.participant,

@@ -35,7 +35,9 @@ FIRST = (1, ONE.id)
 class Participant:
     """A `BootstrapParticipant` with its disk."""
 
-    def __init__(self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES, **options: Any) -> None:
+    def __init__(
+        self, me: Member, record: BootstrapRecord | None = None, names: Sequence[str] = NAMES, **options: Any
+    ) -> None:
         self.disk = record or BootstrapRecord()
         self.full = False
         self.cluster_id = ""

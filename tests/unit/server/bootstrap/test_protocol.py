@@ -30,7 +30,9 @@ def committed(value: InitialLog) -> BootstrapRecord:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bounds", [Bounds(3, 3, 0), Bounds(3, 2, 1), Bounds(4, 2, 0), Bounds(3, 1, 1, replacements_differ=True)])
+@pytest.mark.parametrize(
+    "bounds", [Bounds(3, 3, 0), Bounds(3, 2, 1), Bounds(4, 2, 0), Bounds(3, 1, 1, replacements_differ=True)]
+)
 def test_rule_77_every_order_of_events_bootstraps_exactly_one_cluster(bounds: Bounds) -> None:
     wrong, path, _ = search(bounds)
     assert wrong is None, path
