@@ -111,8 +111,13 @@ def next_steps(
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
         yield Step("here", shell_command("coordctl import consul --from {}", source))
-        token = ["--token-file", directory / MANAGEMENT_TOKEN_FILE] if "initial_acl" in server else []
-        bootstrap = shell_command("coordctl {} operator raft bootstrap", ["--server", reached, *token])
+        bootstrap = shell_command("coordctl operator raft bootstrap --server {}", reached)
+        if "initial_acl" in server:
+            bootstrap = shell_command(
+                "coordctl operator raft bootstrap --server {} --token-file {}",
+                reached,
+                directory / MANAGEMENT_TOKEN_FILE,
+            )
         yield Step("or, to start without Consul's state", bootstrap)
     yield Step("here", change)
     if "join" not in server:

@@ -81,7 +81,7 @@ def test_import_of_the_state_bootstraps_the_cluster(tmp_path: Path) -> None:
 def test_printed_command_bootstraps_a_closed_cluster_without_the_state(tmp_path: Path) -> None:
     with first_server(tmp_path, as_released=False) as address:
         steps = import_consul(tmp_path, str(tmp_path / "consul.json"), "--address", "127.0.0.1")["next"]
-        (command,) = (step["command"] for step in steps if step["command"].endswith("bootstrap"))
+        (command,) = (step["command"] for step in steps if " bootstrap " in step["command"])
         words = shlex.split(command.replace("127.0.0.1:8311", address.partition("@")[0]))[1:]
         done = fork_server.run("coordctl", words, clean_environment(tmp_path, COORD_TIMEOUT_S=str(TIMEOUT_S)))
         assert done.returncode == 0, done.stderr

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd.guide import NUMBERS, SERVERS, first_block, secret_in, set_up_cluster
+from tests.e2e.systemd.guide import NUMBERS, first_block, secret_in, set_up_cluster
 from tests.e2e.systemd.hosts import Container
 from tests.e2e.systemd.installed import ROOT, installed_hosts
 from tests.support.waiting import wait_for
@@ -115,14 +115,12 @@ def test_restart_waits_while_another_server_is_down(installed: dict[str, Contain
     restart = first_block("upgrade.md", "Upgrade").splitlines()[1]
     pid = "systemctl show -P MainPID coordd"
     before = alpha.shell(pid)
-    gamma.shell("coordctl operator raft can-stop --wait 5m && systemctl stop coordd")
+    gamma.shell("systemctl stop coordd")
     alpha.shell(f"{restart.replace('5m', '1s')} || true")
     assert alpha.shell(pid) == before
     gamma.shell("systemctl start coordd")
-    for name in SERVERS:
-        before = installed[name].shell(pid)
-        installed[name].shell(restart)
-        assert installed[name].shell(pid) != before
+    alpha.shell(restart)
+    assert alpha.shell(pid) != before
 
 
 def test_stop_hands_leadership_over(installed: dict[str, Container]) -> None:

@@ -188,7 +188,7 @@ def test_next_steps_name_this_server() -> None:
     first = converted({"server": True}, public_key=KEY)
     steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")], Path("/etc/coordd")))
     assert [step.command.split()[0] for step in steps] == ["systemctl", *["coordctl"] * 2, "systemctl", "coordctl"]
-    assert steps[2].command == f"coordctl --server '10.0.0.5:8311@{KEY}' operator raft bootstrap"
+    assert steps[2].command == f"coordctl operator raft bootstrap --server '10.0.0.5:8311@{KEY}'"
     assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
     second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
     added = list(next_steps(second.agent, second.server, KEY, [], Path("/etc/coordd")))[1]
