@@ -198,6 +198,27 @@ def test_quorum_is_lost_and_recovered_from_one_disk(site: Site) -> None:
     site.assert_resolved(resolve)
 
 
+def test_all_disks_are_lost_and_the_new_cluster_is_open(site: Site) -> None:
+    run_coordctl(site.cluster, "acl", "default", "allow")  # Prometheus has no token
+    run_coordctl(site.cluster, "acl", "bootstrap")
+    for metric, count in (("coordd_acl_enabled", 6), ("coordd_agent_acl_enabled", 2)):
+        wait_for(lambda: len(site.prometheus.query(f"{metric} == 1")) == count, metric)  # noqa: B023
+    for server in site.cluster.servers:
+        server.kill()
+        shutil.rmtree(server.data)
+    site.cluster.bootstrap()
+    site.wait_for_alerts(lambda firing: "CoorddAgentsRefuseCluster" in firing)
+
+    cluster_id = site.cluster.metrics(site.cluster.leader())["cluster_id"]
+    for agent in site.agents:
+        agent.stop()
+        agent.configure(f'accept_cluster = "{cluster_id}"')
+        agent.start()
+    alerts = ["CoorddAclDisabled", "CoorddClusterIdChanged"]
+    site.prometheus.load_rules(look_back=alerts)
+    site.wait_for_alerts(lambda firing: firing == alerts)
+
+
 def test_server_is_cut_off_from_its_peers_only(production: ServerCluster, staging: AgentProcess) -> None:
     victim = production.named("s3")
     with contextlib.closing(Links()) as links:
