@@ -22,6 +22,8 @@ _OWN_ADDRESS = ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6", 
 _WAN_ADDRESS = ("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6")
 _WILDCARDS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # they are read, and nothing listens there
 _EMPTY = (None, "")
+_FALSE = ("", "false", "f", "0")
+"""The values that turn a protection off. Consul also reads 1 and "t" as true."""
 _AUTHORITIES = "client-ca.pem"
 """File for the certificates from Consul's `ca_path` directory."""
 MANAGEMENT_TOKEN_FILE = "management.token"  # noqa: S105  # a file name
@@ -290,7 +292,7 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
     verify = given.text(
         "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
     )
-    if verify.lower() not in ("", "false", "f", "0"):  # Consul also reads 1 and "t" as true
+    if verify.lower() not in _FALSE:
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
         if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates
@@ -332,7 +334,8 @@ def _complete_server(given: _Given, host: Host, files: Mapping[str, dict[str, An
         return
     own = {name: server[name] for name in ("name", "raft_address", "client_address")}
     server |= {"auto_bootstrap": False, "servers": [{**own, "public_key": host.public_key}]}
-    if _is_on(given, "acl.enabled") or (given.get("acl.enabled") is None and given.text("acl_datacenter")):
+    enabled = given.text("acl.enabled") or str(bool(given.text("acl_datacenter")))
+    if enabled.lower() not in _FALSE:
         # It denies until --from imports the default policy, which these files may not all show.
         server["initial_acl"] = {"management_token_file": MANAGEMENT_TOKEN_FILE}
         secrets[MANAGEMENT_TOKEN_FILE] = host.management_token()

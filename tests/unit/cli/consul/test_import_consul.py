@@ -216,6 +216,7 @@ def test_consul_client_becomes_an_agent_and_a_further_server_joins(tmp_path: Pat
     [
         ({}, False),
         ({"acl": {"enabled": True, "default_policy": "allow"}}, True),
+        ({"acl": {"enabled": 1}}, True),
         ({"acl_datacenter": "dc1"}, True),
         ({"acl_datacenter": "dc1", "acl": {"enabled": False}}, False),
     ],
