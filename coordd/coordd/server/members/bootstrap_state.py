@@ -74,7 +74,8 @@ class BootstrapState:
             raise ConflictError(f"this server can only join a cluster, not bootstrap one: {remedy}")
         self._require_management_token(waiter.token)
         if self.heard_of and not request.force:
-            raise ConflictError(has_heard_of(settings.name, settings.cluster_name, self.heard_of))
+            joining = f"; {self.next_step()}" if self._roster.vouched else ""
+            raise ConflictError(has_heard_of(settings.name, settings.cluster_name, self.heard_of) + joining)
         if self._links.cluster_id or (self.refusal and not request.force):
             raise ConflictError(self.next_step())
         if len(self._waiters) >= _MAX_WAITING:
@@ -115,6 +116,8 @@ class BootstrapState:
         return next_step(self._deps.settings, self._deps.me, key, cluster, members, self._rejection, self.heard_of)
 
     def _progress(self) -> str:
+        if self._node.configuration is not None:
+            return "the cluster is bootstrapped, but has no leader yet: a majority of its servers must run"
         missing = ", ".join(self.awaited()) or "the other servers"
         return f"still waiting for a handshake from {missing}; bootstrap completes when it arrives"
 
