@@ -66,12 +66,11 @@ def consul(
     /etc/consul.d.
 
     The command writes the server and agent configuration, and reports how each setting was converted. If Consul
-    runs as a server here, the new server is the first of a new cluster; with --server ADDRESS@KEY it joins that
-    server's cluster, and the agent connects to that server. Existing files are not changed.
+    runs as a server here, the new server bootstraps a cluster; with --server ADDRESS@KEY it joins that server's
+    cluster, and the agent connects to that server. Existing files are not changed.
 
     --from imports keys, policies, roles, tokens with their secrets, prepared queries and external nodes into the
-    running cluster. Entries with the same name or id are overwritten. On the first server's host, it bootstraps the
-    cluster if needed.
+    running cluster. Entries with the same name or id are overwritten.
     """
     if not places and not source:
         raise UsageError("name the directory that Consul's agent reads, such as /etc/consul.d, or --from")
@@ -117,11 +116,12 @@ def _import_state(
     call: Call, old: "OldState", secret: str, out: Path, dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.consul.dropped_fields import dropped_fields
-    from coordd_cli.consul.transfer import first_server, target, transfer
+    from coordd_cli.consul.transfer import initial_token, target, transfer
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
-    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run, first=first_server(out)):
+    resolved = target(call.resolved, out)
+    for item in transfer(old, resolved, secret, dry_run=dry_run, initial=initial_token(resolved, out)):
         row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
         row[item.state] += 1
         if item.state == "refused":
@@ -181,9 +181,7 @@ def _import_files(
         "leaves_dns": [risk._asdict() for risk in leaving],
         "next": [
             step._asdict()
-            for step in next_steps(
-                converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places, out
-            )
+            for step in next_steps(converted.agent, converted.server, "PUBLIC KEY" if dry_run else public_key, places)
         ],
     }
 

@@ -333,7 +333,7 @@ def _complete_server(given: _Given, host: Host, files: Mapping[str, dict[str, An
         server["join"] = {"address": first, "public_key": key}
         return
     own = {name: server[name] for name in ("name", "raft_address", "client_address")}
-    server |= {"auto_bootstrap": False, "servers": [{**own, "public_key": host.public_key}]}
+    server |= {"bootstrap": True, "servers": [{**own, "public_key": host.public_key}]}
     enabled = given.text("acl.enabled") or str(bool(given.text("acl_datacenter")))
     if enabled.lower() not in _FALSE:
         # It denies until --from imports the default policy, which these files may not all show.

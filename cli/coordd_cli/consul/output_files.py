@@ -15,7 +15,7 @@ from coordd.processes.advice import shell_command
 from coordd.processes.children import toml_lines
 from coordd.processes.file_access import exists
 from coordd_cli.consul.config_files import Definitions
-from coordd_cli.consul.conversion import MANAGEMENT_TOKEN_FILE, Converted
+from coordd_cli.consul.conversion import Converted
 from coordd_cli.files import write_new
 
 SERVICE_USER = "coordd"
@@ -92,10 +92,9 @@ class Step(NamedTuple):
 
 
 def next_steps(
-    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path], directory: Path
+    agent: dict[str, Any], server: dict[str, Any] | None, public_key: str, paths: Iterable[Path]
 ) -> Iterator[Step]:
-    """Yield the commands, in order. `public_key` is that of this host's server, if it has one.
-    `directory` has the new files."""
+    """Yield the commands, in order. `public_key` is that of this host's server, if it has one."""
     change = "systemctl disable --now consul && systemctl enable --now coordd-agent"
     import_with = partial(shell_command, "coordctl import consul {} --server {}", list(paths))
     if server is None:
@@ -103,7 +102,6 @@ def next_steps(
         yield Step("here", change if agent.get("servers") else import_with("ADDRESS@PUBLIC KEY"))
         return
     yield Step("here", "systemctl enable --now coordd")
-    reached = f"{server['client_address']}@{public_key}"
     if "join" in server:
         own = server["name"], server["raft_address"], server["client_address"], public_key
         add = shell_command("coordctl operator raft add-peer {} --raft {} --client {} --public-key {}", *own)
@@ -111,14 +109,7 @@ def next_steps(
     else:
         source = f"http://{agent['http']['address'] or '127.0.0.1:8500'}"
         yield Step("here", shell_command("coordctl import consul --from {}", source))
-        bootstrap = shell_command("coordctl operator raft bootstrap --server {}", reached)
-        if "initial_acl" in server:
-            bootstrap = shell_command(
-                "coordctl operator raft bootstrap --server {} --token-file {}",
-                reached,
-                directory / MANAGEMENT_TOKEN_FILE,
-            )
-        yield Step("or, to start without Consul's state", bootstrap)
     yield Step("here", change)
     if "join" not in server:
+        reached = f"{server['client_address']}@{public_key}"
         yield Step("on the other hosts", import_with(reached))

@@ -121,9 +121,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("data_dir", note="nothing to do: the units make /var/lib/coordd and /var/lib/coordd-agent"),
     # who belongs together
     Setting("server", "server.name", "server and agent are two programs, each with a file"),
-    Setting(
-        "bootstrap bootstrap_expect", "server.auto_bootstrap", "--from bootstraps the first server; others are added"
-    ),
+    Setting("bootstrap bootstrap_expect", "server.bootstrap", "the first server bootstraps; others are added"),
     Setting(
         "retry_join start_join",
         "agent.servers",

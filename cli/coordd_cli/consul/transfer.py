@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from coordd.access.builtin import ANONYMOUS
 from coordd.access.policy_text import read_policies
@@ -24,7 +24,6 @@ from coordd.errors import (
 )
 from coordd.messages.acl import AclConfigure
 from coordd.messages.acl_query import ListRoles, OwnToken, Roles
-from coordd.messages.client import BootstrapRequest, Ok, Servers, ServersRequest
 from coordd.messages.command import Done
 from coordd.messages.prepared_query import ListPreparedQueries, PreparedQueries
 from coordd.messages.query import (
@@ -68,35 +67,26 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     return replace(resolved, settings=replace(resolved.settings, servers=(server,)))
 
 
-class FirstServer(NamedTuple):
-    """This host's server, if it is the only initial server of its cluster."""
-
-    public_key: str
-    token: str
-    """The secret of the initial management token, or "" if there is none that this user can read."""
-
-
-def first_server(directory: Path) -> FirstServer | None:
-    """Return the server of `directory`/server.toml, if only an operator may bootstrap its cluster."""
-    values, token = {}, ""
+def initial_token(resolved: Resolved, directory: Path) -> str:
+    """Return the initial management token in `directory`/server.toml, if the target is that server
+    or this host's agent, and this user can read the token. Otherwise return ""."""
     with suppress(ConfigError):  # an import into another cluster needs neither file
         values = read_toml(directory / "server.toml")
-        if name := values.get("initial_acl", {}).get("management_token_file"):
-            token = read_secret(directory / name, name)
-    if values.get("auto_bootstrap") is not False or len(values.get("servers", ())) != 1:
-        return None
-    return FirstServer(values["servers"][0].get("public_key", ""), token)
+        name = values.get("initial_acl", {}).get("management_token_file")
+        keys = {server.get("public_key") for server in values.get("servers", ())}
+        is_own = not resolved.direct or any(server.public_key in keys for server in resolved.servers)
+        if name and is_own and not resolved.over_http:
+            return read_secret(directory / name, name)
+    return ""
 
 
-def transfer(
-    old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, first: FirstServer | None = None
-) -> Iterator[Change]:
-    """Write the state, and yield the outcome for each object. `secret` is Consul's token. Raises:
-    CoorddError."""
+def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, initial: str = "") -> Iterator[Change]:
+    """Write the state, and yield the outcome for each object. `secret` is Consul's token. A new
+    cluster knows only its `initial` token, so that one is preferred. Raises: CoorddError."""
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:
-        if first is not None and first.public_key in (server.public_key for server in resolved.servers):
-            resolved = _prepare(first, resolved, dry_run)
+        if initial and _is_accepted(with_initial := _with_token(resolved, initial)):
+            resolved = with_initial
         link, own = _open(old, resolved, manager, dry_run)
     except (TransportError, TimedOutError, NoLeaderError):
         if not dry_run:
@@ -122,20 +112,14 @@ def transfer(
         link.close()
 
 
-def _prepare(first: FirstServer, resolved: Resolved, dry_run: bool) -> Resolved:
-    """Bootstrap the cluster unless it exists, and return the settings to continue with. A new
-    cluster knows only its initial token."""
-    with_initial = _with_token(resolved, first.token) if first.token else resolved
-    with closing(Link(with_initial)) as link:
-        if not link.request(ServersRequest(), Servers).cluster_id:
-            if dry_run:
-                raise NoLeaderError("the cluster is not bootstrapped")
-            link.request(BootstrapRequest(), Ok)
+def _is_accepted(resolved: Resolved) -> bool:
+    """Return whether the cluster accepts the token, which an operator may have revoked."""
+    with closing(Link(resolved)) as link:
         try:
             _retry_until_ready(lambda: link.read(ResolveToken(), TokenRules))
-        except DeniedError:  # the operator has revoked the initial token
-            return resolved
-    return with_initial
+        except DeniedError:
+            return False
+    return True
 
 
 def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: bool) -> tuple[Link, str]:

@@ -1,17 +1,17 @@
 """The first server that `coordctl import consul` configures, as a real process."""
 
 import json
-import shlex
+import tempfile
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordd.client import Client
 from coordd.errors import DeniedError
-from coordd.messages.client import ServersRequest
 from coordd.processes.children import clean_environment, write_toml
 from coordd.testing.programs import LocalProgram
 from tests.support import fork_server
@@ -27,48 +27,66 @@ class Server(LocalProgram):
     command, role = "coordd", "server"
 
 
-def import_consul(directory: Path, *arguments: str) -> dict[str, list[dict[str, str]]]:
+class Agent(LocalProgram):
+    command, role = "coordd-agent", "agent"
+
+
+def import_consul(directory: Path, *arguments: str, **variables: str) -> dict[str, list[dict[str, str]]]:
     words = ["import", "consul", *arguments, "--out", str(directory), "-o", "json"]
-    environment = clean_environment(directory, CONSUL_HTTP_TOKEN=CONSUL_TOKEN, COORD_TIMEOUT_S=str(TIMEOUT_S))
-    done = fork_server.run("coordctl", words, environment)
+    variables |= {"CONSUL_HTTP_TOKEN": CONSUL_TOKEN, "COORD_TIMEOUT_S": str(TIMEOUT_S)}
+    done = fork_server.run("coordctl", words, clean_environment(directory, **variables))
     assert done.returncode == 0, done.stderr
     return dict(json.loads(done.stdout))
 
 
 @contextmanager
-def first_server(directory: Path, *, as_released: bool) -> Iterator[str]:
+def running(program: LocalProgram, values: dict[str, Any]) -> Iterator[None]:
+    write_toml(program.config, values | {"data_dir": program.data})
+    program.start()
+    try:
+        program.wait_ready(TIMEOUT_S)
+        yield
+    finally:
+        program.kill()
+
+
+@contextmanager
+def first_server(directory: Path, *, has_acl: bool = True, as_released: bool = False) -> Iterator[str]:
     """Start the server with the generated file, on free ports. Yield its address and key."""
     consul = directory / "consul.json"
-    consul.write_text(json.dumps({"server": True, "node_name": "s1", "acl": {"enabled": True}}))
+    consul.write_text(json.dumps({"server": True, "node_name": "s1", "acl": {"enabled": has_acl}}))
     import_consul(directory, str(consul), "--address", "127.0.0.1")
     server = Server(directory, "s1", launcher=python_launcher(clean_environment(directory)))
     raft, client = own_ports(2)
     values = tomllib.loads(server.config.read_text().replace(":8310", f":{raft}").replace(":8311", f":{client}"))
     if as_released:
-        del values["auto_bootstrap"], values["initial_acl"]
-        values |= {"bootstrap": True, "bootstrap_wait_ms": 0}
-    write_toml(server.config, values | {"data_dir": server.data, "storage": {"reserve_mib": 0}})
-    server.start()
-    try:
-        server.wait_ready(TIMEOUT_S)
+        del values["initial_acl"]
+    with running(server, values | {"bootstrap_wait_ms": 0, "storage": {"reserve_mib": 0}}):
         yield f"127.0.0.1:{client}@{values['servers'][0]['public_key']}"
-    finally:
-        server.kill()
+
+
+def assert_closed(address: str) -> None:
+    with Client([address], timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
+        client.kv_put("a", "1")
 
 
 def assert_imported(address: str) -> None:
     with Client([address], token=CONSUL_TOKEN, timeout=TIMEOUT_S) as client:
         assert client.kv_get("app/b") is not None
-    with Client([address], timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
+    assert_closed(address)
+
+
+def test_server_serves_without_an_import_of_the_state(tmp_path: Path) -> None:
+    with first_server(tmp_path, has_acl=False) as address, Client([address], timeout=TIMEOUT_S) as client:
         client.kv_put("a", "1")
+        assert client.kv_get("a") is not None
 
 
-def test_import_of_the_state_bootstraps_the_cluster(tmp_path: Path) -> None:
-    with first_server(tmp_path, as_released=False) as address:
+def test_state_is_imported_into_the_closed_cluster(tmp_path: Path) -> None:
+    with first_server(tmp_path) as address:
         import_consul(tmp_path, "--from", str(SNAPSHOT), "--dry-run")
-        with Client([address], timeout=TIMEOUT_S) as client:
-            assert client.request(ServersRequest()).cluster_id == ""
-        report = import_consul(tmp_path, "--from", str(SNAPSHOT))
+        assert_closed(address)
+        report = import_consul(tmp_path, "--from", str(SNAPSHOT), COORD_TOKEN=CONSUL_TOKEN)
         assert [row["kind"] for row in report["refused"]] == ["sessions"]
         assert_imported(address)
         assert not any(row["new"] for row in import_consul(tmp_path, "--from", str(SNAPSHOT))["state"])
@@ -78,15 +96,18 @@ def test_import_of_the_state_bootstraps_the_cluster(tmp_path: Path) -> None:
         import_consul(tmp_path, "--from", str(SNAPSHOT))
 
 
-def test_printed_command_bootstraps_a_closed_cluster_without_the_state(tmp_path: Path) -> None:
-    with first_server(tmp_path, as_released=False) as address:
-        steps = import_consul(tmp_path, str(tmp_path / "consul.json"), "--address", "127.0.0.1")["next"]
-        (command,) = (step["command"] for step in steps if " bootstrap " in step["command"])
-        words = shlex.split(command.replace("127.0.0.1:8311", address.partition("@")[0]))[1:]
-        done = fork_server.run("coordctl", words, clean_environment(tmp_path, COORD_TIMEOUT_S=str(TIMEOUT_S)))
-        assert done.returncode == 0, done.stderr
-        with Client([address], timeout=TIMEOUT_S) as client, pytest.raises(DeniedError):
-            client.kv_put("a", "1")
+def test_state_is_imported_through_an_agent_that_started_first(tmp_path: Path) -> None:
+    with first_server(tmp_path) as address, tempfile.TemporaryDirectory() as short:
+        agent = Agent(tmp_path, "s1", shared=True, launcher=python_launcher(clean_environment(tmp_path)))
+        socket, (dns,) = f"{short}/agent.sock", own_ports(1)
+        (tmp_path / "agent.token").touch(0o600)
+        (tmp_path / "agent.token").write_text(CONSUL_TOKEN)
+        server, _, key = address.partition("@")
+        values = {"node": "s1", "address": "127.0.0.1", "servers": [{"address": server, "public_key": key}]}
+        listeners = {"local_socket": socket, "dns": {"address": f"127.0.0.1:{dns}"}}
+        with running(agent, values | listeners | {"token_file": "agent.token"}):
+            import_consul(tmp_path, "--from", str(SNAPSHOT), "--agent", socket)
+        assert_imported(address)
 
 
 def test_file_of_an_earlier_import_still_works(tmp_path: Path) -> None:

@@ -79,7 +79,7 @@ def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, 
     report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
     assert (server.name, server.cluster_name, server.log_level) == ("shop-1", "fra1", "warning")
-    assert not server.bootstraps_by_itself
+    assert server.bootstrap
     assert server.initial_acl is not None
     assert server.initial_acl.management_token_file.stat().st_mode & 0o777 == 0o600
     assert agent.servers[0].public_key == server.servers[0].public_key
@@ -187,12 +187,11 @@ def test_client_host_needs_the_server_option(run: Run, environment: dict[str, st
 
 def test_next_steps_name_this_server() -> None:
     first = converted({"server": True}, public_key=KEY)
-    steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")], Path("/etc/coordd")))
-    assert [step.command.split()[0] for step in steps] == ["systemctl", *["coordctl"] * 2, "systemctl", "coordctl"]
-    assert steps[2].command == f"coordctl operator raft bootstrap --server '10.0.0.5:8311@{KEY}'"
+    steps = list(next_steps(first.agent, first.server, KEY, [Path("/etc/consul.d")]))
+    assert [step.command.split()[0] for step in steps] == ["systemctl", "coordctl", "systemctl", "coordctl"]
     assert steps[-1].command == f"coordctl import consul /etc/consul.d --server '10.0.0.5:8311@{KEY}'"
     second = converted({"server": True}, public_key=KEY, servers=(("10.0.0.1:8311", KEY),))
-    added = list(next_steps(second.agent, second.server, KEY, [], Path("/etc/coordd")))[1]
+    added = list(next_steps(second.agent, second.server, KEY, []))[1]
     assert added.where == "on a server of the cluster"
     assert f"add-peer h1 --raft 10.0.0.5:8310 --client 10.0.0.5:8311 --public-key '{KEY}'" in added.command
 
