@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coordd import limits
-from coordd.access.token_file import read_secret, secret_in
+from coordd.access.token_file import secret_in
 from coordd.errors import DeniedError
 from coordd.limits.reader import read_file
 from coordd.processes.file_access import exists, is_file
@@ -116,12 +116,11 @@ def _import_state(
     call: Call, old: "OldState", secret: str, out: Path, dry_run: bool
 ) -> dict[str, list[dict[str, Any]]]:
     from coordd_cli.consul.dropped_fields import dropped_fields
-    from coordd_cli.consul.transfer import initial_token, target, transfer
+    from coordd_cli.consul.transfer import target, transfer
 
     counts: dict[str, dict[str, Any]] = {}
     refused: list[dict[str, Any]] = []
-    resolved = target(call.resolved, out)
-    for item in transfer(old, resolved, secret, dry_run=dry_run, initial=initial_token(resolved, out)):
+    for item in transfer(old, target(call.resolved, out), secret, dry_run=dry_run):
         row = counts.setdefault(item.kind, {"kind": item.kind, "new": 0, "changed": 0, "the same": 0, "refused": 0})
         row[item.state] += 1
         if item.state == "refused":
@@ -164,7 +163,7 @@ def _import_files(
             " with --server ADDRESS@KEY"
         )
     public_key = _own_key(out / KEY_FILE, dry_run) if is_server else ""
-    converted = _convert(call, config, address, public_key, out)
+    converted = _convert(call, config, address, public_key)
     if not dry_run:
         make_directory(out / str(converted.agent["services_dir"]))
     wanted = new_files(out, converted, config.definitions)
@@ -197,17 +196,15 @@ def _permissions(converted: "Converted", old: "OldState | None") -> "AgentTokens
     return AgentTokens(OldPermissions(old).may_write, own, node, converted.service_token)
 
 
-def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str, out: Path) -> "Converted":
+def _convert(call: Call, config: "ConsulConfig", address: str, public_key: str) -> "Converted":
     from coordd_cli.consul.addresses import find_address, interfaces
-    from coordd_cli.consul.conversion import MANAGEMENT_TOKEN_FILE, Host, convert
+    from coordd_cli.consul.conversion import Host, convert
 
     known = list(interfaces())
     servers = tuple((server.address, server.public_key) for server in call.resolved.servers)
     host = Host(
         socket.gethostname(), lambda text: find_address(text or address, known), public_key, servers, _read_directory
     )
-    if exists(file := out / MANAGEMENT_TOKEN_FILE):  # a repeated import keeps it
-        host = host._replace(management_token=lambda: read_secret(file, str(file)))
     try:
         return convert(config.settings, host)
     except ValueError as error:

@@ -3,7 +3,6 @@
 each other, such as addresses and tokens."""
 
 import re
-import uuid
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -22,11 +21,8 @@ _OWN_ADDRESS = ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6", 
 _WAN_ADDRESS = ("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6")
 _WILDCARDS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # they are read, and nothing listens there
 _EMPTY = (None, "")
-_FALSE = ("", "false", "f", "0")
-"""The values that turn a protection off. Consul also reads 1 and "t" as true."""
 _AUTHORITIES = "client-ca.pem"
 """File for the certificates from Consul's `ca_path` directory."""
-MANAGEMENT_TOKEN_FILE = "management.token"  # noqa: S105  # a file name
 
 
 class Remark(NamedTuple):
@@ -51,8 +47,6 @@ class Host(NamedTuple):
     """Address and public key of each server that exists already."""
     read_directory: Callable[[str], str] = lambda folder: ""
     """Returns the concatenated contents of all files in a directory, or "" if there are none."""
-    management_token: Callable[[], str] = lambda: str(uuid.uuid4())
-    """Returns the secret for the first management token of a new cluster."""
 
 
 class Converted(NamedTuple):
@@ -111,7 +105,7 @@ def convert(settings: Mapping[str, Any], host: Host) -> Converted:
     secrets, service_token = _tokens(source, files["agent"])
     _complete_agent(source, host, files["agent"], secrets, remarks)
     if has_server:
-        _complete_server(source, host, files, secrets)
+        _complete_server(host, files)
     else:
         remarks = [_without_server(remark) if remark.here.startswith("server.toml") else remark for remark in remarks]
     for address, key in host.servers or [(files["server"].get("client_address", ""), host.public_key)]:
@@ -292,7 +286,7 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
     verify = given.text(
         "tls.https.verify_incoming", "tls.defaults.verify_incoming", "verify_incoming_https", "verify_incoming"
     )
-    if verify.lower() not in _FALSE:
+    if verify.lower() not in ("", "false", "f", "0"):  # Consul also reads 1 and "t" as true
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
         if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates
@@ -317,7 +311,7 @@ def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:
     return secrets, services if services != own else ""
 
 
-def _complete_server(given: _Given, host: Host, files: Mapping[str, dict[str, Any]], secrets: dict[str, str]) -> None:
+def _complete_server(host: Host, files: Mapping[str, dict[str, Any]]) -> None:
     agent, server = files["agent"], files["server"]
     address = agent["address"]
     server |= {
@@ -334,11 +328,6 @@ def _complete_server(given: _Given, host: Host, files: Mapping[str, dict[str, An
         return
     own = {name: server[name] for name in ("name", "raft_address", "client_address")}
     server |= {"bootstrap": True, "servers": [{**own, "public_key": host.public_key}]}
-    enabled = given.text("acl.enabled") or str(bool(given.text("acl_datacenter")))
-    if enabled.lower() not in _FALSE:
-        # It denies until --from imports the default policy, which these files may not all show.
-        server["initial_acl"] = {"management_token_file": MANAGEMENT_TOKEN_FILE}
-        secrets[MANAGEMENT_TOKEN_FILE] = host.management_token()
 
 
 def joined(address: str, port: int) -> str:

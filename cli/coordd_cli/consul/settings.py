@@ -207,20 +207,15 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("acl.tokens.config_file_service_registration", "agent.services_dir", "in definitions without a token"),
     Setting("acl.tokens.dns", "agent.dns.token_file", "in a file of its own"),
     Setting(
-        "acl.enabled acl_datacenter",
-        "server.initial_acl.management_token_file",
-        "if on, the first server gets a new management token",
-    ),
-    Setting(
-        "acl.default_policy acl.tokens.initial_management acl.tokens.master acl_master_token acl_default_policy",
-        note="tokens belong to the cluster: take them over with --from",
+        "acl.enabled acl.default_policy acl.tokens.initial_management acl.tokens.master acl_master_token acl_default_policy",
+        note="tokens belong to the cluster: take them over with --from, or begin with `acl bootstrap`",
     ),
     Setting(
         "acl.enable_token_persistence",
         note="tokens that Consul keeps in its `data_dir` are taken over like those of its files",
     ),
     Setting(
-        "acl acl_down_policy acl_agent_master_token acl_replication_token acl_ttl enable_acl_replication",
+        "acl acl_datacenter acl_down_policy acl_agent_master_token acl_replication_token acl_ttl enable_acl_replication",
         note="nothing to do: agents learn of changes at once, and use cached rules without a leader",
     ),
     # checks

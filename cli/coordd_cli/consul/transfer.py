@@ -3,7 +3,6 @@
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -11,7 +10,6 @@ from typing import TypeVar
 from coordd.access.builtin import ANONYMOUS
 from coordd.access.policy_text import read_policies
 from coordd.access.sealing import first_token, unseal_key
-from coordd.access.token_file import read_secret
 from coordd.errors import (
     BusyError,
     ConfigError,
@@ -67,26 +65,11 @@ def target(resolved: Resolved, directory: Path) -> Resolved:
     return replace(resolved, settings=replace(resolved.settings, servers=(server,)))
 
 
-def initial_token(resolved: Resolved, directory: Path) -> str:
-    """Return the initial management token in `directory`/server.toml, if the target is that server
-    or this host's agent, and this user can read the token. Otherwise return ""."""
-    with suppress(ConfigError):  # an import into another cluster needs neither file
-        values = read_toml(directory / "server.toml")
-        name = values.get("initial_acl", {}).get("management_token_file")
-        keys = {server.get("public_key") for server in values.get("servers", ())}
-        is_own = not resolved.direct or any(server.public_key in keys for server in resolved.servers)
-        if name and is_own and not resolved.over_http:
-            return read_secret(directory / name, name)
-    return ""
-
-
-def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, initial: str = "") -> Iterator[Change]:
-    """Write the state, and yield the outcome for each object. `secret` is Consul's token. A new
-    cluster knows only its `initial` token, so that one is preferred. Raises: CoorddError."""
+def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool) -> Iterator[Change]:
+    """Write the state, and yield the outcome for each object. `secret` is Consul's token. Raises:
+    CoorddError."""
     manager = OldPermissions(old).manager(secret) if old.has_acl else None
     try:
-        if initial and _is_accepted(with_initial := _with_token(resolved, initial)):
-            resolved = with_initial
         link, own = _open(old, resolved, manager, dry_run)
     except (TransportError, TimedOutError, NoLeaderError):
         if not dry_run:
@@ -110,16 +93,6 @@ def transfer(old: OldState, resolved: Resolved, secret: str, *, dry_run: bool, i
             link.write(AclConfigure("allow"), Done)
     finally:
         link.close()
-
-
-def _is_accepted(resolved: Resolved) -> bool:
-    """Return whether the cluster accepts the token, which an operator may have revoked."""
-    with closing(Link(resolved)) as link:
-        try:
-            _retry_until_ready(lambda: link.read(ResolveToken(), TokenRules))
-        except DeniedError:
-            return False
-    return True
 
 
 def _open(old: OldState, resolved: Resolved, manager: Document | None, dry_run: bool) -> tuple[Link, str]:

@@ -78,10 +78,7 @@ def test_settings_table_matches_the_settings_and_the_manual() -> None:
 def test_consul_config_directory_becomes_valid_server_and_agent_files(run: Run, tmp_path: Path) -> None:
     report = run(*DIRECTORIES, "--out", str(tmp_path), "--encoding", "cp1252")
     server, agent = load(ServerSettings, tmp_path / "server.toml"), load(AgentSettings, tmp_path / "agent.toml")
-    assert (server.name, server.cluster_name, server.log_level) == ("shop-1", "fra1", "warning")
-    assert server.bootstrap
-    assert server.initial_acl is not None
-    assert server.initial_acl.management_token_file.stat().st_mode & 0o777 == 0o600
+    assert (server.name, server.cluster_name, server.log_level, server.bootstrap) == ("shop-1", "fra1", "warning", True)
     assert agent.servers[0].public_key == server.servers[0].public_key
     assert agent.meta == {"rack": "r12", "Owner": "shop team"}
     assert agent.dns.domains == ("consul", "coord")
@@ -208,23 +205,6 @@ def test_consul_client_becomes_an_agent_and_a_further_server_joins(tmp_path: Pat
     server = converted({**settings, "server": True}, servers=(("10.0.0.1:8311", KEY),), public_key=KEY).server
     assert server["join"] == {"address": "10.0.0.1:8311", "public_key": KEY}
     assert "bootstrap" not in server
-
-
-@pytest.mark.parametrize(
-    ("acl", "is_closed"),
-    [
-        ({}, False),
-        ({"acl": {"enabled": True, "default_policy": "allow"}}, True),
-        ({"acl": {"enabled": 1}}, True),
-        ({"acl_datacenter": "dc1"}, True),
-        ({"acl_datacenter": "dc1", "acl": {"enabled": False}}, False),
-    ],
-)
-def test_first_server_denies_from_the_start_if_consul_has_acls(acl: dict[str, Any], is_closed: bool) -> None:
-    first = converted({"server": True} | acl, public_key=KEY)
-    assert first.server.get("initial_acl") == ({"management_token_file": "management.token"} if is_closed else None)
-    assert ("management.token" in first.secrets) == is_closed
-    assert converted({"server": True} | acl, public_key=KEY, servers=(("10.0.0.1:8311", KEY),)).secrets == {}
 
 
 def test_invalid_values_are_reported_and_the_others_imported() -> None:
