@@ -167,7 +167,7 @@ spec:
       volumes:
         - {name: settings, configMap: {name: coordd}}
         - {name: secret, secret: {secretName: coordd, defaultMode: 0440}}
-        # The initial tokens of a new cluster: docs/kubernetes.md
+        # The initial tokens of a new cluster: docs/kubernetes.md. Only a bootstrap needs them.
         - name: tokens
           projected:
             defaultMode: 0440

@@ -88,12 +88,12 @@ spec:
       volumes:
         - {name: settings, configMap: {name: {{ $name }}}}
         - {name: secret, secret: {secretName: {{ $name }}, defaultMode: 0440}}
-        # The initial tokens of a new cluster: docs/kubernetes.md
+        # The initial tokens of a new cluster: docs/kubernetes.md. Only a bootstrap needs them.
         - name: tokens
           projected:
             defaultMode: 0440
             sources:
-              {{- include "coordd.tokenSources" . | trim | nindent 14 }}
+              {{- include "coordd.tokenSources" . | replace "optional: false" "optional: true" | trim | nindent 14 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
