@@ -75,7 +75,7 @@ def test_initial_acl_names_only_mounted_files(values: tuple[str, ...]) -> None:
     }
     assert files == {Path("/tokens", name) for name in re.findall(r"path: ([\w.]+)\}\]", servers)}
     assert all(f"\n  {token.rules_file.name}: " in config_map for token in acl.tokens)
-    assert "optional: true" not in servers
+    assert "optional: false" not in servers  # a member starts without its initial tokens
 
 
 def test_servers_need_no_token_without_acl() -> None:

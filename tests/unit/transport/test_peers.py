@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from coordd.errors import ConfigError, InUseError
+from coordd.errors import InUseError
 from coordd.transport import peers as peers_module
 from coordd.transport.peers import Lane, PeerSockets
 from coordd.transport.security import Gate, KeyPair, generate, secure_client
@@ -189,8 +189,8 @@ def test_address_in_use_is_named(servers: list[PeerEndpoint]) -> None:
         PeerSockets(servers[1].context, servers[1].pair, address, servers[1].gate)
 
 
-def test_address_of_another_host_is_a_config_error(servers: list[PeerEndpoint]) -> None:
-    with pytest.raises(ConfigError, match=r"192\.0\.2\.1:4000"):
+def test_address_of_another_host_is_a_temporary_error(servers: list[PeerEndpoint]) -> None:
+    with pytest.raises(InUseError, match=r"192\.0\.2\.1:4000"):
         PeerSockets(servers[0].context, servers[0].pair, "192.0.2.1:4000", servers[0].gate)
 
 
