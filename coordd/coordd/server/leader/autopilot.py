@@ -215,7 +215,7 @@ def _report_idle_standbys(
         )
     else:
         command = shell_command("coordctl operator raft remove-peer {}", unhealthy[0])
-        yield Advice(f"{problem}: if {unhealthy[0]} stays unhealthy, `{command}` replaces it with one")
+        yield Advice(f"{problem}: if {unhealthy[0]} stays unhealthy, remove it with `{command}`")
 
 
 def _improve_voters(voters: Sequence[Server], ready: Sequence[Server], settings: Autopilot) -> Iterator[Advice]:

@@ -154,7 +154,7 @@ def test_swaps_converge() -> None:
 def test_standbys_beside_voters_without_tolerance_are_reported() -> None:
     assert "set MinQuorum to 3" in advice_text(A, standby("d"))
     assert "once they have been healthy for 10 s" in advice_text(A, B, standby("d", stable=1.0), min_quorum=3)
-    assert "`coordctl operator raft remove-peer c` replaces it" in advice_text(
+    assert "remove it with `coordctl operator raft remove-peer c`" in advice_text(
         A, B, C._replace(stable=0.0), standby("d")
     )
     assert advice_text(A, B) == advice_text(A, B, standby("d", silent=5.0)) == ""
