@@ -226,6 +226,7 @@ async def test_every_change_raises_the_index_and_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordd_agent.consul.services.unhealthy._COALESCE_S", 0.0001)
+    monkeypatch.setattr("coordd.server.consensus.role.BOOTSTRAP_TERM", 0)  # the replayed entries have term 1
     changed: set[str] = set()
     missed: list[str] = []
     for log in (field_changes(), every_command()):

@@ -224,9 +224,14 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RequestHar
         server.close()
 
 
+def without_server_ids(replies: list[ReplyBody]) -> str:
+    """Return the replies as text, without the random part of a server's id."""
+    return re.sub(r"#[0-9a-f]{32}", "", repr(replies))
+
+
 def assert_alike(twins: tuple[RequestHarness, RequestHarness], body: Body, token: str, *, same_work: bool) -> None:
     without, with_hidden = (measured(server, body, token) for server in twins)
-    assert with_hidden.replies == without.replies
+    assert without_server_ids(with_hidden.replies) == without_server_ids(without.replies)
     if same_work:
         assert with_hidden.rows == without.rows
         assert with_hidden.steps <= without.steps + SPARE_STEPS

@@ -110,7 +110,7 @@ CASES = (
     Case(limits.REGISTRATION_PARTS, LARGE, lambda n: c.Register("n1", "10.0.0.1", removed_checks=("c",) * n)),
     Case(limits.DATACENTER_SERVERS, LARGE, lambda n: JoinDatacenter("dc2", "c2", servers(n), "test"), True, True),
     Case(limits.NATIVE_COMMAND, LARGE, lambda n: padded(lambda data: c.KvPut("k", data), n), False, True),
-    Case(limits.NATIVE_VALUES, LARGE, lambda n: wire.RemoveServersRequest(("s9",) * (n - 10)), False, True),
+    Case(limits.NATIVE_VALUES, LARGE, lambda n: wire.RemoveServersRequest(("s9",) * (n - 11)), False, True),
     Case(limits.NATIVE_STRING, LARGE, lambda n: q.KvGet("k" * n), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("t" * n, ("s",)),)), True, True),
     Case(limits.NATIVE_TEXT, LARGE, lambda n: c.KvDeleteTree("k" * n), True, True),
