@@ -13,6 +13,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
@@ -104,9 +105,19 @@ class LastKnown:
         self._client = client
         self._claimant = claimant
         self._changed = asyncio.Event()
+        self._saved_facts: tuple[bool | None, str, bool] | None = None
+        self._facts_changed = asyncio.Event()
 
     def changed(self) -> None:
         self._changed.set()
+        if self._facts() != self._saved_facts:
+            self._facts_changed.set()
+
+    def _facts(self) -> tuple[bool | None, str, bool]:
+        """Return what is saved without a pause: it rarely changes, and an agent that restarts in an
+        outage can't serve without it."""
+        is_claimed = self._claimant.was_claimed or self._claimant.was_claimed_before
+        return self._authorizers.enabled, self._client.cluster_id, is_claimed
 
     def restore(self) -> None:
         """Load the file. If it is unreadable, the agent continues without it."""
@@ -134,8 +145,12 @@ class LastKnown:
             while True:
                 await self._changed.wait()
                 self._changed.clear()
+                self._facts_changed.clear()
+                self._saved_facts = self._facts()
                 await asyncio.to_thread(self._save, *self._now())
-                await asyncio.sleep(PAUSE_S)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(PAUSE_S):
+                        await self._facts_changed.wait()
         finally:
             if self._changed.is_set():
                 self._save(*self._now())  # not in a thread: nothing would await it
@@ -149,9 +164,9 @@ class LastKnown:
         }
         views, ages = self._cache.recent(), self._cache.ages()
         at = time.time() - max((ages[query] for query, _ in views if isinstance(query, _SavedQuery)), default=0.0)
-        held = self._claimant.was_claimed or self._claimant.was_claimed_before
+        enabled, cluster_id, held = self._facts()
         large = {name: rules.pop(name) for name in list(rules) if _has_large_policy(rules[name])}
-        head = _File(at, self._authorizers.enabled, _name(of_dns), rules, self._client.cluster_id, held, large)
+        head = _File(at, enabled, _name(of_dns), rules, cluster_id, held, large)
         return head, views
 
     def _save(self, head: _File, views: list[tuple[AnyQuery, QueryResult]]) -> None:

@@ -37,3 +37,9 @@ async def test_endpoint_that_needs_the_server_list_fails(host: SimulatedHost, me
     response = await host.http(method, target)
     assert response.status == 500
     assert "no server could be reached" in response.text
+
+
+async def test_agent_that_was_killed_soon_after_its_first_start_is_ready(host: SimulatedHost) -> None:
+    await asyncio.sleep(10)
+    response = await host.http("GET", "/v1/coordd/ready")
+    assert response.status == 200, response.text
