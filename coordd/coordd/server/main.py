@@ -130,15 +130,18 @@ def run(
 
 
 def _require_mounted(settings: ServerSettings) -> None:
-    """Raise InUseError, so that systemd restarts the server, if it has run before and its secret or key
-    file is missing. The file may be on a file system that is mounted late."""
+    """Raise InUseError, so that systemd restarts the server, if it has run before and a file may be on
+    a file system that is mounted late: its secret, or its key file together with the whole directory."""
     from coordd.processes.data_dir import server_in
     from coordd.transport.security import is_there
 
-    files = {"secret_file": settings.secret_file, "key_file": settings.key_file}
-    for setting, path in files.items():
-        if path and not path.is_relative_to(settings.data_dir) and server_in(settings.data_dir) and not is_there(path):
-            raise InUseError(f"{setting} {path} does not exist: mount its file system, or restore the file")
+    if not server_in(settings.data_dir):
+        return
+    advice = "does not exist: mount its file system, or restore the file"
+    if settings.secret_file and not is_there(settings.secret_file):
+        raise InUseError(f"secret_file {settings.secret_file} {advice}")
+    if not is_there(settings.key_file) and not any(settings.key_file.resolve().parent.glob("*")):
+        raise InUseError(f"key_file {settings.key_file} {advice}")
 
 
 def _parse(arguments: list[str]) -> argparse.Namespace:

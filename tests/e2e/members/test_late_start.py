@@ -41,6 +41,8 @@ def test_server_waits_for_its_address(tmp_path: Path, setting: str, host: str) -
 def test_missing_file_is_temporary_if_the_server_has_used_it(tmp_path: Path, setting: str) -> None:
     raft, client, join = own_ports(3)
     server, secret = LocalServer(tmp_path, "s1", (raft, client)), tmp_path / "secret"
+    (mount := tmp_path / "mount").mkdir()
+    server.key_file = server.key_file.rename(mount / "key")
     own = f"127.0.0.1:{join}"
     server.configure("c", {"secret_file": secret, "join_listen_address": own, "join": [f"s1={own}"], "expect": 1})
     server.start()
