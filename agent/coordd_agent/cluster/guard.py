@@ -57,7 +57,7 @@ class ClusterGuard:
 
     @property
     def problem(self) -> str:
-        """Why the agent refuses the only cluster that responds, or ""."""
+        """Return why the agent refuses the only cluster that responds, or ""."""
         return next(iter(self._problems.values()), "")
 
     def restore(self, *, has_saved_servers: bool, cached_acl: bool | None) -> None:
