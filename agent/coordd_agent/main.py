@@ -115,7 +115,7 @@ def _fail(error: BaseException) -> int:
 
 
 def _create_agent(read: Callable[[], "AgentSettings"]) -> "Agent":
-    """Raises: as `Agent`. If an agent that has run before lacks a file, that may be on a file system
+    """Create the agent. Raises: as `Agent`. If an agent that has run before lacks a file, that may be on a file system
     that is mounted late, so the error is an InUseError, after which systemd restarts the agent."""
     from coordd_agent.agent import Agent
     from coordd_agent.services.persistence import has_run_before

@@ -33,7 +33,7 @@ class Identity(NamedTuple):
 
 
 def check_targets(setting: str, mappings: Mapping[str, str]) -> None:
-    """Raises: InvalidError if two claims map to one name, so that one could hide the other."""
+    """Raise InvalidError if two claims map to one name, so that one could hide the other."""
     for name, count in Counter(mappings.values()).items():
         if count > 1:
             raise InvalidError(f'Invalid Auth Method: {setting} contains multiple mappings for key "{name[:64]}"')

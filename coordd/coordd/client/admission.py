@@ -64,7 +64,7 @@ class Admission:
 
     @property
     def reaches_own(self) -> bool:
-        """Whether a server of the client's cluster is connected, and is not silent."""
+        """Return whether a server of the client's cluster is connected, and is not silent."""
         return bool(self._own_servers())
 
     def _own_servers(self) -> list[str]:

@@ -354,7 +354,7 @@ class Api:
         return not (self._node.is_initialized or self._node.resync.lost or self._authority.is_group)
 
     def _require_stateless(self, request: wire.Request) -> None:
-        """Raises: NoLeaderError, NotLeaderError or BusyError if a request must wait for a state."""
+        """Raise NoLeaderError, NotLeaderError or BusyError if a request must wait for a state."""
         body, bootstrap = request.body, self._bootstrap
         if type(body) in _WITHOUT_STATE or (type(body) in _ABOUT_THIS_SERVER and bootstrap.authorizes(request.token)):
             return
