@@ -96,7 +96,7 @@ class SettingsFile:
 
     @property
     def tls(self) -> TlsSettings | None:
-        """The TLS settings as last read, or None if no listener in the file uses them."""
+        """Return the TLS settings as last read, or None if no listener in the file uses them."""
         http = self._last.http
         return http.tls if http is not None and self._last.uses_tls else None
 

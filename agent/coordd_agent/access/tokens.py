@@ -192,7 +192,7 @@ class Tokens:
 
     @property
     def dns(self) -> str | None:
-        """The token for DNS, or None for the agent's own."""
+        """Return the token for DNS, or None for the agent's own."""
         return self._or_default("dns") if "dns" in self._set else None
 
     def _or_default(self, use: Use) -> str:

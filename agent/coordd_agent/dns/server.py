@@ -116,7 +116,7 @@ class DnsServer:
         start_task: StartTask,
         load: DnsLoad | None = None,
     ) -> None:
-        """The servers that share a `load` must stop together."""
+        """Create the server. Servers that share a `load` share its limits, and must stop together."""
         load = load or DnsLoad()
         self._resolver = resolver
         self._udp, self._tcp = sockets
@@ -137,7 +137,7 @@ class DnsServer:
 
     @property
     def tcp_connections(self) -> int:
-        """The connections of all servers that share this one's `DnsLoad`."""
+        """Return the number of connections of all servers that share this one's `DnsLoad`."""
         return len(self._connections)
 
     async def __aenter__(self) -> "DnsServer":

@@ -120,7 +120,7 @@ def name_invalid(file: Path) -> Iterator[None]:
 
 def _save(link: Link, beside: Path, name: Callable[[Meta], Path], *, stale: bool, owner: Path | None = None) -> _Saved:
     """Save the state to a temporary file, check it, and give it the name that `name` returns. If root
-    saves it, it gets the owner of the directory `owner`, whose `backup follow` must read it.
+    saves it, it gets the owner of the directory `owner`, because that user's `backup follow` must read it.
     Raises: CoorddError."""
     with wrap_os_errors(f"{beside} can't be written"), temporary_for(beside) as temporary:
         with temporary.open("w+b") as out, connected(link) as ask:

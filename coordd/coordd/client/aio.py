@@ -185,7 +185,7 @@ class AsyncClient(AsyncRequests):
 
     @property
     def candidate_clusters(self) -> Candidates:
-        """The clusters that respond in place of the client's own, and that `accept_clusters` excludes.
+        """Return the clusters that respond in place of the client's own, and that `accept_clusters` excludes.
         Each id has the servers that have reported it, as address → public key."""
         return self._core.root.admission.candidates
 

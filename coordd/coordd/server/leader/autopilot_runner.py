@@ -117,7 +117,7 @@ class AutopilotRunner:
         return foreign + [bootstraps_alone(hello.name) for hello in hellos if hello and hello.bootstraps_alone]
 
     def exchange_with_parent(self, view: RootView, now: float) -> ClusterStatus:
-        """In a Raft group, take the root cluster's membership and return the group's status."""
+        """Record the root cluster's membership in this Raft group, and return the group's status."""
         self.health.root_view, self._levels.root_level = view, view.feature_level
         status = self._sampler.sample(self._deps.settings.cluster_name, now)
         return msgspec.structs.replace(status, servers=self._servers().for_remote() if self._node.ready else ())
