@@ -1,0 +1,28 @@
+"""Reports the failures of background work, which has no caller to raise them to."""
+
+import logging
+
+from coordd.errors import CoorddError
+
+_log = logging.getLogger("coordd.client")
+
+
+class TaskStatus:
+    """The current failure of a background task. A failure that repeats is logged once, and so is
+    the recovery."""
+
+    def __init__(self, task: str) -> None:
+        """`task` is the subject of the log messages, such as "renewing service 'web'"."""
+        self._task = task
+        self.error: CoorddError | None = None
+        """Why the last attempt failed, or None if it succeeded."""
+
+    def failed(self, error: CoorddError) -> None:
+        if type(error) is not type(self.error):
+            _log.warning("%s failed: %s", self._task, error)
+        self.error = error
+
+    def succeeded(self) -> None:
+        if self.error is not None:
+            _log.info("%s works again", self._task)
+        self.error = None
