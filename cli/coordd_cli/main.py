@@ -15,6 +15,7 @@ from coordd.processes.terminal import protect_terminal
 from coordd_cli.call import AGENT, CONSISTENCY, DATACENTER, OUTPUT, SERVERS, TIMEOUT, TOKEN_FILE, remember_options
 from coordd_cli.parsing.completion import COMPLETE
 from coordd_cli.parsing.tree import CommandTree
+from coordd_cli.parsing.typer_compat import HAS_OWN_CLICK
 
 _UNWRITTEN = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
@@ -24,7 +25,7 @@ app = typer.Typer(
     no_args_is_help=True,
     context_settings={"help_option_names": ["--help", "-h"]},
     add_completion=False,
-    suggest_commands=False,
+    suggest_commands=HAS_OWN_CLICK,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
     help="""Service discovery, health, keys and locks.

@@ -5,8 +5,9 @@ import re
 import warnings
 from collections.abc import Iterator
 
-import click
+from typer.core import TyperGroup
 
+from coordd_cli.parsing import typer_compat
 from tests.reference import markdown
 
 _RANGE = re.compile(r"; [-\d.<>=]*x[-\d.<>=]*(?=[];])| +\[[-\d.<>=]*x[-\d.<>=]*\]")
@@ -26,8 +27,8 @@ def _page() -> str:
     from coordd_cli.parsing.tree import GROUPS
 
     root = typer.main.get_command(app)
-    assert isinstance(root, click.Group)
-    context = click.Context(root, info_name="coordctl")
+    assert isinstance(root, TyperGroup)
+    context = typer_compat.Context(root, info_name="coordctl")
     index = markdown.table(
         ("Topic", "Commands"),
         ((topic, ", ".join(f"[{name}](#coordctl-{name})" for name in names)) for topic, names in GROUPS.items()),
@@ -39,13 +40,13 @@ def _page() -> str:
     return markdown.page("coordctl", [index, shared, _parameters(context), *_subcommands(context)])
 
 
-def _subcommands(parent: click.Context) -> Iterator[str]:
+def _subcommands(parent: typer_compat.Context) -> Iterator[str]:
     group = parent.command
-    for name in group.list_commands(parent) if isinstance(group, click.Group) else ():
+    for name in group.list_commands(parent) if isinstance(group, TyperGroup) else ():
         command = group.get_command(parent, name)  # type: ignore[attr-defined]
         if command.hidden:
             continue
-        context = click.Context(command, parent, info_name=name)
+        context = typer_compat.Context(command, parent, info_name=name)
         path = " ".join(_names(context))
         yield f"{'##' if parent.parent is None else '###'} {path}"
         yield from map(_paragraph, inspect.cleandoc(command.help or "").split("\n\n"))
@@ -53,7 +54,7 @@ def _subcommands(parent: click.Context) -> Iterator[str]:
         yield from _subcommands(context)
 
 
-def _names(context: click.Context) -> list[str]:
+def _names(context: typer_compat.Context) -> list[str]:
     return [*(_names(context.parent) if context.parent else ()), context.info_name or ""]
 
 
@@ -64,7 +65,7 @@ def _paragraph(text: str) -> str:
     return markdown.prose(text)
 
 
-def _parameters(context: click.Context) -> str:
+def _parameters(context: typer_compat.Context) -> str:
     rows = []
     for parameter in context.command.params:
         if (record := parameter.get_help_record(context)) is not None:

@@ -2,10 +2,10 @@
 
 from typing import Annotated
 
-import click
 import typer
 
 from coordd_cli.call import Call, UsageError, command
+from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.completion import COMPLETE
 
 SHELLS = ("bash", "zsh", "fish")
@@ -17,20 +17,20 @@ def completion(
     shell: Annotated[str, typer.Argument(metavar="|".join(SHELLS), help="The shell to print the script for.")],
 ) -> None:
     """Print a shell completion script. For bash, add eval "$(coordctl completion bash)" to ~/.bashrc."""
-    from click.shell_completion import get_completion_class
+    from coordd_cli.parsing.shell_completion import COMPLETERS
 
-    completer = get_completion_class(shell) if shell in SHELLS else None
-    if completer is None:
+    if shell not in SHELLS:
         raise UsageError(f"there is no completion for {shell!r}; give one of {', '.join(SHELLS)}")
-    print(completer(click.get_current_context().find_root().command, {}, "coordctl", COMPLETE).source())
+    program = typer_compat.get_current_context().find_root().command
+    print(COMPLETERS[shell](program, {}, "coordctl", COMPLETE).source())
 
 
-def answer(program: click.Command, question: str) -> int:
-    """Handle a shell's completion request with click, because typer expects its own shell
-    function."""
+def answer(program: typer_compat.Command, question: str) -> int:
+    """Handle a shell's completion request in click's format, which the script expects."""
     from click.shell_completion import add_completion_class, shell_complete
 
-    from coordd_cli.parsing.bash_completion import BashWords
+    from coordd_cli.parsing.shell_completion import COMPLETERS
 
-    add_completion_class(BashWords)
+    for completer in COMPLETERS.values():
+        add_completion_class(completer)
     return shell_complete(program, {}, "coordctl", COMPLETE, question)

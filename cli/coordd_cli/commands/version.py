@@ -2,11 +2,11 @@
 
 from typing import Annotated
 
-import click
 import typer
 
 from coordd.version import version as installed
 from coordd_cli.call import Call, command
+from coordd_cli.parsing import typer_compat
 
 
 @command
@@ -17,7 +17,7 @@ def help_(
     """Show the help of a command, like its --help option."""
     from coordd_cli.parsing.command_groups import show_help
 
-    above = click.get_current_context().parent
+    above = typer_compat.get_current_context().parent
     if above is not None:
         show_help(above, words or ())
 

@@ -10,16 +10,16 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from inspect import signature
+from typing import Any
 
-import click
 import typer
-from typer.core import TyperArgument, TyperGroup
+from typer.core import TyperArgument, TyperGroup, TyperOption
 from typer.models import ArgumentInfo
 
 from coordd.processes.advice import shell_command
 from coordd_cli import aliases
 from coordd_cli.call import SHARED, Call, command
-from coordd_cli.parsing import suggestions
+from coordd_cli.parsing import suggestions, typer_compat
 from coordd_cli.parsing.values import in_range
 
 _MAXIMA = ("rows", "limit", "keep")
@@ -38,15 +38,15 @@ def noun(help: str) -> typer.Typer:
 class Noun(TyperGroup):
     """A command that has commands of its own, such as `kv`."""
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+    def get_command(self, ctx: typer_compat.Context, cmd_name: str) -> typer_compat.Command | None:
         root = ctx.find_root()
         if cmd_name in _EVERYWHERE and isinstance(root.command, Noun) and root.command is not self:
             return root.command.get_command(root, cmd_name)
         return super().get_command(ctx, aliases.COMMANDS.get(" ".join(_words(ctx)), {}).get(cmd_name, cmd_name))
 
     def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
+        self, ctx: typer_compat.Context, args: list[str]
+    ) -> tuple[str | None, typer_compat.Command | None, list[str]]:
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             verbs = self.list_commands(ctx)
             hint = suggestions.command_for(_words(ctx), args, verbs)
@@ -56,21 +56,21 @@ class Noun(TyperGroup):
                 ctx.fail(hint)
         return super().resolve_command(ctx, args)
 
-    def _as_listing(self, ctx: click.Context, name: str) -> str:
+    def _as_listing(self, ctx: typer_compat.Context, name: str) -> str:
         """Return a suggestion for `coordctl services web`, or "" if there is nothing to list here."""
         verb = next((each for each in _LISTING if each in self.list_commands(ctx)), None)
         listing = verb and self.get_command(ctx, verb)
         if not listing:
             return ""
-        takes_name = any(isinstance(param, click.Argument) for param in listing.params)
+        takes_name = any(isinstance(param, TyperArgument) for param in listing.params)
         line = shell_command("coordctl {} {} {}", _words(ctx), verb, [name] if takes_name else [])
         return f"There is no command '{name}'. Use: {line}"
 
-    def headings(self, ctx: click.Context) -> Mapping[str, Iterable[str]]:
+    def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
         """Return the commands as the help lists them, by their headings."""
         return {"Commands": self.list_commands(ctx)}
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_commands(self, ctx: typer_compat.Context, formatter: typer_compat.HelpFormatter) -> None:
         """List the commands with whole sentences. click would cut them to one line."""
         commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         width = max(map(len, commands))
@@ -84,73 +84,71 @@ class Noun(TyperGroup):
                 formatter.write_dl(shown)
 
 
-def show_help(context: click.Context, words: Sequence[str]) -> None:
+def show_help(context: typer_compat.Context, words: Sequence[str]) -> None:
     for word in words:
-        if not isinstance(context.command, click.Group):
+        if not isinstance(context.command, TyperGroup):
             break
         name, subcommand, _ = context.command.resolve_command(context, [word])
         if subcommand is not None:
-            context = click.Context(subcommand, info_name=name, parent=context)
-    click.echo(context.get_help())
+            context = typer_compat.Context(subcommand, info_name=name, parent=context)
+    typer.echo(context.get_help())
 
 
 @command
 def without_verb(call: Call) -> None:
-    context = click.get_current_context()
-    assert isinstance(context.command, click.Group)
+    context = typer_compat.get_current_context()
+    assert isinstance(context.command, TyperGroup)
     listing = next(filter(None, (context.command.get_command(context, name) for name in _LISTING)), None)
     if listing is None:
-        click.echo(context.get_help())
+        typer.echo(context.get_help())
         raise typer.Exit(2)
     with listing.make_context(listing.name, [], parent=context) as inner:
         listing.invoke(inner)
 
 
-def complete(command: click.Command) -> None:
+def complete(command: typer_compat.Command) -> None:
     """Apply this module's rules to a command and all its subcommands."""
     if isinstance(command, TyperGroup):
-        command.suggest_commands = (
-            False  # click suggests a similar command by itself, and typer would say the same once more
-        )
+        # The package click suggests a similar command by itself, and typer would repeat that.
+        command.suggest_commands = typer_compat.HAS_OWN_CLICK
         for inner in command.commands.values():
             complete(inner)
         for parameter in command.params:
-            if isinstance(parameter, click.Option) and parameter.name in SHARED:
+            if isinstance(parameter, TyperOption) and parameter.name in SHARED:
                 parameter.hidden = True
     else:
         _leave_out_shared(command)
     for parameter in command.params:
-        if isinstance(parameter.type, click.types.IntParamType | click.types.FloatParamType):
-            _bound_number(parameter)
+        _bound_number(parameter)
     _explain_arguments(command)
     explain_options(command)
 
 
-def _bound_number(parameter: click.Parameter) -> None:
+def _bound_number(parameter: typer_compat.Parameter) -> None:
     """Refuse NaN, infinity and huge numbers, which click accepts even in a range."""
-    convert = parameter.type_cast_value
+    convert = parameter.process_value
 
-    def bounded(ctx: click.Context, value: object) -> object:
+    def bounded(ctx: typer_compat.Context, value: object) -> object:
         number = convert(ctx, value)
         if isinstance(number, int) and parameter.name in _MAXIMA:
             number = min(number, 2**63 - 1)
         return in_range(number) if isinstance(number, int | float) else number
 
-    parameter.type_cast_value = bounded  # type: ignore[method-assign]
+    parameter.process_value = bounded  # type: ignore[method-assign]
 
 
-def _leave_out_shared(command: click.Command) -> None:
+def _leave_out_shared(command: typer_compat.Command) -> None:
     """Omit the shared options from a command's help; `coordctl --help` lists them. Unlike hidden
     options, they are still completed by the shell."""
     for parameter in command.params:
-        if isinstance(parameter, click.Option) and parameter.name in SHARED:
+        if isinstance(parameter, TyperOption) and parameter.name in SHARED:
             (declared,) = SHARED[parameter.name].__metadata__
             if parameter.help == declared.help:  # and not an option of its own with the same name
                 parameter.get_help_record = lambda ctx: None  # type: ignore[method-assign]
     command.epilog = "Options of all commands, such as --output json: coordctl --help"
 
 
-def _spellings(option: click.Option, ctx: click.Context) -> list[str]:
+def _spellings(option: TyperOption, ctx: typer_compat.Context) -> list[str]:
     """Return all accepted names of an option: current and former ones, with two dashes or one."""
     former = aliases.FLAGS.get(" ".join(_words(ctx)), {})
     names = [*option.opts, *(old for old, new in former.items() if new in option.opts)]
@@ -158,11 +156,11 @@ def _spellings(option: click.Option, ctx: click.Context) -> list[str]:
     return [*names, *(name[1:] for name in names if name.startswith("--") and name[1:] not in declared)]
 
 
-def _accept_all_spellings(option: click.Option) -> None:
+def _accept_all_spellings(option: TyperOption) -> None:
     """Make the parser accept all spellings of an option. Help and errors show only the current name."""
     add = option.add_to_parser
 
-    def add_both(parser: "click.parser._OptionParser", ctx: click.Context) -> None:
+    def add_both(parser: Any, ctx: typer_compat.Context) -> None:
         shown = option.opts
         option.opts = _spellings(option, ctx)
         try:
@@ -173,61 +171,61 @@ def _accept_all_spellings(option: click.Option) -> None:
     option.add_to_parser = add_both  # type: ignore[method-assign]
 
 
-def explain_options(command: click.Command) -> None:
+def explain_options(command: typer_compat.Command) -> None:
     """Accept long options with one dash, and suggest another one for an unknown option."""
     for parameter in command.params:
-        if isinstance(parameter, click.Option):
+        if isinstance(parameter, TyperOption):
             _accept_all_spellings(parameter)
     parse = command.parse_args
     takes_index = any(param.name == "cas" for param in command.params)
 
-    def parse_args(ctx: click.Context, args: list[str]) -> list[str]:
+    def parse_args(ctx: typer_compat.Context, args: list[str]) -> list[str]:
         args = suggestions.with_index(args) if takes_index else args
         args = _with_program_apart(ctx, args)
         ctx.meta[_BEFORE_SEPARATOR] = len([*_positional_indexes(ctx, args)])
         typed = list(args)
-        if not isinstance(command, click.Group) and (hint := suggestions.about_server(typed, _words(ctx))):
+        if not isinstance(command, TyperGroup) and (hint := suggestions.about_server(typed, _words(ctx))):
             ctx.fail(hint)
         try:
             return parse(ctx, args)
-        except click.UsageError as error:
-            if not isinstance(command, click.Group) and (hint := suggestions.command_for(_words(ctx), typed, ())):
+        except typer_compat.UsageError as error:
+            if not isinstance(command, TyperGroup) and (hint := suggestions.command_for(_words(ctx), typed, ())):
                 ctx.fail(hint)  # extra words after a command that has no subcommands
             if _is_timeout_meant_as_wait(error, command):
                 advice = "--timeout is for each request, in seconds. To limit the wait, use: --wait DURATION"
                 ctx.fail(f"{error.format_message()} {advice}")
-            if not isinstance(error, click.NoSuchOption):
+            if not isinstance(error, typer_compat.NoSuchOption):
                 raise
             # For -recurse, click names only -r.
             name = error.option_name
             whole = next((word for word in typed if word.startswith(name) or _holds(word, name)), name)
             shown = whole.partition("=")[0]
             hint = suggestions.option_for(shown, _words(ctx))
-            arguments = [(param.name or "").upper() for param in command.params if isinstance(param, click.Argument)]
+            arguments = [(param.name or "").upper() for param in command.params if isinstance(param, TyperArgument)]
             is_value = not suggestions.is_like_option(whole) or arguments[-1:] == ["VALUE"]
             if not hint and arguments and is_value and not whole.startswith("--"):
                 line = shell_command("coordctl {} {} -- {}", _words(ctx), arguments[:-1], whole)
                 hint = f"Put -- before a value that begins with -, as in: {line}"
             text = f"No such option: {shown}. {hint}".rstrip()
-            raise click.NoSuchOption(shown, text, error.possibilities, ctx) from None
+            raise typer_compat.NoSuchOption(shown, text, error.possibilities, ctx) from None
 
     command.parse_args = parse_args  # type: ignore[method-assign]
 
 
-def _is_timeout_meant_as_wait(error: click.UsageError, command: click.Command) -> bool:
+def _is_timeout_meant_as_wait(error: typer_compat.UsageError, command: typer_compat.Command) -> bool:
     """Return whether --timeout got a value like that of `consul lock -timeout=2s`."""
-    is_timeout = isinstance(error, click.BadParameter) and error.param is not None and error.param.name == "timeout_s"
+    is_timeout = isinstance(error, typer.BadParameter) and error.param is not None and error.param.name == "timeout_s"
     return is_timeout and any(parameter.name == "wait" for parameter in command.params)
 
 
 def arguments_before_separator() -> int:
     """Return how many positional arguments of the running command precede `--`."""
-    return int(click.get_current_context().meta[_BEFORE_SEPARATOR])
+    return int(typer_compat.get_current_context().meta[_BEFORE_SEPARATOR])
 
 
-def _positional_indexes(ctx: click.Context, args: Sequence[str]) -> Iterator[int]:
+def _positional_indexes(ctx: typer_compat.Context, args: Sequence[str]) -> Iterator[int]:
     """Yield the positions of the words before `--` that are neither options nor values of options."""
-    options = [option for option in ctx.command.params if isinstance(option, click.Option)]
+    options = [option for option in ctx.command.params if isinstance(option, TyperOption)]
     with_value = {
         name for option in options if not (option.is_flag or option.count) for name in _spellings(option, ctx)
     }
@@ -241,10 +239,10 @@ def _positional_indexes(ctx: click.Context, args: Sequence[str]) -> Iterator[int
             yield position
 
 
-def _with_program_apart(ctx: click.Context, args: list[str]) -> list[str]:
+def _with_program_apart(ctx: typer_compat.Context, args: list[str]) -> list[str]:
     """Insert `--` before the program that the command is to run, if it is missing."""
-    arguments = [param for param in ctx.command.params if isinstance(param, click.Argument)]
-    if not arguments or not (arguments[-1].metavar or "").startswith("-- "):
+    arguments = [param for param in ctx.command.params if isinstance(param, TyperArgument)]
+    if not arguments or not (arguments[-1].metavar or "").lstrip("[").startswith("-- "):
         return args
     program = [*_positional_indexes(ctx, args)][len(arguments) - 1 :]
     return [*args[: program[0]], "--", *args[program[0] :]] if program else args
@@ -255,7 +253,7 @@ def _holds(word: str, name: str) -> bool:
     return word[:1] == "-" != word[1:2] and len(name) == 2 and name[1] in word
 
 
-def _explain_arguments(command: click.Command) -> None:
+def _explain_arguments(command: typer_compat.Command) -> None:
     """Leave the list of arguments to typer, whose help click 8.5 would delete."""
     command.format_arguments = lambda ctx, formatter: None  # type: ignore[method-assign]
     declared = signature(command.callback).parameters if command.callback is not None else {}
@@ -263,9 +261,19 @@ def _explain_arguments(command: click.Command) -> None:
         if isinstance(parameter, TyperArgument) and parameter.name in declared:
             infos = getattr(declared[parameter.name].annotation, "__metadata__", ())
             parameter.help = next((info.help for info in infos if isinstance(info, ArgumentInfo)), None)
+            if typer_compat.HAS_OWN_CLICK:
+                _name_argument(parameter)
 
 
-def _words(context: click.Context | None) -> list[str]:
+def _name_argument(argument: TyperArgument) -> None:
+    """Show an argument as NAME, as the manual does. Newer versions of typer would show {name}."""
+    name = argument.metavar or (argument.name or "").upper()
+    shown = name if argument.required or name.startswith("[") else f"[{name}]"
+    argument.metavar = shown if argument.metavar or argument.nargs == 1 else f"{shown}..."
+    argument.get_usage_pieces = lambda ctx: [argument.metavar or ""]  # type: ignore[method-assign]
+
+
+def _words(context: typer_compat.Context | None) -> list[str]:
     """Return the words after the program's name that lead to this command, such as `["kv", "get"]`."""
     return [*_words(context.parent), context.info_name or ""] if context is not None and context.parent else []
 

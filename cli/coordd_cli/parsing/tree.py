@@ -11,11 +11,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
-import click
 import typer
 
 from coordd_cli import aliases
 from coordd_cli.exits import ExitCode
+from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.command_groups import Noun, complete, explain_options
 from coordd_cli.render import Renderer
 
@@ -84,23 +84,23 @@ class CommandTree(Noun):
         super().__init__(**given)
         explain_options(self)
 
-    def invoke(self, ctx: click.Context) -> Any:
+    def invoke(self, ctx: typer_compat.Context) -> Any:
         """Run the command. Errors that click finds are printed as JSON if that was asked for."""
         try:
             return super().invoke(ctx)
-        except click.UsageError as error:
+        except typer_compat.UsageError as error:
             if not _wants_json(sys.argv[1:], os.environ):
                 raise
             Renderer("json").error(error.format_message(), "usage", ExitCode.USAGE)
             raise typer.Exit(ExitCode.USAGE) from error
 
-    def list_commands(self, ctx: click.Context) -> list[str]:
+    def list_commands(self, ctx: typer_compat.Context) -> list[str]:
         return list(COMMANDS)
 
-    def headings(self, ctx: click.Context) -> Mapping[str, Iterable[str]]:
+    def headings(self, ctx: typer_compat.Context) -> Mapping[str, Iterable[str]]:
         return GROUPS
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+    def get_command(self, ctx: typer_compat.Context, cmd_name: str) -> typer_compat.Command | None:
         cmd_name = aliases.COMMANDS[""].get(cmd_name, cmd_name)
         # The error for an unknown name suggests those that are loaded.
         for name in (cmd_name,) if cmd_name in COMMANDS else COMMANDS:
@@ -120,7 +120,7 @@ def _wants_json(words: Sequence[str], environ: Mapping[str, str]) -> bool:
     return (formats or [environ.get("COORD_OUTPUT", "")])[-1] == "json"
 
 
-def _load(name: str) -> click.Command:
+def _load(name: str) -> typer_compat.Command:
     module, _, member = COMMANDS[name].rpartition(".")
     target = getattr(import_module(f"coordd_cli.commands.{module}"), member)
     part = typer.Typer(rich_markup_mode=None)

@@ -1,23 +1,24 @@
 """Former names of commands and flags keep working, and are hidden from `--help`."""
 
-import click
 import pytest
 import typer
+from typer.core import TyperGroup
 
 from coordd_cli import aliases
 from coordd_cli.main import app
+from coordd_cli.parsing import typer_compat
 
 
-def parse(line: str) -> click.Context:
+def parse(line: str) -> typer_compat.Context:
     """Parse a command line without running it, and return the context of its last command."""
     root = typer.main.get_command(app)
-    context, args = click.Context(root, info_name="coordctl"), line.split()
-    while args and isinstance(context.command, click.Group):
+    context, args = typer_compat.Context(root, info_name="coordctl"), line.split()
+    while args and isinstance(context.command, TyperGroup):
         name, command, args = context.command.resolve_command(context, args)
         assert command is not None
-        if not isinstance(command, click.Group):
+        if not isinstance(command, TyperGroup):
             return command.make_context(name, args, parent=context)
-        context = click.Context(command, info_name=name, parent=context)
+        context = typer_compat.Context(command, info_name=name, parent=context)
     return context
 
 
@@ -27,7 +28,7 @@ def parse(line: str) -> click.Context:
 def test_former_command_is_a_hidden_alias(path: str, former: str, current: str) -> None:
     context = parse(path)
     group = context.command
-    assert isinstance(group, click.Group)
+    assert isinstance(group, TyperGroup)
     assert group.get_command(context, former) is group.get_command(context, current) is not None
     assert current in group.list_commands(context)
     assert former not in group.list_commands(context)

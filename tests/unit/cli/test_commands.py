@@ -617,7 +617,7 @@ def loaded_by(*arguments: str, environment: Environment) -> set[str]:
 
 def test_help_explains_each_argument_once(environment: Environment) -> None:
     shown = coordctl("acl", "token", "delete", "--help", environment=environment).stdout
-    assert re.findall(r"ACCESSOR  .*", shown) == ["ACCESSOR  The token's accessor, not its secret.  [required]"]
+    assert re.findall(r"ACCESSOR (?:<str> )? (.*)", shown) == ["The token's accessor, not its secret.  [required]"]
 
 
 def test_global_options_appear_only_in_the_top_level_help(environment: Environment) -> None:

@@ -9,13 +9,13 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import pytest
 import typer
+from typer.core import TyperGroup
 
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
 from coordd_cli.main import app
-from coordd_cli.parsing import suggestions
+from coordd_cli.parsing import suggestions, typer_compat
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.cli.small_cluster import SmallCluster, coordctl, small_cluster
 from tests.unit.cli.support import COORDCTL
@@ -134,7 +134,7 @@ def test_unknown_option_is_not_taken_for_a_value(capsys: pytest.CaptureFixture[s
 def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     root = typer.main.get_command(app)
     tried = 0
-    for words, command in commands_below(click.Context(root, info_name="coordctl")):
+    for words, command in commands_below(typer_compat.Context(root, info_name="coordctl")):
         wanted = [parameter for parameter in command.params if parameter.required]
         if not wanted or words == ["lock", "run"]:  # `run` is never typed
             continue
@@ -146,14 +146,14 @@ def test_missing_argument_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert tried > 40
 
 
-def commands_below(context: click.Context) -> Iterator[tuple[list[str], click.Command]]:
+def commands_below(context: typer_compat.Context) -> Iterator[tuple[list[str], typer_compat.Command]]:
     """Yield every leaf command, with the words that lead to it."""
-    assert isinstance(context.command, click.Group)
+    assert isinstance(context.command, TyperGroup)
     for name in context.command.list_commands(context):
         command = context.command.get_command(context, name)
         assert command is not None
-        if isinstance(command, click.Group):
-            inner = click.Context(command, info_name=name, parent=context)
+        if isinstance(command, TyperGroup):
+            inner = typer_compat.Context(command, info_name=name, parent=context)
             yield from (([name, *words], leaf) for words, leaf in commands_below(inner))
         else:
             yield [name], command
@@ -162,9 +162,9 @@ def commands_below(context: click.Context) -> Iterator[tuple[list[str], click.Co
 def test_suggested_commands_exist() -> None:
     root = typer.main.get_command(app)
     for typed in (*suggestions.CONSUL.values(), *suggestions.OTHERS.values()):
-        context, command = click.Context(root, info_name="coordctl"), root
+        context, command = typer_compat.Context(root, info_name="coordctl"), root
         for word in re.split(r"[ ,;]", typed):
-            if not isinstance(command, click.Group) or not re.fullmatch("[a-z-]+", word) or word.startswith("-"):
+            if not isinstance(command, TyperGroup) or not re.fullmatch("[a-z-]+", word) or word.startswith("-"):
                 break
             subcommand = command.get_command(context, word)
             assert subcommand is not None, typed

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
-import click
 import msgspec
 import pytest
 import typer
+from typer.core import TyperGroup
 
 import coordd_cli
 from coordd import limits
@@ -36,6 +36,7 @@ from coordd_cli.commands.keys.txn import _words
 from coordd_cli.consul.snapshot_file import from_file
 from coordd_cli.consul.source_state import from_http
 from coordd_cli.main import app
+from coordd_cli.parsing import typer_compat
 from coordd_cli.parsing.values import milliseconds, parse_fence
 from coordd_cli.sync.source import read_source
 from tests.support import fork_server
@@ -350,21 +351,31 @@ READERS = {
 """A command line for each parameter that names a file to read."""
 
 
-def parameters(command: click.Command | None = None, path: str = "") -> Iterator[tuple[str, click.Parameter]]:
+def parameters(
+    command: typer_compat.Command | None = None, path: str = ""
+) -> Iterator[tuple[str, typer_compat.Parameter]]:
     """Yield all parameters, each with its command and name. Shared options come only once."""
     command = command or typer.main.get_command(app)
     yield from ((f"{path} {each.name}", each) for each in command.params if not path or each.name not in SHARED)
-    if isinstance(command, click.Group):
-        context = click.Context(command)
+    if isinstance(command, TyperGroup):
+        context = typer_compat.Context(command)
         for name in command.list_commands(context):
             yield from parameters(command.get_command(context, name), f"{path} {name}".strip())
 
 
+def conversion(parameter: typer_compat.Parameter) -> object:
+    """Return the parser of a parameter, or else its type, under any version of typer."""
+    if declared := getattr(parameter, "type_descriptor", None):
+        return declared.parameter_info.parser or (get_args(declared.annotation) or [declared.annotation])[0]
+    types = {"path": Path, "file": Path, "directory": Path, "integer": int, "int": int, "float": float}
+    return getattr(parameter.type, "func", None) or types.get(parameter.type.name.split()[0])
+
+
 @pytest.mark.slow
 def test_every_parameter_that_names_a_file_is_known() -> None:
-    def names_a_file(parameter: click.Parameter) -> bool:
+    def names_a_file(parameter: typer_compat.Parameter) -> bool:
         text = f"{parameter.metavar} {getattr(parameter, 'help', '')}"
-        return isinstance(parameter.type, click.Path | click.File) or bool(re.search(r"[@|]FILE|IN:OUT", text))
+        return conversion(parameter) is Path or bool(re.search(r"[@|]FILE|IN:OUT", text))
 
     named = {name for name, each in parameters() if names_a_file(each) and "--out" not in each.opts}
     assert named - OUTPUTS - READERS.keys() == {" agent"}
@@ -412,15 +423,13 @@ def test_huge_maximum_means_no_limit(line: str, cli: Cli, tmp_path: Path) -> Non
 def test_every_numeric_option_refuses_huge_numbers(text: str) -> None:
     tried = 0
     for name, parameter in parameters():
-        parser = getattr(parameter.type, "func", None)
-        is_number = isinstance(parameter.type, click.types.IntParamType | click.types.FloatParamType)
+        parser = conversion(parameter)
+        is_number = parser in (int, float)
         if name in MAXIMA and text.isdigit():
             continue
         if (is_number and name != " timeout_s") or parser in (milliseconds, parse_fence):
-            with pytest.raises(click.BadParameter):
-                parameter.type_cast_value(
-                    click.Context(click.Command("")), f"a:{text}" if parser is parse_fence else text
-                )
+            with pytest.raises(typer.BadParameter):
+                parameter.process_value(typer.Context(TyperGroup()), f"a:{text}" if parser is parse_fence else text)
             tried += 1
     assert tried > 35
 

@@ -9,7 +9,6 @@ A name such as `list` may be a verb or a lock. If the line has a `--`, the word 
 from contextlib import suppress
 from typing import Annotated, Any, TypeAlias
 
-import click
 import typer
 from typer.core import TyperCommand
 
@@ -20,7 +19,7 @@ from coordd.messages.query import ListLocks, ListSessions, Locks, Sessions
 from coordd.processes.advice import shell_command
 from coordd_cli.call import Call, UsageError, command
 from coordd_cli.documents import described_session, lock_document, past_document, semaphore_holders_hint
-from coordd_cli.parsing import completion
+from coordd_cli.parsing import completion, typer_compat
 from coordd_cli.parsing.command_groups import Noun, without_verb
 from coordd_cli.parsing.values import duration
 
@@ -40,10 +39,10 @@ _RUN = "run"
 class _Locks(Noun):
     """The noun `lock`, which can also be followed by the name of a lock in place of a verb."""
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+    def parse_args(self, ctx: typer_compat.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, [_RUN, *args] if "--" in args or not self._is_verb(args) else args)
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
+    def shell_complete(self, ctx: typer_compat.Context, incomplete: str) -> list[Any]:
         names = self.commands[_RUN].params[0].shell_complete(ctx, incomplete)
         return [*(item for item in super().shell_complete(ctx, incomplete) if item.value != _RUN), *names]
 
@@ -63,8 +62,8 @@ class _Run(TyperCommand):
     """The command for `lock NAME -- COMMAND`, whose own name is neither typed nor shown."""
 
     def make_context(
-        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
-    ) -> click.Context:
+        self, info_name: str | None, args: list[str], parent: typer_compat.Context | None = None, **extra: Any
+    ) -> typer_compat.Context:
         if parent is not None:
             info_name, parent = parent.info_name, parent.parent
         return super().make_context(info_name, args, parent, **extra)

@@ -12,13 +12,13 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeVar
 from unittest import mock
 
-import click
 import typer
 
 from coordd.client._sync.requests import Requests
 from coordd.client.aio import AsyncClient
 from coordd.client.request_types import ClientRequest
 from coordd_cli.main import app
+from coordd_cli.parsing import typer_compat
 from tests.correctness.sim.agents.loop import VirtualLoop
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class BlockingClient(Requests):
 
 
 @functools.cache
-def command_tree() -> click.Command:
+def command_tree() -> typer_compat.Command:
     return typer.main.get_command(app)
 
 

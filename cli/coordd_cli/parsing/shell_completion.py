@@ -1,0 +1,29 @@
+"""The completers for each shell: click's scripts and formats, applied to typer's commands."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from click.shell_completion import FishComplete, ShellComplete, ZshComplete
+
+from coordd_cli.parsing import typer_compat
+from coordd_cli.parsing.bash_completion import BashWords
+
+
+class _TyperComplete(ShellComplete):
+    def get_completions(self, args: list[str], incomplete: str) -> list[Any]:
+        return typer_compat.completions(self.cli, self.prog_name, args, incomplete)
+
+
+class _Bash(_TyperComplete, BashWords):
+    pass
+
+
+class _Zsh(_TyperComplete, ZshComplete):
+    pass
+
+
+class _Fish(_TyperComplete, FishComplete):
+    pass
+
+
+COMPLETERS: Mapping[str, type[ShellComplete]] = {"bash": _Bash, "zsh": _Zsh, "fish": _Fish}
