@@ -42,6 +42,7 @@ from coordd.messages.query import Health, HealthEntry, KvGet, KvList, KvPair, Kv
 
 if TYPE_CHECKING:
     from coordd.client._async.barrier import AsyncBarrier
+    from coordd.client._async.caches import AsyncKvCache, AsyncServiceCache
     from coordd.client._async.election import AsyncElection
     from coordd.client._async.ephemeral import AsyncEphemeralKey, AsyncService
     from coordd.client._async.lock import AsyncLock
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from coordd.client._async.shards import AsyncShards
     from coordd.client._async.work_queue import AsyncJob, AsyncWorkQueue
     from coordd.client._sync.barrier import Barrier
+    from coordd.client._sync.caches import KvCache, ServiceCache
     from coordd.client._sync.ephemeral import EphemeralKey, Service
     from coordd.client._sync.once import run_once
     from coordd.client._sync.rate_limit import RateLimit
@@ -67,9 +69,11 @@ __all__ = [
     "AsyncEphemeralKey",
     "AsyncHttpClient",
     "AsyncJob",
+    "AsyncKvCache",
     "AsyncLock",
     "AsyncRateLimit",
     "AsyncService",
+    "AsyncServiceCache",
     "AsyncShards",
     "AsyncWorkQueue",
     "Barrier",
@@ -83,6 +87,7 @@ __all__ = [
     "Health",
     "HealthEntry",
     "Job",
+    "KvCache",
     "KvGet",
     "KvList",
     "KvPair",
@@ -91,6 +96,7 @@ __all__ = [
     "Lock",
     "RateLimit",
     "Service",
+    "ServiceCache",
     "ServiceHealth",
     "Shards",
     "Subscribed",
@@ -105,6 +111,7 @@ __all__ = [
 
 _LAZY_SYNC = {
     "barrier": ("Barrier",),
+    "caches": ("KvCache", "ServiceCache"),
     "ephemeral": ("EphemeralKey", "Service"),
     "once": ("run_once",),
     "rate_limit": ("RateLimit",),
@@ -114,6 +121,7 @@ _LAZY_SYNC = {
 """Imported from `_sync` on first use, so that a command of `coordctl` starts quickly."""
 _LAZY_ASYNC = {
     "barrier": ("AsyncBarrier",),
+    "caches": ("AsyncKvCache", "AsyncServiceCache"),
     "election": ("AsyncElection",),
     "ephemeral": ("AsyncEphemeralKey", "AsyncService"),
     "lock": ("AsyncLock",),

@@ -6,8 +6,13 @@
 import asyncio
 from asyncio import Event, Future, sleep
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import Any, ParamSpec, TypeAlias, TypeVar
+
+from coordd.client.freshness import Freshness
+from coordd.errors import CoorddError
+from coordd.messages.client import View
+from coordd.messages.query import Query
 
 __all__ = [
     "Event",
@@ -19,6 +24,7 @@ __all__ = [
     "shielded",
     "sleep",
     "start",
+    "subscribe",
     "wait",
 ]
 
@@ -50,6 +56,24 @@ async def wait(event: Event, seconds: float) -> None:
 def notify(callback: Callable[[], None], name: str) -> None:
     """Call an application's callback soon, from the event loop, which handles its exceptions."""
     asyncio.get_running_loop().call_soon(callback)
+
+
+def subscribe(
+    client: Any, query: Query, receive: Callable[[View | CoorddError, Freshness], None]
+) -> Callable[[], object]:
+    """Pass each view of a query to `receive`, and then the error that ends the subscription. Return
+    a function that unsubscribes."""
+    freshness = Freshness()
+
+    async def follow() -> None:
+        try:
+            async with aclosing(client.subscribe(query, freshness=freshness)) as views:
+                async for view in views:
+                    receive(view, freshness)
+        except CoorddError as error:
+            receive(error, freshness)
+
+    return start(follow, "coordd-subscription").cancel
 
 
 async def run_to_completion(work: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:

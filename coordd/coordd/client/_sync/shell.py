@@ -8,7 +8,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Event
 from time import sleep
-from typing import ParamSpec, TypeAlias, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar
+
+from coordd.client.freshness import Freshness
+from coordd.errors import CoorddError
+from coordd.messages.client import View
+from coordd.messages.query import Query
 
 __all__ = [
     "Event",
@@ -21,6 +26,7 @@ __all__ = [
     "shielded",
     "sleep",
     "start",
+    "subscribe",
     "wait",
 ]
 
@@ -50,6 +56,21 @@ def wait(event: Event, seconds: float) -> None:
 def notify(callback: Callable[[], None], name: str) -> None:
     """Call an application's callback on a thread of its own, where it can't hold up the caller."""
     start(callback, name)
+
+
+def subscribe(
+    client: Any, query: Query, receive: Callable[[View | CoorddError, Freshness], None]
+) -> Callable[[], object]:
+    """Pass each view of a query to `receive`, and then the error that ends the subscription. Return
+    a function that unsubscribes."""
+    freshness: Future[Freshness] = Future()  # the first view may arrive before `client.subscribe` returns
+    try:
+        subscription = client.subscribe(query, lambda view: receive(view, freshness.result()))
+    except CoorddError as error:
+        receive(error, Freshness())
+        return lambda: None
+    freshness.set_result(subscription.freshness)
+    return lambda: subscription.close()
 
 
 def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]":

@@ -1,0 +1,110 @@
+"""Tests `KvCache` and `ServiceCache` with a client whose subscriptions the test controls."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+
+import pytest
+
+from coordd.client import AsyncKvCache, Freshness, KvCache, KvList, KvPair, KvPairs, View
+from coordd.client._sync.shell import begin
+from coordd.client.settings import clock
+from coordd.errors import CoorddError, DeniedError, NoAnswerError, TransportError
+from tests.support.waiting import eventually, wait_for
+
+
+def view(**values: bytes) -> View:
+    return View(1, 1, 0, KvPairs(tuple(KvPair(f"app/{key}", value, 0, 1, 1, 0, 1) for key, value in values.items())))
+
+
+@dataclass
+class Subscription:
+    send: Callable[[View | CoorddError], None]
+    freshness: Freshness = field(default_factory=Freshness)
+    closed: bool = False
+
+    def close(self) -> None:
+        self.closed = True
+
+
+class Client:
+    """Answers each new subscription with the next of `first`."""
+
+    def __init__(self, *first: View | CoorddError) -> None:
+        self.first = list(first)
+        self.subscriptions: list[Subscription] = []
+
+    def subscribe(self, query: KvList, callback: Callable[[View | CoorddError], None]) -> Subscription:
+        assert query == KvList("app/")
+        self.subscriptions.append(subscription := Subscription(callback))
+        subscription.freshness.confirm(clock(), 3600)
+        if self.first:
+            begin(callback, self.first.pop(0))
+        return subscription
+
+
+class AsyncClient:
+    def __init__(self) -> None:
+        self.views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
+        self.open = 0
+
+    async def subscribe(self, query: KvList, *, freshness: Freshness) -> AsyncIterator[View]:
+        self.open += 1
+        try:
+            while isinstance(item := await self.views.get(), View):
+                freshness.confirm(clock(), 3600)
+                yield item
+            raise item
+        finally:
+            self.open -= 1
+
+
+def test_cache_follows_changes_until_the_end_of_the_block() -> None:
+    client = Client(view(limit=b"10", odd=b"\xff"))
+    with KvCache(client, "app/") as cache:
+        before = cache.values
+        client.subscriptions[0].send(view(limit=b"20"))
+        assert (cache.values, cache.freshness.age(), cache.error) == ({"limit": "20"}, 0, None)
+    assert before == {"limit": "10", "odd": "\udcff"}
+    assert cache.freshness.age() > 0
+    wait_for(lambda: client.subscriptions[0].closed)
+
+
+def test_denied_cache_keeps_its_values_reports_the_error_and_subscribes_again(caplog: pytest.LogCaptureFixture) -> None:
+    client, denied = Client(view(limit=b"10")), DeniedError("token not found")
+    with KvCache(client, "app/") as cache:
+        client.subscriptions[0].send(denied)
+        wait_for(lambda: len(client.subscriptions) == 2)
+        assert (cache.values, cache.error) == ({"limit": "10"}, denied)
+        assert cache.freshness.age() > 0
+        assert caplog.messages == ["following prefix 'app/' failed: token not found"]
+        client.subscriptions[1].send(view(limit=b"20"))
+        assert (cache.values, cache.error, cache.freshness.age()) == ({"limit": "20"}, None, 0)
+
+
+@pytest.mark.parametrize("error", [DeniedError("no"), TransportError("closed"), None])
+def test_entering_raises_if_there_is_no_first_result(error: CoorddError | None) -> None:
+    client = Client(*filter(None, [error]))
+    with pytest.raises(type(error) if error else NoAnswerError), KvCache(client, "app/", wait=None if error else 0.01):
+        pass
+    wait_for(lambda: all(subscription.closed for subscription in client.subscriptions))
+
+
+async def test_async_cache_survives_a_denial_and_unsubscribes_at_the_end() -> None:
+    client = AsyncClient()
+    client.views.put_nowait(view(limit=b"10"))
+    async with AsyncKvCache(client, "app/") as cache:
+        client.views.put_nowait(DeniedError("no"))
+        await eventually(lambda: cache.error)
+        assert cache.values == {"limit": "10"}
+        client.views.put_nowait(view(limit=b"20"))
+        await eventually(lambda: cache.values == {"limit": "20"})
+    await eventually(lambda: client.open == 0)
+
+
+async def test_cancelled_entry_unsubscribes() -> None:
+    client = AsyncClient()
+    entering = asyncio.create_task(AsyncKvCache(client, "app/").__aenter__())
+    await eventually(lambda: client.open)
+    entering.cancel()
+    await eventually(lambda: client.open == 0)
