@@ -1,3 +1,5 @@
+"""Tests how background work reports its failures."""
+
 import logging
 
 import pytest
