@@ -22,6 +22,7 @@ from coordd.messages.local import (
 from coordd.messages.query import Catalog, CatalogEntry, CheckInfo, Checks, Registered
 from coordd.quotas import OF_TOKEN, RESERVED, OverShareError
 from coordd.services.server_instances import SERVERS
+from coordd_agent.services.holders import MAX_HOLDERS
 from coordd_agent.services.registrar import Change
 from coordd_agent.services.registrations import MAX_CHECKS, MAX_SERVICES, Registrations, unknown_check, unknown_service
 
@@ -46,8 +47,11 @@ def authorized(authorize: PermissionCheck, change: Change) -> Change:
 def require(authorizer: Authorizer, known: Registrations, node: str, body: LocalBody) -> None:
     """Raises: DeniedError if the caller may not send this request; NotFoundError."""
     match body:
-        case RegisterService(service=service, checks=checks):
+        case RegisterService(service=service, checks=checks, holder=holder):
             require_registration(authorizer, known, node, service, {check.id for check in checks})
+            if holder:
+                owners = [key for key, row in known.services.items() for other in row.holders if other != holder]
+                _require_quota(authorizer, known, node, owners, MAX_HOLDERS, "holders")
         case SetMaintenance(service_id=""):
             require_change(authorizer, known, node)
         case DeregisterService(service_id=service_id) | SetMaintenance(service_id=service_id):
@@ -62,8 +66,10 @@ def require(authorizer: Authorizer, known: Registrations, node: str, body: Local
 
 def owner_of(service_id: str, known: Registrations, node: str) -> tuple[str, str]:
     """Return the resource that a service and its checks belong to: for the id "" the node."""
-    service = known.services.get(service_id)
-    return ("service", service.definition.name) if service is not None else ("node", node)
+    if (service := known.services.get(service_id)) is not None:
+        return "service", service.definition.name
+    kept = known.kept_maintenance.get(service_id)
+    return ("service", kept.service_name) if kept is not None else ("node", node)
 
 
 def require_change(
@@ -72,9 +78,7 @@ def require_change(
     """Require write permission for this service, or for the node. Raises: DeniedError; `absent` if
     the service does not exist or the caller may not see it."""
     owner = owner_of(service_id, known, node)
-    if absent is not None and (
-        (service_id and service_id not in known.services) or not authorizer.allows(*owner, "read")
-    ):
+    if absent is not None and ((service_id and owner[0] == "node") or not authorizer.allows(*owner, "read")):
         raise absent
     authorizer.require(*owner, "write")
 

@@ -125,22 +125,22 @@ class TtlTimer:
         self._last_output = last_output
         self._renewed = asyncio.Event()
 
-    def renew(self) -> None:
+    def renew(self, seconds: float | None = None) -> None:
+        """Expire in `seconds`, by default after the check's TTL."""
+        self._left = self._ttl if seconds is None else seconds
         self._renewed.set()
 
     async def run(self) -> None:
         """Report the check as critical each time the TTL expires, until cancelled."""
-        left = self._left
         while True:
             try:
-                async with asyncio.timeout(left):
+                async with asyncio.timeout(self._left):
                     await self._renewed.wait()
             except TimeoutError:
                 if not self._renewed.is_set():  # a report can arrive in the same loop iteration
                     self._report(self._check_id, "critical", expired_output(self._last_output()))
                 await self._renewed.wait()
             self._renewed.clear()
-            left = self._ttl
 
 
 def expired_output(last: str) -> str:

@@ -43,7 +43,7 @@ from coordd_agent.log_monitor import LEVELS
 from coordd_agent.requests.control import Control
 from coordd_agent.services.config_warnings import definition_warnings, reload_with_warnings
 from coordd_agent.services.registrar import Change, Registrar
-from coordd_agent.services.registrations import Registrations, deregister, register, set_maintenance
+from coordd_agent.services.registrations import Registrations, set_maintenance
 from coordd_agent.services.registry import Registry
 from coordd_agent.services.runner import CheckRunner
 
@@ -130,12 +130,13 @@ class LocalRequests:
             case Leave():
                 await self.control.leave()
                 return Ok()
-            case RegisterService(service=service, checks=checks, later=later):
-                target_id, change = service.id, partial(register, definition=service, specs=checks, later=later)
+            case RegisterService(service=service):
+                target_id, change = service.id, partial(self.runner.holders.register, request=body)
             case DeregisterService(service_id=target_id):
-                change = partial(deregister, service_id=target_id)
-            case UpdateTtlCheck(check_id=check_id, status=status, output=output):
-                wait_s = max(self.report(check_id, status, output), STALL_S)  # the reply has the catalog's index
+                change = partial(self.runner.holders.deregister, request=body)
+            case UpdateTtlCheck(check_id=check_id, status=status, output=output, holder=holder):
+                # The reply has the catalog's index.
+                wait_s = max(self.report(check_id, status, output, holder), STALL_S)
                 pushed = await self.await_report(min(wait_s, budget_s * _PUSH_FRACTION))
                 return Ok(pushed.index, pushed.problem)
             case SetMaintenance(service_id=target_id, reason=reason):
@@ -153,12 +154,13 @@ class LocalRequests:
                 "agent's socket, or set checks.about_host_over_http in the agent's configuration"
             )
 
-    def report(self, check_id: str, status: CheckStatus, output: str) -> float:
+    def report(self, check_id: str, status: CheckStatus, output: str, holder: str = "") -> float:
         """Report a result for a TTL check, and return how many seconds the reply may wait for the
         catalog. Raises: NotFoundError, InvalidError."""
         before = self.registry.checks.get(check_id)
         self.registry.report_ttl(check_id, status, _truncated(output), time.time())
         self.runner.renew(check_id)
+        self.runner.holders.renew(check_id, holder)
         if before is None or (before.status, before.output) == (status, output):
             return 0.0
         return min(

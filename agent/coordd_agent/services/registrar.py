@@ -29,6 +29,7 @@ from coordd_agent.services.registrations import (
     from_bytes,
     only_withdraws,
     remove_service,
+    suspend_service,
     to_bytes,
 )
 from coordd_agent.services.registry import Registry
@@ -253,7 +254,9 @@ class CriticalServices:
             nonlocal is_removed
             timer = self._timers.get(check_id)
             is_removed = timer is not None and timer.is_current(known) and timer.is_due(time.monotonic())
-            return remove_service(known, service_id) if is_removed else known
+            if not is_removed:
+                return known
+            return (suspend_service if known.services[service_id].holders else remove_service)(known, service_id)
 
         await self._registrar.change(change)
         if is_removed:

@@ -40,6 +40,22 @@ MAX_CHECKS = limits.AGENT_CHECKS.size
 _MAX_CHECKS_PER_SERVICE = limits.SERVICE_CHECKS.size
 
 
+class Holder(msgspec.Struct, frozen=True):
+    """A process that holds a service (`holders.py`)."""
+
+    since_ms: int
+    ttl_ms: int
+    digest: str
+    """Identifies the definition that the holder has asked for."""
+
+
+class KeptMaintenance(msgspec.Struct, frozen=True):
+    """The maintenance of a service whose last holder has gone."""
+
+    service_name: str
+    reason: str
+
+
 class ServiceWithChecks(msgspec.Struct, frozen=True):
     """A service as a file or a request describes it, and as it is saved."""
 
@@ -52,6 +68,8 @@ class ServiceWithChecks(msgspec.Struct, frozen=True):
     """Extension fields; see `command.LaterFields`."""
     container: str = ""
     """Name of the container whose labels describe the service, or ""."""
+    holders: dict[str, Holder] = {}
+    digest: str = ""
 
 
 class LocalService(msgspec.Struct, frozen=True):
@@ -61,6 +79,9 @@ class LocalService(msgspec.Struct, frozen=True):
     token: str = ""
     later: dict[str, FieldValue] = {}
     container: str = ""
+    holders: dict[str, Holder] = {}
+    digest: str = ""
+    """Identifies the definition if it is a holder's, or ""."""
 
 
 class LocalCheck(msgspec.Struct, frozen=True):
@@ -84,12 +105,19 @@ class Registrations(msgspec.Struct, frozen=True):
     checks: Mapping[str, LocalCheck] = {}
     maintenance: Mapping[str, str] = {}
     """Maintenance reasons by service id, with "" for the whole host."""
+    kept_maintenance: Mapping[str, KeptMaintenance] = {}
+    """By service id, oldest first. It applies again when the service returns."""
 
     def checks_of(self, service_id: str) -> dict[str, LocalCheck]:
         return {key: check for key, check in self.checks.items() if check.service_id == service_id}
 
 
 NO_REGISTRATIONS = Registrations()
+
+
+def holder_check(service_id: str) -> str:
+    """Return the id of the TTL check that a service's holders share."""
+    return f"service:{service_id}"
 
 
 # --- by requests ------------------------------------------------------------------------------------------------------
@@ -107,6 +135,8 @@ def register(
 ) -> Registrations:
     """Register a service, replacing any with the same id. Raises: InvalidError, ConflictError,
     BusyError.
+
+    The service keeps its holders if it still has their check.
 
     `keep_checks` keeps the service's existing checks in addition to the new ones. `as_consul`
     selects Consul's semantics:
@@ -136,12 +166,24 @@ def register(
     own = sum(check.service_id == definition.id for check in others.values()) + len(checks)
     if own > _MAX_CHECKS_PER_SERVICE:
         raise InvalidError(f"service {definition.id} has more than {_MAX_CHECKS_PER_SERVICE} checks")
+    known = _with_kept_maintenance(known, definition)
     if as_consul and not keep_checks:
         known = _without_maintenance(known, definition.id)
+    all_checks = others | {key: LocalCheck(spec, definition.id) for key, spec in checks.items()}
+    shared = all_checks.get(holder_check(definition.id))
+    holders = before.holders if before and shared and shared.spec.ttl_ms else {}
+    service = LocalService(definition, token=token, later=dict(later), holders=holders)
+    return msgspec.structs.replace(known, services={**known.services, definition.id: service}, checks=all_checks)
+
+
+def _with_kept_maintenance(known: Registrations, definition: ServiceDefinition) -> Registrations:
+    kept = known.kept_maintenance.get(definition.id)
+    if kept is None or kept.service_name != definition.name:
+        return known
     return msgspec.structs.replace(
         known,
-        services={**known.services, definition.id: LocalService(definition, token=token, later=dict(later))},
-        checks=others | {key: LocalCheck(spec, definition.id) for key, spec in checks.items()},
+        maintenance={definition.id: kept.reason, **known.maintenance},
+        kept_maintenance={key: row for key, row in known.kept_maintenance.items() if key != definition.id},
     )
 
 
@@ -188,9 +230,9 @@ def unknown_check(check_id: str) -> NotFoundError:
 def deregister(known: Registrations, service_id: str) -> Registrations:
     """Remove a service and its checks. Raises: NotFoundError, ConflictError."""
     service = known.services.get(service_id)
-    if service is None:
+    if service is None and service_id not in known.kept_maintenance:
         raise unknown_service(service_id)
-    if service.file:
+    if service is not None and service.file:
         raise ConflictError(
             f"service {service_id} is defined in the configuration file {service.file}; remove it there"
         )
@@ -203,7 +245,27 @@ def remove_service(known: Registrations, service_id: str) -> Registrations:
         {key: entry for key, entry in known.services.items() if key != service_id},
         {key: check for key, check in known.checks.items() if check.service_id != service_id},
         {key: reason for key, reason in known.maintenance.items() if key != service_id},
+        _kept_for_others(known, service_id),
     )
+
+
+def suspend_service(known: Registrations, service_id: str) -> Registrations:
+    """Remove a service whose holders have gone, but keep its maintenance: a restart of the
+    application must not put a drained instance back into DNS."""
+    removed = remove_service(known, service_id)
+    if (reason := known.maintenance.get(service_id)) is None:
+        return removed
+    kept = {**removed.kept_maintenance, service_id: KeptMaintenance(known.services[service_id].definition.name, reason)}
+    return msgspec.structs.replace(removed, kept_maintenance=dict(list(kept.items())[-MAX_SERVICES:]))
+
+
+def _kept_for_others(known: Registrations, service_id: str) -> Mapping[str, KeptMaintenance]:
+    """Return the kept maintenance without this service's. A service of another name may use the id
+    meanwhile, and its owner must not end that maintenance."""
+    kept, service = known.kept_maintenance.get(service_id), known.services.get(service_id)
+    if kept is None or (service is not None and service.definition.name != kept.service_name):
+        return known.kept_maintenance
+    return {key: row for key, row in known.kept_maintenance.items() if key != service_id}
 
 
 def add_check(known: Registrations, spec: CheckSpec, service_id: str = "") -> Registrations:
@@ -229,28 +291,39 @@ def set_maintenance(known: Registrations, service_id: str, reason: str | None) -
     """Enable maintenance mode, or disable it if `reason` is None. If it is already enabled, the
     reason is kept. A `service_id` of "" means the whole host. Raises: InvalidError,
     NotFoundError."""
-    if service_id and service_id not in known.services:
+    if service_id and service_id not in known.services and service_id not in known.kept_maintenance:
         raise unknown_service(service_id)
     if reason is None:
         return _without_maintenance(known, service_id)
     if error := text_fault("the reason", reason):
         raise InvalidError(error)
+    if service_id and service_id not in known.services:
+        return known
     return msgspec.structs.replace(known, maintenance={service_id: reason, **known.maintenance})
 
 
 def only_withdraws(before: Registrations, after: Registrations) -> bool:
-    """Return whether a change does no more than remove services and checks, or start maintenance."""
+    """Return whether a change does no more than remove services and checks, or start maintenance.
+    Holders don't count, so that a full disk does not keep an application's workers from starting."""
     ended = before.maintenance.keys() - after.maintenance.keys()
     return (
-        all(before.services.get(key) == service for key, service in after.services.items())
+        all(
+            key in before.services and _without_holders(before.services[key]) == _without_holders(service)
+            for key, service in after.services.items()
+        )
+        and before.kept_maintenance.keys() <= after.kept_maintenance.keys()
         and all(before.checks.get(key) == check for key, check in after.checks.items())
         and not any(key == "" or key in after.services for key in ended)
     )
 
 
+def _without_holders(service: LocalService) -> LocalService:
+    return msgspec.structs.replace(service, holders={}, digest="")
+
+
 def _without_maintenance(known: Registrations, service_id: str) -> Registrations:
     left = {key: reason for key, reason in known.maintenance.items() if key != service_id}
-    return msgspec.structs.replace(known, maintenance=left)
+    return msgspec.structs.replace(known, maintenance=left, kept_maintenance=_kept_for_others(known, service_id))
 
 
 # --- by files ---------------------------------------------------------------------------------------------------------
@@ -288,7 +361,7 @@ def apply_files(
             errors.setdefault(check.file, f"check {key} belongs to service {check.service_id}, which is not registered")
     checks = {key: check for key, check in now.checks.items() if key not in orphans}
     maintenance = {key: reason for key, reason in known.maintenance.items() if not key or key in now.services}
-    return Registrations(now.services, checks, maintenance), errors
+    return Registrations(now.services, checks, maintenance, known.kept_maintenance), errors
 
 
 def _with_file(known: Registrations, content: FileContent) -> Registrations:
@@ -333,7 +406,15 @@ def _content_of(known: Registrations, file: str) -> FileContent:
 
 
 def _with_checks(service: LocalService, specs: Iterable[CheckSpec]) -> ServiceWithChecks:
-    return ServiceWithChecks(service.definition, tuple(specs), service.token, service.later, service.container)
+    return ServiceWithChecks(
+        service.definition,
+        tuple(specs),
+        service.token,
+        service.later,
+        service.container,
+        service.holders,
+        service.digest,
+    )
 
 
 # --- by containers ----------------------------------------------------------------------------------------------------
@@ -374,7 +455,7 @@ def apply_containers(
             checks = {name: check for name, check in checks.items() if check.service_id != key}
         kept[key] = service
         checks |= own
-    changed = Registrations(kept, checks, maintenance)
+    changed = Registrations(kept, checks, maintenance, known.kept_maintenance)
     return known if changed == known else changed, errors
 
 
@@ -450,6 +531,7 @@ class _Saved(msgspec.Struct, frozen=True):
     checks: tuple[LocalCheck, ...] = ()
     """Checks of the host itself, and checks that were added to services of files."""
     maintenance: dict[str, str] = {}
+    kept_maintenance: dict[str, KeptMaintenance] = {}
 
 
 def to_bytes(known: Registrations) -> bytes:
@@ -462,7 +544,7 @@ def to_bytes(known: Registrations) -> bytes:
         elif not check.file:
             rest.append(check)
     services = tuple(_with_checks(known.services[key], specs) for key, specs in by_service.items())
-    saved = _Saved(VERSION, services, tuple(rest), dict(known.maintenance))
+    saved = _Saved(VERSION, services, tuple(rest), dict(known.maintenance), dict(known.kept_maintenance))
     return msgspec.json.encode(saved)
 
 
@@ -479,9 +561,12 @@ def from_bytes(content: bytes) -> Registrations:
     checks |= {check.spec.id: check for check in saved.checks}
     return Registrations(
         {
-            service.definition.id: LocalService(service.definition, "", service.token, service.later, service.container)
-            for service in saved.services
+            row.definition.id: LocalService(
+                row.definition, "", row.token, row.later, row.container, row.holders, row.digest
+            )
+            for row in saved.services
         },
         checks,
         saved.maintenance,
+        saved.kept_maintenance,
     )

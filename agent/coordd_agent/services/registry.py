@@ -9,7 +9,7 @@ restart does not extend it.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
@@ -50,6 +50,7 @@ class _SavedResults(msgspec.Struct, frozen=True):
     expired. Version 0.1 does not know this field."""
     pending: tuple[str, ...] | None = None
     """Ids of the checks that have no result yet. None if an earlier release wrote the file."""
+    holders: dict[str, dict[str, float]] = {}
 
 
 VERSION = 1
@@ -71,6 +72,8 @@ class Registry:
         """The checks that the agent runs. Maintenance is not among them; see `catalog_checks`."""
         self.reports: dict[str, Result] = {}
         """The last report of each TTL check, or its initial status."""
+        self.holder_deadlines: dict[str, dict[str, float]] = {}
+        """The wall-clock expiry of each holder, by service id. 0 marks a holder that is known to be gone."""
         self._restored: dict[str, Result] = {}
         self._unsaved: dict[str, CheckState] | None = None
         """Checks from the first `adopt` whose saved results may have been lost. None until
@@ -163,6 +166,24 @@ class Registry:
             self._on_result(True)
         return max(0.0, report.expires_at - wall_now)
 
+    def set_deadline(self, check_id: str, expires_at: float) -> None:
+        """Change when a TTL check's last report expires."""
+        if (report := self.reports.get(check_id)) is not None and report.expires_at:
+            self.reports[check_id] = msgspec.structs.replace(report, expires_at=expires_at)
+            self._on_result(False)
+
+    def save_holder(self, service_id: str, holder: str, expires_at: float) -> None:
+        self.holder_deadlines.setdefault(service_id, {})[holder] = expires_at
+        self._on_result(False)
+
+    def retain_holders(self, holders: Mapping[str, Collection[str]]) -> None:
+        """Forget the deadlines of all but these holders, which are given by service id."""
+        self.holder_deadlines = {
+            service_id: {key: at for key, at in deadlines.items() if key in holders[service_id]}
+            for service_id, deadlines in self.holder_deadlines.items()
+            if service_id in holders
+        }
+
     def expire_ttl(self, check_id: str, output: str) -> None:
         """Make a TTL check critical. Its report stays expired even if the wall clock is set back."""
         if (report := self.reports.get(check_id)) is not None:
@@ -178,7 +199,7 @@ class Registry:
             if key in self.reports or state.has_result
         }
         pending = tuple(key for key, state in self.checks.items() if not state.has_result)
-        return msgspec.json.encode(_SavedResults(VERSION, self.reports, results, pending))
+        return msgspec.json.encode(_SavedResults(VERSION, self.reports, results, pending, self.holder_deadlines))
 
     def restore_results(self, content: bytes, wall_now: float) -> None:
         """Load saved results, for the checks of the next `adopt`. Raises: StorageError."""
@@ -189,6 +210,7 @@ class Registry:
         if saved.version > VERSION:
             raise StorageError("the agent's saved results of checks were written by a newer version of coordd-agent")
         self.reports, pending = dict(saved.reports), frozenset(saved.pending or ())
+        self.holder_deadlines = saved.holders
         if saved.pending is not None:
             self._unsaved = {}
         known = {key: result for key, result in (saved.results | saved.reports).items() if key not in pending}

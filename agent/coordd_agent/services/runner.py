@@ -15,6 +15,7 @@ from coordd_agent.checks.schedule import Outcome, TtlTimer, run_check, shorten
 from coordd_agent.cluster_client import ClusterClient
 from coordd_agent.future import StartTask
 from coordd_agent.services import alias_check
+from coordd_agent.services.holder_leases import HolderLeases
 from coordd_agent.services.registry import CheckState, Registry
 from coordd_agent.settings import CheckSettings
 
@@ -54,6 +55,7 @@ class CheckRunner:
         changes."""
         self._tasks: dict[str, tuple[CheckState, asyncio.Task[None]]] = {}
         self._timers: dict[str, TtlTimer] = {}
+        self.holders = HolderLeases(registry, self.renew)
 
     def reconcile(self, wall_now: float) -> None:
         """Start and cancel tasks to match the registrations. Call this after they change."""
@@ -73,15 +75,16 @@ class CheckRunner:
                 # new check that is registered as passing counts as passing until its first run.
                 soon = state.has_result or state.status == "critical" or check_id in changed
                 self._tasks[check_id] = (state, self._start_task(self._task(check_id, state, wall_now, soon)))
+        self.holders.reconcile()
 
     def checks_changed(self) -> None:
         """Wake the alias checks."""
         for event in self._aliases.values():
             event.set()
 
-    def renew(self, check_id: str) -> None:
+    def renew(self, check_id: str, seconds: float | None = None) -> None:
         if timer := self._timers.get(check_id):
-            timer.renew()
+            timer.renew(seconds)
 
     def close(self) -> None:
         for _, task in self._tasks.values():

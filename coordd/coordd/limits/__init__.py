@@ -168,6 +168,8 @@ ETCD_WATCHES = Limit("a watch stream of etcd's API", 100_000, "watches")
 AGENT_SERVICES = Limit("an agent's registry", 4096, "services")
 AGENT_CHECKS = Limit("an agent's registry", 16_384, "checks")
 SERVICE_CHECKS = Limit("a service at an agent", 64, "checks")
+AGENT_HOLDERS = Limit("an agent's registry", 16_384, "holders", note="Each `with Service(...)` block is one.")
+SERVICE_HOLDERS = Limit("a service at an agent", 1024, "holders")
 
 HTTP_CONNECTIONS = Limit("an agent's HTTP API", 20_000, "connections", setting="http.connections")
 HTTP_HOST_CONNECTIONS = Limit(

@@ -30,12 +30,22 @@ class RegisterService(Wire, frozen=True, tag="lsr"):
     service: ServiceDefinition
     checks: tuple[CheckSpec, ...] = ()
     later: dict[str, FieldValue] = {}
+    holder: str = ""
+    """A unique id, with which several processes share the service and its TTL check `service:ID`.
+    An older agent ignores holders, here and in the other requests."""
+    since_ms: int = 0
+    """When the holder began, in Unix time. The service has the definition of its newest holder."""
 
 
 class DeregisterService(Wire, frozen=True, tag="lsd"):
     """Remove a service and its checks. Errors: `not-found`, or `conflict` for one from a file."""
 
     service_id: str
+    holder: str = ""
+    """Remove only this holder, and the service if it was the last."""
+    force: bool = False
+    """Remove the service even if it has holders. Without this and `holder`, the request may be from
+    an older library, so the service stays while both such a library and a holder renew it."""
 
 
 class ListLocalServices(Wire, frozen=True, tag="lsl"):
@@ -57,6 +67,8 @@ class UpdateTtlCheck(Wire, frozen=True, tag="lcu"):
     check_id: str
     status: CheckStatus
     output: str = ""
+    holder: str = ""
+    """Renew this holder. `not-found` asks it to register again."""
 
 
 class TraceQuestion(Wire, frozen=True, tag="ltq"):

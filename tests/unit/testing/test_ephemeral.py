@@ -12,6 +12,7 @@ import pytest
 from coordd.client import Client, EphemeralKey, Service
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
+from coordd.messages.local import DeregisterService
 from coordd.testing import Cluster
 from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -137,8 +138,7 @@ def test_service_lives_as_long_as_its_process(client: Client, agent: AgentProces
     environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
     process = start_holder('Service(client, "web", port=80, ttl=3)', environment)
     wait_for(lambda: instances() == [("web-80", 80)], "the service")
-    with Client(agent=str(agent.socket), timeout=TIMEOUT_S) as other:
-        Service(other, "web", port=80)._end()
+    agent.ask(DeregisterService("web-80"))
     wait_for(lambda: instances() == [("web-80", 80)], "the service to be registered again")
     process.kill()
     process.communicate()

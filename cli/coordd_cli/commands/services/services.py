@@ -73,7 +73,7 @@ def deregister(
     call: Call, id: Annotated[str, typer.Argument(help="The service's id.", autocompletion=completion.instances)]
 ) -> None:
     """Remove a service of this host and its checks."""
-    _print_result(call, f"service {id} is deregistered", id, call.link.local(DeregisterService(id), Ok))
+    _print_result(call, f"service {id} is deregistered", id, call.link.local(DeregisterService(id, force=True), Ok))
 
 
 @services.command("maintenance")

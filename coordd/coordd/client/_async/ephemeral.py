@@ -8,15 +8,22 @@ A background worker renews them during the block.
 
 import os
 import socket
+import time
+import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from types import MappingProxyType
 from typing import Self
 
+from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests
-from coordd.client._async.shell import Event, Worker, start, wait
+from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
+from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
+from coordd.client.background import TaskStatus
 from coordd.client.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
@@ -30,114 +37,183 @@ from coordd.messages.query import Transacted
 _MIN_DEREGISTER_MS = 60_000
 _TRIES = 10
 """Number of attempts to set a key while others change it."""
+_MIN_RETRY_S, _MAX_RETRY_S = 0.1, 1.0
+"""The backoff after a transient error. After any other it grows to the interval of renewals."""
+_ATTEMPT_S = 2.0
+"""Timeout of a service's requests in the background. The end of the block waits for them."""
+_AGENT_DOWN_S = 1.0
+"""Timeout where the agent may be down. A request on its socket would wait for it to return."""
+
+
+@dataclass
+class _Block:
+    """The state of one `with` block."""
+
+    id: str = ""
+    """The session of a key, or the holder of a service."""
+    may_exist: bool = False
+    """Whether the end of the block has anything to remove."""
+    is_registered: bool = False
+    """Whether the agent has confirmed a service's last registration."""
+    since_ms: int = field(default_factory=lambda: int(time.time() * 1000))
+    process: int = field(default_factory=os.getpid)
+    ended: Event = field(default_factory=Event)
 
 
 class _AsyncEphemeral(ABC):
     """A resource that exists during a `with` block. A background worker renews it every third of
     its TTL, and recreates it if it is gone."""
 
-    def __init__(self, client: AsyncRequests, ttl: float) -> None:
+    def __init__(self, client: AsyncRequests, ttl: float, subject: str) -> None:
+        ttl = as_number("ttl", ttl)
         if not MIN_TTL_S <= ttl <= 86_400:
             raise InvalidError(f"TTL must be between {MIN_TTL_S:g} s and one day, not {ttl} s")
         self._client = client
         self._ttl = ttl
-        self._ended = Event()
-        self._worker: Worker | None = None
-        self._process = 0
+        self._status = TaskStatus(f"registering {subject}")
+        self._removal = f"removing {subject}"
+        self._blocks: list[tuple[_Block, Worker]] = []
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the last attempt to create, renew or remove it failed, or None after a success."""
+        return self._status.error
 
     @abstractmethod
-    async def _begin(self) -> None: ...
+    async def _begin(self, block: _Block) -> CoorddError | None:
+        """Create the resource. Return an error that is left for the worker to retry, or None."""
 
     @abstractmethod
-    async def _renew(self) -> None:
-        """Reset the TTL. Raises: NotFoundError if the resource is gone."""
+    async def _renew(self, block: _Block) -> None:
+        """Reset the TTL, and recreate the resource if it is gone."""
 
     @abstractmethod
-    async def _end(self) -> None: ...
+    async def _end(self, block: _Block) -> None: ...
 
     async def __aenter__(self) -> Self:
-        await self._begin()
-        self._process = os.getpid()
-        self._worker = start(self._keep_alive, "coordd-kept")
+        block = _Block()
+        if error := await self._begin(block):
+            self._status.failed(error)
+        else:
+            self._status.succeeded()
+        self._blocks.append((block, start(partial(self._keep_alive, block), "coordd-kept")))
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        """Delete it. If the cluster can't be reached, it disappears after its TTL."""
-        if self._process != os.getpid():  # a forked child is leaving its parent's block
+        """Remove it. If that fails, it disappears after its TTL, and `error` says why."""
+        if not self._blocks:
             return
-        self._ended.set()
-        with suppress(CoorddError):
-            await self._end()
+        block, worker = self._blocks.pop()
+        if block.process == os.getpid():  # or else a forked child is leaving its parent's block
+            block.ended.set()
+            await shielded(self._finish, block, worker)
 
-    async def _keep_alive(self) -> None:
+    async def _finish(self, block: _Block, worker: Worker) -> None:
+        await join(worker)  # its request in flight could recreate the resource
+        if not block.may_exist:
+            return
+        try:
+            with suppress(NotFoundError):
+                await self._end(block)
+        except CoorddError as error:
+            TaskStatus(self._removal).failed(error)
+            self._status.error = error
+        else:
+            self._status.error = None
+
+    async def _keep_alive(self, block: _Block) -> None:
+        interval = self._ttl / 3
+        backoff = Backoff(_MIN_RETRY_S, interval)
+        delay = interval if self.error is None else backoff.next_with_jitter()
         while True:
-            await wait(self._ended, self._ttl / 3)
-            if self._ended.is_set():
+            await wait(block.ended, delay)
+            if block.ended.is_set():
                 return
             try:
-                await self._renew()
-            except NotFoundError:
-                with suppress(CoorddError):  # if this fails, the next renewal fails too and tries again
-                    await self._begin()
-                    if self._ended.is_set():
-                        await self._end()
-            except CoorddError:
-                pass  # the next renewal may succeed in time
+                await self._renew(block)
+            except CoorddError as error:
+                self._status.failed(error)
+                if error.retryable:
+                    backoff.seconds = min(backoff.seconds, _MAX_RETRY_S)
+                delay = backoff.next_with_jitter()
+            else:
+                self._status.succeeded()
+                backoff.reset()
+                delay = interval
 
 
 class AsyncEphemeralKey(_AsyncEphemeral):
     """A key that is deleted at the end of the `with` block, or `ttl` seconds after its process has
     died.
 
-    If two processes set the same key, the later one replaces the value of the earlier one.
+    If two processes set the same key, the later one replaces the value of the earlier one. The
+    earlier one then leaves the key alone, and sets it again at its next renewal after the key is gone.
+
+    Entering the block raises as `kv_put` does, and ConflictError if the key exists without a session,
+    since a permanent key must not become ephemeral.
     """
 
     def __init__(self, client: AsyncRequests, key: str, value: bytes | str = b"", *, ttl: float = 15.0) -> None:
-        super().__init__(client, ttl)
-        self.key = key
-        self._value = value.encode() if isinstance(value, str) else value
-        self._session = ""
+        self.key = as_str("key", key)
+        super().__init__(client, ttl, f"ephemeral key {self.key!r}")
+        self._value = as_bytes("value", value)
 
-    async def _begin(self) -> None:
-        """Set the key. Raises: as `kv_put`; ConflictError if the key exists without a session,
-        since a permanent key must not become ephemeral."""
+    async def _begin(self, block: _Block) -> None:
+        await self._create_session(block)
+        try:
+            await self._put(block, take_over=True)
+        except CoorddError:
+            with suppress(CoorddError):
+                await self._end(block)
+            raise
+
+    async def _renew(self, block: _Block) -> None:
+        try:
+            await self._client.renew_session(block.id)
+        except NotFoundError:
+            await self._create_session(block)
+        await self._put(block, take_over=False)
+
+    async def _end(self, block: _Block) -> None:
+        await self._client.destroy_session(block.id)
+
+    async def _create_session(self, block: _Block) -> None:
+        name = f"key {self.key[:256]} ({socket.gethostname()}, process {os.getpid()})"
+        block.id = await self._client.create_session(ttl=self._ttl, lock_delay=0, behavior="delete", name=name)
+        block.may_exist = True
+
+    async def _put(self, block: _Block, *, take_over: bool) -> None:
+        """Set the key, unless a session holds it and `take_over` is False. Raises: ConflictError."""
         key, refused = self.key, ""
-        name = f"key {key[:256]} ({socket.gethostname()}, process {os.getpid()})"
-        session = await self._client.create_session(ttl=self._ttl, lock_delay=0, behavior="delete", name=name)
-        put = Step(change=KvPut(key, self._value, acquire=session))
+        put = Step(change=KvPut(key, self._value, acquire=block.id))
         for _ in range(_TRIES):
             existing = await self._client.kv_get(key)
             if existing is not None and not existing.session:
                 refused = "it already exists and is not ephemeral"
                 break
+            if existing is not None and not take_over:
+                return
             # The key may still belong to a process that was killed, until its session ends. Replace it.
             free = (
                 (if_key(key, index=0),) if existing is None else (if_key(key, index=existing.modify_index), delete(key))
             )
             done = await self._client.transact((*free, put))
             if not isinstance(done, Transacted) or not done.errors:
-                self._session = session
                 return
             refused = done.errors[0].text
-        await self._client.destroy_session(session)
         raise ConflictError(f"key {key!r} can't be put: {refused}")
-
-    async def _renew(self) -> None:
-        await self._client.renew_session(self._session)
-        if await self._client.kv_get(self.key) is None:
-            await self._end()
-            raise NotFoundError(f"key {self.key!r} was deleted")
-
-    async def _end(self) -> None:
-        await self._client.destroy_session(self._session)
 
 
 class AsyncService(_AsyncEphemeral):
     """An instance of a service on this host, registered at the host's agent during a `with` block.
 
-    If the process dies, DNS stops returning the instance after `ttl` seconds, and it is
-    deregistered a minute later. `id` is by default NAME, or NAME-PORT if there is a port. Another
-    registration with the same id replaces this one.
+    `id` is by default NAME, or NAME-PORT if there is a port. Processes with the same id, such as the
+    workers of a web server, share one instance, which has the definition of the newest. The instance
+    is deregistered when the last of them leaves its block. If the last one dies, DNS stops returning
+    the instance after `ttl` seconds, and it is deregistered a minute later.
+
+    With `wait_for_agent=False`, entering the block succeeds while the agent is down, and the
+    registration is retried in the background. Permanent errors, such as DeniedError, still raise.
     """
 
     def __init__(
@@ -151,28 +227,55 @@ class AsyncService(_AsyncEphemeral):
         meta: Mapping[str, str] = MappingProxyType({}),
         id: str = "",
         ttl: float = 15.0,
+        wait_for_agent: bool = True,
     ) -> None:
-        super().__init__(client, ttl)
+        name, port = as_str("name", name), as_int("port", port)
+        self.id = as_str("id", id or (f"{name}-{port}" if port else name))
+        super().__init__(client, ttl, f"service {self.id!r}")
         if not client.agent:
             raise ConfigError(f"service {name!r} can only be registered through this host's agent: Client(agent=PATH)")
-        self.id = id or (f"{name}-{port}" if port else name)
-        self._definition = ServiceDefinition(self.id, name, tuple(tags), address, port, dict(meta))
-
-    async def _begin(self) -> None:
-        check = CheckSpec(
+        self._definition = ServiceDefinition(
+            self.id, name, as_tuple("tags", tags, as_str), as_str("address", address), port, as_str_dict("meta", meta)
+        )
+        self._check = CheckSpec(
             id=f"service:{self.id}",
             ttl_ms=int(self._ttl * 1000),
             status="passing",
             deregister_critical_service_after_ms=_MIN_DEREGISTER_MS,
         )
-        await self._send(RegisterService(self._definition, (check,)))
+        self._wait_for_agent = as_bool("wait_for_agent", wait_for_agent)
 
-    async def _renew(self) -> None:
-        await self._send(UpdateTtlCheck(f"service:{self.id}", "passing"))
+    async def _begin(self, block: _Block) -> CoorddError | None:
+        block.id = uuid.uuid4().hex
+        try:
+            await self._register(block, None if self._wait_for_agent else _AGENT_DOWN_S)
+        except CoorddError as error:
+            if self._wait_for_agent or not error.retryable:
+                raise
+            return error
+        return None
 
-    async def _end(self) -> None:
-        await self._send(DeregisterService(self.id))
+    async def _renew(self, block: _Block) -> None:
+        if block.is_registered:
+            try:
+                await self._send(UpdateTtlCheck(self._check.id, "passing", holder=block.id), _ATTEMPT_S)
+            except NotFoundError:
+                block.is_registered = False
+        if not block.is_registered and not block.ended.is_set():
+            await self._register(block, _ATTEMPT_S)
 
-    async def _send(self, body: LocalBody) -> None:
-        wanted: ClientRequest[ReplyBody] = request_types.request(body)  # type: ignore[arg-type]
+    async def _end(self, block: _Block) -> None:
+        await self._send(DeregisterService(self.id, block.id), None if self.error is None else _AGENT_DOWN_S)
+
+    async def _register(self, block: _Block, seconds: float | None) -> None:
+        request = RegisterService(self._definition, (self._check,), holder=block.id, since_ms=block.since_ms)
+        try:
+            await self._send(request, seconds)
+        except CoorddError as error:
+            block.may_exist |= error.may_have_taken_effect
+            raise
+        block.may_exist = block.is_registered = True
+
+    async def _send(self, body: LocalBody, seconds: float | None) -> None:
+        wanted: ClientRequest[ReplyBody] = request_types.request(body, seconds)  # type: ignore[arg-type]
         await self._client.ask(wanted)

@@ -14,6 +14,7 @@ __all__ = [
     "Future",
     "Worker",
     "has_ended",
+    "join",
     "notify",
     "run_to_completion",
     "shielded",
@@ -39,6 +40,11 @@ def start(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> Worker:
 def has_ended(worker: Worker) -> bool:
     """Return whether the work has ended, or can't continue because its event loop is closed."""
     return worker.done() or worker.get_loop().is_closed()
+
+
+async def join(worker: Worker) -> None:
+    if not has_ended(worker):
+        await asyncio.wait([worker])
 
 
 async def wait(event: Event, seconds: float) -> None:

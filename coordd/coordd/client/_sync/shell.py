@@ -16,6 +16,7 @@ __all__ = [
     "Worker",
     "begin",
     "has_ended",
+    "join",
     "notify",
     "run_to_completion",
     "shielded",
@@ -41,6 +42,10 @@ def has_ended(worker: Worker) -> bool:
     """Return False. Unlike a task, which may end with its event loop, the renewer's thread clears
     the reference to itself before it ends."""
     return False
+
+
+def join(worker: Worker) -> None:
+    worker.join()
 
 
 def wait(event: Event, seconds: float) -> None:

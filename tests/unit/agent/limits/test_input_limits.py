@@ -12,9 +12,11 @@ from coordd.errors import RequestError
 from coordd.limits import Limit
 from coordd.messages.check import CheckSpec
 from coordd.messages.command import ServiceDefinition
+from coordd.messages.local import RegisterService
 from coordd_agent.etcd import watch
 from coordd_agent.etcd.connection import wire
-from coordd_agent.services.registrations import LocalCheck, Registrations, add_check, register
+from coordd_agent.services.holders import join
+from coordd_agent.services.registrations import Holder, LocalCheck, LocalService, Registrations, add_check, register
 from tests.support.costly.requests import Grpc, Http, length_delimited
 from tests.support.costly.shapes import nested
 from tests.support.costs import DEEP, ENDLESS, LARGE, memory_cap
@@ -123,6 +125,15 @@ def services(count: int) -> object:
     return register(Registrations(dict.fromkeys(names(count - 1), service)), ServiceDefinition("b", "b"), ())
 
 
+def holders(service_id: str, count: int) -> object:
+    """Join the service `b` while the service with this id has one holder less than `count`."""
+    request = RegisterService(ServiceDefinition("b", "b"), (CheckSpec(ttl_ms=10_000),), holder="b")
+    known = join(Registrations(), request, set(), 0)
+    others = dict.fromkeys(names(count - 1), Holder(0, 10_000, ""))
+    held = LocalService(ServiceDefinition(service_id, service_id), holders=others)
+    return join(Registrations({**known.services, service_id: held}, known.checks), request, set(), 0)
+
+
 def checks(count: int) -> object:
     spec = CheckSpec(id="b", ttl_ms=10_000)
     return add_check(Registrations(checks=dict.fromkeys(names(count - 1), LocalCheck(spec, ""))), spec, "")
@@ -220,6 +231,8 @@ CASES = (
     Case(limits.ETCD_WATCHES, LARGE, watches, "canceled", "watches on one stream"),
     Case(limits.AGENT_SERVICES, LARGE, registry(services), "busy", "4096 services, which is its limit"),
     Case(limits.AGENT_CHECKS, LARGE, registry(checks), "busy", "16384 checks, which is its limit"),
+    Case(limits.AGENT_HOLDERS, LARGE, registry(lambda n: holders("a", n)), "busy", "held by 16384 processes"),
+    Case(limits.SERVICE_HOLDERS, LARGE, registry(lambda n: holders("b", n)), "busy", "held by 1024 processes"),
     Case(
         limits.SERVICE_CHECKS,
         LARGE,
