@@ -102,7 +102,7 @@ def _members(owner: str, node: ast.ClassDef, seen: set[str]) -> Iterator[str]:
             text = inspect.cleandoc(following.value.value) if is_described else ""  # type: ignore[union-attr]
         else:
             continue
-        is_constructor = name == "__init__" and owner.endswith(("Client", "Cluster"))
+        is_constructor = name == "__init__" and owner.endswith(("Client", "Cluster", "Service", "EphemeralKey"))
         is_internal = name in _INTERNAL and owner.endswith(("Client", "Subscribed"))
         is_internal |= name in _INTERNAL_OF_PROCESSES and owner in ("LocalAgent", "Server")
         if (is_constructor or not name.startswith("_")) and not is_internal and name not in seen:

@@ -6,13 +6,14 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from coordd.client import Client, EphemeralKey, Service
 from coordd.client.http_client import HttpClient
 from coordd.errors import ConfigError, ConflictError, InvalidError
-from coordd.messages.local import DeregisterService
+from coordd.messages.local import DeregisterService, SetMaintenance
 from coordd.testing import Cluster
 from tests.support.agents import AgentProcess
 from tests.support.waiting import TIMEOUT_S, wait_for
@@ -27,6 +28,14 @@ from coordd.client import *
 with Client.from_environment(timeout=60) as client, {kept}:
     print("begun", flush=True)
     input()
+"""
+FORKING = """
+import os
+from coordd.client import *
+with Client.from_environment(timeout=60) as client, Service(client, "forking", ttl=3600):
+    if os.fork():
+        print("child exited with", os.wait()[1], flush=True)
+        input()
 """
 
 
@@ -143,6 +152,38 @@ def test_service_lives_as_long_as_its_process(client: Client, agent: AgentProces
     process.kill()
     process.communicate()
     wait_for(lambda: instances() == [], "the end of the service")
+
+
+def test_workers_share_an_instance_over_http_and_the_socket(client: Client, agent: AgentProcess) -> None:
+    with HttpClient(agent.http, timeout=TIMEOUT_S) as http, Client(agent=str(agent.socket), timeout=TIMEOUT_S) as local:
+        with Service(http, "shared", ttl=TTL):
+            agent.ask(SetMaintenance("shared", "drained"))
+            for through in (http, local):
+                with Service(through, "shared", ttl=TTL):
+                    pass
+                assert agent.services()["shared"].maintenance == "drained"
+        assert agent.services() == {}
+
+
+def test_forked_child_does_not_end_the_block_of_its_parent(agent: AgentProcess) -> None:
+    environment = agent.cluster.environment | {"COORD_SERVERS": "", "COORD_AGENT": f"ipc://{agent.socket}"}
+    process = subprocess.Popen(
+        [sys.executable, "-c", FORKING], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
+    assert process.stdout is not None
+    line, services = process.stdout.readline(), agent.services()
+    process.communicate("\n")
+    assert (line, list(services), agent.services()) == ("child exited with 0\n", ["forking"], {})
+
+
+@pytest.mark.parametrize(
+    "given",
+    [{"port": "80"}, {"tags": "blue"}, {"meta": {"a": 1}}, {"ttl": "15"}, {"address": 1}, {"wait_for_agent": "no"}],
+    ids=lambda given: next(iter(given)),
+)
+def test_service_names_an_argument_of_the_wrong_type(given: dict[str, Any]) -> None:
+    with HttpClient("http://127.0.0.1:1") as unused, pytest.raises(TypeError, match=f"^{next(iter(given))}.* must be"):
+        Service(unused, "web", **given)
 
 
 def test_service_without_an_agent_and_invalid_ttls_are_refused(client: Client) -> None:
