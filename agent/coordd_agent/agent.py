@@ -33,6 +33,7 @@ from coordd_agent.catalog.heartbeats import Heartbeats
 from coordd_agent.catalog.host import Host
 from coordd_agent.catalog.locality import inherited, local_location
 from coordd_agent.catalog.overlay import LocalOverlay
+from coordd_agent.checks.tls import require_usable
 from coordd_agent.cluster.cache import Cache
 from coordd_agent.cluster.disk_cache import LastKnown
 from coordd_agent.cluster.guard import ClusterGuard
@@ -89,6 +90,7 @@ class Agent:
         self._is_running = False
         """Whether the task group takes tasks. The client may report a pushed list while it shuts down."""
         self._tokens = Tokens(settings)
+        require_usable(settings.checks)
         files = read_files(settings.services_dir)
         self._listeners = Listeners(settings, deps)
         self._audit_file = open_audit(settings.audit)

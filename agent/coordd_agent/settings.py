@@ -373,6 +373,19 @@ class CheckSettings:
         default="off",
         choices=("off", "files", "all"),
     )
+    tls_cert_file: Path | None = setting(
+        "client certificate that all checks over TLS present, including those of any client that may register "
+        "services; read again when it changes",
+        default=None,
+    )
+    tls_key_file: Path | None = setting("private key of that certificate", default=None)
+    tls_ca_file: Path | None = setting(
+        "CAs that checks trust unless they have their own tls_ca_file; if unset, the system's CAs", default=None
+    )
+
+    def conflicts(self) -> Iterator[tuple[str, str]]:
+        if (self.tls_cert_file is None) != (self.tls_key_file is None):
+            yield "tls_key_file", "and tls_cert_file must be set together"
 
 
 @table

@@ -14,6 +14,7 @@ from coordd.settings.environment import AGENT, load_settings
 from coordd_agent.access.tokens import Tokens
 from coordd_agent.catalog.host import warn_of_wildcard
 from coordd_agent.catalog.locality import local_location
+from coordd_agent.checks.tls import require_usable
 from coordd_agent.dns.resolver import Resolver
 from coordd_agent.httpserver.tls import Certificates
 from coordd_agent.services.config_warnings import definition_warnings
@@ -50,6 +51,7 @@ def require_startable(settings: AgentSettings) -> None:
     definition_files(settings.services_dir)
     if settings.uses_tls:
         Certificates((settings.http or HttpSettings()).tls)
+    require_usable(settings.checks)
     require_writable(settings.audit)
 
 

@@ -13,26 +13,23 @@ import functools
 import ipaddress
 import os
 import socket
-import ssl
-import stat
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from coordd.messages.check import CheckSpec
 from coordd.settings.config import split_host_port
 from coordd_agent.checks.schedule import Outcome
+from coordd_agent.checks.tls import tls_context
+from coordd_agent.settings import CheckSettings
 
 T = TypeVar("T")
 
 _MAX_LOOKUPS = 256
 _MAX_THREADS = 32
 _MAX_LINE_BYTES = 256 * 1024
-_DAY_S = 24 * 3600
 _EMBEDDING_IPV4 = [ipaddress.IPv6Network(cidr) for cidr in ("::ffff:0:0/96", "::/96", "64:ff9b::/96")]
 """IPv6 networks whose addresses end with an IPv4 address (RFC 4291, RFC 6052)."""
-_MAX_CA_BYTES = 4 * 1024 * 1024
 _REFUSED_WITHIN_S = 1.0
 """How long to wait for a UDP response. A closed port is reported immediately."""
 
@@ -108,7 +105,9 @@ class Stream(NamedTuple):
 
 
 class Network:
-    def __init__(self, allow_link_local: bool) -> None:
+    def __init__(self, allow_link_local: bool, tls: CheckSettings | None = None) -> None:
+        """`tls` names the client certificate, and the CAs for checks that name none."""
+        self._tls = tls or CheckSettings()
         self.allow_link_local = allow_link_local
         """Whether HTTP checks may connect to link-local addresses."""
         self.threads = Threads(_MAX_THREADS)
@@ -139,7 +138,7 @@ class Network:
         secured: Mapping[str, Any] = {}
         if tls:
             secured = {
-                "ssl": tls_context(spec, alpn),
+                "ssl": tls_context(spec, alpn, self._tls),
                 "server_hostname": spec.tls_server_name or host,
                 "ssl_handshake_timeout": spec.timeout_ms / 1000,
             }
@@ -237,35 +236,6 @@ async def connected_socket(address: Address, kind: socket.SocketKind) -> socket.
         connecting.close()
         raise
     return connecting
-
-
-def tls_context(spec: CheckSpec, alpn: str) -> ssl.SSLContext:
-    """Return the TLS context for a check. Raises: OSError if the CA file can't be read."""
-    changed = 0
-    if spec.tls_ca_file:
-        file = os.stat(spec.tls_ca_file)
-        if not stat.S_ISREG(file.st_mode) or file.st_size > _MAX_CA_BYTES:
-            # Reading a device or a pipe might never end.
-            raise OSError(errno.EINVAL, f"{spec.tls_ca_file} is not a regular file of at most {_MAX_CA_BYTES} bytes")
-        changed = file.st_mtime_ns
-    return _tls_context(spec.tls_skip_verify, spec.tls_ca_file, changed, alpn, int(time.time() / _DAY_S))
-
-
-@functools.lru_cache(maxsize=64)  # loading the system's certificates takes milliseconds
-def _tls_context(skip_verify: bool, ca_file: str, changed: int, alpn: str, day: int) -> ssl.SSLContext:
-    """Create a TLS context. `changed` and `day` only serve as cache keys, so that the CA file is
-    reloaded when it changes, and the system's CAs daily."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if skip_verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    elif ca_file:
-        context.load_verify_locations(ca_file)
-    else:
-        context.load_default_certs()
-    if alpn:
-        context.set_alpn_protocols([alpn])
-    return context
 
 
 async def tcp(spec: CheckSpec, network: Network) -> Outcome:

@@ -46,7 +46,7 @@ class CheckRunner:
         self._registry = registry
         self._settings = settings
         self.scripts_off = settings.scripts == "off"
-        self._network = Network(settings.allow_link_local)
+        self._network = Network(settings.allow_link_local, settings)
         self._start_task = start_task
         self._cluster = cluster
         self._node = node

@@ -23,6 +23,9 @@ _WILDCARDS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # they are read, and nothi
 _EMPTY = (None, "")
 _AUTHORITIES = "client-ca.pem"
 """File for the certificates from Consul's `ca_path` directory."""
+_CHECK_AUTHORITIES = "checks-ca.pem"
+_AGENT_TLS = ("tls.internal_rpc.", "tls.defaults.", "")
+"""Where Consul finds the files for `enable_agent_tls_for_checks`, in this order."""
 
 
 class Remark(NamedTuple):
@@ -180,7 +183,16 @@ def _checked(remark: Remark, given: _Given, files: Mapping[str, dict[str, Any]])
     is_shared = remark.setting == "client_addr"  # DNS uses it even if HTTP is off
     if remark.part != TAKEN or is_off or is_shared or _Given(files[file]).get(key) is not None:
         return remark
+    if (used := _used_by_checks(remark.setting, given)) and _Given(files["agent"]).get(used) is not None:
+        return remark._replace(here=f"agent.toml: {used}")
     return Remark(MISSING, remark.setting, note=f"dropped: with the other settings, {remark.here} is not used")
+
+
+def _used_by_checks(setting: str, given: _Given) -> str:
+    """Return the key of [checks] that takes this setting's value if checks use the agent's TLS, or ""."""
+    name = setting.rpartition(".")[2]
+    first = next((table + name for table in _AGENT_TLS if given.get(table + name) is not None), "")
+    return f"checks.tls_{name}" if first == setting else ""
 
 
 # --- settings that are decided together -----------------------------------------------------------------------------------
@@ -237,10 +249,8 @@ def _complete_agent(
         remarks.append(Remark(DIFFERS, "addresses.http", "agent.toml: http.hosts", note))
     if agent.get("http", {}).get("tls"):
         _tls(given, host, agent["http"]["tls"], files)
-    if _is_on(given, "enable_script_checks"):
-        agent["checks"] = {"scripts": "all"}
-    elif _is_on(given, "enable_local_script_checks"):
-        agent["checks"] = {"scripts": "files"}
+    if checks := _checks(given, host, files):
+        agent["checks"] = checks
     remarks.extend(_audit(given, agent))
     agent["services_dir"] = "services.d"
 
@@ -290,6 +300,28 @@ def _tls(given: _Given, host: Host, tls: dict[str, Any], files: dict[str, str]) 
         tls["client_ca_file"] = of("ca_file") or _AUTHORITIES  # without one nobody gets in, as with Consul
         if not of("ca_file") and (certificates := host.read_directory(of("ca_path"))):
             files[_AUTHORITIES] = certificates
+
+
+def _checks(given: _Given, host: Host, files: dict[str, str]) -> dict[str, str]:
+    def of(name: str) -> str:
+        return given.text(*(table + name for table in _AGENT_TLS))
+
+    checks = {}
+    if _is_on(given, "enable_script_checks"):
+        checks["scripts"] = "all"
+    elif _is_on(given, "enable_local_script_checks"):
+        checks["scripts"] = "files"
+    if not _is_on(given, "enable_agent_tls_for_checks"):
+        return checks
+    if of("cert_file") and of("key_file"):
+        checks |= {"tls_cert_file": of("cert_file"), "tls_key_file": of("key_file")}
+    if of("ca_file"):
+        checks["tls_ca_file"] = of("ca_file")
+    elif of("ca_path"):
+        checks["tls_ca_file"] = _CHECK_AUTHORITIES
+        if certificates := host.read_directory(of("ca_path")):
+            files[_CHECK_AUTHORITIES] = certificates
+    return checks
 
 
 def _tokens(given: _Given, agent: dict[str, Any]) -> tuple[dict[str, str], str]:

@@ -223,7 +223,7 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("enable_local_script_checks", "agent.checks.scripts"),
     Setting("check_update_interval", "agent.sync.output_interval_s", convert=_time("s", 0, 86_400)),
     Setting("check_output_max_size discard_check_output", note="an output has at most 4,096 bytes"),
-    Setting("enable_agent_tls_for_checks", note="name certificates in the check itself, as `tls_ca_file`"),
+    Setting("enable_agent_tls_for_checks", "agent.checks.tls_cert_file"),
     # logs and metrics
     Setting("log_level", "server.log_level", convert=lambda value: _LEVELS.get(str(value).lower(), str(value).lower())),
     Setting(

@@ -86,6 +86,9 @@ EXAMPLES = {
         shown={
             "meta": {"rack": "r1"},
             "tagged_addresses": {"lan_ipv6": "fd00::21"},
+            "checks.tls_cert_file": "/etc/coordd/checks.pem",
+            "checks.tls_key_file": "/etc/coordd/checks-key.pem",
+            "checks.tls_ca_file": "/etc/coordd/ca.pem",
             "join": ("s1", "s2", "s3"),
             "secret_file": "/etc/coordd/cluster.secret",
             "dns.service_ttl[].name": "web*",

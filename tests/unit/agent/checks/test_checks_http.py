@@ -21,10 +21,11 @@ from coordd_agent.checks.network import (
     is_link_local,
     numeric,
     tcp,
-    tls_context,
     without_link_local,
 )
 from coordd_agent.checks.schedule import MAX_OUTPUT_BYTES
+from coordd_agent.checks.tls import tls_context
+from coordd_agent.settings import CheckSettings
 from tests.support.check_targets import answering, listening, refusing, saying
 from tests.support.waiting import eventually
 
@@ -206,7 +207,7 @@ async def test_certificate_verification_follows_the_check_settings(certificate: 
 
 def test_ca_file_must_be_a_regular_file() -> None:
     with pytest.raises(OSError, match="/dev/zero is not a regular file"):
-        tls_context(CheckSpec(tls_ca_file="/dev/zero"), "")
+        tls_context(CheckSpec(tls_ca_file="/dev/zero"), "", CheckSettings())
 
 
 async def test_tcp_check_with_tls_is_critical_against_a_plain_port() -> None:

@@ -370,6 +370,20 @@ def test_ca_directory_becomes_a_file(run: Run, tmp_path: Path) -> None:
     assert converted(given).agent["http"]["tls"]["client_ca_file"] == "client-ca.pem"
 
 
+def test_agent_tls_for_checks_is_converted() -> None:
+    tls = {"defaults": {"cert_file": "/a.pem", "key_file": "/a.key"}, "internal_rpc": {"ca_file": "/ca.pem"}}
+    assert "checks" not in converted({"tls": tls}).agent
+    result = converted({"tls": tls, "enable_agent_tls_for_checks": True})
+    assert result.agent["checks"] == {"tls_cert_file": "/a.pem", "tls_key_file": "/a.key", "tls_ca_file": "/ca.pem"}
+    assert {remark.setting: remark.here for remark in result.remarks if remark.part == TAKEN} == {
+        "enable_agent_tls_for_checks": "agent.toml: checks.tls_cert_file",
+        "tls.defaults.cert_file": "agent.toml: checks.tls_cert_file",
+        "tls.defaults.key_file": "agent.toml: checks.tls_key_file",
+    }
+    with_directory = converted({"ca_path": "/cas", "enable_agent_tls_for_checks": True})
+    assert with_directory.agent["checks"] == {"tls_ca_file": "checks-ca.pem"}
+
+
 @pytest.mark.processes
 def test_host_without_a_detectable_address_gets_advice(environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text('{"server": true, "bind_addr": "no.address"}')
