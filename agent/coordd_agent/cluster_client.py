@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 from coordd.client import ClientRequest
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError, InvalidError
-from coordd.messages import levels
+from coordd.messages import levels, reasons
 from coordd.messages.client import Body, ReadResult, ReplyBody, View
 from coordd.messages.command import Command, Done, LockGrant
 from coordd.messages.query import Query
@@ -92,7 +92,7 @@ async def send_with_downgrade(send: Callable[[C], Awaitable[R]], command: C) -> 
         except InvalidError as error:
             older = (without_dispensable(command, level) for level in range(levels.SUPPORTED - 1, 0, -1))
             downgraded = next((candidate for candidate in older if candidate != command), None)
-            if downgraded is None or "unreadable command" not in error.text:
+            if downgraded is None or error.reason != reasons.UNREADABLE_COMMAND:
                 raise
             command = downgraded
 

@@ -21,6 +21,7 @@ from coordd.errors import (
     InvalidError,
     TransportError,
 )
+from coordd.messages import reasons
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ServerInfo
 from coordd.messages.command import Command
 from coordd.messages.groups import GroupInfo
@@ -80,7 +81,7 @@ class Link:
         try:
             return request_types.expect(self.client.ask(request_types.write(command, numbered=numbered)), kind)
         except InvalidError as error:
-            if not error.text.startswith("unreadable command"):
+            if error.reason != reasons.UNREADABLE_COMMAND:
                 raise
             text = "the leader is of an earlier version and does not know this command: upgrade all servers first"
             raise ConflictError(text) from error

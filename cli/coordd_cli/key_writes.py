@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from coordd.client import elections, semaphores
-from coordd.errors import ConflictError, RequestError
+from coordd.errors import ConflictError, RequestError, reworded
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Command, Done, KvPut
 from coordd.messages.keyspace import Choice, Compare, KvChange, KvOutcome, Put, TxnResult
@@ -35,7 +35,7 @@ def write_keys(link: Link, writes: Collection[KvPut]) -> None:
     parts = [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
     if len(refused) > _MAX_NAMED:
         parts.append(f"{len(refused) - _MAX_NAMED} more were refused")
-    raise type(refused[0][1])(f"{'; '.join(parts)}. Keys written: {len(writes) - len(refused)}")
+    raise reworded(refused[0][1], f"{'; '.join(parts)}. Keys written: {len(writes) - len(refused)}")
 
 
 def _command(write: KvPut) -> Command:

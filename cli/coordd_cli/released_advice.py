@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from coordd.errors import ConflictError
+from coordd.errors import ConflictError, reworded
 from coordd.messages.client import ClusterHealth
 
 T = TypeVar("T")
@@ -29,4 +29,4 @@ def safe_errors() -> Iterator[None]:
     except ConflictError as error:
         if _HARMFUL not in error.text:
             raise
-        raise ConflictError(error.text.replace(_HARMFUL, _SAFE)) from None
+        raise reworded(error, error.text.replace(_HARMFUL, _SAFE)) from None

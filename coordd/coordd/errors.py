@@ -1,7 +1,7 @@
 """The exceptions that coordd raises. Their messages say what to do. Any other exception is a
 bug."""
 
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 
 class CoorddError(Exception):
@@ -54,11 +54,14 @@ class RequestError(CoorddError):
 
     code: ClassVar[str] = "error"
 
-    def __init__(self, text: str = "", hint: str = "") -> None:
+    def __init__(self, text: str = "", hint: str = "", reason: str = "") -> None:
         super().__init__(text or self.code)
         self.text = text or self.code
         self.hint = hint
         """The leader's client address or "" for NotLeaderError; a revision for CompactedError."""
+        self.reason = reason
+        """A stable name for the cause, such as "STALE_FENCE", or "" if it has none. Compare this and
+        not the text, which may be reworded, and may quote keys and names."""
 
 
 class NotLeaderError(RequestError):
@@ -193,9 +196,20 @@ _BY_CODE: dict[str, type[RequestError]] = {cls.code: cls for cls in RequestError
 """The error for each code that a server may send. Clients raise other kinds of TimedOutError."""
 
 
-def request_error(code: str, text: str, hint: str = "") -> RequestError:
+def request_error(code: str, text: str, hint: str = "", reason: str = "") -> RequestError:
     """Return the error that a server has sent, or a plain RequestError for a newer server's code."""
-    return _BY_CODE.get(code, RequestError)(text, hint)
+    return _BY_CODE.get(code, RequestError)(text, hint, reason)
+
+
+_E = TypeVar("_E", bound=CoorddError)
+
+
+def reworded(error: _E, text: str) -> _E:
+    """Return an error of the same class and with the same reason, but with another text."""
+    copy = type(error)(text)
+    if isinstance(error, RequestError) and isinstance(copy, RequestError):
+        copy.reason = error.reason
+    return copy
 
 
 class InvariantError(CoorddError):

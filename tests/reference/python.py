@@ -9,6 +9,7 @@ from importlib import import_module
 from itertools import pairwise
 from typing import Any
 
+from coordd.messages.reasons import RELEASED_TEXTS, UNREADABLE_REQUEST
 from tests.reference import markdown
 
 PUBLIC: dict[str, tuple[str, ...] | None] = {
@@ -44,6 +45,12 @@ working, but are not documented. [python.md](../python.md) is the tutorial.
 Each class with the prefix `Async` has the methods of the class without it, as coroutines, and is used with
 `async with` and `async for`."""
 
+_REASONS = """\
+A `RequestError` and each of `Transacted.errors` have a `reason`: a name for the cause that never changes, or ""
+if the cause has none. Texts may be reworded. Errors have the reasons below even with older servers and agents.
+Other reasons, and those of a transaction's steps, are "" if an older version has answered or relayed the request,
+and may be "" below feature level 14."""
+
 
 def page() -> str:
     return markdown.page("Python API", [_INTRODUCTION, *(part for module in PUBLIC for part in _module(module))])
@@ -59,6 +66,12 @@ def _module(name: str) -> Iterator[str]:
         errors = [getattr(module, key) for key in names]
         rows = ((f"`{error.__name__}`", f"`{error.__base__.__name__}`", error.__doc__ or "") for error in errors)
         yield markdown.table(("Error", "Base class", "Meaning"), rows)
+        yield _REASONS
+        reasons = (
+            (f"`{kind.__name__}`", ", ".join(f"`{name}`" for name in sorted(names.keys() - {UNREADABLE_REQUEST})))
+            for kind, names in RELEASED_TEXTS.items()
+        )
+        yield markdown.table(("Error", "Reasons"), reasons)
         return
     twins = [key for key in names if key.startswith("Async") or key.endswith("_async")]
     if twins:

@@ -26,6 +26,7 @@ from coordd.access.token_changes import fingerprint
 from coordd.client import request_types
 from coordd.errors import BusyError, CoorddError, DeniedError, NoLeaderError
 from coordd.lru import LruCache
+from coordd.messages import reasons
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd.quotas import AcceptedTokens, token_key
@@ -143,7 +144,7 @@ class Authorizers:
         else:
             authorizer = known.authorizer
         if authorizer is None:
-            raise DeniedError("ACL token not found: it is unknown, or was deleted")
+            raise DeniedError("ACL token not found: it is unknown, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return authorizer
 
     def is_management(self, token: str) -> bool:

@@ -18,6 +18,7 @@ from coordd.access.token_file import read_secret
 from coordd.backoff import Backoff
 from coordd.client import request_types
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError
+from coordd.messages import reasons
 from coordd.messages.acl import AclEnrol
 from coordd.messages.client import Read, ReadResult
 from coordd.messages.query import ResolveToken, TokenRules
@@ -114,8 +115,8 @@ class Enrolment:
     async def _is_valid(self, secret: str) -> bool:
         try:
             reply = await self._cluster.ask(request_types.relay(Read(ResolveToken()), secret, _ASK_S))
-        except CoorddError as error:
-            if "token not found" in str(error):
+        except DeniedError as error:
+            if error.reason == reasons.UNKNOWN_TOKEN:
                 return False
             raise
         rules = request_types.expect(request_types.expect(reply, ReadResult).value, TokenRules)

@@ -24,6 +24,7 @@ from coordd.client.freshness import Freshness
 from coordd.errors import BusyError, CoorddError, NoLeaderError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Keepalive, Ok, Progress, ReplyBody, Subscribe, Unsubscribe, View
 from coordd.messages.query import QueryResult
+from coordd.messages.reasons import reply_of
 from coordd.messages.stream import Delta, has_deltas
 from coordd.quotas import Share
 from coordd_agent.cluster.subscriptions import Subscriptions
@@ -45,7 +46,7 @@ Key: TypeAlias = tuple[bytes, int]
 
 def error_reply(error: CoorddError) -> Error:
     if isinstance(error, RequestError):
-        return Error(error.code, error.text, error.hint)
+        return reply_of(error)
     return Error("no-leader", f"the agent can't reach a server: {error}")
 
 

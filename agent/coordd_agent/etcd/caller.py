@@ -20,7 +20,6 @@ from coordd.errors import (
     DeniedError,
     FutureRevisionError,
     OutcomeUnknownError,
-    request_error,
 )
 from coordd.messages.client import (
     Body,
@@ -53,6 +52,7 @@ from coordd.messages.keyspace import (
     TxnResult,
 )
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.quotas import AcceptedTokens, Held, Quota
 from coordd.types import Index
 from coordd_agent.access.authorizers import Authorizers
@@ -318,8 +318,13 @@ class Caller:
         """Write the finished request to the audit log. `request` is None if it could not be
         parsed."""
         if self.cluster.audit is not None:
-            fields = audited.audit_fields(self._method, self._address, request, self.status(error) if error else None)
-            await self.cluster.audit.record(self.token, fields, changes=self._method not in audited.READ_ONLY_METHODS)
+            status = self.status(error) if error else None
+            await self.cluster.audit.record(
+                self.token,
+                audited.audit_fields(self._method, self._address, request, status),
+                changes=self._method not in audited.READ_ONLY_METHODS,
+                error_reason=status.reason if status else "",
+            )
 
     def reset_deadline(self) -> None:
         """Reset the deadline for the next step of a blocking request."""
@@ -432,7 +437,7 @@ class Caller:
         written = request_types.expect(reply, Written)
         self.cluster.accepted.add(self.token)
         if isinstance(written.result, Failure):
-            raise request_error(written.result.code, written.result.text)
+            raise error_of(written.result)
         return written
 
     def _observe(self, outcome: KvOutcome) -> KvOutcome:

@@ -14,6 +14,8 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
+from coordd.messages import reasons
+from coordd.messages.refusals import Busy, Invalid, NotFound
 from coordd_agent.internal_errors import to_client_error
 from coordd_agent.limits import record_refusal
 
@@ -40,10 +42,12 @@ _HTTP_STATUS = {
 
 
 class EtcdError(Exception):
-    def __init__(self, code: int, text: str) -> None:
+    def __init__(self, code: int, text: str, reason: str = "") -> None:
+        """`reason` names the cause for this agent's logs and metrics. It is not sent."""
         super().__init__(text)
         self.code = code
         self.text = text
+        self.reason = reason
 
 
 class ReconnectError(EtcdError):
@@ -58,55 +62,73 @@ class _ErrorTemplate(NamedTuple):
 
     code: int
     text: str
+    reason: str = ""
 
     def __call__(self) -> EtcdError:
-        return EtcdError(self.code, self.text)
+        return EtcdError(*self)
 
+
+class _Row(NamedTuple):
+    """How this API reports one reason."""
+
+    error: _ErrorTemplate | None = None
+    """etcd's error. Without one, the class of the error gives the status, and its text is kept."""
+    limit: str = ""
+    """The name of the exceeded limit."""
+    setting: str = ""
+    """The setting that raises the limit."""
+
+
+_BAD_CREDENTIALS, _RESPONSE_TOO_LARGE = "BAD_CREDENTIALS", "RESPONSE_TOO_LARGE"
 
 COMPACTED = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
 FUTURE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 EMPTY_KEY = _ErrorTemplate(INVALID, "etcdserver: key is not provided")
 LEASE_NOT_FOUND = _ErrorTemplate(NOT_FOUND, "etcdserver: requested lease not found")
-TTL_TOO_LARGE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: too large lease TTL")
+TTL_TOO_LARGE = _ErrorTemplate(OUT_OF_RANGE, "etcdserver: too large lease TTL", Invalid.SESSION_TTL_RANGE.name)
 _PERMISSION_DENIED = _ErrorTemplate(DENIED, "etcdserver: permission denied")
 NO_LEADER = _ErrorTemplate(UNAVAILABLE, "etcdserver: no leader")
 TOO_MANY_REQUESTS = _ErrorTemplate(EXHAUSTED, "etcdserver: too many requests")
 REQUEST_TOO_LARGE = _ErrorTemplate(INVALID, "etcdserver: request is too large")
-NO_USER = _ErrorTemplate(INVALID, "etcdserver: user name is empty")
-WRONG_PASSWORD = _ErrorTemplate(INVALID, "etcdserver: authentication failed, invalid user ID or password")
-BAD_TOKEN = _ErrorTemplate(UNAUTHENTICATED, "etcdserver: invalid auth token")
+NO_USER = _ErrorTemplate(INVALID, "etcdserver: user name is empty", _BAD_CREDENTIALS)
+WRONG_PASSWORD = _ErrorTemplate(
+    INVALID, "etcdserver: authentication failed, invalid user ID or password", _BAD_CREDENTIALS
+)
+BAD_TOKEN = _ErrorTemplate(UNAUTHENTICATED, "etcdserver: invalid auth token", reasons.UNKNOWN_TOKEN)
+TOO_MANY_OPERATIONS = _ErrorTemplate(
+    INVALID, "etcdserver: too many operations in txn request", Invalid.TXN_TOO_LARGE.name
+)
+TXN_RESPONSE_TOO_LARGE = _ErrorTemplate(
+    EXHAUSTED, "coordd: the transaction is done, but its answer is too large", _RESPONSE_TOO_LARGE
+)
+KEY_NOT_FOUND = _ErrorTemplate(INVALID, "etcdserver: key not found")
+_DUPLICATE_KEY = _ErrorTemplate(INVALID, "etcdserver: duplicate key given in txn request")
 _BY_CODE = {"compacted": COMPACTED, "future": FUTURE}
-_BY_TEXT = (
-    ("duplicate key in a transaction", _ErrorTemplate(INVALID, "etcdserver: duplicate key given in txn request")),
-    ("operations or comparisons", _ErrorTemplate(INVALID, "etcdserver: too many operations in txn request")),
-    ("it has neither value nor lease", _ErrorTemplate(INVALID, "etcdserver: key not found")),
-    ("lease '", LEASE_NOT_FOUND),
-    ("a session's TTL is", TTL_TOO_LARGE),
-    ("a value has at most", REQUEST_TOO_LARGE),
-    ("the command has", REQUEST_TOO_LARGE),
-)
-"""State machine errors (`coordd/state/keys/etcd_operations.py`), matched by substring. They have no
-error codes, because only this API would use them."""
-_LIMITS = (
-    ("a key has 1 to", "key_size", ""),
-    ("a value has at most", "request_bytes", ""),
-    ("the command has", "request_bytes", ""),
-    ("too many operations in txn", "txn_operations", ""),
-    ("operations and comparisons in all", "txn_operations", ""),
-    ("transactions inside each other", "txn_depth", ""),
-    ("the ranges of a transaction have", "txn_ranges", ""),
-    ("MiB would be compared", "txn_compared_bytes", ""),
-    ("the transaction is done, but", "txn_response", ""),
-    ("delete them in smaller parts", "deleted_keys", ""),
-    ("change them in smaller parts", "replaced_bytes", ""),
-    ("the previous values have", "previous_values", "coordctl operator history on --keep-mib"),
-    ("keys already; release some", "lease_keys", ""),
-    ("too many sessions;", "leases", ""),
-    ("a session's TTL is", "lease_ttl", ""),
-    (TTL_TOO_LARGE.text, "lease_ttl", ""),
-)
-"""Limit violations: a substring of the error, the limit's name, and the setting that raises the
-limit."""
+_PREVIOUS_VALUES = _Row(limit="previous_values", setting="coordctl operator history on --keep-mib")
+_BY_REASON = {
+    reasons.UNKNOWN_TOKEN: _Row(BAD_TOKEN),
+    reasons.COMMAND_TOO_LARGE: _Row(REQUEST_TOO_LARGE, "request_bytes"),
+    Busy.TOO_MANY_HELD_KEYS.name: _Row(limit="lease_keys"),
+    Busy.TOO_MANY_SESSIONS.name: _Row(limit="leases"),
+    Invalid.KEY_LENGTH.name: _Row(limit="key_size"),
+    Invalid.PREVIOUS_IN_HISTORY.name: _PREVIOUS_VALUES,
+    Invalid.PREVIOUS_TOO_LARGE.name: _PREVIOUS_VALUES,
+    Invalid.RANGE_TOO_LARGE.name: _Row(limit="deleted_keys"),
+    Invalid.REPLACES_TOO_MUCH.name: _Row(limit="replaced_bytes"),
+    Invalid.SESSION_TTL_RANGE.name: _Row(TTL_TOO_LARGE, "lease_ttl"),
+    Invalid.TREE_TOO_LARGE.name: _Row(limit="deleted_keys"),
+    Invalid.TXN_COMPARES_TOO_MUCH.name: _Row(limit="txn_compared_bytes"),
+    Invalid.TXN_DUPLICATE_KEY.name: _Row(_DUPLICATE_KEY),
+    Invalid.TXN_LIST_TOO_LONG.name: _Row(TOO_MANY_OPERATIONS),
+    Invalid.TXN_SCANS_TOO_MANY_KEYS.name: _Row(limit="txn_ranges"),
+    Invalid.TXN_SCANS_TOO_MUCH.name: _Row(limit="txn_ranges"),
+    Invalid.TXN_TOO_DEEP.name: _Row(limit="txn_depth"),
+    Invalid.TXN_TOO_LARGE.name: _Row(limit="txn_operations"),
+    Invalid.VALUE_TOO_LARGE.name: _Row(REQUEST_TOO_LARGE, "request_bytes"),
+    NotFound.NO_KEY_TO_KEEP.name: _Row(KEY_NOT_FOUND),
+    NotFound.UNKNOWN_LEASE.name: _Row(LEASE_NOT_FOUND),
+    _RESPONSE_TOO_LARGE: _Row(limit="txn_response"),
+}
 _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
     (NotFoundError, NOT_FOUND),
     (InvalidError, INVALID),
@@ -118,18 +140,20 @@ _KINDS: tuple[tuple[type[CoorddError], int], ...] = (
 def to_etcd_error(error: CoorddError) -> EtcdError:
     """Convert an error to etcd's. Clients retry `UNAVAILABLE` at another endpoint. If the request
     may have taken effect, the message says so."""
-    if isinstance(error, RequestError) and (template := _BY_CODE.get(error.code)) is not None:
+    if isinstance(error, RequestError) and (template := _BY_CODE.get(error.code) or _row(error).error) is not None:
         return template()
     if isinstance(error, DeniedError):
-        return BAD_TOKEN() if "token not found" in error.text else _PERMISSION_DENIED()
+        return _PERMISSION_DENIED()
     if isinstance(error, NoLeaderError | NotLeaderError):
         return NO_LEADER()
     if isinstance(error, TimedOutError):
         return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
     text = error.text if isinstance(error, RequestError) else str(error)
-    if (template := next((known for substring, known in _BY_TEXT if substring in text), None)) is not None:
-        return template()
     return EtcdError(next((code for kind, code in _KINDS if isinstance(error, kind)), UNAVAILABLE), f"coordd: {text}")
+
+
+def _row(error: RequestError | EtcdError) -> _Row:
+    return _BY_REASON.get(error.reason, _Row())
 
 
 def status_of(error: Exception) -> EtcdError:
@@ -139,13 +163,8 @@ def status_of(error: Exception) -> EtcdError:
 
 def record_limit(error: Exception) -> None:
     """Log and count the error if it reports an exceeded size or count limit."""
-    if isinstance(error, InvalidError | BusyError | EtcdError):
-        for substring, limit, setting in _LIMITS:
-            if (
-                substring in error.text and error.text.count("'") < 2
-            ):  # two quotes mean a quoted key, which no limit error contains
-                record_refusal(limit, error.text, setting=setting)
-                return
+    if isinstance(error, RequestError | EtcdError) and (row := _row(error)).limit:
+        record_refusal(row.limit, error.text, setting=row.setting)
 
 
 def http_status(error: EtcdError) -> int:
@@ -154,4 +173,4 @@ def http_status(error: EtcdError) -> int:
 
 
 def is_denial(error: EtcdError) -> bool:
-    return error.code in (DENIED, UNAUTHENTICATED) or error.text in (NO_USER.text, WRONG_PASSWORD.text)
+    return error.code in (DENIED, UNAUTHENTICATED) or error.reason == _BAD_CREDENTIALS

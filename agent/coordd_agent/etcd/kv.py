@@ -20,7 +20,6 @@ from coordd.messages.client import Consistency, ReplyBody, Written
 from coordd.messages.key_bytes import ByteRange, byte_range
 from coordd.messages.keyspace import (
     MAX_OPERATIONS,
-    READ_FROM_HISTORY,
     Attribute,
     Choice,
     CompactHistory,
@@ -38,13 +37,22 @@ from coordd.messages.keyspace import (
     ReadRange,
     TxnResult,
 )
+from coordd.messages.refusals import Invalid
 from coordd_agent.access.budget import SLICE_BYTES
 from coordd_agent.cluster.result_size import operation_size
 from coordd_agent.etcd.caller import Caller
 from coordd_agent.etcd.chunks import Chunk, messages
 from coordd_agent.etcd.connection import wire
 from coordd_agent.etcd.connection.wire import Message
-from coordd_agent.etcd.errors import EXHAUSTED, INTERNAL, INVALID, UNIMPLEMENTED, EtcdError
+from coordd_agent.etcd.errors import (
+    INTERNAL,
+    INVALID,
+    KEY_NOT_FOUND,
+    TOO_MANY_OPERATIONS,
+    TXN_RESPONSE_TOO_LARGE,
+    UNIMPLEMENTED,
+    EtcdError,
+)
 from coordd_agent.etcd.keys import key_of, key_value, range_of, session_of
 from coordd_agent.etcd.method import FastCall, Method
 from coordd_agent.etcd.protocol import value_of
@@ -139,7 +147,7 @@ async def _delete(caller: Caller, request: Message) -> bytes | Chunk:
         outcome = await caller.change(deletion)
         return await _response(caller, outcome, outcome.result)
     except InvalidError as error:
-        if not error.text.endswith(READ_FROM_HISTORY):
+        if error.reason != Invalid.PREVIOUS_IN_HISTORY.name:
             raise
     outcome = await caller.change(replace(deletion, previous=False))
     count = expect(outcome.result, Deleted).count
@@ -303,7 +311,7 @@ async def _complete_results(caller: Caller, request: Message, choice: Choice, ou
             before, after = ([step for _, step, _ in part] for part in (steps[:position], steps[position + 1 :]))
             if _may_modify(after, operation):
                 if _may_modify(before, operation):
-                    raise EtcdError(EXHAUSTED, "coordd: the transaction is done, but its answer is too large")
+                    raise TXN_RESPONSE_TOO_LARGE()
                 revision = min(outcome.revision, outcome.index - 1)
         cursor = Cursor(caller, replace(operation, revision=operation.revision or revision), consistency)
         results[position] = await collect(cursor, result, _order(op_request.request_range))
@@ -357,7 +365,7 @@ def _operation(request: Message) -> Operation:
             return _to_delete_range(request.request_delete_range)
         case "request_txn":
             return _to_txn(request.request_txn)
-    raise EtcdError(INVALID, "etcdserver: key not found")
+    raise KEY_NOT_FOUND()
 
 
 def _to_read_range(request: Message) -> ReadRange:
@@ -431,7 +439,7 @@ def _validate_txn_size(request: Message, budget: int = MAX_PARTS) -> int:
     budget. Raises: EtcdError."""
     budget -= len(request.compare) + len(request.success) + len(request.failure)
     if budget < 0:
-        raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
+        raise TOO_MANY_OPERATIONS()
     for op_request in request.success[:] + request.failure[:]:
         if op_request.HasField("request_txn"):
             budget = _validate_txn_size(op_request.request_txn, budget)
@@ -441,7 +449,7 @@ def _validate_txn_size(request: Message, budget: int = MAX_PARTS) -> int:
 def _to_txn(request: Message) -> Choice:
     compare, success, failure = request.compare, request.success, request.failure
     if max(len(compare), len(success), len(failure)) > MAX_OPERATIONS:
-        raise EtcdError(INVALID, "etcdserver: too many operations in txn request")
+        raise TOO_MANY_OPERATIONS()
     # Iterating over a repeated field ends with an IndexError, which costs more than a slice.
     return Choice(
         tuple(map(_compare, compare[:])), tuple(map(_operation, success[:])), tuple(map(_operation, failure[:]))

@@ -22,11 +22,12 @@ from urllib.parse import unquote
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import CoorddError, TransportError
+from coordd.messages import reasons
+from coordd.messages.client import Error
 from coordd.messages.codec import decode_reply
 from coordd.messages.local import decode_local_request
 from coordd.messages.summary import changes, described_request, outcome
 from coordd.processes.audit_file import json_line
-from coordd_agent.httpserver.errors import UNKNOWN_TOKEN
 from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.httpserver.protocol import Handler
 from coordd_agent.httpserver.reply import REASON, Reply, await_reply
@@ -34,8 +35,6 @@ from coordd_agent.httpserver.request import Incoming
 
 _MAX_REASON = 1024
 """Longest reason in a line, in bytes."""
-_UNKNOWN_TOKEN_MESSAGES = (UNKNOWN_TOKEN, "ACL token not found", "etcdserver: invalid auth token")
-"""The error messages for an unknown token from Consul's API, the servers and etcd's API."""
 _READ_METHODS = ("GET", "HEAD", "OPTIONS")
 
 
@@ -48,15 +47,15 @@ class Audit:
     reads: bool
     """Whether reads are logged too."""
 
-    async def record(self, token: str, fields: dict[str, Any], *, changes: bool) -> None:
+    async def record(self, token: str, fields: dict[str, Any], *, changes: bool, error_reason: str = "") -> None:
         """Log a request with `fields`. Successful reads are skipped unless `reads` is set."""
         if self.reads or changes or fields["outcome"] == "denied":
-            self.write(json_line({"accessor": await self._accessor(token, fields.get("reason", ""))} | fields))
+            self.write(json_line({"accessor": await self._accessor(token, error_reason)} | fields))
 
-    async def _accessor(self, token: str, reason: str) -> str:
+    async def _accessor(self, token: str, error_reason: str) -> str:
         """Return the token's accessor id. A token that was just rejected is not looked up again, so
         that a flood of invalid tokens does not reach the servers."""
-        if reason.startswith(_UNKNOWN_TOKEN_MESSAGES):
+        if error_reason == reasons.UNKNOWN_TOKEN:
             return "unknown token"
         try:
             return (await self.authorizer(token or self.default_token())).accessor
@@ -82,28 +81,30 @@ class Audited:
 
     async def _answer(self, incoming: Incoming) -> Reply:
         reply = await await_reply(self.answers.answer(incoming))
-        fields, changes_something = _relayed(incoming, reply) or (
+        fields, changes_something, error_reason = _relayed(incoming, reply) or (
             _outcome_fields(reply),
             incoming.method not in _READ_METHODS,
+            reply.error_reason,
         )
         request = f"{incoming.method} {unquote(incoming.path.decode('latin-1'))}"
         about = {"source": incoming.address, "request": request, "status": reply.status}
-        await self.audit.record(incoming.token, about | fields, changes=changes_something)
+        await self.audit.record(incoming.token, about | fields, changes=changes_something, error_reason=error_reason)
         return reply
 
 
-def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool] | None:
-    """Return the fields for a request of `coordd.client`, and whether it changes something. Returns
-    None for any other request, or if it was refused unread."""
+def _relayed(incoming: Incoming, reply: Reply) -> tuple[dict[str, Any], bool, str] | None:
+    """Return the fields for a request of `coordd.client`, whether it changes something, and its
+    error's reason. Returns None for any other request, or if it was refused unread."""
     if reply.status != 200 or incoming.method != "POST" or unquote(incoming.path.decode("latin-1")) != NATIVE_PATH:
         return None
     try:
         body = decode_local_request(incoming.body).body
-        result = outcome(decode_reply(_content(reply)).body)
+        answer = decode_reply(_content(reply)).body
     except TransportError:
         return None
     request_type, about = described_request(body)
-    return {"asked": request_type, "about": about, **result}, changes(body)
+    error_reason = reasons.reason_of(answer) if isinstance(answer, Error) else ""
+    return {"asked": request_type, "about": about, **outcome(answer)}, changes(body), error_reason
 
 
 def _outcome_fields(reply: Reply) -> dict[str, Any]:
@@ -113,7 +114,7 @@ def _outcome_fields(reply: Reply) -> dict[str, Any]:
             return {"outcome": "refused", "reason": "its condition did not hold"}
         return {"outcome": "done"}
     reason = reply.headers.get(REASON) or _content(reply)[:_MAX_REASON].decode(errors="replace")
-    return failed(reply.status, reason, denied=REASON in reply.headers or "Permission denied" in reason)
+    return failed(reply.status, reason, denied=REASON in reply.headers)
 
 
 def failed(status: int, reason: str, *, denied: bool = False) -> dict[str, Any]:

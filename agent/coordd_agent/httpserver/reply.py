@@ -25,6 +25,8 @@ class Reply(msgspec.Struct):
     status: int
     body: bytes | AsyncIterable[bytes] = b""
     headers: dict[str, str] = {}
+    error_reason: str = ""
+    """`HttpError.reason`, for the audit log. It is not sent."""
     _packed: bytes = b""
     """The reply as bytes, without status line and date. One reply may go to many clients."""
 
@@ -72,7 +74,7 @@ def error_response(error: HttpError, about: Mapping[str, str] = {}) -> Reply:
     headers = {**about}
     if error.text:
         headers |= {"Content-Type": TEXT, "X-Content-Type-Options": "nosniff"}
-    return Reply(error.status, error.text.encode(errors="replace"), headers)
+    return Reply(error.status, error.text.encode(errors="replace"), headers, error.reason)
 
 
 LazyReply: TypeAlias = Callable[[], Coroutine[None, None, Reply]]

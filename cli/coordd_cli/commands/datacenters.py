@@ -30,6 +30,7 @@ from coordd.errors import (
     NoPathError,
     NotFoundError,
     RequestError,
+    reworded,
 )
 from coordd.limits.nesting import check_json
 from coordd.limits.reader import read_file
@@ -210,7 +211,7 @@ def _join_with_new_tokens(
     except (ConflictError, DeniedError, InvalidError) as error:
         if not is_known:
             call.link.write(LeaveDatacenter(name), Done)
-        raise type(error)(f"{name} refuses: {error.text}") from error
+        raise reworded(error, f"{name} refuses: {error.text}") from error
 
 
 @app.command("leave")

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from coordd.client.request_types import expect
-from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, RequestError, reworded
 from coordd.messages.command import Done
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_cli.connect import Link
@@ -59,9 +59,9 @@ def apply(link: Link, transactions: Sequence[Sequence[Change]]) -> None:
             _commit(link, changes)
         except CoorddError as error:
             if applied:
-                raise type(error)(f"{error}; {applied} of {total} changes were applied before that") from error
+                raise reworded(error, f"{error}; {applied} of {total} changes were applied before that") from error
             if isinstance(error, ConflictError | DeniedError | InvalidError):
-                raise type(error)(f"nothing was changed: {error.text}") from error
+                raise reworded(error, f"nothing was changed: {error.text}") from error
             raise
         applied += len(changes)
 

@@ -22,6 +22,7 @@ from coordd.access.rules import (
     RESOURCES,
     WHOLES,
     Level,
+    TooManyRulesError,
     check_size,
     parse_rules,
     parse_stored_rules,
@@ -30,6 +31,10 @@ from coordd.errors import InvalidError
 from coordd.settings.hcl import read_hcl, read_json
 
 _FAILED = "Failed to parse ACL rules: "
+
+
+class UnknownLevelError(InvalidError):
+    """The rules are well-formed, but one has a level that its resource does not have."""
 
 
 class Translated(NamedTuple):
@@ -71,7 +76,7 @@ def rules_of(text: str) -> str:
     try:
         parse_rules(text, PRESENT_FORM)
     except InvalidError as error:
-        if error.text == limits.POLICY_RULES.too_large and _is_native(text):
+        if isinstance(error, TooManyRulesError) and _is_native(text):
             raise
         return translate_rules(text).rules
     return text
@@ -133,4 +138,4 @@ def _level(what: str, given: object) -> Level:
     for level in fitting:
         if isinstance(given, str) and given.lower() == level:
             return level
-    raise InvalidError(f"Invalid {what} policy: {str(given)[:64]!r} is none of {', '.join(fitting)}")
+    raise UnknownLevelError(f"Invalid {what} policy: {str(given)[:64]!r} is none of {', '.join(fitting)}")

@@ -91,6 +91,10 @@ class Rules(msgspec.Struct, frozen=True):
     ranges: tuple[KeyRange, ...] = ()
 
 
+class TooManyRulesError(InvalidError):
+    """A policy has more rules than its limit allows."""
+
+
 def check_size(text: str) -> None:
     """Raises: InvalidError if a policy, in any notation, has too many bytes."""
     if len(text) > limits.POLICY.size or byte_length(text) > limits.POLICY.size:
@@ -110,7 +114,7 @@ def parse_rules(text: str, form: Form = PRESENT_FORM) -> Rules:
     """Decode the rules of a policy. Raises: InvalidError, which names the place of the mistake."""
     check_size(text)
     if count_rules(text) > limits.POLICY_RULES.size:
-        raise InvalidError(limits.POLICY_RULES.too_large)
+        raise TooManyRulesError(limits.POLICY_RULES.too_large)
     return parse_stored_rules(text, form)
 
 

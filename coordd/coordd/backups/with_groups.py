@@ -47,6 +47,7 @@ from coordd.errors import (
     NotFoundError,
     RequestError,
     TimedOutError,
+    reworded,
 )
 from coordd.limits.limit import Limit
 from coordd.messages import levels
@@ -400,7 +401,7 @@ def _switch(ask: Ask, staged: list[tuple[GroupInfo | None, FinishRestore]], shar
             except RequestError as error:
                 if not index:
                     raise
-                raise type(error)(f"only some groups are restored, so repeat the restore: {error.text}") from error
+                raise reworded(error, f"only some groups are restored, so repeat the restore: {error.text}") from error
         pause.is_active = False  # the root cluster's restore has ended the pause
     return index
 

@@ -20,10 +20,11 @@ from coordd.client.http_base import ANSWER_S, HttpAgent, Tls
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
-from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
+from coordd.errors import BusyError, ConflictError, RequestError, TransportError
 from coordd.messages.client import Error, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 
 T = TypeVar("T")
 
@@ -134,7 +135,7 @@ class AsyncHttpClient(AsyncRequests):
     async def _ask(self, ask: ClientRequest[T], seconds_left: float) -> T:
         reply = await self._post(ask, seconds_left)
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:

@@ -11,6 +11,7 @@ from coordd.errors import (
     RequestError,
     TimedOutError,
 )
+from coordd.messages.reasons import UNCONFIRMED_WRITE
 
 _MAYBE_APPLIED = "; the write may or may not have taken effect"
 
@@ -61,11 +62,10 @@ def _no_answer(call: Call, servers: ServerList) -> NoAnswerError:
 def unknown_outcome(call: Call, refusal: RequestError | None, unanswered: str) -> OutcomeUnknownError:
     """Return the error of a call that may have taken effect. `refusal` answered another attempt, and
     `unanswered` is the reason to report if only open attempts are in doubt."""
-    uncertainty = call.doubt.text if call.doubt else unanswered
-    if _MAYBE_APPLIED in uncertainty:  # an agent's error, which this function has built there
-        return OutcomeUnknownError(uncertainty)
-    another = f"; another attempt was refused: {refusal.text}" if refusal else ""
-    return OutcomeUnknownError(f"{uncertainty}{_MAYBE_APPLIED}{another}")
+    text = call.doubt.text if call.doubt else unanswered
+    if call.doubt is None or call.doubt.reason != UNCONFIRMED_WRITE:  # else an agent has built the text already
+        text += _MAYBE_APPLIED + (f"; another attempt was refused: {refusal.text}" if refusal else "")
+    return OutcomeUnknownError(text, reason=UNCONFIRMED_WRITE)
 
 
 def more_informative(known: RequestError | None, new: RequestError) -> RequestError:

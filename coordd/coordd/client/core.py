@@ -47,7 +47,7 @@ from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
 from coordd.client.uploads import BULK_BYTES
-from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
+from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError
 from coordd.messages.client import (
     PUSHED,
     AgentBeat,
@@ -69,6 +69,7 @@ from coordd.messages.codec import decode_reply
 from coordd.messages.command import Done, Failure, RegisterClient, encode
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.types import Index
 
 MAX_CALLS = 16_384
@@ -462,8 +463,8 @@ class ClientCore:
                 self._assign_numbers(now)
             case Written(result=Failure(code="conflict")):
                 self._assign_numbers(now)  # an earlier attempt succeeded, but its answer was lost: register again
-            case Written(result=Failure(code=code, text=text)):
-                self._fail_waiting(request_error(code, text), now)
+            case Written(result=Failure() as failure):
+                self._fail_waiting(error_of(failure), now)
             case RequestError(retryable=False):
                 self._fail_waiting(result, now)
             case _:

@@ -39,7 +39,7 @@ from coordd.client.outbox import Outbox, Outgoing, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
 from coordd.client.uploads import MEDIUM_BYTES, size_class
-from coordd.errors import NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError, request_error
+from coordd.errors import NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import (
     AgentBeat,
     BatchResults,
@@ -53,7 +53,7 @@ from coordd.messages.client import (
     is_urgent,
 )
 from coordd.messages.command import Failure
-from coordd.messages.join import NOT_A_CLIENT_PORT
+from coordd.messages.reasons import JOIN_PORT, error_of
 
 __all__ = ["Exchange", "Send"]
 
@@ -359,7 +359,7 @@ class Exchange:
     def _handle_reply(self, call: Call, request: int, body: ReplyBody, server: str, now: float) -> None:
         result = body.result if type(body) is Written else None
         if type(body) is Error:
-            self._refused(call, request_error(body.code, body.text, body.hint), server, now)
+            self._refused(call, error_of(body), server, now)
         elif type(result) is Failure and result.code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         else:
@@ -379,7 +379,7 @@ class Exchange:
                 # An agent reports "no leader" just before the deadline, so the retry had no time to reach a server.
                 error = call.refusal
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
-            if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
+            if error.reason != JOIN_PORT or not self._servers.reaches_listed:
                 call.refusal = more_informative(call.refusal, error)
                 if type(call.body) is not AgentBeat:  # its error would mislead the callers of other requests
                     self._last_refusal = more_informative(self._last_refusal, error)

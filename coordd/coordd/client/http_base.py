@@ -31,6 +31,7 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.limits.reader import as_regular_file, read_file
+from coordd.messages import reasons
 from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
@@ -114,7 +115,7 @@ class HttpAgent:
         gets a 5xx status."""
         if status != 200:
             text = content[:200].decode(errors="replace")
-            if status == 400 and text.startswith("unreadable request"):
+            if status == 400 and reasons.derive(InvalidError.code, text) == reasons.UNREADABLE_REQUEST:
                 raise request_types.outdated(self.address)
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
             if status >= 500 and policy_of(ask.body).has_effect:

@@ -19,11 +19,12 @@ from coordd.client.long_poll import LongPoll
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
-from coordd.errors import ConflictError, CoorddError, RequestError, request_error
+from coordd.errors import ConflictError, CoorddError, RequestError
 from coordd.limits.reader import read_stream
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.types import Index
 
 __all__ = ["PATH", "HttpClient", "HttpSubscribed", "Tls"]
@@ -120,7 +121,7 @@ class HttpClient(AnyClient):
             raise
         self._connected = frozenset((self.address,))
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     def _post(self, ask: ClientRequest[T], timeout: float) -> ReplyBody:

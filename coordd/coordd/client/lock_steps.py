@@ -19,6 +19,7 @@ from coordd.client import request_types, semaphores
 from coordd.client.locks import Hold
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError, RequestError
+from coordd.messages import reasons
 from coordd.messages.command import CreateSession, DestroySession, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import (
     AcquiredLocks,
@@ -243,8 +244,8 @@ def _time_left(hold: Hold, deadline: float | None, clock: Callable[[], float]) -
 
 
 def _is_unsupported(error: RequestError) -> bool:
-    """Return whether the command was refused because a server is too old for it."""
-    return "needs feature level" in error.text or "unreadable command" in error.text
+    """Return whether the command was refused because a server or the agent is too old for it."""
+    return error.reason in (reasons.FEATURE_LEVEL_TOO_LOW, reasons.UNREADABLE_COMMAND, reasons.AGENT_TOO_OLD)
 
 
 def _user(purpose: str) -> LockUser:

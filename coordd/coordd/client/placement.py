@@ -13,8 +13,9 @@ from coordd.backoff import doubled
 from coordd.client.exchange import Exchange
 from coordd.client.servers import ServerList
 from coordd.client.subscriptions import Subscription, Subscriptions
-from coordd.errors import RequestError, request_error
+from coordd.errors import RequestError
 from coordd.messages.client import Body, Credit, Error, ReplyBody, Unsubscribe, View
+from coordd.messages.reasons import error_of
 from coordd.messages.stream import Delta
 from coordd.types import Index
 
@@ -153,7 +154,7 @@ class Placement:
         match body:
             case View() | Delta():
                 self._take_view(subscription, body, now)
-            case Error(code=code, text=text) if request_error(code, text).retryable:
+            case Error(code=code, text=text) if error_of(body).retryable:
                 self._servers.suspect(subscription.server, now)
                 if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
                     subscription.checkpoint = None
@@ -163,9 +164,9 @@ class Placement:
                     kind = type(subscription.query).__name__
                     self._log(f"a subscription to {kind} keeps being rejected: {text}")
                 self.subscriptions.unplace(subscription, now + delay * self._rng.uniform(0.5, 1.0))
-            case Error(code=code, text=text):
+            case Error():
                 self.subscriptions.end(subscription)
-                self._views.append((subscription, request_error(code, text)))
+                self._views.append((subscription, error_of(body)))
             case _:
                 pass
 

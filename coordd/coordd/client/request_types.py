@@ -13,8 +13,8 @@ from typing import Generic, TypeVar
 import msgspec
 
 from coordd.client.settings import seconds
-from coordd.errors import ConflictError, InvalidError, TransportError, request_error
-from coordd.messages import codec
+from coordd.errors import ConflictError, InvalidError, TransportError
+from coordd.messages import codec, reasons
 from coordd.messages.archive import RESTORE_ROWS_TAG, FollowLog, SaveRequest
 from coordd.messages.client import (
     Body,
@@ -146,7 +146,10 @@ def write_body(command: Command) -> Write:
     except (OverflowError, UnicodeEncodeError) as error:
         raise InvalidError(f"the command contains a number or string that can't be encoded: {error}") from error
     if len(encoded) > MAX_COMMAND_BYTES:
-        raise InvalidError(f"the command has {len(encoded)} bytes, more than the {MAX_COMMAND_BYTES} allowed")
+        raise InvalidError(
+            f"the command has {len(encoded)} bytes, more than the {MAX_COMMAND_BYTES} allowed",
+            reason=reasons.COMMAND_TOO_LARGE,
+        )
     return Write(msgspec.Raw(encoded))
 
 
@@ -282,14 +285,15 @@ def written(reply: ReplyBody) -> Done | LockGrant:
     """Return the result of a command. Raises: a RequestError if the command failed."""
     result = without_details(expect(reply, Written).result)
     if isinstance(result, Failure):
-        raise request_error(result.code, result.text)
+        raise reasons.error_of(result)
     return result
 
 
 def outdated(agent: str) -> ConflictError:
     return ConflictError(
         f"the agent at {agent} is older than this program, and this needs feature level 5 or later: "
-        "restart coordd-agent there"
+        "restart coordd-agent there",
+        reason=reasons.AGENT_TOO_OLD,
     )
 
 

@@ -102,8 +102,12 @@ def translate(text: str) -> Iterator[Part]:
     return _Translation(text).parts()
 
 
-def _syntax_error(what: str, part: str) -> InvalidError:
-    return InvalidError(f"error parsing regexp: {what}: `{part}`")
+class PatternError(InvalidError):
+    """An expression can't be compiled."""
+
+
+def _syntax_error(what: str, part: str) -> PatternError:
+    return PatternError(f"error parsing regexp: {what}: `{part}`")
 
 
 class _Translation:
@@ -185,7 +189,7 @@ class _Translation:
         self._at = match.end() if match else self._at + 1
         self._groups.append(_Open(self._flags, self._size + self._last))
         if len(self._groups) > limits.PATTERN.depth:
-            raise InvalidError("error parsing regexp: expression nests too deeply")
+            raise PatternError("error parsing regexp: expression nests too deeply")
         self._flags, self._size, self._last = flags, 0, 0
         if match is None or match["name"]:
             self._captures.append(str(len(self._captures) + 1))

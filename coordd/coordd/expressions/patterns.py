@@ -25,6 +25,7 @@ from coordd import limits
 from coordd.errors import InvalidError
 from coordd.expressions.cache import SharedCache
 from coordd.expressions.pattern_cost import Source, source_of
+from coordd.expressions.pattern_syntax import PatternError
 from coordd.limits.limit import MIB, Limit
 
 MAX_S = limits.PATTERN_SEARCH_TIME.size / 1000
@@ -66,9 +67,9 @@ class Pattern:
         try:
             self._compiled = regex.compile(source.text, regex.VERSION0, cache_pattern=False)
         except regex.error as error:
-            raise InvalidError(f"error parsing regexp: {error.msg}: `{text}`") from error
+            raise PatternError(f"error parsing regexp: {error.msg}: `{text}`") from error
         except OverflowError as error:  # `regex` reads the name in \p{inf} as a number
-            raise InvalidError(f"error parsing regexp: unknown property: `{text}`") from error
+            raise PatternError(f"error parsing regexp: unknown property: `{text}`") from error
         finally:
             regex.purge()  # even without its cache, `regex` keeps the text of every pattern
 
@@ -125,10 +126,10 @@ class Pattern:
 
 def _checked_source(text: str) -> Source:
     if len(text) > limits.PATTERN.size:
-        raise InvalidError(f"error parsing regexp: {limits.PATTERN.too_large}")
+        raise PatternError(f"error parsing regexp: {limits.PATTERN.too_large}")
     source = source_of(text)
     if source.size > limits.COMPILED_PATTERN.size:
-        raise InvalidError(f"error parsing regexp: {limits.COMPILED_PATTERN.too_large}")
+        raise PatternError(f"error parsing regexp: {limits.COMPILED_PATTERN.too_large}")
     return source
 
 
@@ -164,7 +165,7 @@ class CompileBudget:
         key = text, max_seconds
         known = _cache.get(key)
         if isinstance(known, str):
-            raise InvalidError(known)
+            raise PatternError(known)
         if known is not None:
             self._charge(known)
             return known

@@ -5,11 +5,12 @@ import asyncio
 import msgspec
 
 from coordd.client import request_types
-from coordd.errors import NoLeaderError, OutcomeUnknownError, request_error
+from coordd.errors import NoLeaderError, OutcomeUnknownError
 from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReadResult, ReplyBody, Servers, ServersRequest, Write
 from coordd.messages.command import Command, Done, LockGrant, encode
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.transport.pipe import Pipe
 
 _ANSWER_S = 35.0
@@ -58,5 +59,5 @@ class LocalServer:
         finally:
             self._waiting.pop(request_id, None)
         if isinstance(answer, Error):
-            raise request_error(answer.code, answer.text, answer.hint)
+            raise error_of(answer)
         return answer

@@ -31,6 +31,7 @@ from coordd.messages import gateway
 from coordd.messages.client import Body, Error, Read, ReplyBody
 from coordd.messages.codec import unwrap_forwarded
 from coordd.messages.datacenter import Elsewhere
+from coordd.messages.reasons import reply_of
 from coordd.transport.pipe import Pipe, wait_for_hangup
 
 _REPORT_S = 1.0
@@ -169,7 +170,7 @@ def _can_keep(link: WanLink, new: gateway.Joined) -> bool:
 
 def _error(error: Exception) -> Error:
     if isinstance(error, RequestError):
-        return Error(error.code, error.text, error.hint)
+        return reply_of(error)
     if isinstance(error, CoorddError):
         return Error("error", str(error))
     sys.stderr.write(f"gateway: {error!r}\n")

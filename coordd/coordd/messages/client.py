@@ -300,6 +300,8 @@ class Error(Wire, frozen=True, tag="er"):
     text: str
     hint: str = ""
     term: Term = 0
+    reason: str = ""
+    """See `reasons.py`. Older servers and agents leave it empty."""
 
 
 class Progress(Row, frozen=True):

@@ -433,6 +433,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="no", omit_defau
     index: Index
     code: str
     text: str = ""
+    reason: str = ""
+    """See `reasons.py`. It is empty below feature level 14, and from older servers and agents."""
 
 
 CommandResult: TypeAlias = Done | LockGrant | AcquiredLocks | Failure

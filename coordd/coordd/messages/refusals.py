@@ -6,6 +6,7 @@ the text for people:
     raise Refused(Conflict.POLICY_USED_BY_TOKEN, accessor, "web")
 
 From feature level 14 on, the state stores only the name and the arguments (`state/refusals.py`).
+Clients get the name as the error's `reason` (`reasons.py`).
 
 - A reason's name, class and arguments never change, and no two reasons have the same name.
 - Its text may change without a feature level. If the reason is older than level 14, first copy its
@@ -44,8 +45,13 @@ class Refused(Exception):  # noqa: N818  # a normal outcome, not an error of the
     def __str__(self) -> str:
         return str(self.reason.value.format(*self.arguments))
 
+    @property
+    def name(self) -> str:
+        """Return the reason that clients get. A relayed text has none."""
+        return "" if self.reason is Invalid.RELAYED else self.reason.name
+
     def as_error(self) -> RequestError:
-        return request_error(self.code, str(self))
+        return request_error(self.code, str(self), reason=self.name)
 
 
 class Invalid(Reason):

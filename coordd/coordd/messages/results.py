@@ -348,6 +348,8 @@ class StepError(Row, frozen=True):
     code: str
     """One of the codes of `errors.RequestError`; `conflict` if a condition did not hold."""
     text: str
+    reason: str = ""
+    """As `errors.RequestError.reason`. Older servers and agents leave it empty."""
 
 
 class Transacted(Wire, frozen=True, tag="rx"):

@@ -10,23 +10,27 @@ keep a client's row below 1 MiB.
 """
 
 from collections.abc import Iterator
+from typing import TypeAlias, cast
 
 import msgspec
 
-from coordd.messages.command import CommandResult, Done, ExpireClients, Failure, RegisterClient
+from coordd.messages.command import CommandResult, Done, ExpireClients, RegisterClient
 from coordd.messages.entry import CommandHeader
 from coordd.messages.keyspace import KvOutcome
+from coordd.messages.lock import AcquiredLocks, LockGrant
 from coordd.messages.refusals import Busy, Conflict, Invalid, Refused, UnknownClient
 from coordd.messages.results import Transacted, without_details
 from coordd.state import refusals
 from coordd.state.limits import MAX_TIME, check_text
+from coordd.state.refusals import StoredFailure
 from coordd.state.rows import Rows
 from coordd.state.schema import ClientRow
 
 _OPEN_CLIENTS = 16_384
 """How many clients are kept decoded between batches."""
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(dict[int, CommandResult]).decode
+_Stored: TypeAlias = Done | LockGrant | AcquiredLocks | StoredFailure
+_decode = msgspec.json.Decoder(dict[int, _Stored]).decode
 
 
 class _Client:
@@ -72,7 +76,7 @@ class Clients:
         if number < client.lowest:
             return Refused(Invalid.ALREADY_ACKNOWLEDGED, number)
         if (reply := client.replies.get(number)) is not None:
-            return refusals.replayed(reply) if type(reply) is Failure else reply
+            return refusals.replayed(reply) if isinstance(reply, StoredFailure) else reply
         limit = self._rows.limits.replies_for_one_client
         if len(client.replies) >= limit:
             client.forget_acknowledged()
@@ -88,15 +92,18 @@ class Clients:
         """Return the stored result of a write, or None if it has none or has been acknowledged."""
         known = self._client(client)
         reply = known.replies.get(number) if known is not None else None
-        return refusals.replayed(reply) if type(reply) is Failure else reply
+        return refusals.replayed(reply) if isinstance(reply, StoredFailure) else reply
 
     def record(self, header: CommandHeader, result: CommandResult | Transacted | KvOutcome | Refused) -> None:
         """Store the result of a write that was just applied. For a transaction only its outcome is
         kept, because the values that it returned may be large."""
-        if type(result) is Refused:
-            result = Failure(self._rows.index, result.code, refusals.stored(result, self._rows.feature_level))
         if (client := self._open.get(header.client)) is not None:  # None: it expired itself
-            client.replies[header.number] = result if type(result) is Done else without_details(result)
+            client.replies[header.number] = result if type(result) is Done else self._stored(result)
+
+    def _stored(self, result: CommandResult | Transacted | KvOutcome | Refused) -> _Stored:
+        if isinstance(result, Refused):
+            return StoredFailure(self._rows.index, result.code, refusals.stored(result, self._rows.feature_level))
+        return cast(_Stored, without_details(result))  # a command fails only by raising `Refused`
 
     def register(self, rows: Rows, command: RegisterClient) -> Done:
         check_text("client name", command.name, 256)

@@ -446,7 +446,7 @@ class Machine(LeaderQueries):
             rows.reap_topics()
         if header.client and known is None:
             self.clients.record(header, result)
-        return refusals.failure(result, self.applied) if type(result) is Refused else result
+        return refusals.failure(result, self.applied, self.feature_level) if type(result) is Refused else result
 
     def _run(self, command: Command) -> Result | Refused:
         try:
@@ -574,7 +574,7 @@ class Machine(LeaderQueries):
         """Return the failure of a command that requires no permission, if it is certain to fail, or
         None. That includes an invitation that has expired by `date`."""
         refused = self._commands.refusal(command, date)
-        return refusals.failure(refused, self.applied) if refused is not None else None
+        return refusals.failure(refused, self.applied, self.feature_level) if refused is not None else None
 
     # --- budgets ----------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ import msgspec
 
 from coordd.messages import levels
 from coordd.messages.command import Failure
-from coordd.messages.refusals import Reason, Refused
+from coordd.messages.refusals import Invalid, Reason, Refused
 from coordd.state.limits import MAX_FAILURE_TEXT
 from coordd.types import Index
 
@@ -27,9 +27,19 @@ _MAX_JSON_BYTES = 950
 _TEXTS = {reason.name: str(reason.value) for kind in Reason.__subclasses__() for reason in kind}
 
 
-def failure(refusal: Refused, index: Index) -> Failure:
-    """Return the response to a refused command."""
-    return Failure(index, refusal.code, str(refusal)[:MAX_FAILURE_TEXT])
+class StoredFailure(msgspec.Struct, frozen=True, array_like=True, tag="no", omit_defaults=True):
+    """A refusal among a client's deduplicated results. Digests cover it, so it never gets another field."""
+
+    index: Index
+    code: str
+    string: str = ""
+
+
+def failure(refusal: Refused, index: Index, level: int) -> Failure:
+    """Return the response to a refused command. It has a reason only at the feature levels that
+    store one, because a retry must get the same response."""
+    reason = refusal.name if level >= levels.REFUSAL_CODES else ""
+    return Failure(index, refusal.code, str(refusal)[:MAX_FAILURE_TEXT], reason)
 
 
 def stored(refusal: Refused, level: int, max_text: int | None = MAX_FAILURE_TEXT) -> str:
@@ -47,18 +57,23 @@ def stored(refusal: Refused, level: int, max_text: int | None = MAX_FAILURE_TEXT
 
 def wording(string: str) -> str:
     """Return the text for a stored string. A string without a known reason is a text already."""
-    name, *arguments = string[1:].split(_SEPARATOR)
-    if not string.startswith(_SEPARATOR) or (text := _TEXTS.get(name)) is None:
-        return string
-    return _render(text, arguments)
+    return _decoded(string)[0]
 
 
-def replayed(result: Failure) -> Failure:
+def replayed(result: StoredFailure) -> Failure:
     """Return the response to a retry of a refused command, from the stored result."""
     for name, pattern in _former_patterns():
-        if match := pattern.fullmatch(result.text):  # its arguments are quoted already
+        if match := pattern.fullmatch(result.string):  # its arguments are quoted already
             return Failure(result.index, result.code, _render(_TEXTS[name].replace("!a}", "}"), match.groups()))
-    return Failure(result.index, result.code, wording(result.text))
+    return Failure(result.index, result.code, *_decoded(result.string))
+
+
+def _decoded(string: str) -> tuple[str, str]:
+    """Return the text for a stored string, and the reason that clients get."""
+    name, *arguments = string[1:].split(_SEPARATOR)
+    if not string.startswith(_SEPARATOR) or (text := _TEXTS.get(name)) is None:
+        return string, ""
+    return _render(text, arguments), "" if name == Invalid.RELAYED.name else name
 
 
 def _render(text: str, arguments: Sequence[str]) -> str:

@@ -319,7 +319,7 @@ def waiting(wait: float | None) -> tuple[Clock, Hold, Steps[None]]:
 def before_level_5(steps: Steps[None]) -> Steps[None]:
     """Run the steps against servers that refuse `AcquireLocks`."""
     next(steps)
-    ask = steps.throw(ConflictError("AcquireLocks needs feature level 5, the cluster is at 4"))
+    ask = steps.throw(ConflictError("AcquireLocks needs feature level 5", reason="FEATURE_LEVEL_TOO_LOW"))
     while True:
         try:
             try:
@@ -440,7 +440,10 @@ def test_session_that_expired_during_an_outage_is_not_an_invalid_request() -> No
 def test_other_refusals_do_not_fall_back_to_the_old_request() -> None:
     for settings, error in (
         (LockSettings("job"), ConflictError("it is in use with limit 3")),
-        (LockSettings("job", shared=True), ConflictError("AcquireLocks needs feature level 5, the cluster is at 4")),
+        (
+            LockSettings("job", shared=True),
+            ConflictError("AcquireLocks needs feature level 5", reason="FEATURE_LEVEL_TOO_LOW"),
+        ),
     ):
         steps = lock_steps.acquire(Hold(settings, Guard(TTL, Clock()), "mine"), Clock())
         next(steps)

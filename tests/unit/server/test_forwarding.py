@@ -143,6 +143,12 @@ def test_write_that_arrives_on_both_paths_takes_effect_once(make_server: MakeSer
     assert (forwarded.result.ok, leader.replies.to(direct)) == (True, [forwarded])
 
 
+def test_forwarded_failure_has_its_reason(make_server: MakeServer) -> None:
+    leader = secured(make_server)
+    [reply] = leader.replies.to(deliver(leader, write(c.KvPut("mine/new", b"", flags=-1)), USER))
+    assert reply.result.reason == "FLAGS_RANGE"
+
+
 def test_each_forwarded_connection_has_its_own_id_which_no_client_can_choose(make_server: MakeServer) -> None:
     leader = secured(make_server)
     requests = [deliver(leader, PUT, USER, connection) for connection in (b"a", b"a", b"b")]

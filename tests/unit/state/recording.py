@@ -26,6 +26,7 @@ from coordd.messages import keyspace as k
 from coordd.messages import levels, two_phase
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.autopilot import Autopilot, SetAutopilot
+from coordd.messages.command import Failure
 from coordd.messages.coordinate import Coordinate
 from coordd.messages.datacenter import (
     InviteDatacenter,
@@ -57,6 +58,7 @@ from coordd.state.commands import Result
 from coordd.state.machine import Machine
 from coordd.state.refusals import stored
 from coordd.types import Configuration, Member, ServerId, Term
+from tests.support.error_texts import without_reasons
 from tests.support.state.harness import SECOND, entry
 from tests.unit.state.random_logs import random_command, random_steps
 
@@ -841,18 +843,21 @@ def log_as_root() -> Iterator[tuple[Term, bytes]]:
 
 
 def replay(entries: Iterable[tuple[Term, bytes]]) -> list[Line]:
-    """Apply a log with today's code. Refusals appear as they are stored, since their wording may change."""
+    """Apply a log with today's code. Refusals appear as they are stored, since their wording may change,
+    and without the reasons that only responses have."""
     machine = Machine.open(":memory:")
     lines = []
     try:
         with (
             patch.object(Refused, "__str__", lambda refusal: stored(refusal, machine.feature_level, None)),
-            patch("coordd.state.refusals.replayed", lambda failure: failure),
+            patch("coordd.state.refusals.replayed", lambda kept: Failure(kept.index, kept.code, kept.string)),
         ):
             for index, (term, encoded) in enumerate(entries, start=1):
                 (applied,) = machine.apply(index, [(term, encoded)])
                 digest = f"{machine.digest:032x}"
-                lines.append(Line(index, term, kind_of(encoded), encoded.hex(), applied.result, digest))
+                lines.append(
+                    Line(index, term, kind_of(encoded), encoded.hex(), without_reasons(applied.result), digest)
+                )
         assert machine.verify()
     finally:
         machine.close()

@@ -22,15 +22,14 @@ from coordd.messages.command import (
     Step,
 )
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
-from coordd.messages.keyspace import READ_FROM_HISTORY
 from coordd.messages.mirror import CopiedKey, CopiedTo, CopyKeys, CopyPart, FollowKeys, ListCopies, Mirrors
 from coordd.messages.refusals import Busy, Conflict, Invalid, NotFound, Reason, Refused
 from coordd.state import refusals
 from coordd.state.limits import MAX_FAILURE_TEXT, Limits
+from tests.support.error_texts import REASONS
 from tests.support.state.harness import StateHarness
 
 OLD, NEW = levels.REFUSAL_CODES - 1, int(levels.REFUSAL_CODES)
-REASONS = [reason for kind in Reason.__subclasses__() for reason in kind]
 ADDED_LATER: set[Reason] = set()
 """Reasons that are newer than feature level 14."""
 MATCHED_BY_AGENTS: dict[Reason, str] = {
@@ -42,7 +41,7 @@ MATCHED_BY_AGENTS: dict[Reason, str] = {
     Invalid.MISSING_CHECK: "^missing check .* registration",
     Invalid.MISSING_NODE: "^missing node registration",
     Invalid.MISSING_SESSION: "session",
-    Invalid.PREVIOUS_IN_HISTORY: f"the previous values have.*{READ_FROM_HISTORY}$",
+    Invalid.PREVIOUS_IN_HISTORY: "the previous values have.*read them from the history after the change$",
     Invalid.PREVIOUS_TOO_LARGE: "the previous values have",
     Invalid.RANGE_TOO_LARGE: "delete them in smaller parts",
     Invalid.REPLACES_TOO_MUCH: "change them in smaller parts",
@@ -75,7 +74,7 @@ def with_client(level: int, path: str = ":memory:") -> tuple[StateHarness, int]:
 
 def stored_results(state: StateHarness) -> list[str]:
     ((replies,),) = state.machine._connection.execute("SELECT replies FROM clients")
-    return [text for *_, text in msgspec.json.decode(replies).values()]
+    return [text for _tag, _index, _code, text in msgspec.json.decode(replies).values()]
 
 
 def test_reasons_have_distinct_names_and_known_error_codes() -> None:
@@ -100,8 +99,8 @@ def test_texts_keep_the_parts_that_released_agents_match() -> None:
 @pytest.mark.parametrize("level", [OLD, NEW])
 def test_every_stored_refusal_is_replayed_in_the_current_wording(level: int) -> None:
     for refusal in map(example, REASONS):
-        result = Failure(7, refusal.code, refusals.stored(refusal, level))
-        assert refusals.replayed(result) == refusals.failure(refusal, 7)
+        result = refusals.StoredFailure(7, refusal.code, refusals.stored(refusal, level))
+        assert refusals.replayed(result) == refusals.failure(refusal, 7, level)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +112,9 @@ def test_retry_gets_the_same_result_after_a_restart_a_level_change_and_a_restore
 ) -> None:
     state, client = with_client(level, str(tmp_path / "state.db"))
     first = state.run(UNKNOWN_RESTORE, client, 1)
-    assert first == Failure(state.index, "not-found", NotFound.UNKNOWN_RESTORE.value)
+    assert first == Failure(
+        state.index, "not-found", NotFound.UNKNOWN_RESTORE.value, "" if level == OLD else "UNKNOWN_RESTORE"
+    )
     assert stored_results(state) == [stored]
     state.close()
     state = StateHarness(str(tmp_path / "state.db"))  # a snapshot is a copy of this file
@@ -130,7 +131,7 @@ def test_rewording_changes_responses_but_not_the_digest(monkeypatch: pytest.Monk
     monkeypatch.setattr(NotFound.UNKNOWN_RESTORE, "_value_", "reworded")
     monkeypatch.setitem(refusals._TEXTS, "UNKNOWN_RESTORE", "reworded")
     result = after.run(UNKNOWN_RESTORE, client, 1)
-    assert result == Failure(after.index, "not-found", "reworded")
+    assert result == Failure(after.index, "not-found", "reworded", "UNKNOWN_RESTORE")
     assert after.machine.digest == before.machine.digest
     assert before.run(UNKNOWN_RESTORE, client, 1) == result
 
@@ -179,7 +180,12 @@ def test_fenced_write_across_groups_stores_its_refusal(level: int, own: str, rel
     ]
     results = [state.run(command, client, number, 1) for number, command in enumerate(commands, 1)]
     assert results == [
-        Failure(state.index - 1, "conflict", str(Refused(Conflict.STALE_FENCE, "job", 9))),
+        Failure(
+            state.index - 1,
+            "conflict",
+            str(Refused(Conflict.STALE_FENCE, "job", 9)),
+            "" if level == OLD else "STALE_FENCE",
+        ),
         Failure(state.index, "busy", "from the group"),
     ]
     assert stored_results(state) == [own, relayed]

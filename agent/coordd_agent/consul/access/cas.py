@@ -6,7 +6,7 @@ accepts more, such as a node identity without a datacenter.
 """
 
 from coordd.errors import InvalidError
-from coordd.messages import levels
+from coordd.messages import levels, reasons
 from coordd.messages.acl import AclSetPolicy, AclSetRole, AclSetToken
 from coordd.messages.command import Done
 from coordd.types import Index
@@ -32,7 +32,7 @@ async def write(request: Request, what: str, command: AclSetPolicy | AclSetRole 
     try:
         done = await request.cluster.write(command)
     except InvalidError as error:
-        if command.cas is None or "unreadable command" not in error.text:
+        if command.cas is None or error.reason != reasons.UNREADABLE_COMMAND:
             raise
         needed = levels.level_of(command)
         raise HttpError(409, f"cas for a {what} needs feature level {needed}: upgrade the servers") from error

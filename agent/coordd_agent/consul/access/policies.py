@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from coordd import limits
 from coordd.access.builtin import GLOBAL_MANAGEMENT, TEMPLATES, Template, as_hcl, builtin
-from coordd.access.consul_rules import rules_of
+from coordd.access.consul_rules import UnknownLevelError, rules_of
 from coordd.access.policy import LARGE_LENGTH
 from coordd.access.policy_text import fitted
 from coordd.errors import InvalidError
@@ -190,7 +190,7 @@ async def _set_policy(request: Request, policy: str, given: AclPolicy, index: In
         else:
             command = await asyncio.get_running_loop().run_in_executor(_translator, translate)
     except InvalidError as error:
-        raise HttpError(400 if error.text.startswith("Invalid") else 500, error.text) from error
+        raise HttpError(400 if isinstance(error, UnknownLevelError) else 500, error.text) from error
     await cas.write(request, "policy", command)
     stored = await with_rules(request, (await _known_policies(request, policy))[policy])
     return Answer(policy_document(stored), size=len(given.rules) if len(given.rules) > LARGE_LENGTH else 0)

@@ -17,7 +17,7 @@ from coordd.errors import DeniedError, InvalidError
 from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Outcome, Parameter, Read, Request, Write
-from coordd_agent.consul.locks.session import unknown_session
+from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.replies import INDEX
 from coordd_agent.consul.schemas import Key
 from coordd_agent.httpserver.errors import HttpError
@@ -144,9 +144,7 @@ async def _acquire(request: Request, command: KvPut) -> Answer[bool]:
     try:
         return Answer(_ok(await request.cluster.write(command)))
     except InvalidError as error:
-        if "session" in error.text:
-            raise HttpError(500, unknown_session(command.acquire or "")) from error
-        raise
+        raise from_request_error(error, command.acquire or "") from error
 
 
 @_by_path

@@ -1,24 +1,24 @@
 """/v1/txn: atomic transactions on keys, nodes, services and checks."""
 
-import re
 from contextlib import suppress
 
 from coordd import limits
 from coordd.client import request_types
 from coordd.client.routing import cluster_of
-from coordd.errors import CoorddError, request_error
+from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult, Written
-from coordd.messages.command import Done, Failure, Step, Transaction
+from coordd.messages.command import Done, Failure, KvPut, Step, Transaction
 from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
+from coordd.messages.reasons import error_of
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 from coordd_agent.cluster.result_size import result_size
 from coordd_agent.cluster_client import send_with_downgrade
 from coordd_agent.consul.endpoint import Answer, Endpoint, Json, Parameter, Request
+from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.keys import kv, txn_recovery
 from coordd_agent.consul.keys.operations import Operation, TxnOp, operation
-from coordd_agent.consul.locks.session import unknown_session
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.services import documents
 from coordd_agent.consul.services.documents import check
@@ -29,7 +29,6 @@ from coordd_agent.services.consul_json import JsonError, decode
 MAX_OPERATIONS = limits.CONSUL_TRANSACTION.size
 _MAX_REASON = 1024
 _ATTEMPTS = 3
-_SESSION = re.compile(r"invalid session '(.*)'")
 
 
 async def _txn(request: Request) -> Answer:
@@ -55,7 +54,7 @@ async def _write(request: Request, steps: tuple[Step, ...]) -> Transacted:
         if isinstance(done, Transacted):
             return done
         if isinstance(done, Failure):
-            raise request_error(done.code, done.text)
+            raise error_of(done)
         if isinstance(done, Done) and done.ok:
             return await _recover(request, steps, done.index)
         # The transaction has failed and changed nothing, so it is safe to run it again for its errors.
@@ -129,8 +128,8 @@ def _document(request: Request, operations: list[Operation], result: Transacted)
     if result.errors:
         errors: dict[int, str] = {}
         for error in result.errors:
-            number, _, text = steps[error.step]
-            errors.setdefault(number, _what(error, text))
+            number, step, text = steps[error.step]
+            errors.setdefault(number, _what(error, step, text))
         return _failed([{"OpIndex": number, "What": what} for number, what in errors.items()]), 409
     datacenter = request.agent.datacenter
     shown: list[tuple[int, Json]] = [
@@ -153,12 +152,14 @@ def _failed(errors: list[Json]) -> dict[str, Json]:
     return {"Results": None, "Errors": errors}
 
 
-def _what(error: StepError, text: str) -> str:
+def _what(error: StepError, step: Step, text: str) -> str:
     if error.code == "denied":
         return "Permission denied"  # Consul says no more than this; the header from `_reason` has the details
     if text:
         return text
-    return _SESSION.sub(lambda match: unknown_session(match[1]), error.text)
+    if isinstance(step.change, KvPut) and step.change.acquire:
+        return from_request_error(error_of(error), step.change.acquire).text
+    return error.text
 
 
 ENDPOINTS = (

@@ -1,6 +1,5 @@
 """/v1/session: Consul's sessions, which hold locks on keys."""
 
-import re
 import uuid
 from collections.abc import Iterator
 
@@ -12,10 +11,12 @@ from coordd.messages.client import Read as ReadBody
 from coordd.messages.client import ReadResult, RenewSession
 from coordd.messages.command import CreateSession, DestroySession
 from coordd.messages.query import Catalog, ListSessions, NodeCatalog, SessionInfo, Sessions
+from coordd.messages.refusals import Invalid
 from coordd.services.check_kinds import NODE_CHECK
 from coordd_agent.cluster_client import unwrap
 from coordd_agent.consul.caller import REQUEST_S, Caller
 from coordd_agent.consul.endpoint import Answer, Endpoint, Read, Request, Write
+from coordd_agent.consul.errors import malformed_session
 from coordd_agent.consul.schemas import Identity, Session
 from coordd_agent.httpserver.errors import HttpError
 from coordd_agent.services.consul_json import Duration, JsonError, parse_duration
@@ -25,13 +26,8 @@ MIN_TTL_NS, MAX_TTL_NS = 10 * SECOND, 86_400 * SECOND
 _MAX_NS = (1 << 63) - 1
 """The longest lock delay that Go programs can parse. Other clients may set a longer one, which acts
 as one minute and is reported as this value."""
-_LOOKUP = "failed session lookup: index error: "
 _DELAY_IN_S = 1000
 """A lock delay below this number is in seconds, any other in nanoseconds."""
-_UUID_LENGTH, _UUID_HYPHENS = 36, 4
-_NO_NODE = "missing node registration"
-_TRANSIENT_ERRORS = re.compile(f"{_NO_NODE}|missing check .* registration|check .* is in critical state")
-"""Matches transient errors. They become a 500, so that clients retry."""
 
 
 class _ServiceCheck(msgspec.Struct, rename="pascal"):
@@ -71,12 +67,7 @@ async def _create(request: Request) -> Answer[Identity]:
         tuple(check.id for check in wanted.service_checks or ()),
         ttl="" if wanted.ttl == _seconds(ttl_ms) else wanted.ttl,
     )
-    try:
-        await _write(request, command)
-    except InvalidError as error:
-        if match := _TRANSIENT_ERRORS.match(error.text):
-            raise HttpError(500, match[0][0].upper() + match[0][1:]) from error
-        raise
+    await _write(request, command)
     return Answer({"ID": session})
 
 
@@ -86,7 +77,7 @@ async def _write(request: Request, command: CreateSession) -> None:
     try:
         await request.cluster.write(command)
     except InvalidError as error:
-        if not error.text.startswith(_NO_NODE):
+        if error.reason != Invalid.MISSING_NODE.name:
             raise
         result = await request.cluster.find(NodeCatalog(command.node), Catalog)
         spelled = [entry.node.node for entry in result.entries]
@@ -146,29 +137,9 @@ def _id(request: Request) -> str:
     session = request.arguments["id"]
     if not session:
         raise HttpError(400, "Missing session")
-    if problem := _uuid_error(session):
-        raise HttpError(400, _LOOKUP + problem, read=True)
+    if problem := malformed_session(session):
+        raise HttpError(400, problem, read=True)
     return session.lower()
-
-
-def unknown_session(session: str) -> str:
-    """Return the error text for a lock with a session that does not exist."""
-    # Patroni looks for this text in a 500.
-    return _LOOKUP + problem if (problem := _uuid_error(session)) else f'invalid session "{session}"'
-
-
-def _uuid_error(identity: str) -> str:
-    """Return why a UUID is invalid, or "". As in Consul, hyphens may appear anywhere."""
-    digits = identity.replace("-", "")
-    if len(identity) != _UUID_LENGTH:
-        return f"UUID must be {_UUID_LENGTH} characters"
-    if (hyphens := len(identity) - len(digits)) > _UUID_HYPHENS:
-        return f'UUID should have maximum of {_UUID_HYPHENS} "-"; got {hyphens}'
-    if len(digits) % 2:
-        return "Input (without hyphens) must be even length"
-    if wrong := re.search("[^0-9a-fA-F]", digits):
-        return f"Invalid UUID: encoding/hex: invalid byte: U+{ord(wrong[0]):04X} {wrong[0]!r}"
-    return ""
 
 
 def _info(request: Request) -> Read[list[Session]]:

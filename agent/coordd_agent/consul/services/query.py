@@ -1,7 +1,6 @@
 """/v1/query: stores prepared queries and executes them."""
 
 import random
-import re
 import uuid
 from collections.abc import Mapping
 from functools import partial
@@ -11,6 +10,7 @@ import msgspec
 
 from coordd.access.sealing import hash_of
 from coordd.errors import InvalidError, RequestError
+from coordd.expressions.pattern_syntax import PatternError
 from coordd.messages.prepared_query import (
     DeletePreparedQuery,
     FindPreparedQuery,
@@ -21,6 +21,7 @@ from coordd.messages.prepared_query import (
     PutPreparedQuery,
 )
 from coordd.messages.query import Health, HealthEntry
+from coordd.messages.refusals import Conflict
 from coordd.services.query_selection import select_instances
 from coordd.services.query_sizes import size_refusal
 from coordd.services.query_templates import render
@@ -29,6 +30,7 @@ from coordd_agent.cluster.prepared_queries import instances_query
 from coordd_agent.consul import schemas
 from coordd_agent.consul.access.secrets import HIDDEN, visible_secrets
 from coordd_agent.consul.endpoint import Answer, Endpoint, Parameter, Read, Request
+from coordd_agent.consul.errors import from_request_error
 from coordd_agent.consul.parameters import read_options
 from coordd_agent.consul.replies import LEVELS
 from coordd_agent.consul.services.documents import health_entry
@@ -44,7 +46,6 @@ _NO_UUID = "failed prepared query lookup: index error: UUID must be 36 character
 _NOT_FOUND = "Query not found"
 _DELETED = Answer(_NOT_FOUND.encode(), 404, TEXT, has_query_meta=False)
 """The reply if the query was deleted while the client waited for a change."""
-_TAKEN = re.compile("query template with name '(.*)' already exists", re.DOTALL)
 _TEMPLATE_TYPE = "name_prefix_match"
 _NO_BODY = Answer(content_type="")
 
@@ -90,11 +91,8 @@ async def _check_template(request: Request, query: PreparedQuery) -> None:
     try:
         await request.cluster.budget.in_thread(partial(render, query, query.name), request.token)
     except InvalidError as error:
-        raise _not_applied(f"failed compiling template: {_as_regexp(error.text)}") from error
-
-
-def _as_regexp(text: str) -> str:
-    return f"Bad Regexp: {text}" if text.startswith("error parsing regexp") else text
+        kind = "Bad Regexp: " if isinstance(error, PatternError) else ""
+        raise _not_applied(f"failed compiling template: {kind}{error.text}") from error
 
 
 def _fault(given: schemas.PreparedQuery) -> str:
@@ -211,17 +209,11 @@ async def _write(request: Request, command: PutPreparedQuery) -> None:
         await request.cluster.write(command)
     except RequestError as error:
         if error.code in ("invalid", "conflict", "not-found"):
-            taken = _TAKEN.fullmatch(error.text)
-            raise _not_applied(_taken(taken[1]) if taken else error.text) from error
+            is_taken = error.reason == Conflict.TEMPLATE_EXISTS.name
+            raise _not_applied(
+                from_request_error(error, command.query.name).text if is_taken else error.text
+            ) from error
         raise
-
-
-def _taken(name: str) -> str:
-    return (
-        f"name '{name}' aliases an existing query name"
-        if name
-        else "a query template with an empty name already exists"
-    )
 
 
 def _not_applied(fault: str) -> HttpError:

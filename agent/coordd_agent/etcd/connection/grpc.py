@@ -36,6 +36,7 @@ from coordd_agent.etcd.errors import (
     INTERNAL,
     INVALID,
     NO_LEADER,
+    TOO_MANY_OPERATIONS,
     UNAVAILABLE,
     UNIMPLEMENTED,
     EtcdError,
@@ -456,8 +457,7 @@ def _framed(message: Message | bytes) -> bytes:
 def _decoded(kind: str, data: bytes) -> Message:
     """Parse a message. Raises: EtcdError."""
     if len(data) > _MAX_FIELDS and has_more_fields(kind, data, _MAX_FIELDS):
-        text = "etcdserver: too many operations in txn request" if kind == "TxnRequest" else _TOO_MANY_FIELDS
-        raise EtcdError(INVALID, text)
+        raise TOO_MANY_OPERATIONS() if kind == "TxnRequest" else EtcdError(INVALID, _TOO_MANY_FIELDS)
     try:
         return message_class(kind).FromString(data)
     except DecodeError as error:

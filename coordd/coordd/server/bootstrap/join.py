@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from coordd.backoff import time_to_work
 from coordd.errors import CoorddError, NoLeaderError, RequestError, TransportError
+from coordd.messages import reasons
 from coordd.messages.bootstrap import BootstrapMessage, BootstrapReply, JoinRejected, JoinRequest
 from coordd.messages.client import BootstrapRequest, Reply, ReplyBody, Request, Servers, ServersRequest
 from coordd.messages.codec import encode_reply
@@ -206,7 +207,7 @@ class JoinPort:
         elif isinstance(request.body, ServersRequest):
             reply(replace(servers, state=None))
         else:
-            reply(error_body(NoLeaderError(NOT_A_CLIENT_PORT)))
+            reply(error_body(NoLeaderError(NOT_A_CLIENT_PORT, reason=reasons.JOIN_PORT)))
 
     def _handle_message(self, message: BootstrapMessage | JoinRequest | Announcement, now: float) -> list[_Answer]:
         if isinstance(message, Announcement):

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from coordd.errors import BusyError, ConflictError, StorageError
-from coordd.messages import levels
+from coordd.messages import levels, reasons
 from coordd.messages.command import Command, RaiseFeatureLevel
 from coordd.messages.peer import Hello
 from coordd.server.consensus.node import Node
@@ -192,13 +192,15 @@ class Levels:
         if behind or any(self._node.silence_s(server) > _HELLO_TIMEOUT_S for server in unknown):
             behind += [f"{server_name(server)} is not reached" for server in unknown]
         what = f"{what} needs feature level {needed}, the cluster is at {active}"
-        if not behind and any(map(self._is_holding, self._node.members)):
-            raise ConflictError(f"{what}: not until `coordctl operator upgrade finalize` has ended the upgrade's hold")
-        if not behind and 0 < (self.root_level or 0) < needed:
-            raise ConflictError(f"{what}: not until the root cluster has reached it")
-        if not behind:
+        if behind:
+            until = f"every server has been upgraded: {', '.join(behind)}"
+        elif any(map(self._is_holding, self._node.members)):
+            until = "`coordctl operator upgrade finalize` has ended the upgrade's hold"
+        elif 0 < (self.root_level or 0) < needed:
+            until = "the root cluster has reached it"
+        else:
             raise BusyError(f"{what} and is about to be raised: try again")
-        raise ConflictError(f"{what}: not until every server has been upgraded: {', '.join(behind)}")
+        raise ConflictError(f"{what}: not until {until}", reason=reasons.FEATURE_LEVEL_TOO_LOW)
 
     def require_of_newcomer(self, key: str) -> None:
         """Check that the server with this key can be added. Raises: ConflictError if it supports

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, DeniedError, MovedError, NoLeaderError
-from coordd.messages import acl, command
+from coordd.messages import acl, command, reasons
 from coordd.messages.client import Body
 from coordd.messages.command import Command, Transaction
 from coordd.messages.event import FireEvent
@@ -113,7 +113,7 @@ class Authority:
         self.require_state()
         identity = self.find(token)
         if identity is None:
-            raise DeniedError("ACL token not found: it is unknown here, or was deleted")
+            raise DeniedError("ACL token not found: it is unknown here, or was deleted", reason=reasons.UNKNOWN_TOKEN)
         return identity
 
     def require_state(self) -> None:

@@ -16,11 +16,11 @@ from coordd.errors import (
     NoPathError,
     OutcomeUnknownError,
     RequestError,
-    request_error,
 )
 from coordd.messages.client import Error, Read, ReplyBody
 from coordd.messages.codec import decode_reply_body
 from coordd.messages.mirror import CopiedTo, FollowKeys, ReadCopy
+from coordd.messages.reasons import error_of
 
 Reply = ReplyBody | msgspec.Raw
 Forward = Callable[[str, Read, Callable[[Reply], None]], None]
@@ -41,7 +41,7 @@ def _error_of(source: str, reply: Reply) -> RequestError | None:
         return ConflictError(f"{source} sent an unreadable response: {error}")
     if not isinstance(body, Error):
         return None
-    refusal = request_error(body.code, body.text)
+    refusal = error_of(body)
     if isinstance(refusal, NoPathError | OutcomeUnknownError):
         return NoPathError(f"{source} can't be reached, so nothing was changed: {body.text}")
     if refusal.retryable:

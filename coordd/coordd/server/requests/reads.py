@@ -17,8 +17,9 @@ from functools import partial
 
 from coordd.backoff import time_to_work
 from coordd.errors import DeniedError, NoLeaderError, NotLeaderError, RequestError
-from coordd.messages.client import Read, ReadResult, ReplyBody
+from coordd.messages.client import Error, Read, ReadResult, ReplyBody
 from coordd.messages.footprint import footprint
+from coordd.messages.reasons import error_of, reply_of
 from coordd.server.consensus.node import Node
 from coordd.server.deps import Deps
 from coordd.server.requests.barrier import HeldRequest, ReadBarrier
@@ -158,7 +159,7 @@ class Reads:
             self._barrier.intents.hold(footprint(read.query), pending.waiter, resume)
             return None
         blocks = bool(read.index) and pending.until > now and not _is_of_another_cluster(read, machine.applied)
-        answer: QueryAnswer | str | None
+        answer: QueryAnswer | Error | None
         used = machine.meter.used
         try:
             answer = self._results.get(pending.token, read.query, after=read.index if blocks else 0)
@@ -168,17 +169,17 @@ class Reads:
         except OverBudgetError:
             answer = None
         except DeniedError as error:
-            # Keep only the text. The exception refers to this frame, so the two would keep the
+            # Keep only the reply. The exception refers to this frame, so the two would keep the
             # request in memory until the garbage collector runs.
-            answer = error.text
+            answer = reply_of(error)
         finally:
             if machine.meter.used - used > _EXPENSIVE_WORK:
                 self._contended_until = now + _CONTENDED_S
         if under_lease and not self._node.lease_still_valid():
             self._barrier.await_read_index(self._wait(pending))
             return None
-        if isinstance(answer, str):
-            raise DeniedError(answer)
+        if isinstance(answer, Error):
+            raise error_of(answer)
         if answer is not None:
             return self._reply(read, answer, age)
         watch = self._blocking.block(pending) if blocks else None

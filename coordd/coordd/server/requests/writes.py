@@ -19,6 +19,7 @@ from coordd.access.authorizer import Authorizer
 from coordd.errors import BusyError, InvalidError, NotLeaderError, RequestError, invariant
 from coordd.messages import client as wire
 from coordd.messages import levels as features
+from coordd.messages import reasons
 from coordd.messages.acl import AclEnrol, AclRemoveMethod, AclSetMethod, AclStart
 from coordd.messages.acl_query import Login
 from coordd.messages.archive import FinishRestore
@@ -129,7 +130,7 @@ class Writes:
         try:
             command = command_decoder.decode(raw)
         except UNREADABLE as error:
-            raise InvalidError(f"unreadable command: {error}") from error
+            raise InvalidError(f"unreadable command: {error}", reason=reasons.UNREADABLE_COMMAND) from error
         check_command(command, len(raw))
         if self._admit_ordinary(token, (command,)):
             self._add(body, raw, waiter, now)
@@ -479,7 +480,9 @@ def _entry_without_client(state_time: int, command: bytes) -> bytes:
 def _require_length(command: bytes, *, added: int = 0) -> bytes:
     """Return the command, unless it is too long without the `added` bytes. Raises: InvalidError."""
     if len(command) > MAX_COMMAND_BYTES + added:
-        raise InvalidError(f"the command has {len(command)} bytes, {MAX_COMMAND_BYTES} are allowed")
+        raise InvalidError(
+            f"the command has {len(command)} bytes, {MAX_COMMAND_BYTES} are allowed", reason=reasons.COMMAND_TOO_LARGE
+        )
     return command
 
 

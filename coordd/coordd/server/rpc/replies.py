@@ -6,6 +6,7 @@ from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 from coordd.access.authorizer import Authorizer
 from coordd.errors import RequestError
 from coordd.messages.client import Error, ReplyBody
+from coordd.messages.reasons import reply_of
 from coordd.types import ServerId
 
 T = TypeVar("T")
@@ -100,4 +101,4 @@ class Replies(Protocol):
 
 
 def error_body(error: RequestError) -> Error:
-    return Error(error.code, error.text[:_MAX_TEXT], error.hint)
+    return reply_of(error, _MAX_TEXT)

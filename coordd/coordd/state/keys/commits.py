@@ -7,6 +7,8 @@ at most once. A decision that comes too late is refused with `moved`, which clie
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from coordd.messages import command as c
 from coordd.messages.query import StepError, Transacted
 from coordd.messages.refusals import Busy, Invalid, Moved, Refused
@@ -61,7 +63,7 @@ def _failed(rows: Rows, command: c.DecideTransaction, own: tuple[StepError, ...]
         if code != "conflict":
             raise Refused(Invalid.RELAYED, text, code=code)
         return c.Done(rows.index, ok=False)
-    errors = [StepError(command.numbers[error.step], error.code, error.text) for error in own]
+    errors = [replace(error, step=command.numbers[error.step]) for error in own]
     errors += [StepError(*error) for error in command.errors]
     return Transacted(rows.index, transactions.first_errors(errors))
 

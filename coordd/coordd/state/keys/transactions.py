@@ -97,7 +97,9 @@ def read(rows: Rows, transaction: c.Transaction, authorizer: Authorizer) -> Tran
 
 
 def _failed(index: int, errors: dict[int, Refused]) -> Transacted:
-    return Transacted(index, tuple(StepError(step, error.code, str(error)) for step, error in errors.items()))
+    return Transacted(
+        index, tuple(StepError(step, error.code, str(error), error.name) for step, error in errors.items())
+    )
 
 
 def visible(result: Transacted, authorizer: Authorizer) -> Transacted:

@@ -5,11 +5,12 @@ import contextlib
 
 import pytest
 
+from coordd.client import request_types
 from coordd.client.freshness import Freshness
-from coordd.errors import NoPathError
+from coordd.errors import InvalidError, NoPathError
 from coordd.messages.acl import AclSetPolicy, AclSetToken, AclStart, Grants
-from coordd.messages.client import PROTOCOL_VERSION, Error, ServersRequest
-from coordd.messages.codec import decode_reply
+from coordd.messages.client import PROTOCOL_VERSION, Error, Request, ServersRequest
+from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.command import AclBootstrap, KvPut, NodeStatus, Register, ServiceDefinition, SetNodeStatus
 from coordd.messages.datacenter import JoinDatacenter, ServerElsewhere
 from coordd.messages.local import LocalRequest, RegisterService, SetMaintenance, encode_local_request
@@ -17,6 +18,7 @@ from coordd.messages.mirror import FollowKeys
 from coordd.messages.server_health import SetServerStatus
 from coordd_agent.cluster.remote import JoinedServers, follow
 from coordd_agent.consul.routes import ENDPOINTS
+from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.requests import blocking
 from tests.support.waiting import eventually
 from tests.unit.access import permission_matrix
@@ -78,6 +80,14 @@ async def test_partitioned_and_unknown_datacenters_fail_at_once(gateway: Gateway
         response = await consul.get(target)
         assert (response.status, response.text) == (500, "No path to datacenter")
     assert (await consul.put("/v1/kv/a?dc=dc3", b"")).text == "No path to datacenter"
+
+
+async def test_remote_failure_has_its_reason(consul: ConsulApi) -> None:
+    body = wrap_for_forwarding("dc2", request_types.write_body(KvPut("a", b"", flags=-1)))
+    response = await consul.ask("POST", NATIVE_PATH, encode_request(Request(PROTOCOL_VERSION, 1, "", 5000, body)))
+    with pytest.raises(InvalidError) as caught:
+        request_types.written(decode_reply(response.body).body)
+    assert caught.value.reason == "FLAGS_RANGE"
 
 
 async def test_remote_request_is_authorized_by_the_remote_datacenter(dc2: UnitCluster, consul: ConsulApi) -> None:

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from coordd.errors import DeniedError, InvalidError, RequestError, request_error
+from coordd.errors import DeniedError, InvalidError, RequestError
 from coordd.messages import levels, write_batch
 from coordd.messages.client import (
     Body,
@@ -41,6 +41,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_reply, decode_request, encode_reply, encode_request
 from coordd.messages.command import Command, RegisterClient, command_decoder
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.server.rpc.replies import error_body
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import KeyPair
@@ -220,7 +221,7 @@ class _ProxiedConnection:
             future = self._awaited[request.id] = self._loop.create_future()
             self.forward(replace(request, body=body))
             if isinstance(reply := await future, Error):
-                raise request_error(reply.code, reply.text, reply.hint)
+                raise error_of(reply)
             return reply
 
         async def run() -> None:

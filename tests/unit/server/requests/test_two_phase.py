@@ -522,3 +522,12 @@ def test_waiting_request_keeps_new_intents_off_its_keys(clusters: Clusters) -> N
     assert clusters.root.codes(request) == ["busy"]
     clusters.host.advance(0.5)
     assert clusters.group.codes(listing) == ["timed-out"]
+
+
+def test_errors_of_steps_in_a_group_keep_their_reasons(clusters: Clusters) -> None:
+    steps = (c.Step(change=c.KvPut("m/a", b"", cas=1)), c.Step(change=c.KvPut("m/b", b"", flags=-1)), put("root", "a"))
+    request = clusters.root.send(write(c.Transaction(steps)))
+    clusters.deliver_all()
+    result = clusters.result(request)
+    assert isinstance(result, Transacted)
+    assert [error.reason for error in result.errors] == ["SET_INDEX_STALE", "FLAGS_RANGE"]

@@ -37,7 +37,7 @@ def test_limits_rise_with_level_11(level: int) -> None:
 def test_large_previous_values_refer_to_the_history_from_level_11(level: int) -> None:
     state = with_history(level=level)
     put_all(state, [b"%d" % number for number in range(5)], bytes(1 << 20))
-    assert state.failed(k.KvChange(k.DeleteRange("", "", previous=True))).endswith(k.READ_FROM_HISTORY) == (level == 11)
+    assert state.failed(k.KvChange(k.DeleteRange("", "", previous=True))).endswith("after the change") == (level == 11)
 
 
 @pytest.mark.parametrize("level", [10, 11])

@@ -177,7 +177,11 @@ def test_transaction_sees_earlier_writes_of_its_batch(state: StateHarness) -> No
     bad = c.Transaction((change(c.KvDelete("a")), get("a")))
     batch = [(1, entry(command)) for command in (c.KvPut("a", b"1"), bad, good, bad, c.KvPut("b", b""))]
     results = [applied.result for applied in state.machine.apply(2, batch)]
-    assert results[1].errors == results[3].errors == (StepError(1, "not-found", 'key "a" doesn\'t exist'),)
+    assert (
+        results[1].errors
+        == results[3].errors
+        == (StepError(1, "not-found", 'key "a" doesn\'t exist', "NO_SUCH_OBJECT"),)
+    )
     assert results[2].keys[0][1].value == b"2"
     pairs = state.get(KvPairs, KvList(""))
     assert [(pair.key, pair.value, pair.modify_index) for pair in pairs.pairs] == [("a", b"2", 4), ("b", b"", 6)]
@@ -272,7 +276,7 @@ def test_read_only_transaction_is_a_query(state: StateHarness) -> None:
     assert [(step, pair.value) for step, pair in answer.value.keys] == [(0, b"1"), (0, b"2")]
     assert answer.index == 2
     assert state.machine.topics(ReadTransaction(steps)) == (("kv/", "a/"), ("kv", "a/1"), ("kv", "b"))
-    missing = StepError(1, "not-found", 'key "b" doesn\'t exist')
+    missing = StepError(1, "not-found", 'key "b" doesn\'t exist', "NO_SUCH_OBJECT")
     assert state.value(ReadTransaction((get("a/1"), get("b")))) == Transacted(0, (missing,))
     with pytest.raises(InvalidError):
         state.ask(ReadTransaction((change(c.KvPut("a", b"")),)))

@@ -21,6 +21,7 @@ from coordd.access.logins import (
 )
 from coordd.errors import BusyError, ConflictError, DeniedError, InvalidError, RequestError
 from coordd.messages import levels as features
+from coordd.messages import reasons
 from coordd.messages.acl import AclSetMethod, AclSetToken
 from coordd.messages.acl_query import (
     AuthMethodInfo,
@@ -70,7 +71,7 @@ class Logins:
             raise ConflictError("access control is off: no login is needed")
         check_length(login.bearer)
         if (method := _method(machine, login.method)) is None:
-            raise DeniedError("ACL token not found: there is no such auth method")
+            raise DeniedError("ACL token not found: there is no such auth method", reason=reasons.UNKNOWN_LOGIN_METHOD)
         if (who := self._identity(method, login, waiter, retry, arrived, now)) is None:
             return None
         if machine.feature_level < features.ABSENT_CLAIMS:

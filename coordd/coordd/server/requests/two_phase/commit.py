@@ -111,7 +111,7 @@ class Commit:
             return
         if is_committed and isinstance(reply.result, Transacted):
             reply = Written(split.merge(self._run.plan, {ROOT: reply.result, **self._results}))
-        self._run.answer(reply)
+        self._run.answer(reply if is_committed else split.with_reasons(reply, self._results.values()))
         self._resolve(None)
 
     def _resolve(self, unanswered: Written | None) -> None:

@@ -9,7 +9,15 @@ from dataclasses import dataclass
 from functools import partial
 
 from coordd.access.authorizer import Authorizer
-from coordd.errors import BusyError, InternalError, NotLeaderError, OutcomeUnknownError, RequestError, TimedOutError
+from coordd.errors import (
+    BusyError,
+    InternalError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+    TimedOutError,
+    reworded,
+)
 from coordd.messages.client import ReadResult, ReplyBody, Written
 from coordd.messages.command import Command, DecideTransaction, KvDelete, KvPut, Transaction
 from coordd.messages.footprint import of_steps
@@ -250,7 +258,8 @@ def _unsupported(refusal: RequestError | None) -> RequestError:
     """Return the error for a request that spans clusters while one of them is below feature level 12."""
     if refusal is None:
         return InternalError()
-    return type(refusal)(
+    return reworded(
+        refusal,
         f"{refusal.text}. Requests across groups need feature level {DecideTransaction.introduced}:"
-        " upgrade all servers, and run `coordctl operator upgrade finalize`"
+        " upgrade all servers, and run `coordctl operator upgrade finalize`",
     )

@@ -11,6 +11,7 @@ from coordd.messages.client import Error, Read, ReplyBody, Write, Written
 from coordd.messages.codec import MAX_FRAME_BYTES, decode_reply_body
 from coordd.messages.command import Command, Failure, encode
 from coordd.messages.query import Transacted
+from coordd.messages.reasons import error_of
 from coordd.server.gateway import GatewayProcess
 from coordd.server.rpc.replies import error_body
 from coordd.state.keys.transactions import size_of
@@ -75,7 +76,7 @@ def failure_of(group: str, reply: ReplyBody, unsupported: RequestError) -> Reque
     if cause.code == ConflictError.code:
         return unsupported
     if cause.code == InvalidError.code:
-        return InvalidError(cause.text)
+        return error_of(cause)
     return BusyError(f"the group {group} is unavailable, so nothing was changed: {cause.text}")
 
 

@@ -9,21 +9,24 @@ With the prefix `m/` in the group metrics:
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from coordd.errors import ConflictError, InvalidError
-from coordd.messages.command import Expect, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
+from coordd.messages.client import Written
+from coordd.messages.command import Expect, Failure, KvDelete, KvDeleteTree, KvPut, Look, Step, Transaction
 from coordd.messages.key_bytes import byte_range, bytes_of
 from coordd.messages.keyspace import prefix_end
 from coordd.messages.query import KvGet, StepError, Transacted
 from coordd.messages.shard_map import ShardMap
 from coordd.state.keys.transactions import first_errors
+from coordd.state.limits import MAX_FAILURE_TEXT
 
 T = TypeVar("T")
 ROOT = ""
+_E = TypeVar("_E", StepError, Failure)
 
 
 class Part(NamedTuple):
@@ -180,3 +183,15 @@ def at_index(prepared: Transacted, resolved: int) -> Transacted:
         for step, pair in prepared.keys
     )
     return replace(prepared, index=resolved, keys=tuple(keys))
+
+
+def with_reasons(reply: Written, parts: Iterable[Transacted]) -> Written:
+    """Restore the reasons of the groups' errors, which the decision's log entry does not hold."""
+    known = {(error.code, error.text[:MAX_FAILURE_TEXT]): error.reason for part in parts for error in part.errors}
+
+    def restored(error: _E) -> _E:
+        return replace(error, reason=error.reason or known.get((error.code, error.text), ""))
+
+    if isinstance(reply.result, Transacted):
+        return Written(replace(reply.result, errors=tuple(map(restored, reply.result.errors))))
+    return Written(restored(reply.result)) if isinstance(reply.result, Failure) else reply
