@@ -10,7 +10,8 @@ from coordd.messages.client import Read, ReadResult, Written
 from coordd.messages.command import Done, Failure, KvPut, Step, Transaction
 from coordd.messages.groups import Groups, ListGroups
 from coordd.messages.query import KvPair, ReadTransaction, StepError, Transacted
-from coordd.messages.reasons import error_of
+from coordd.messages.reasons import error_of, reason_of
+from coordd.messages.refusals import Invalid
 from coordd.messages.shard_map import ShardMap
 from coordd.types import Index
 from coordd_agent.cluster.result_size import result_size
@@ -157,8 +158,8 @@ def _what(error: StepError, step: Step, text: str) -> str:
         return "Permission denied"  # Consul says no more than this; the header from `_reason` has the details
     if text:
         return text
-    if isinstance(step.change, KvPut) and step.change.acquire:
-        return from_request_error(error_of(error), step.change.acquire).text
+    if reason_of(error) == Invalid.UNKNOWN_SESSION.name and isinstance(step.change, KvPut):
+        return from_request_error(error_of(error), step.change.acquire or "").text
     return error.text
 
 
