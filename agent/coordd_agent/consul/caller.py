@@ -13,8 +13,9 @@ import msgspec
 from coordd.access.authorizer import Authorizer
 from coordd.client import request_types
 from coordd.errors import CoorddError
-from coordd.messages.client import Read, ReadResult, ReplyBody
+from coordd.messages.client import Read, ReadResult, ReplyBody, Write
 from coordd.messages.command import Command, Done, LockGrant
+from coordd.messages.datacenter import Elsewhere
 from coordd.messages.query import ListCoordinates, Query
 from coordd.types import Index
 from coordd_agent.access.budget import LoopBudget
@@ -192,8 +193,12 @@ class Caller:
 
     async def send(self, command: Command) -> ReplyBody:
         """Send a command, and return its answer as it is. Raises: CoorddError."""
+        return await self.send_encoded(request_types.write_body(command))
+
+    async def send_encoded(self, body: Write | Elsewhere) -> ReplyBody:
+        """Send a write under a sequence number of the agent, so that it survives a leader change.
+        Raises: CoorddError."""
         self.judged = self.may_have_written = True
-        body = request_types.write_body(command)
         return await self.requests.write(body, self.token, time_left(self._deadline))
 
     def post(self, command: Command, then: Callable[[ReplyBody | CoorddError], None]) -> None:

@@ -3,6 +3,7 @@ agent's socket."""
 
 from typing import cast
 
+from coordd.client.calls import is_unnumbered_write
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import (
     AgentBeat,
@@ -15,8 +16,10 @@ from coordd.messages.client import (
     ReplyBody,
     Subscribe,
     Unsubscribe,
+    Write,
 )
-from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply
+from coordd.messages.codec import MAX_COMMAND_BYTES, encode_reply, unwrap_forwarded
+from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalRequest, RegisterService, TraceQuestion, decode_local_request
 from coordd.messages.value_count import has_too_many_values
 from coordd_agent.cluster.relay import error_reply
@@ -64,7 +67,15 @@ async def _reply(request: Request, call: LocalRequest) -> ReplyBody:
         request.agent.local.require_for_http(call.body.checks)
     if isinstance(call.body, InfoRequest):
         return Info(cast(dict[str, str | int | float | bool], dict(request.agent.metrics())))
+    if isinstance(call.body, Write | Elsewhere) and _may_deduplicate(call.body):
+        return await request.cluster.send_encoded(call.body)
     return await request.cluster.request(call.body)
+
+
+def _may_deduplicate(body: Write | Elsewhere) -> bool:
+    """Return whether a request is a write that the agent's client can give a sequence number. It does
+    so for this cluster and its Raft groups. A remote datacenter would not accept its registration."""
+    return is_unnumbered_write(unwrap_forwarded(body) if isinstance(body, Elsewhere) else body)
 
 
 ENDPOINTS = (

@@ -29,6 +29,7 @@ from coordd.messages.client import (
     Written,
 )
 from coordd.messages.command import Failure
+from coordd.messages.datacenter import Elsewhere
 from coordd.messages.local import LocalBody, UpdateTtlCheck
 from coordd.quotas import Held
 from coordd.types import Index
@@ -195,7 +196,7 @@ class Requests:
         self._post(held, body, token, budget_s, then)
         return True
 
-    async def write(self, body: Write, token: str, budget_s: float) -> ReplyBody:
+    async def write(self, body: Write | Elsewhere, token: str, budget_s: float) -> ReplyBody:
         """Like `ask` for a write. The write continues if the caller is cancelled."""
         held, budget_s = await self._admit(body, token, budget_s)
         answer: Future[ReplyBody | CoorddError] = Future()
@@ -226,7 +227,7 @@ class Requests:
         return held, max(_MIN_BUDGET_S, deadline - time.monotonic())
 
     def _post(
-        self, held: Held, body: Write, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
+        self, held: Held, body: Body, token: str, budget_s: float, then: Callable[[ReplyBody | CoorddError], None]
     ) -> None:
         def answered(reply: ReplyBody | CoorddError) -> None:
             self._finish(held, token, reply)

@@ -440,3 +440,10 @@ CommandResult: TypeAlias = Done | LockGrant | AcquiredLocks | Failure
 command_decoder = msgspec.msgpack.Decoder(Command)
 result_decoder: "msgspec.msgpack.Decoder[CommandResult]" = msgspec.msgpack.Decoder(CommandResult)
 """Unused here, but exported by released versions, so other programs may import it."""
+
+
+def has_type(encoded: msgspec.Raw, kind: type[msgspec.Struct]) -> bool:
+    """Return whether a command from `encode` is of this type, without decoding it. The type must have
+    fewer than 15 fields, so that its tag follows a header of one byte."""
+    tag = msgspec.msgpack.encode(kind.__struct_config__.tag)
+    return memoryview(encoded)[1 : 1 + len(tag)] == tag
