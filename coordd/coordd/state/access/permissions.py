@@ -304,8 +304,10 @@ def session_destroy(rows: Rows, item: command.DestroySession) -> Permissions:
 
 def _owned(rows: Rows, session: str) -> Permissions:
     """Return the permissions to use a session that has no node. A session created while ACLs were
-    disabled requires write access to everything it holds, like an etcd lease."""
-    if (owner := rows.session_owners.get(session)) is not None:
+    disabled requires write access to everything it holds, like an etcd lease. Once its token is
+    deleted, a session requires that and the permission to create it, so that it survives a rotation."""
+    owner = rows.session_owners.get(session)
+    if owner is not None and rows.tokens.get(owner.accessor) is not None:
         return (Permission("token", owner.accessor, "write"),)
     row = rows.sessions.get(session) if session and rows.acl_enabled else None
     if row is None or row.node:
@@ -314,7 +316,8 @@ def _owned(rows: Rows, session: str) -> Permissions:
     locks |= set(map(str, rows.lock_waiters.column("name", "WHERE session = ?", (session,))))
     keys = _HeldKeys("held keys", session, "write")
     keys.rows, keys.exempt = rows, {name + LOCK_KEY for name in locks}
-    return (keys, *(_indirect(Permission("lock", name, "write"), "session", session) for name in sorted(locks)))
+    held = (keys, *(_indirect(Permission("lock", name, "write"), "session", session) for name in sorted(locks)))
+    return held if owner is None else (Permission("session", "", "write"), *held)
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:
