@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coordd.client import Client, request_types
 from coordd.errors import (
@@ -125,7 +125,7 @@ class Link:
 
     def _direct(self, servers: Sequence[ServerInfo], timeout: float) -> Client:
         addresses = [(server.client_address, server.public_key) for server in servers]
-        return Client(addresses, token=self._resolved.read_token(), timeout=timeout)
+        return Client(addresses, timeout=timeout, **self._resolved.token_arguments())
 
     def send_to_each(self, servers: Sequence[ServerInfo], body: Body) -> None:
         """Send a request to one server after the other, bypassing the agent. Raises: the first error."""
@@ -181,20 +181,17 @@ def tls_of(given: CliSettings) -> "Tls":
 
 
 def _client(resolved: Resolved) -> "Client | HttpClient":
-    timeout, token, there = resolved.settings.timeout_s, resolved.read_token(), resolved.settings.datacenter
+    settings = resolved.settings
+    shared: dict[str, Any] = {"timeout": settings.timeout_s, "datacenter": settings.datacenter}
+    shared |= resolved.token_arguments()
     if resolved.over_http:
         from coordd.client.http_client import HttpClient
 
-        settings = resolved.settings
-        return HttpClient(
-            settings.http, token=token, timeout=timeout, tls=tls_of(settings), auth=settings.http_auth, datacenter=there
-        )
+        return HttpClient(settings.http, tls=tls_of(settings), auth=settings.http_auth, **shared)
     if resolved.direct:
         servers = [(server.address, server.public_key) for server in resolved.servers]
-        return Client(servers, token=token, timeout=timeout, name="coordctl", datacenter=there)
-    return Client(
-        agent=f"ipc://{_agent_socket(resolved)}", token=token, timeout=timeout, name="coordctl", datacenter=there
-    )
+        return Client(servers, name="coordctl", **shared)
+    return Client(agent=f"ipc://{_agent_socket(resolved)}", name="coordctl", **shared)
 
 
 def _answer(future: "Future[Info]") -> Info | None:
@@ -228,7 +225,9 @@ def _reachable(resolved: Resolved, lasting: bool) -> Resolved:
         return other
     if error is None or lasting:
         return resolved
-    advice = "is coordd-agent running? --server asks a server instead"
+    advice = (
+        f"is coordd-agent running? --server asks a server instead, and COORD_HTTP={DEFAULT_HTTP} an agent over HTTP"
+    )
     if is_denied:
         advice = f"only root and the agent's user may use it; without {source} the agent is asked over HTTP"
     raise TransportError(
@@ -267,7 +266,7 @@ def _require_http(resolved: Resolved, path: Path) -> None:
     except TransportError as error:
         raise TransportError(
             f"only root and the agent's user may use {path}. To ask over HTTP, switch on [http] in the agent's file, "
-            f"or name its address with CONSUL_HTTP_ADDR=http://HOST:PORT: {error}"
+            f"or name its address with COORD_HTTP=http://HOST:PORT: {error}"
         ) from error
     except CoorddError:
         pass  # it has answered

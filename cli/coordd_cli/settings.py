@@ -16,11 +16,11 @@ reading the two files, `resolve` is pure.
 
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from coordd.access.token_file import read_secret, secret_of
+from coordd.access.token_file import secret_of
 from coordd.processes.file_access import exists
 from coordd.settings.config import (
     ADDRESS,
@@ -36,6 +36,9 @@ from coordd.settings.config import (
     table,
     without_quotes,
 )
+
+if TYPE_CHECKING:
+    from coordd.client.token_rotation import TokenRotation
 
 PREFIX = "COORD_"
 CONSUL = {
@@ -125,6 +128,9 @@ class Resolved:
     Settings left at their default are absent."""
     ranks: Mapping[str, int]
     """The precedence of each setting's source. The lowest number wins."""
+    _token_files: "dict[Path, TokenRotation]" = field(default_factory=dict, compare=False, repr=False)
+    """The open token file. Copies share it, so a new connection has the last token even if the file is
+    being replaced."""
 
     def source(self, key: str) -> str:
         return self.sources.get(key, "default")
@@ -165,10 +171,27 @@ class Resolved:
 
     def read_token(self) -> str:
         """Return the token's secret, or "" for the anonymous token. Raises: ConfigError."""
-        path = self.settings.token_file
-        if path is not None and self._rank("token_file") < self._rank("token"):
-            return read_secret(path, f"token file {path} ({self.source('token_file')})")
+        if (rotation := self._token_file()) is not None:
+            return rotation.token
         return secret_of(self.settings.token, f"the token of {self.source('token')}")
+
+    def token_arguments(self) -> dict[str, Any]:
+        """Return the argument `token` or `token_file` for a new client, which reads the file again.
+        Raises: ConfigError."""
+        if (rotation := self._token_file()) is None:
+            return {"token": self.read_token()}
+        rotation.reread_soon()
+        return {"token_file": rotation}
+
+    def _token_file(self) -> "TokenRotation | None":
+        path = self.settings.token_file
+        if path is None or self._rank("token_file") >= self._rank("token"):
+            return None
+        if path not in self._token_files:
+            from coordd.client.token_rotation import open_token_file
+
+            self._token_files[path] = open_token_file(path, f"token file {path} ({self.source('token_file')})")
+        return self._token_files[path]
 
     def _rank(self, key: str) -> int:
         return self.ranks.get(key, len(fields(CliSettings)))

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
     from coordd.client.aio import AsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
     from coordd.client.connecting import connect, connect_async
+    from coordd.client.http_base import Tls
+    from coordd.client.http_client import HttpClient
 
 __all__ = [
     "AnyClient",
@@ -82,6 +84,7 @@ __all__ = [
     "Freshness",
     "Health",
     "HealthEntry",
+    "HttpClient",
     "Job",
     "KvGet",
     "KvList",
@@ -94,6 +97,7 @@ __all__ = [
     "ServiceHealth",
     "Shards",
     "Subscribed",
+    "Tls",
     "View",
     "WantedLock",
     "WorkQueue",
@@ -126,13 +130,19 @@ _LAZY_TOP = {
     "aio": ("AsyncClient",),
     "async_http_client": ("AsyncHttpClient",),
     "connecting": ("connect", "connect_async"),
+    "http_base": ("Tls",),
+    "http_client": ("HttpClient",),
 }
 
 
-def __getattr__(name: str) -> object:
+def _import_name(name: str) -> object:
     """Import a name on first use. Importing asyncio would double the start time of a command."""
     for package, table in (("", _LAZY_TOP), ("_sync.", _LAZY_SYNC), ("_async.", _LAZY_ASYNC)):
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}{module}"), name)
-    raise AttributeError(name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+    __getattr__ = _import_name

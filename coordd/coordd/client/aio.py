@@ -27,6 +27,8 @@ from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks, Connector
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
+from coordd.client.token_rotation import TokenFile
+from coordd.client.uploads import MEDIUM_BYTES
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, Read, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query
@@ -43,6 +45,7 @@ class AsyncClient(AsyncRequests):
 
     - `servers`: any of the cluster's servers, as `host:port@KEY`.
     - `agent`: the socket path of the local agent, instead of `servers`.
+    - `token_file`: a file with the token, instead of `token`. The client follows changes of the file.
     - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
     - `on_servers`: called with the known servers whenever they change.
     - `on_members`: called with `cluster_members` whenever they or their leader change.
@@ -50,7 +53,7 @@ class AsyncClient(AsyncRequests):
       `servers`.
     - `connector`: opens the connections; for simulations.
 
-    Raises: ConfigError if the servers are malformed.
+    Raises: ConfigError if an argument is invalid.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class AsyncClient(AsyncRequests):
         *,
         agent: str = "",
         token: str = "",
+        token_file: TokenFile | None = None,
         timeout: float = 10.0,
         name: str = "",
         datacenter: str = "",
@@ -67,16 +71,18 @@ class AsyncClient(AsyncRequests):
         other_keys: Mapping[str, str] = MappingProxyType({}),
         connector: Connector = Connection,
     ) -> None:
-        self.timeout = settings.seconds(timeout)
-        servers = servers if isinstance(servers, str) else list(servers)
+        self.timeout = settings.seconds(timeout, "timeout")
+        settings.require_strings(agent=agent, name=name, datacenter=datacenter)
+        servers = settings.server_list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
-            name=name,
+            name=name or "",
             other_keys={**settings.shadowed_keys(servers), **other_keys},
             datacenter=datacenter,
+            rotation=settings.token_rotation(token, token_file),
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
@@ -107,8 +113,9 @@ class AsyncClient(AsyncRequests):
     def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> Self:
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
-        servers, agent, token = settings.from_environment(os.environ if environ is None else environ)
-        return cls(servers, agent=agent, token=token, timeout=timeout)
+        environ = os.environ if environ is None else environ
+        servers, agent = settings.endpoints(environ)
+        return cls(servers, agent=agent, timeout=timeout, **settings.token_arguments(environ))
 
     async def __aenter__(self) -> Self:
         self._begin()
@@ -124,12 +131,14 @@ class AsyncClient(AsyncRequests):
 
     @property
     def token(self) -> str:
-        """The default token for requests. A subscription keeps the token it was created with."""
-        return self._core.root.token
+        """The default token for requests. Setting it replaces `token_file`, and affects no existing
+        subscription."""
+        root = self._core.root
+        return root.token if root.rotation is None else root.rotation.token
 
     @token.setter
     def token(self, token: str) -> None:
-        self._core.root.token = token
+        self._core.root.token, self._core.root.rotation = token, None
 
     @property
     def connected(self) -> frozenset[str]:
@@ -279,6 +288,8 @@ class AsyncClient(AsyncRequests):
         call = self._core.root.new_call(
             body, now, timeout=timeout, numbered=numbered, or_once=True, token=token, context=context
         )
+        if numbered and call.size >= MEDIUM_BYTES:  # a chunk of a restore is hedged late
+            call.patience += request_types.relay(body, token, timeout).wait
         self._core.start(call, now)
         self._run_soon()
 

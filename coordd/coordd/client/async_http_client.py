@@ -16,10 +16,11 @@ from coordd.client import forks, request_types
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
-from coordd.client.http_base import ANSWER_S, HttpAgent, Tls
+from coordd.client.http_base import ANSWER_S, Attempts, HttpAgent, Tls
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
+from coordd.client.token_rotation import TokenFile
 from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
 from coordd.messages.client import Error, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
@@ -42,13 +43,14 @@ class AsyncHttpClient(AsyncRequests):
         address: str,
         *,
         token: str = "",
+        token_file: TokenFile | None = None,
         timeout: float = 10.0,
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",
     ) -> None:
-        self.timeout = seconds(timeout)
-        self._http = HttpAgent(address, token, tls, auth, datacenter)
+        self.timeout = seconds(timeout, "timeout")
+        self._http = HttpAgent(address, token, tls, auth, datacenter, token_file)
         self.agent = self.address = self._http.address
         self._datacenter = datacenter
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -132,7 +134,9 @@ class AsyncHttpClient(AsyncRequests):
         return loop
 
     async def _ask(self, ask: ClientRequest[T], seconds_left: float) -> T:
-        reply = await self._post(ask, seconds_left)
+        attempts = Attempts(ask, seconds_left, self._http.rotation)
+        while attempts.should_repeat(reply := await self._post(attempts.ask, attempts.timeout)):
+            pass
         if isinstance(reply, Error):
             raise request_error(reply.code, reply.text, reply.hint)
         return watched(ask, self.renewer.refused).result(reply)

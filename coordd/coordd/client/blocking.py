@@ -28,6 +28,7 @@ from coordd.client.links import AllLinks
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.subscriptions import Subscription
+from coordd.client.token_rotation import TokenFile
 from coordd.errors import ConfigError, CoorddError, RequestError, TransportError
 from coordd.messages.client import Read, View
 from coordd.messages.query import Query
@@ -77,9 +78,10 @@ class Client(AnyClient):
 
     - `servers`: any of the cluster's servers, as `host:port@KEY`.
     - `agent`: the socket path of the local agent, instead of `servers`.
+    - `token_file`: a file with the token, instead of `token`. The client follows changes of the file.
     - `datacenter`: forward requests to this remote datacenter. `token` must be valid there.
 
-    Raises: ConfigError if the servers are malformed, or if gevent or eventlet has monkey-patched
+    Raises: ConfigError if an argument is invalid, or if gevent or eventlet has monkey-patched
     threading.
     """
 
@@ -89,21 +91,24 @@ class Client(AnyClient):
         *,
         agent: str = "",
         token: str = "",
+        token_file: TokenFile | None = None,
         timeout: float = 10.0,
         name: str = "",
         datacenter: str = "",
     ) -> None:
         _require_threads()
-        self.timeout = settings.seconds(timeout)
-        servers = servers if isinstance(servers, str) else list(servers)
+        self.timeout = settings.seconds(timeout, "timeout")
+        settings.require_strings(agent=agent, name=name, datacenter=datacenter)
+        servers = settings.server_list(servers)
         core = ClientCore(
             settings.seeds(servers, agent),
             settings.clock(),
             rng=random.SystemRandom(),
             token=token,
-            name=name,
+            name=name or "",
             other_keys=settings.shadowed_keys(servers),
             datacenter=datacenter,
+            rotation=settings.token_rotation(token, token_file),
         )
         self._core = CoreWithGroups(core)
         self.agent = agent
@@ -129,8 +134,9 @@ class Client(AnyClient):
     def from_environment(cls, environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> "Client":
         """Create a client from the environment: COORD_SERVERS (`host:port@KEY,…`) or else COORD_AGENT
         (`ipc:///path`), and COORD_TOKEN or else COORD_TOKEN_FILE."""
-        servers, agent, token = settings.from_environment(os.environ if environ is None else environ)
-        return cls(servers, agent=agent, token=token, timeout=timeout)
+        environ = os.environ if environ is None else environ
+        servers, agent = settings.endpoints(environ)
+        return cls(servers, agent=agent, timeout=timeout, **settings.token_arguments(environ))
 
     @property
     def connected(self) -> frozenset[str]:

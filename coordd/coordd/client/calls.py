@@ -9,10 +9,12 @@ completes it.
 import enum
 import math
 import random
+import re
 
 import msgspec
 
 from coordd.backoff import doubled
+from coordd.client.token_rotation import TokenRotation
 from coordd.errors import InvalidError, RequestError
 from coordd.messages.archive import FollowLog, SaveRequest
 from coordd.messages.client import (
@@ -28,7 +30,9 @@ from coordd.messages.client import (
     Write,
 )
 from coordd.messages.codec import unwrap_forwarded
+from coordd.messages.command import RegisterClient, has_type
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
+from coordd.messages.entry import UNREADABLE
 from coordd.messages.local import ListLocalChecks, ListLocalServices, LocalBody, TraceQuestion
 
 _MIN_BACKOFF = 0.02
@@ -78,6 +82,11 @@ def policy_of(body: Body | LocalBody) -> Policy:
             return Policy.ONCE
 
 
+def is_unnumbered_write(body: Body | LocalBody | None) -> bool:
+    """Return whether a request is a write that has no sequence number, and may get one."""
+    return type(body) is Write and not body.client and not has_type(body.command, RegisterClient)
+
+
 def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) -> None:
     """Raise InvalidError if the request can't be forwarded to a remote datacenter."""
     name = type(body).__name__
@@ -85,6 +94,30 @@ def require_forwardable(body: Body | LocalBody, server: str, datacenter: str) ->
         raise InvalidError(f"{name} is for the local agent and can't be forwarded to datacenter {datacenter}")
     if server or isinstance(body, SaveRequest | FollowLog | AgentBeat):
         raise InvalidError(f"{name} can't be forwarded: connect to the servers of {datacenter} directly")
+
+
+def require_decodable(body: Body | LocalBody) -> None:
+    """Raise InvalidError, which names the field, if not even an agent of this version could decode
+    the request."""
+    try:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=type(body))
+    except (*UNREADABLE, OverflowError, TypeError, UnicodeEncodeError) as error:
+        raise InvalidError(f"invalid {type(body).__name__}: {_with_field_names(str(error), body)}") from error
+
+
+def _with_field_names(text: str, message: object) -> str:
+    """Replace the positions in an error of msgspec, such as `$[1][4]`, with a path such as `service.port`."""
+    text, _, positions = text.partition(" - at `$")
+    names = []
+    for position in map(int, re.findall(r"\[(\d+)\]", positions.partition("[...]")[0])):
+        if isinstance(message, msgspec.Struct) and message.__struct_config__.array_like:
+            names.append(message.__struct_fields__[position - (message.__struct_config__.tag is not None)])
+            message = getattr(message, names[-1])
+        elif isinstance(message, tuple | list):
+            message = message[position]
+        else:
+            break
+    return f"{'.'.join(names)}: {text}" if names else text
 
 
 def follower_can_serve(body: Body) -> bool:
@@ -143,6 +176,12 @@ class Call(msgspec.Struct, eq=False):
     """When the patience for the last attempt ends."""
     late_request: int = 0
     """A request id that was unused when that attempt was first found late."""
+    rotation: TokenRotation | None = None
+    """Supplies another token after a denial. None if the token must not be replaced."""
+    denied: tuple[str, ...] = ()
+    """The tokens that this call has used before `token`."""
+    token_request: int = 0
+    """A request id that was unused when the token was last replaced."""
 
     @property
     def size(self) -> int:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 DEFAULT_HTTP = "http://127.0.0.1:8500"
 
 
-def connect(environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) -> AnyClient:
+def connect(environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0) -> AnyClient:
     """Create a client from the environment.
 
     With COORD_SERVERS or COORD_AGENT, it is `Client.from_environment()`. Otherwise it is an
@@ -27,28 +27,40 @@ def connect(environ: Mapping[str, str] | None = None, *, timeout: float = 10.0) 
     COORD_TOKEN or COORD_TOKEN_FILE. HTTPS and proxies use COORD_HTTP_CA_FILE, COORD_HTTP_CA_DIR,
     COORD_HTTP_CERT_FILE, COORD_HTTP_KEY_FILE, COORD_HTTP_SERVER_NAME and COORD_HTTP_AUTH.
 
+    The argument is a mapping to use in place of `os.environ`, or an agent's URL:
+    `connect("http://10.0.0.1:8500")`, `connect("ipc:///run/coordd/agent.sock")`. With a URL, all
+    other settings still come from the environment.
+
     Raises: ConfigError.
     """
-    environ = os.environ if environ is None else environ
-    servers, agent, token = settings.from_environment(environ)
-    if servers or agent:
-        return Client(servers, agent=agent, token=token, timeout=timeout)
-    return HttpClient(**_http_arguments(environ), token=token, timeout=timeout)
+    is_http, arguments = _arguments(environ)
+    return (HttpClient if is_http else Client)(**arguments, timeout=timeout)
 
 
 def connect_async(
-    environ: Mapping[str, str] | None = None, *, timeout: float = 10.0
+    environ: Mapping[str, str] | str | None = None, *, timeout: float = 10.0
 ) -> "AsyncClient | AsyncHttpClient":
     """Like `connect`, for asyncio: `async with connect_async() as client`."""
     # Programs with threads don't pay for importing asyncio.
     from coordd.client.aio import AsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
 
-    environ = os.environ if environ is None else environ
-    servers, agent, token = settings.from_environment(environ)
+    is_http, arguments = _arguments(environ)
+    return (AsyncHttpClient if is_http else AsyncClient)(**arguments, timeout=timeout)
+
+
+def _arguments(environ: Mapping[str, str] | str | None) -> tuple[bool, dict[str, Any]]:
+    """Return whether to use HTTP, and the arguments of the client. Raises: ConfigError."""
+    if environ is None or environ == "":
+        environ = os.environ
+    elif isinstance(environ, str):
+        variable = "COORD_AGENT" if environ.startswith((settings.IPC, "/")) else "COORD_HTTP"
+        environ = {**os.environ, "COORD_SERVERS": "", "COORD_AGENT": "", variable: environ}
+    settings.require_type("environ", environ, Mapping, "a URL, or a mapping such as os.environ")
+    servers, agent = settings.endpoints(environ)
     if servers or agent:
-        return AsyncClient(servers, agent=agent, token=token, timeout=timeout)
-    return AsyncHttpClient(**_http_arguments(environ), token=token, timeout=timeout)
+        return False, {"servers": servers, "agent": agent, **settings.token_arguments(environ)}
+    return True, _http_arguments(environ) | settings.token_arguments(environ)
 
 
 def _http_arguments(environ: Mapping[str, str]) -> dict[str, Any]:

@@ -37,7 +37,7 @@ import msgspec
 
 from coordd.backoff import doubled
 from coordd.client.admission import Admission
-from coordd.client.calls import Call, Policy, policy_of, require_forwardable
+from coordd.client.calls import Call, Policy, policy_of, require_decodable, require_forwardable
 from coordd.client.exchange import Exchange, Send
 from coordd.client.fleet import Fleet
 from coordd.client.lanes import Lanes
@@ -46,6 +46,7 @@ from coordd.client.probes import Prober
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
+from coordd.client.token_rotation import TokenRotation
 from coordd.client.uploads import BULK_BYTES
 from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
 from coordd.messages.client import (
@@ -53,6 +54,7 @@ from coordd.messages.client import (
     AgentBeat,
     BatchResults,
     Body,
+    Error,
     Forwarding,
     HeartbeatAck,
     Keepalive,
@@ -68,6 +70,7 @@ from coordd.messages.client import (
 from coordd.messages.codec import decode_reply
 from coordd.messages.command import Done, Failure, RegisterClient, encode
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
+from coordd.messages.local import LocalBody
 from coordd.messages.query import Query
 from coordd.types import Index
 
@@ -111,12 +114,15 @@ class ClientCore:
         name: str = "",
         other_keys: Mapping[str, str] = MappingProxyType({}),
         datacenter: str = "",
+        rotation: TokenRotation | None = None,
     ) -> None:
-        """With a `datacenter`, the servers forward all of the application's requests to it."""
+        """With a `datacenter`, the servers forward all of the application's requests to it. A
+        `rotation` supplies the client's own token, in place of `token`."""
         self.datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
         self.fleet = Fleet(rng)
-        self._token = token
+        self.rotation = rotation
+        self._token = token if rotation is None else rotation.token
         self.rng = rng
         self._name = name
         self._numbering = Numbering()
@@ -160,9 +166,16 @@ class ClientCore:
         if token != self._token:
             self._token, self._unregistered_until = token, -math.inf
 
+    def _own_token(self, body: Body | None, now: float) -> str:
+        if self.rotation is not None:
+            self.token = self.rotation.token_for(body, now)
+        return self._token
+
     def sibling(self, seeds: Mapping[str, str], now: float, datacenter: str = "") -> "ClientCore":
         """Return a core of the same client for another cluster."""
-        return ClientCore(seeds, now, rng=self.rng, token=self.token, name=self._name, datacenter=datacenter)
+        return ClientCore(
+            seeds, now, rng=self.rng, token=self.token, name=self._name, datacenter=datacenter, rotation=self.rotation
+        )
 
     # --- requests from the shell -------------------------------------------------------------------------------------
 
@@ -194,14 +207,16 @@ class ClientCore:
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             require_forwardable(body, server, datacenter)
+        if type(body) is not Write and isinstance(body, LocalBody):
+            require_decodable(body)  # an agent would not answer
         if numbered and or_once and now < self._unregistered_until:
             numbered = False
             self._log_unregistered()
         policy = Policy.NUMBER if numbered else policy_of(body)
         patience = timeout if server else patience
-        token = self.token if token is None else token
+        token, rotation = (self._own_token(body, now), self.rotation) if token is None else (token, None)
         call = Call(body, policy, token, now + timeout, patience, server, datacenter, context)
-        call.or_once = or_once
+        call.or_once, call.rotation = or_once, rotation
         return call
 
     def start(self, call: Call, now: float, done: Callable[[Result, float], None] | None = None) -> None:
@@ -258,11 +273,15 @@ class ClientCore:
             raise InvalidError(f"can't subscribe in datacenter {self.datacenter}: use blocking queries")
         if len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise BusyError("too many subscriptions on this client; close some")
-        return Subscription(query, self.token if token is None else token, context)
+        if token is None:
+            return Subscription(query, self.token, context, rotation=self.rotation)
+        return Subscription(query, token, context)
 
     def follow(self, subscription: Subscription, now: float, shown: Index = 0) -> None:
         """Start a subscription. `take_views` returns its views until `unsubscribe` or an error.
         Views older than the index `shown` are suppressed."""
+        if subscription.rotation is not None:
+            subscription.token = subscription.rotation.token_for(None, now)
         self._placement.add(subscription, now, shown)
 
     def taken(self, subscription: Subscription, now: float) -> None:
@@ -335,7 +354,8 @@ class ClientCore:
             self._report(server, body, now)
             self._on_list(body, now)
         elif not self._exchange.answered(server, reply.id, body, now):
-            self._placement.received(server, reply.id, body, now)
+            if not (type(body) is Error and self._resubscribe_with_new_token(server, reply.id, body, now)):
+                self._placement.received(server, reply.id, body, now)
         elif type(body) is HeartbeatAck:
             self._heartbeat_answered(server, body, now, is_urgent=is_urgent)
         elif type(body) is Forwarding:
@@ -412,11 +432,27 @@ class ClientCore:
         """Deliver the results of finished calls, which may finish further calls."""
         while completed := self._exchange.take_completed():
             for call, result in completed:
+                if call.rotation is not None:
+                    call.rotation.answered(call.token, result)
                 callback = self._callbacks.pop(call, None)
                 if callback is None:
                     self._completed.append((call, result))
                 else:
                     callback(result, now)
+
+    def _resubscribe_with_new_token(self, server: str, request: int, error: Error, now: float) -> bool:
+        """Handle the denial of a subscription. Return False for any other error, or if there is no
+        other token to try."""
+        subscription = self._subscriptions.of_request(request) if error.code == DeniedError.code else None
+        if subscription is None or subscription.rotation is None or subscription.server != server:
+            return False
+        denied = (*subscription.denied, subscription.token)
+        if (token := subscription.rotation.after_denial(denied, error, now)) is None:
+            return False
+        # Without a checkpoint, because the new token may see other entries.
+        subscription.token, subscription.denied, subscription.checkpoint = token, denied, None
+        self._placement.place_at(server, subscription, now)
+        return True
 
     def _start_internal(
         self,
@@ -430,7 +466,9 @@ class ClientCore:
         """Send an internal request; with `server`, only to that server."""
         patience = timeout if server else ATTEMPT_TIMEOUT_S
         datacenter = "" if isinstance(body, ServersRequest) else self.datacenter
-        self.start(Call(body, Policy.REPEAT, self.token, now + timeout, patience, server, datacenter), now, done)
+        call = Call(body, Policy.REPEAT, self._own_token(body, now), now + timeout, patience, server, datacenter)
+        call.rotation = self.rotation
+        self.start(call, now, done)
 
     def _assign_numbers(self, now: float) -> None:
         """Assign sequence numbers to waiting writes, registering the client first if necessary."""

@@ -18,6 +18,9 @@ apply them once. The servers may report that the client's registration has expir
 sent only once then had no effect, and is retried under a new registration. Otherwise an earlier
 attempt may have taken effect, and the call fails with OutcomeUnknownError.
 
+**A denied call** is repeated if the client's token file has another token (`token_rotation.py`). A write
+keeps its sequence number: servers authorize before they propose, so they store no result for a denial.
+
 **A detour.** If the leader is silent or can't be connected, attempts go to a follower and ask it to
 forward them (`Request.forward_to`). They go to the leader again once it shows a sign of life.
 
@@ -39,7 +42,15 @@ from coordd.client.outbox import Outbox, Outgoing, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
 from coordd.client.uploads import MEDIUM_BYTES, size_class
-from coordd.errors import NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError, request_error
+from coordd.errors import (
+    DeniedError,
+    NoAnswerError,
+    NoLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+    TimedOutError,
+    request_error,
+)
 from coordd.messages.client import (
     AgentBeat,
     BatchResults,
@@ -359,7 +370,8 @@ class Exchange:
     def _handle_reply(self, call: Call, request: int, body: ReplyBody, server: str, now: float) -> None:
         result = body.result if type(body) is Written else None
         if type(body) is Error:
-            self._refused(call, request_error(body.code, body.text, body.hint), server, now)
+            if not (body.code == DeniedError.code and self._repeat_with_new_token(call, request, body, now)):
+                self._refused(call, request_error(body.code, body.text, body.hint), server, now)
         elif type(result) is Failure and result.code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         else:
@@ -369,6 +381,22 @@ class Exchange:
             if not (is_leader or call.any_server or call.server or request in call.forwarded):
                 self._servers.led_by(server)
                 self.follow_leader(now)
+
+    def _repeat_with_new_token(self, call: Call, request: int, denial: Error, now: float) -> bool:
+        """Handle a denied attempt. Return False if the call has no other token to try."""
+        if call.rotation is None:
+            return False
+        if request < call.token_request:  # a hedged attempt with an earlier token
+            if not call.attempts:
+                self._retry(call, now)
+            return True
+        denied = (*call.denied, call.token)
+        if (token := call.rotation.after_denial(denied, denial, now)) is None:
+            return False
+        call.token, call.denied, call.token_request = token, denied, next(self._requests)
+        call.tries -= 1
+        self.dispatch(call, now)
+        return True
 
     def _refused(self, call: Call, error: RequestError, server: str, now: float) -> None:
         code = error.code

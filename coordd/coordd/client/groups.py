@@ -34,7 +34,7 @@ from collections.abc import Set
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.calls import Call, Policy, retry_delay
+from coordd.client.calls import Call, Policy, is_unnumbered_write, retry_delay
 from coordd.client.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS, ClientCore, Result
 from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
@@ -251,8 +251,11 @@ class CoreWithGroups:
         core = self.root if route.group is None else self._core_of(route.group, now)
         body = route.body
         patience = ATTEMPT_TIMEOUT_S + (body.wait_ms / 1000 if isinstance(body, Read) else 0.0)
-        attempt = Call(body, call.policy, call.token, call.deadline, patience, datacenter=core.datacenter)
-        attempt.or_once = call.or_once
+        # A write for a group by name could not get a sequence number while it was wrapped.
+        is_unwrapped = type(call.body) is Elsewhere and call.or_once and is_unnumbered_write(body)
+        policy = Policy.NUMBER if is_unwrapped else call.policy
+        attempt = Call(body, policy, call.token, call.deadline, patience, datacenter=core.datacenter)
+        attempt.or_once, attempt.rotation = call.or_once, call.rotation
         routed.core, routed.attempt = core, attempt
 
         def done(result: Result, now: float) -> None:
@@ -401,7 +404,7 @@ class CoreWithGroups:
             group = self.groups[info.cluster_id] = _Group(self._new_core(info, now), info)
             self.has_used_groups = True
             self._refresh_soon(now)
-        group.core.token = self.root.token
+        group.core.token, group.core.rotation = self.root.token, self.root.rotation
         return group.core
 
     def _new_core(self, group: GroupInfo, now: float) -> ClientCore:

@@ -3,35 +3,39 @@
 Each request is a POST to `/v1/coordd/request` whose body is the frame that would otherwise go over
 the agent's socket, so every request is supported. Unlike on the socket:
 
-- Writes are not deduplicated. A write whose reply is lost fails with OutcomeUnknownError.
+- The agent deduplicates writes, not the client. So a write survives a leader change, but fails with
+  OutcomeUnknownError if the agent's reply is lost.
 - A subscription is a series of blocking queries.
 - A request fails at once if the agent is not running.
 """
 
 import base64
+import os
 import re
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coordd import limits
-from coordd.client import request_types
-from coordd.client.calls import policy_of, require_forwardable
+from coordd.client import request_types, settings
+from coordd.client.calls import policy_of, require_decodable, require_forwardable
 from coordd.client.request_types import ClientRequest
+from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import (
     AgentUnreachableError,
     ConfigError,
     CoorddError,
+    DeniedError,
     InvalidError,
     NoLeaderError,
     OutcomeUnknownError,
     TransportError,
 )
 from coordd.limits.reader import as_regular_file, read_file
-from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
+from coordd.messages.client import PROTOCOL_VERSION, Error, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
@@ -40,6 +44,7 @@ WAIT_S = 30.0
 """Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
+_MIN_REPEAT_S = 0.001
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 
 
@@ -61,6 +66,13 @@ class Tls:
     """The name in the agent's certificate, if it is not the host in the address."""
     verify: bool = True
 
+    def __post_init__(self) -> None:
+        settings.require_strings(server_name=self.server_name)
+        for name in ("ca_file", "ca_dir", "cert_file", "key_file"):
+            if (path := getattr(self, name)) is not None:
+                settings.require_type(name, path, (str, os.PathLike), "a path")
+                object.__setattr__(self, name, Path(path) if path else None)
+
     def context(self) -> ssl.SSLContext:
         """Load the certificates. Raises: ConfigError if a file can't be used."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -81,10 +93,46 @@ class Tls:
         return context
 
 
+class Attempts:
+    """The attempts of one request. A denied request is repeated if the token file has another token.
+
+    `ask` and `timeout` are those of the next attempt.
+    """
+
+    def __init__(self, ask: ClientRequest[Any], timeout: float, rotation: TokenRotation | None) -> None:
+        self.ask, self.timeout = ask, timeout
+        self._rotation = rotation if ask.token is None else None
+        if self._rotation is not None:
+            now = settings.clock()
+            self._deadline = now + timeout
+            self._tokens: tuple[str, ...] = (self._rotation.token_for(ask.body, now),)
+            self.ask = replace(ask, token=self._tokens[0])
+
+    def should_repeat(self, reply: ReplyBody) -> bool:
+        """Record the reply to the last attempt, and prepare the next one if there is to be one."""
+        if self._rotation is None:
+            return False
+        if type(reply) is not Error or reply.code != DeniedError.code:
+            self._rotation.answered(self._tokens[-1], reply)
+            return False
+        now = settings.clock()
+        if (token := self._rotation.after_denial(self._tokens, reply, now)) is None:
+            return False
+        self._tokens += (token,)
+        self.ask, self.timeout = replace(self.ask, token=token), max(_MIN_REPEAT_S, self._deadline - now)
+        return True
+
+
 class HttpAgent:
     """An agent's HTTP address, with the credentials for it. Raises: ConfigError."""
 
-    def __init__(self, address: str, token: str, tls: Tls | None, auth: str, datacenter: str) -> None:
+    def __init__(
+        self, address: str, token: str, tls: Tls | None, auth: str, datacenter: str, token_file: TokenFile | None = None
+    ) -> None:
+        settings.require_type("address", address, str, "a URL such as http://127.0.0.1:8500")
+        settings.require_type("tls", tls or Tls(), Tls, "a coordd.client.Tls")
+        settings.require_strings(auth=auth, datacenter=datacenter)
+        self.rotation = settings.token_rotation(token, token_file)
         self.address, self.netloc, self.path, own_auth = _parts(address)
         self.tls = tls or Tls()
         self.context = self.tls.context() if self.address.startswith("https:") else None
@@ -110,11 +158,12 @@ class HttpAgent:
 
     def decode(self, ask: ClientRequest[Any], status: int, content: bytes) -> ReplyBody:
         """Return the reply in a response. Raises: ConflictError if the agent is too old for the
-        request, TransportError if the response is not an agent's, OutcomeUnknownError if a write
-        gets a 5xx status."""
+        request, InvalidError if no agent could read it, TransportError if the response is not an
+        agent's, OutcomeUnknownError if a write gets a 5xx status."""
         if status != 200:
             text = content[:200].decode(errors="replace")
             if status == 400 and text.startswith("unreadable request"):
+                require_decodable(ask.body)
                 raise request_types.outdated(self.address)
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
             if status >= 500 and policy_of(ask.body).has_effect:

@@ -14,11 +14,12 @@ from coordd.client import forks, request_types
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
-from coordd.client.http_base import ANSWER_S, PATH, WAIT_S, HttpAgent, Tls
+from coordd.client.http_base import ANSWER_S, PATH, WAIT_S, Attempts, HttpAgent, Tls
 from coordd.client.long_poll import LongPoll
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
+from coordd.client.token_rotation import TokenFile
 from coordd.errors import ConflictError, CoorddError, RequestError, request_error
 from coordd.limits.reader import read_stream
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
@@ -51,7 +52,8 @@ class HttpClient(AnyClient):
     """A client that asks an agent over HTTP or HTTPS.
 
     `address` is `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. It may have a path, if a
-    proxy serves the agent below that. `auth` is `user:password` for the proxy.
+    proxy serves the agent below that. `auth` is `user:password` for the proxy. `token_file` is a file
+    with the token, instead of `token`. The client follows changes of the file.
 
     If the process forks while this client holds or awaits a lock, the child's requests raise
     TransportError, as with `Client`.
@@ -64,13 +66,14 @@ class HttpClient(AnyClient):
         address: str,
         *,
         token: str = "",
+        token_file: TokenFile | None = None,
         timeout: float = 10.0,
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",
     ) -> None:
-        self.timeout = seconds(timeout)
-        self._http = HttpAgent(address, token, tls, auth, datacenter)
+        self.timeout = seconds(timeout, "timeout")
+        self._http = HttpAgent(address, token, tls, auth, datacenter, token_file)
         self.agent = self.address = self._http.address
         self._datacenter = datacenter
         self._is_inherited = False
@@ -112,9 +115,10 @@ class HttpClient(AnyClient):
         """Send a request and return its result. Raises: a RequestError, or TransportError if the
         agent can't be reached or does not answer as an agent would."""
         self._check_process()
-        timeout = ask.total_timeout(self.timeout)
+        attempts = Attempts(ask, ask.total_timeout(self.timeout), self._http.rotation)
         try:
-            reply = self._post(ask, timeout)
+            while attempts.should_repeat(reply := self._post(attempts.ask, attempts.timeout)):
+                pass
         except CoorddError:
             self._connected = frozenset()
             raise

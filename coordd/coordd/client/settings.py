@@ -1,11 +1,12 @@
 """Where a client finds its cluster: servers, agent and token, from arguments or the environment."""
 
+import os
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from coordd.access.token_file import read_secret
+from coordd.client.token_rotation import TokenFile, TokenRotation, open_token_file
 from coordd.errors import ConfigError, InvalidError
 from coordd.settings.formats import SEED_ADDRESS, is_ip, without_quotes
 from coordd.transport.security import check_key
@@ -24,11 +25,42 @@ def clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def seconds(value: object) -> float:
+def seconds(value: object, name: str = "a duration") -> float:
     """Return a number of seconds. Raises: InvalidError if the client's thread can't use it."""
     if not isinstance(value, int | float) or not abs(value) <= _MAX_S:
-        raise InvalidError(f"a duration must be a number of seconds, not {value!r}")
+        raise InvalidError(f"{name} must be a number of seconds, not {value!r}")
     return value
+
+
+def require_type(name: str, value: object, kinds: type | tuple[type, ...], expected: str) -> None:
+    """Raise ConfigError if an argument has another type. The error omits the value, which may be a secret."""
+    if not isinstance(value, kinds):
+        raise ConfigError(f"{name} must be {expected}, not {type(value).__name__}")
+
+
+def require_strings(**arguments: object) -> None:
+    """Raise ConfigError unless each argument is a string, or is unset by a false value such as None."""
+    for name, value in arguments.items():
+        require_type(name, value or "", str, "a string")
+
+
+def server_list(servers: Addresses) -> Addresses:
+    """Return the argument `servers` in a form that can be iterated twice. Raises: ConfigError."""
+    require_type("servers", servers, Iterable, "a list of strings of the form host:port@KEY")
+    return servers if isinstance(servers, str) else list(servers)
+
+
+def token_rotation(token: str, token_file: TokenFile | None) -> TokenRotation | None:
+    """Check a client's token arguments, and open its token file if it has one. Raises: ConfigError."""
+    require_type("token", token, str, "a string")
+    if token_file is None or token_file == "":
+        return None
+    if token:
+        raise ConfigError("give either token or token_file, not both")
+    if isinstance(token_file, TokenRotation):
+        return token_file
+    require_type("token_file", token_file, (str, os.PathLike), "a path")
+    return open_token_file(Path(token_file), f"token_file {token_file}")
 
 
 def seeds(servers: Addresses, agent: str) -> dict[str, str]:
@@ -77,20 +109,38 @@ def _pair(server: object) -> tuple[str, str]:
         case str() if "@" in server:
             address, _, key = server.partition("@")
             return address, key
+    if not isinstance(server, str):
+        raise ConfigError(f"an item of servers, {server!r}, is not of the form host:port@KEY")
     raise ConfigError(f"{server!r} is not of the form host:port@KEY")
 
 
-def from_environment(environ: Mapping[str, str]) -> tuple[list[tuple[str, str]], str, str]:
-    """Return (servers, agent, token) from the environment. COORD_SERVERS, of the form
-    `host:port@KEY,…`, takes precedence over COORD_AGENT, as in coordctl. COORD_TOKEN takes
-    precedence over COORD_TOKEN_FILE. Raises: ConfigError, which names the variable."""
-    values = {name: without_quotes(environ.get(name, "")) for name in (_AGENT, _SERVERS, _TOKEN, _TOKEN_FILE)}
-    token = values[_TOKEN]
-    if not token and (path := values[_TOKEN_FILE]):
-        token = read_secret(Path(path), f"{_TOKEN_FILE}: {path}")
-    items = filter(None, (part.strip() for part in values[_SERVERS].split(",")))
+def endpoints(environ: Mapping[str, str]) -> tuple[list[tuple[str, str]], str]:
+    """Return (servers, agent) from the environment. COORD_SERVERS, of the form `host:port@KEY,…`,
+    takes precedence over COORD_AGENT, as in coordctl. Raises: ConfigError, which names the variable."""
+    require_type("environ", environ, Mapping, "a mapping such as os.environ")
+    items = filter(None, (part.strip() for part in _variable(environ, _SERVERS).split(",")))
     try:
         servers = [_pair(item) for item in items]
-        return servers, "" if servers else values[_AGENT], token
     except ConfigError as error:
         raise ConfigError(f"{_SERVERS}: {error}") from None
+    return servers, "" if servers else _variable(environ, _AGENT)
+
+
+def token_arguments(environ: Mapping[str, str]) -> dict[str, Any]:
+    """Return a client's argument `token` from COORD_TOKEN, or else `token_file` from
+    COORD_TOKEN_FILE. Raises: ConfigError, which names the variable."""
+    token, path = _variable(environ, _TOKEN), _variable(environ, _TOKEN_FILE)
+    if token or not path:
+        return {"token": token}
+    return {"token_file": open_token_file(Path(path), f"{_TOKEN_FILE}: {path}")}
+
+
+def from_environment(environ: Mapping[str, str]) -> tuple[list[tuple[str, str]], str, str]:
+    """Return (servers, agent, token) from the environment. Raises: ConfigError."""
+    servers, agent = endpoints(environ)
+    arguments = token_arguments(environ)
+    return servers, agent, arguments["token"] if "token" in arguments else arguments["token_file"].token
+
+
+def _variable(environ: Mapping[str, str], name: str) -> str:
+    return without_quotes(environ.get(name, ""))

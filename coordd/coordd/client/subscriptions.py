@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from coordd.client.deltas import Assembler
 from coordd.client.freshness import Freshness
+from coordd.client.token_rotation import TokenRotation
 from coordd.messages.client import Subscribe, View
 from coordd.messages.query import Query
 from coordd.messages.stream import Checkpoint, Delta, has_deltas
@@ -90,6 +91,10 @@ class Subscription:
     behind_since: float = math.inf
     restarts: int = 0
     """This and `behind_since` are the watchdog's (`progress.py`)."""
+    rotation: TokenRotation | None = None
+    """Supplies another token after a denial. None if the token must not be replaced."""
+    denied: tuple[str, ...] = ()
+    """The tokens that were denied since the last view."""
 
     def confirm(self, current_at: float, grace_s: float) -> None:
         if current_at > -math.inf:
@@ -196,7 +201,7 @@ class Subscriptions:
         if view.reset:
             subscription.shown, subscription.is_reset = 0, True
         subscription.has_view |= not (isinstance(view, Delta) and view.more)
-        subscription.refusals = 0
+        subscription.refusals, subscription.denied = 0, ()
         subscription.unread += 1
         return True
 
