@@ -60,6 +60,8 @@ class ServerList:
         """Whether the client is connected to an agent instead of servers. An agent has no key."""
         self.names: dict[str, str] = {}
         """Seeds with a host name, which must be resolved first, with their public keys."""
+        self._next_keys: dict[str, str] = {}
+        """For names with two keys: the key to try after each of them."""
         self.fault = ""
         """Why none of the names could be resolved, or why the agent's socket can't be opened."""
         self.cluster_id = ""
@@ -186,6 +188,9 @@ class ServerList:
         """Move the seeds whose address has a host name to `names`."""
         seeds = self._keys(Origin.SEED)
         self.names |= {address: key for address, key in seeds.items() if key and is_name(address)}
+        for name in self.names.keys() & seeds.keys():
+            for other in self.peers[name].other_keys:
+                self._next_keys |= {seeds[name]: other, other: seeds[name]}
         self._set_keys(Origin.SEED, {address: key for address, key in seeds.items() if address not in self.names})
 
     def resolved(self, seeds: Mapping[str, str], fault: str) -> None:
@@ -193,7 +198,11 @@ class ServerList:
         given with the name. If several servers share a name, only the one with that key accepts the
         client."""
         self.fault = fault
-        self._set_keys(Origin.RESOLVED, seeds)
+        tried = self._keys(Origin.RESOLVED)
+        switched = {
+            address: key for address, key in tried.items() if self._next_keys.get(key, "") == seeds.get(address)
+        }
+        self._set_keys(Origin.RESOLVED, {**seeds, **switched})
 
     def move_to(self, servers: Servers) -> None:
         """Switch to another cluster's list, because the client's cluster was bootstrapped again."""
@@ -241,6 +250,9 @@ class ServerList:
             return
         peer = self.peers[address]
         peer.is_rejecting = True
+        if next_key := self._next_keys.get(peer.keys.get(Origin.RESOLVED, "")):
+            peer.keys[Origin.RESOLVED] = next_key
+            self._derive()
         if peer.other_keys:
             other, peer.other_keys = peer.other_keys[0], (*peer.other_keys[1:], self.targets[address])
             peer.keys = {origin: key if origin is Origin.RESOLVED else other for origin, key in peer.keys.items()}
