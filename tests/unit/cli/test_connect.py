@@ -81,9 +81,27 @@ def test_missing_agent_error_names_both_ways_to_connect(listening: str, monkeypa
         unused.bind(("127.0.0.1", 0))  # bound but not listening
         closed = f"127.0.0.1:{unused.getsockname()[1]}"
         for address, reason in ((closed, "Connection refused"), (listening, "answered 501")):
-            both = rf"use /default.sock. .* \[http\] .* CONSUL_HTTP_ADDR=.*{address}.*{reason}"
+            both = rf"use /default.sock. .* \[http\] .* COORD_HTTP=.*{address}.*{reason}"
             with pytest.raises(TransportError, match=both):
                 link(monkeypatch, address, {})
+
+
+def test_missing_socket_error_names_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connect, "default_agent_socket", lambda environ: tmp_path / "agent.sock")
+    with pytest.raises(TransportError, match="COORD_HTTP=http://"):
+        Link(resolve({}, {}, NOWHERE, NOWHERE))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("listening", [FakeAgentHandler], indirect=True)
+def test_new_connection_has_the_last_token_of_the_file(listening: str, tmp_path: Path) -> None:
+    environ = {"COORD_HTTP": listening, "COORD_TOKEN_FILE": str(tmp_path / "token")}
+    resolved = resolve({"timeout_s": 60.0}, environ, NOWHERE, NOWHERE)
+    for content, token in (("one", "one"), ("", "one"), ("two", "two")):
+        (tmp_path / "token").write_text(content)
+        with closing(Link(resolved)) as connection:
+            connection.read(ListNodes(), Nodes)
+        assert FakeAgentHandler.tokens[-1][1] == token
 
 
 def test_explicit_agent_has_no_fallback(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -253,6 +253,21 @@ def fixture() -> RoutingFixture:
     return RoutingFixture()
 
 
+@pytest.mark.parametrize("by_name", [False, True])
+def test_relayed_write_is_deduplicated_in_its_group(fixture: RoutingFixture, by_name: bool) -> None:
+    fixture.move()
+    fixture.request(put(A))
+    faults = iter(["reply"])
+    fixture.fault = lambda: next(faults, "")
+    body = wrap_for_forwarding("metrics", put(A, b"once")) if by_name else put(A, b"once")
+    call = fixture.core.first.new_call(body, fixture.now, timeout=10, numbered=not by_name, or_once=True, token="")
+    fixture.core.start(call, fixture.now)
+    fixture.run()
+    fixture.advance(0.3)
+    assert isinstance(fixture.done[call], Written)
+    assert fixture.group.applied.count(KvPut(A, b"once")) == 1
+
+
 def value(result: ReplyBody | RequestError) -> bytes:
     assert isinstance(result, ReadResult)
     assert isinstance(result.value, KvPairs)

@@ -15,9 +15,9 @@ import pytest
 from coordd.client import AsyncHttpClient, Fence, request_types
 from coordd.client.http_client import HttpClient, Tls
 from coordd.errors import ConfigError, ConflictError, CoorddError, DeniedError, LockLostError, TransportError
-from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, ReplyBody, Subscribe, View
+from coordd.messages.client import PROTOCOL_VERSION, Error, InfoRequest, Ok, ReplyBody, Request, Subscribe, View
 from coordd.messages.codec import decode_reply
-from coordd.messages.command import AclBootstrap, ServiceDefinition
+from coordd.messages.command import AclBootstrap, Command, Done, KvPut, RegisterClient, ServiceDefinition
 from coordd.messages.local import CheckSpec, LocalRequest, RegisterService, encode_local_request
 from coordd.messages.query import KvGet, KvPairs
 from coordd.services.check_kinds import KINDS, Kind
@@ -29,6 +29,7 @@ from tests.support.check_targets import refusing
 from tests.unit.agent.consul.served import ConsulApi
 from tests.unit.agent.support.cases import for_each
 from tests.unit.agent.support.cluster import UnitCluster
+from tests.unit.agent.support.proxy import command_of
 
 T = TypeVar("T")
 
@@ -234,6 +235,28 @@ async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> No
         assert request.startswith(b"POST /a%20b/c/v1/coordd/request HTTP/1.1\r\n")
         assert b"\r\nAuthorization: Basic YW5uOnBAc3M=\r\n" in request
         assert b"\r\nX-Consul-Token: secret\r\n" in request
+
+
+async def post(consul: ConsulApi, command: Command) -> ReplyBody:
+    frame = encode_local_request(LocalRequest(PROTOCOL_VERSION, 1, "", 10_000, request_types.write_body(command)))
+    return decode_reply((await consul.ask("POST", "/v1/coordd/request", frame)).body).body
+
+
+async def test_write_is_applied_once_if_its_reply_is_lost(cluster: UnitCluster, consul: ConsulApi) -> None:
+    lost: list[ReplyBody] = []
+
+    def lose_first(request: Request, reply: ReplyBody) -> ReplyBody | None:
+        if lost or not isinstance(command_of(request), KvPut):
+            return reply
+        lost.append(reply)
+        return None
+
+    cluster.proxy.on_reply = lose_first
+    assert [await post(consul, KvPut("a", b"1", cas=0))] == lost
+
+
+async def test_client_registration_gets_no_sequence_number(consul: ConsulApi) -> None:
+    assert request_types.written(await post(consul, RegisterClient("mine", 7))) == Done(7)
 
 
 async def test_request_with_too_many_values_is_refused_before_decoding(cluster: UnitCluster) -> None:

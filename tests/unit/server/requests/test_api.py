@@ -1,5 +1,6 @@
 """Tests the authorization, validation and replies of every kind of request."""
 
+import json
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
@@ -1061,6 +1062,25 @@ def test_session_without_a_node_belongs_to_its_token(guarded: RequestHarness) ->
     assert guarded.request(RenewSession("mine", ("other",)), token="one") == Renewed(20_000, ("other",))
     assert guarded.request(RenewSession("mine", ("other",)), token="two") == Renewed(0, ("mine",))
     assert code(guarded.request(write(c.DestroySession("mine")), token=ROOT)) == "Written"
+
+
+def test_session_of_a_deleted_token_requires_all_permissions_that_it_took(guarded: RequestHarness) -> None:
+    rules = {"lock": {"l": "write"}, "key": {"k": "write"}, "session_prefix": {"": "write"}}
+    guarded.write_all(
+        *(c.AclPutPolicy(name, json.dumps({name: rule})) for name, rule in rules.items()),
+        *(c.AclPutToken(token, hashed(token), tuple(rules)) for token in ("old", "new")),
+        *(c.AclPutToken(f"no-{name}", hashed(f"no-{name}"), tuple(sorted(rules.keys() - {name}))) for name in rules),
+        token=ROOT,
+    )
+    create = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=())
+    guarded.write_all(create, c.LockAcquire("l", "mine"), c.KvPut("k", b"", acquire="mine"), token="old")
+    assert code(guarded.request(RenewSession("mine"), token="new")) == "denied"
+    guarded.write_all(c.AclDeleteToken("old"), token=ROOT)
+    for token in ("old", *(f"no-{name}" for name in rules)):
+        for request in (RenewSession("mine"), write(c.DestroySession("mine")), write(c.LockCancel("l", "mine"))):
+            assert code(guarded.request(request, token=token)) == "denied", (token, request)
+    assert code(guarded.request(RenewSession("mine"), token="new")) == "Renewed"
+    assert code(guarded.request(write(c.DestroySession("mine")), token="new")) == "Written"
 
 
 @pytest.mark.parametrize(
