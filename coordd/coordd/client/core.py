@@ -32,6 +32,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Set
 from functools import partial
 from types import MappingProxyType
+from typing import get_args
 
 import msgspec
 
@@ -97,6 +98,7 @@ _LIST_LEADERLESS_S = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
 _DETOUR_LOG_S = 60.0
+_LOCAL_KINDS = frozenset(get_args(LocalBody))
 
 Result = ReplyBody | RequestError
 
@@ -207,7 +209,7 @@ class ClientCore:
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             require_forwardable(body, server, datacenter)
-        if type(body) is not Write and isinstance(body, LocalBody):
+        if type(body) in _LOCAL_KINDS:
             require_decodable(body)  # an agent would not answer
         if numbered and or_once and now < self._unregistered_until:
             numbered = False

@@ -240,6 +240,7 @@ def test_required_permissions_of_each_request(
     checks = (c.CheckDefinition("up", "", "passing", "db1"), c.CheckDefinition("disk", "", "passing"))
     state.done(c.Register("n1", "1", services=(c.ServiceDefinition("db1", "db"),), checks=checks))
     state.done(c.CreateSession("s1", "n1", node_checks=()))
+    state.done(c.AclPutToken("one", b"1" * 32, ()))
     state.session("ones", owner="one")
     assert sorted(state.machine.required(item)) == sorted(needed)
 
