@@ -21,10 +21,11 @@ from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.client.token_rotation import TokenFile
-from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
+from coordd.errors import BusyError, ConflictError, RequestError, TransportError
 from coordd.messages.client import Error, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 
 T = TypeVar("T")
 
@@ -138,7 +139,7 @@ class AsyncHttpClient(AsyncRequests):
         while attempts.should_repeat(reply := await self._post(attempts.ask, attempts.timeout)):
             pass
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:
