@@ -97,10 +97,11 @@ def require_registration(
 ) -> None:
     """Raises: DeniedError, BusyError."""
     authorizer.require("service", service.name, "write")
-    if (before := known.services.get(service.id or service.name)) is not None:
-        authorizer.require(
-            "service", before.definition.name, "write", reported_as=("service", service.id or service.name)
-        )
+    service_id = service.id or service.name
+    if (kept := known.kept_maintenance.get(service_id)) is not None:  # the registration takes it over
+        authorizer.require("service", kept.service_name, "write", reported_as=("service", service_id))
+    if (before := known.services.get(service_id)) is not None:
+        authorizer.require("service", before.definition.name, "write", reported_as=("service", service_id))
     else:
         _require_quota(authorizer, known, node, known.services, MAX_SERVICES, "services")
     require_check_ids(authorizer, known, node, check_ids)

@@ -157,6 +157,7 @@ class LocalRequests:
     def report(self, check_id: str, status: CheckStatus, output: str, holder: str = "") -> float:
         """Report a result for a TTL check, and return how many seconds the reply may wait for the
         catalog. Raises: NotFoundError, InvalidError."""
+        self.runner.holders.require_holder(check_id, holder)
         before = self.registry.checks.get(check_id)
         self.registry.report_ttl(check_id, status, _truncated(output), time.time())
         self.runner.renew(check_id)

@@ -79,15 +79,20 @@ class HolderLeases:
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
+    def require_holder(self, check_id: str, holder: str) -> None:
+        """Raise NotFoundError if a report for this check names a holder that the check does not have."""
+        check = self._registry.checks.get(check_id)
+        if not holder or check is None:
+            return
+        if check_id != holder_check(check.service_id) or holder not in self._leases.get(check.service_id, ()):
+            raise NotFoundError(f"check {check_id} has no holder {holder:.64}: register the service again")
+
     def renew(self, check_id: str, holder: str) -> None:
-        """Extend a holder's lease after a report for this check. Raises: NotFoundError if the holder
-        must register again."""
+        """Extend a holder's lease after `require_holder` and a report for this check. Raises:
+        NotFoundError if the holder must register again."""
         known = self._registry.registered
         service_id = known.checks[check_id].service_id
-        is_held = service_id in self._leases and check_id == holder_check(service_id)
-        if holder and not (is_held and holder in known.services[service_id].holders):
-            raise NotFoundError(f"check {check_id} has no holder {holder:.64}: register the service again")
-        if not is_held:
+        if service_id not in self._leases or check_id != holder_check(service_id):
             return
         service = known.services[service_id]
         ttl_ms = service.holders[holder].ttl_ms if holder else known.checks[check_id].spec.ttl_ms
@@ -116,7 +121,7 @@ class HolderLeases:
         leases = self._leases[service_id]
         for key in leases.keys() - current.keys() - {_ANONYMOUS}:
             del leases[key]
-        joined = [key for key, holder in current.items() if key not in leases or before.get(key) is not holder]
+        joined = [key for key, holder in current.items() if before.get(key) is not holder]
         for key in joined:
             self._extend(service_id, key, current[key].ttl_ms / 1000)
         if joined:
@@ -150,8 +155,11 @@ class HolderLeases:
         self._set_timer(check_id, left)
 
     def _lapsed(self, service_id: str) -> set[str]:
-        now = time.monotonic()
-        return {key for key, lease in self._leases.get(service_id, {}).items() if lease.lapses_at <= now}
+        """Return the holders whose lease has expired, or was dropped when their check was removed."""
+        now, service = time.monotonic(), self._registry.services.get(service_id)
+        leases = self._leases.get(service_id, {})
+        dropped = service.holders.keys() - leases.keys() if service else set()
+        return dropped | {key for key, lease in leases.items() if lease.lapses_at <= now}
 
 
 def _now_ms() -> int:

@@ -14,6 +14,7 @@ and from container labels. If two sources use the same id:
 - A container never replaces anything.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
@@ -178,7 +179,7 @@ def register(
 
 def _with_kept_maintenance(known: Registrations, definition: ServiceDefinition) -> Registrations:
     kept = known.kept_maintenance.get(definition.id)
-    if kept is None or kept.service_name != definition.name:
+    if kept is None:
         return known
     return msgspec.structs.replace(
         known,
@@ -256,12 +257,15 @@ def suspend_service(known: Registrations, service_id: str) -> Registrations:
     if (reason := known.maintenance.get(service_id)) is None:
         return removed
     kept = {**removed.kept_maintenance, service_id: KeptMaintenance(known.services[service_id].definition.name, reason)}
-    return msgspec.structs.replace(removed, kept_maintenance=dict(list(kept.items())[-MAX_SERVICES:]))
+    if len(kept) > MAX_SERVICES:  # a service whose ids keep changing must not evict the records of others
+        ((largest, _),) = Counter(row.service_name for row in kept.values()).most_common(1)
+        del kept[next(key for key, row in kept.items() if row.service_name == largest)]
+    return msgspec.structs.replace(removed, kept_maintenance=kept)
 
 
 def _kept_for_others(known: Registrations, service_id: str) -> Mapping[str, KeptMaintenance]:
-    """Return the kept maintenance without this service's. A service of another name may use the id
-    meanwhile, and its owner must not end that maintenance."""
+    """Return the kept maintenance without this service's. A file or container may use the id for a
+    service of another name meanwhile, whose owner must not end that maintenance."""
     kept, service = known.kept_maintenance.get(service_id), known.services.get(service_id)
     if kept is None or (service is not None and service.definition.name != kept.service_name):
         return known.kept_maintenance

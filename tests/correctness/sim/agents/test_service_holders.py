@@ -23,7 +23,7 @@ from coordd.messages.local import (
     UpdateTtlCheck,
 )
 from coordd.messages.query import Health, ServiceHealth
-from coordd_agent.services import persistence
+from coordd_agent.services import persistence, registrations
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
 
@@ -177,11 +177,8 @@ async def test_kept_maintenance_is_ended_only_with_permission(app: Application, 
     await asyncio.sleep(1)
     with pytest.raises(NotFoundError):
         await app.send(request_, "other")
-    await app.send(RegisterService(ServiceDefinition(ID, "other")), "other")
-    await app.send(request_, "other")
-    assert app.host.agent._registry.registered.maintenance == {}
-    with contextlib.suppress(NotFoundError):
-        await app.send(DeregisterService(ID), "other")
+    with pytest.raises(DeniedError):  # its own maintenance would replace the kept one
+        await app.send(RegisterService(ServiceDefinition(ID, "other")), "other")
     await app.send(request_, "web")
     await app.start("web")
     assert app.host.agent._registry.registered.maintenance == {}
@@ -377,3 +374,39 @@ async def test_workers_are_replaced_while_the_disk_is_full(app: Application, mon
         await old.leave()
     await new.leave()
     assert await app.status() == "gone"
+
+
+async def test_kept_maintenance_is_not_evicted_by_another_service(
+    app: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registrations, "MAX_SERVICES", 3)
+    for name, service_id in [("web", ID), *(("job", f"job-{number}") for number in range(4))]:
+        async with AsyncService(app.host.client(), name, id=service_id):
+            await app.send(SetMaintenance(service_id, "drained"))
+    assert list(app.host.agent._registry.registered.kept_maintenance) == [ID, "job-2", "job-3"]
+
+
+async def test_refused_renewal_does_not_make_the_instance_pass(app: Application) -> None:
+    await (await app.start()).kill()
+    await asyncio.sleep(TTL + 0.1)
+    with pytest.raises(NotFoundError):
+        await app.send(UpdateTtlCheck(CHECK, "passing", holder="has-left"))
+    await asyncio.sleep(1)
+    assert await app.status() == "critical"
+
+
+async def test_killed_process_does_not_keep_an_instance_whose_check_was_removed(app: Application) -> None:
+    first, second = await app.start(), await app.start()
+    await first.kill()
+    await asyncio.sleep(2 * TTL)
+    await app.host.agent._registrar.change(lambda known: registrations.remove_check(known, CHECK))
+    await second.leave()
+    assert await app.status() == "gone"
+
+
+async def test_killed_process_does_not_pass_a_check_that_is_registered_again(app: Application) -> None:
+    await (await app.start()).kill()
+    await asyncio.sleep(2 * TTL)
+    await app.host.agent._registrar.change(lambda known: registrations.remove_check(known, CHECK))
+    await app.send(RegisterService(WEB, (CheckSpec(id=CHECK, ttl_ms=60_000, status="critical"),)))
+    assert await app.status() == "critical"
