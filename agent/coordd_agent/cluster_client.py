@@ -35,6 +35,9 @@ class ClusterClient(Protocol):
     @property
     def connected(self) -> frozenset[str]: ...
 
+    @property
+    def cluster_id(self) -> str: ...
+
     async def write(
         self,
         command: Command,

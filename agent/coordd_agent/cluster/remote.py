@@ -85,7 +85,7 @@ class Remote:
     """
 
     def __init__(self, cluster: ClusterClient, datacenter: str, *, by_own_token: bool = False) -> None:
-        self.token = ""
+        self.token = self.cluster_id = ""
         self.datacenter = datacenter
         self._cluster = cluster
         self._by_own_token = by_own_token

@@ -7,6 +7,7 @@ follow it. Results are never shared between tokens.
 | `?cached` | `latest` | for ten minutes, and throughout an outage |
 | blocking queries | `wait_past` | for a few seconds |
 | programs on the local socket | `subscribe` | for a few seconds |
+| programs that poll over HTTP | `borrow` | for a few seconds |
 
 Each view has one age, its `Freshness`. Only the client library confirms it, from the servers'
 progress reports (`coordd/client/progress.py`).
@@ -29,7 +30,7 @@ import copy
 import math
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -145,6 +146,8 @@ class SharedView:
     freshness: Freshness = field(default_factory=Freshness)
     resets: int = 0
     """How many views have belonged to another history than the one before."""
+    cluster_id: str = ""
+    """The cluster that has sent the view, or "" if it is unknown."""
     followers: int = 0
     callers: int = 0
     """How many followers there are, not counting pins."""
@@ -339,6 +342,14 @@ class Subscriptions:
                 is_reset, resets = shared.resets != resets, shared.resets
                 yield _with_reset(view, is_reset), shared.freshness
 
+    @contextlib.asynccontextmanager
+    async def borrow(self, query: AnyQuery, token: str) -> AsyncIterator[SharedView]:
+        """Follow the view that `subscribe` follows, for the duration of a block. Raises: BusyError."""
+        key = _Key(query, token)
+        await self._authenticate(key)
+        with self._following(key) as shared:
+            yield shared
+
     async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
         """Wait until something that the query asks for has changed after `index`, and return the
         view that says so. Its value may be missing. Raises: as `subscribe`.
@@ -520,6 +531,7 @@ class Subscriptions:
         if view.reset:
             shared.resets += 1
             self.reset_at = time.monotonic()
+        shared.cluster_id = self._cluster.cluster_id
         before = shared.value_bytes if key.is_streamed else 0
         shared.view = msgspec.structs.replace(view, value=_NO_VALUE if key.index_only else view.value, reset=False)
         if key.is_streamed:

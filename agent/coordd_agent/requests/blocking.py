@@ -3,6 +3,9 @@
 The subscription only wakes the query, because its result may predate a write that was acknowledged
 before the request. The view and the read may come from different servers, so they can disagree.
 `decide` then says what to wait for next.
+
+The library's subscriptions over HTTP (`coordd/client/blocking_query.py`) need no such read. `poll`
+answers them from the view alone, with its age, and leaves out a value that the client has.
 """
 
 import asyncio
@@ -13,15 +16,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from coordd.backoff import time_to_work
-from coordd.client import request_types
-from coordd.errors import CoorddError
-from coordd.messages.client import Read, ReadResult, Servers, ServersRequest, View
-from coordd.messages.query import ListNodes, ResolveToken, ServiceHealth
+from coordd.client import request_types, settings
+from coordd.errors import CoorddError, NoLeaderError
+from coordd.messages.client import Read, ReadResult, SeenView, Servers, ServersRequest, View, ViewStatus
+from coordd.messages.query import KvPairs, ListNodes, ResolveToken, ServiceHealth
 from coordd.types import Index
 from coordd_agent.access.quotas import TokenQuota
 from coordd_agent.cluster.remote import Remote
 from coordd_agent.cluster.shared_reads import SharedReads
-from coordd_agent.cluster.subscriptions import Subscriptions, encoded_size
+from coordd_agent.cluster.subscriptions import SharedView, Subscriptions, encoded_size
 from coordd_agent.cluster_client import ClusterClient, unwrap
 from coordd_agent.future import Future, StartTask
 
@@ -31,6 +34,8 @@ STREAM_LAG_S = 0.25
 """How long a blocking query waits for its subscription to catch up, before it reads the whole result."""
 LAG_ATTEMPTS = 4
 """How often a server is asked again before its lower index no longer counts as lag."""
+_MAX_GRACE_S = 30.0
+_NO_VALUE = KvPairs(())
 
 
 class Wait(NamedTuple):
@@ -71,6 +76,23 @@ def decide(body: Read, last: Wait, view: View | None, result: ReadResult, *, is_
         if view.filtered and retries >= LAG_ATTEMPTS:  # the same, or the server of the read still lags
             return Wait(view.changed, known, retries + 1, read_after_s=LAG_S * 2 ** (retries + 1))
     return Wait(past, known, retries + 1, delay_s=LAG_S)
+
+
+def _differs(view: View, index: Index, seen: SeenView) -> bool:
+    """Return whether a view may differ from the client's. A change of permissions can alter a
+    filtered result without raising its index."""
+    if (view.changed or view.index, view.filtered) != (index, seen.filtered):
+        return True
+    return view.filtered and view.index > seen.applied
+
+
+def _poll_result(shared: SharedView, view: View, held_s: float, *, unchanged: bool, reset: bool) -> ReadResult:
+    freshness = shared.freshness
+    age_ms = math.ceil((settings.clock() - freshness.current_at) * 1000) if freshness.is_confirmed else -1
+    grace_ms = int(min(max(0.0, freshness.grace_s), _MAX_GRACE_S) * 1000)
+    status = ViewStatus(view.index, shared.cluster_id, int(held_s * 1000), grace_ms, unchanged, reset)
+    value = _NO_VALUE if unchanged else view.value
+    return ReadResult(view.changed or view.index, value, age_ms, freshness.is_current(), view.filtered, status)
 
 
 class BlockingQueries:
@@ -132,6 +154,41 @@ class BlockingQueries:
                 self._quota.release(held)
             else:  # a read continues if its caller is cancelled
                 read.then(lambda _: self._quota.release(held))
+
+    async def poll(self, body: Read, seen: SeenView, token: str, budget_s: float) -> ReadResult:
+        """Return the agent's view once it is newer than the client's, or its age at the end of the
+        wait. The agent remembers nothing about the client, so any agent can answer its next poll.
+        Raises: CoorddError."""
+        clock, size = asyncio.get_running_loop().time, encoded_size(body)
+        began = clock()
+        deadline = began + time_to_work(budget_s)
+        await self._quota.authenticate(token, size)
+        held = self._quota.acquire(token, size)
+        try:
+            async with self._subscriptions.borrow(body.query, token) as shared:
+                resets, view = shared.resets, None
+
+                def is_reset() -> bool:
+                    is_foreign = bool(seen.cluster_id) and shared.cluster_id not in ("", seen.cluster_id)
+                    return body.index > 0 and (is_foreign or shared.resets != resets)
+
+                def is_newer(view: View) -> bool:
+                    return is_reset() or (view.index > seen.applied and _differs(view, body.index, seen))
+
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline) as timeout:
+                        view = await shared.after(None)
+                        timeout.reschedule(min(deadline, began + body.wait_ms / 1000))
+                        while not is_newer(view):
+                            view = await shared.after(view)
+                if view is None:
+                    raise NoLeaderError("no server has sent the result to the agent")
+                view = await shared.after(None)  # the age belongs to the last view
+                # A current view that is older than the client's suggests that entries were lost.
+                is_sent = is_newer(view) or (_differs(view, body.index, seen) and shared.freshness.is_current())
+                return _poll_result(shared, view, clock() - began, unchanged=not is_sent, reset=is_reset())
+        finally:
+            self._quota.release(held)
 
     async def _read_from_stream(self, body: Read, token: str, budget_s: float) -> ReadResult | None:
         """Read only the index from a server, at the requested consistency, and take the value from a

@@ -129,6 +129,9 @@ class Requests:
     async def ask(self, body: AnyBody, token: str, budget_s: float, server: str = "") -> ReplyBody:
         """Handle a request within `budget_s`. `server`, if set, is the client address of the server
         that must handle it. Raises: RequestError, or TransportError once the agent stops."""
+        if isinstance(body, Read) and body.seen is not None:
+            with contextlib.suppress(InvalidError):  # some results can be read, but are too large for a view
+                return await self._blocking.poll(body, body.seen, token, budget_s)
         if isinstance(body, Read) and body.waits:
             return await self._blocking.run(body, token, budget_s)
         if isinstance(body, UpdateTtlCheck) and self._local is not None:

@@ -1,18 +1,17 @@
 """Queries to joined datacenters, for `Latest`."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple, TypeAlias
 
-from coordd.client import AnyClient, request_types
+from coordd.client import AnyClient, request_types, settings
+from coordd.client.blocking_query import BlockingQuery, QueryLog
 from coordd.client.long_poll import LongPoll
 from coordd.errors import CoorddError
-from coordd.messages.client import ReadResult, View
+from coordd.messages.client import View
 from coordd.messages.query import Query
-from coordd.types import Index
 from coordd_cli.watching.topology import TopologyQuery
 
-_WAIT_S = 50.0
+_LOG = QueryLog()
 
 
 class RemoteQuery(NamedTuple):
@@ -28,10 +27,7 @@ def subscribe_remote(
 ) -> LongPoll:
     """Subscribe in a remote datacenter. `callback` also receives each NoPathError; the last result
     stays valid."""
-    return LongPoll(partial(_read, client, remote), callback, survives_cuts=True)
-
-
-def _read(client: AnyClient, remote: RemoteQuery, index: Index) -> ReadResult:
-    wait = _WAIT_S if index else 0.0
-    read = request_types.read(remote.query, consistency="stale", index=index, wait=wait)
-    return client.ask(request_types.forward_to_datacenter(remote.datacenter, read))
+    query = BlockingQuery(remote.query, settings.clock(), consistency="stale", survives_cuts=True, log=_LOG)
+    return LongPoll.of(
+        query, lambda read: client.ask(request_types.forward_to_datacenter(remote.datacenter, read)), callback
+    )

@@ -1,11 +1,8 @@
 """The servers and the joined datacenters, for templates. The cluster has no subscription for them,
 so they are polled."""
 
-import time
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -17,10 +14,9 @@ from coordd.messages.client import ReadResult, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest
 from coordd.messages.query import Health, Query, ServiceHealth
 from coordd.services.server_instances import SERVERS, instance_of
-from coordd.types import Index
 
 T = TypeVar("T")
-POLL_S = 10.0
+POLL_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -42,15 +38,17 @@ TopologyQuery: TypeAlias = ServerInstances | JoinedDatacenters
 
 def poll(client: AnyClient, query: TopologyQuery, callback: Callable[[View | CoorddError], None]) -> LongPoll:
     """Call `callback` with the first result and after each change, and with each NoPathError."""
-    return LongPoll(partial(_read, client, query), callback, survives_cuts=True)
+    return LongPoll(lambda _: _read(client, query), callback, survives_cuts=True, wait_s=0.0, interval_s=POLL_S)
 
 
-def _read(client: AnyClient, query: TopologyQuery, index: Index) -> ReadResult:
-    """Return the result with a checksum as its index, so that only a changed result is reported."""
-    if index:
-        time.sleep(POLL_S)
-    value: Any = _servers(client, query.datacenter) if isinstance(query, ServerInstances) else _datacenters(client)
-    return ReadResult(zlib.crc32(msgspec.msgpack.encode(value)) + 1, value)
+def _read(client: AnyClient, query: TopologyQuery) -> ReadResult:
+    """Return the result with the age of the state that it stems from. It has no index of its own."""
+    value: Any
+    if isinstance(query, ServerInstances):
+        value, state = _servers(client, query.datacenter)
+        return ReadResult(1, value, state.age_ms, state.known_leader)
+    value = _datacenters(client)
+    return ReadResult(1, value)
 
 
 def _datacenters(client: AnyClient) -> Datacenters:
@@ -60,14 +58,14 @@ def _datacenters(client: AnyClient) -> Datacenters:
     return msgspec.structs.replace(reply, joined=tuple(DatacenterInfo(i.name, i.cluster_id, i.up) for i in joined))
 
 
-def _servers(client: AnyClient, datacenter: str) -> Health:
+def _servers(client: AnyClient, datacenter: str) -> tuple[Health, ReadResult]:
     def send(request: request_types.ClientRequest[T]) -> T:
         return client.ask(request_types.forward_to_datacenter(datacenter, request) if datacenter else request)
 
     def read(query: Query) -> ReadResult:
         return send(request_types.read(query, consistency="stale"))
 
-    if read(ServiceHealth(SERVERS)).filtered:
-        return Health(())
+    if (state := read(ServiceHealth(SERVERS))).filtered:
+        return Health(()), state
     servers = request_types.expect(send(request_types.request(ServersRequest())), Servers).servers
-    return Health(tuple(instance_of(server, lambda query: read(query).value) for server in servers))
+    return Health(tuple(instance_of(server, lambda query: read(query).value) for server in servers)), state

@@ -6,6 +6,7 @@ from concurrent.futures import Future
 from typing import Protocol, Self, TypeVar
 
 from coordd.client._sync.requests import Requests
+from coordd.client.freshness import Freshness
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import View
@@ -15,6 +16,18 @@ T = TypeVar("T")
 
 
 class AnySubscribed(Protocol):
+    @property
+    def freshness(self) -> Freshness:
+        """`freshness.age()` is the age of the last view."""
+
+    @property
+    def error(self) -> CoorddError | None:
+        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+
+    @property
+    def ended(self) -> bool:
+        """Whether the subscription was closed, or has failed for good."""
+
     def close(self) -> None: ...
 
 

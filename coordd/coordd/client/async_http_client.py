@@ -4,31 +4,45 @@ socket. `http_base.py` lists the differences to `AsyncClient`."""
 import asyncio
 import http.client
 import io
+import re
 import socket
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from dataclasses import replace
-from typing import Any, Self, TypeVar, cast
+from contextlib import aclosing, suppress
+from typing import Any, Self, TypeAlias, TypeVar, cast
 from urllib.parse import urlsplit
 
 from coordd import limits
-from coordd.client import forks, request_types
-from coordd.client._async.following import results
+from coordd.client import forks, request_types, settings
+from coordd.client._async.following import views
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
+from coordd.client.blocking_query import BlockingQuery, QueryLog
+from coordd.client.freshness import Freshness
 from coordd.client.http_base import ANSWER_S, HttpAgent, Tls
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
-from coordd.errors import BusyError, ConflictError, RequestError, TransportError, request_error
-from coordd.messages.client import Error, ReplyBody, View
+from coordd.errors import (
+    BusyError,
+    ConflictError,
+    CoorddError,
+    NoLeaderError,
+    RequestError,
+    TransportError,
+    request_error,
+)
+from coordd.messages.client import Error, Read, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
 
 T = TypeVar("T")
 
+_Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
 _MAX_CONNECTIONS = 32
 """Further requests wait for a connection. Renewals and blocking requests don't count."""
+_BLANK_LINE = b"\r\n\r\n"
+_CONTENT_LENGTH = re.compile(rb"\ncontent-length:[ \t]*(\d{1,18})", re.IGNORECASE)
 
 
 class AsyncHttpClient(AsyncRequests):
@@ -54,6 +68,10 @@ class AsyncHttpClient(AsyncRequests):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._writers: set[asyncio.StreamWriter] = set()
+        self._kept: list[_Streams] = []
+        """The connection of a poll that found no change. The next poll takes it in the same step of its task."""
+        self._connected: frozenset[str] = frozenset()
+        self._query_log = QueryLog()
         self._closed = self._is_inherited = False
         self.renewer = AsyncRenewer(
             lambda ask: self._begin().create_task(self._ask(ask, ask.total_timeout(self.timeout)))
@@ -66,6 +84,11 @@ class AsyncHttpClient(AsyncRequests):
 
     async def __aexit__(self, *exception: object) -> None:
         self.close()
+
+    @property
+    def connected(self) -> frozenset[str]:
+        """The agent's address if it has answered the last request, otherwise empty."""
+        return frozenset() if self._closed else self._connected
 
     def close(self) -> None:
         """Close the connections. Pending calls and subscriptions fail with TransportError."""
@@ -96,14 +119,16 @@ class AsyncHttpClient(AsyncRequests):
         finally:
             slots.release()
 
-    async def subscribe(self, query: Query, *, token: str | None = None) -> AsyncGenerator[View]:
+    async def subscribe(
+        self, query: Query, *, token: str | None = None, freshness: Freshness | None = None
+    ) -> AsyncGenerator[View]:
         """Yield the query's result, and again after each change. It continues after a restart of
-        the agent. Raises: a permanent RequestError, or TransportError if the client was closed."""
-        previous = 0
-        async with aclosing(results(lambda read: self.ask(replace(read, token=token)), query)) as changed:
-            async for result in changed:
-                yield View(1, result.index, previous, result.value, result.filtered, result.index)
-                previous = result.index
+        the agent. `freshness.age()` is the age of the last view. Raises: a permanent RequestError,
+        or TransportError if the client was closed."""
+        state = BlockingQuery(query, settings.clock(), token=token, freshness=freshness, log=self._query_log)
+        async with aclosing(views(self.ask, state)) as changed:
+            async for view in changed:
+                yield view
 
     async def _find_agent_current(self) -> bool:
         """Return whether the agent knows feature level 5, by the same query as `HttpClient`."""
@@ -139,28 +164,50 @@ class AsyncHttpClient(AsyncRequests):
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:
         deadline = self._begin().time() + seconds_left + ANSWER_S
-        message = _http_request(self._http, *self._http.encode(ask, seconds_left))
+        is_poll = type(ask.body) is Read and ask.body.seen is not None
+        message = _http_request(self._http, *self._http.encode(ask, seconds_left), keep_alive=is_poll)
         try:
-            async with asyncio.timeout_at(deadline):
-                reader, writer = await _open_connection(self._http)
-        except OSError as error:
-            raise self._http.connect_error(error) from error
+            if is_poll and self._kept:
+                try:
+                    return await self._exchange(self._kept.pop(), ask, message, deadline)
+                except NoLeaderError as error:  # a proxy may close a persistent connection
+                    if isinstance(error.__cause__, TimeoutError):
+                        raise
+            try:
+                async with asyncio.timeout_at(deadline):
+                    streams = await _open_connection(self._http)
+            except OSError as error:
+                raise self._http.connect_error(error) from error
+            return await self._exchange(streams, ask, message, deadline)
+        except CoorddError as error:
+            self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
+            raise
+
+    async def _exchange(self, streams: _Streams, ask: ClientRequest[Any], message: bytes, deadline: float) -> ReplyBody:
+        reader, writer = streams
         self._writers.add(writer)
+        is_kept = False
         try:
             self._require_open()
             writer.write(message)
             async with asyncio.timeout_at(deadline):
-                status, content = await _read_response(reader)
+                status, content, stays_open = await _read_response(reader)
+            reply = self._http.decode(ask, status, content)
+            self._connected = frozenset((self.address,))
+            is_kept = stays_open and type(reply) is ReadResult and reply.view is not None and reply.view.unchanged
+            return reply
         except (OSError, http.client.HTTPException) as error:
             self._require_open()
             raise self._http.response_error(ask, error) from error
         finally:
-            self._writers.discard(writer)
-            writer.transport.abort()
-        return self._http.decode(ask, status, content)
+            if is_kept:
+                self._kept.append(streams)
+            else:
+                self._writers.discard(writer)
+                writer.transport.abort()
 
 
-async def _open_connection(agent: HttpAgent) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def _open_connection(agent: HttpAgent) -> _Streams:
     url = urlsplit(agent.address)
     if agent.context is None:
         return await asyncio.open_connection(url.hostname, url.port or http.client.HTTP_PORT)
@@ -169,10 +216,10 @@ async def _open_connection(agent: HttpAgent) -> tuple[asyncio.StreamReader, asyn
     return await asyncio.open_connection(url.hostname, port, ssl=agent.context, server_hostname=name)
 
 
-def _http_request(agent: HttpAgent, headers: dict[str, str], body: bytes) -> bytes:
-    """Return a POST request after which the agent closes the connection."""
+def _http_request(agent: HttpAgent, headers: dict[str, str], body: bytes, *, keep_alive: bool = False) -> bytes:
     host = agent.netloc if agent.netloc.isascii() else agent.netloc.encode("idna").decode()
-    fields = {"Host": host, "Connection": "close", "Content-Length": str(len(body)), **headers}
+    connection = "keep-alive" if keep_alive else "close"
+    fields = {"Host": host, "Connection": connection, "Content-Length": str(len(body)), **headers}
     lines = [f"POST {agent.path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items()), "", ""]
     return "\r\n".join(lines).encode("latin-1") + body
 
@@ -184,15 +231,31 @@ class _Received(io.BytesIO):
         return self
 
 
-async def _read_response(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Read until the connection is closed, and return the status and the body. Raises: OSError,
+async def _read_response(reader: asyncio.StreamReader) -> tuple[int, bytes, bool]:
+    """Return the status, the body, and whether the connection stays open. Raises: OSError,
     HTTPException."""
-    received = _Received()
+    received, size = bytearray(), 0
     while chunk := await reader.read(1 << 16):
-        received.write(chunk)
-        if received.tell() > limits.AGENT_RESPONSE.size:
+        received += chunk
+        if len(received) > limits.AGENT_RESPONSE.size:
             raise http.client.HTTPException(limits.AGENT_RESPONSE.too_large)
-    received.seek(0)
-    with http.client.HTTPResponse(cast(socket.socket, received)) as response:
+        if not size and _BLANK_LINE in received:
+            size = _announced_size(received)
+        if 0 < size <= len(received) or (size < 0 and received.endswith(_BLANK_LINE)):
+            with suppress(http.client.IncompleteRead):  # a chunk may end like the last
+                if (response := _parse(received))[2] or size > 0:
+                    return response
+    return *_parse(received)[:2], False
+
+
+def _announced_size(received: bytearray) -> int:
+    """Return the bytes of a response with its headers, or -1 if they don't say."""
+    head = received[: received.index(_BLANK_LINE) + len(_BLANK_LINE)]
+    length = _CONTENT_LENGTH.search(head)
+    return len(head) + int(length[1]) if length else -1
+
+
+def _parse(received: bytearray) -> tuple[int, bytes, bool]:
+    with http.client.HTTPResponse(cast(socket.socket, _Received(received))) as response:
         response.begin()
-        return response.status, response.read()
+        return response.status, response.read(), not response.will_close

@@ -25,10 +25,11 @@ from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
+from coordd.client.progress import STALE_S, UNCONFIRMED
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.subscriptions import Subscription
-from coordd.errors import ConfigError, CoorddError, RequestError, TransportError
+from coordd.errors import ConfigError, CoorddError, NoAnswerError, NoLeaderError, RequestError, TransportError
 from coordd.messages.client import Read, View
 from coordd.messages.query import Query
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
@@ -53,6 +54,25 @@ class Subscribed:
         self.ended = False
         self.freshness = Freshness()
         """`freshness.age()` is the age of the last view."""
+        self._final_error: CoorddError | None = None
+
+    @property
+    def error(self) -> CoorddError | None:
+        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+        if self.ended:
+            return self._final_error
+        if self.freshness.age() <= (0.0 if self.freshness.is_confirmed else STALE_S):
+            return None
+        if self._client.connected:
+            return NoLeaderError(UNCONFIRMED)
+        return NoAnswerError(f"no {'agent' if self._client.agent else 'server'} can be reached")
+
+    def fail(self, error: CoorddError) -> None:
+        """Record the error that has ended the subscription. Only for the client's own threads."""
+        self._final_error, self.ended = error, True
+        self.freshness.lapse()
+        if isinstance(error, RequestError):  # otherwise the application has closed the client
+            log_final_error(error)
 
     def close(self) -> None:
         """Cancel the subscription. No callback starts after this returns, but one may still be
@@ -310,6 +330,8 @@ class Client(AnyClient):
             subscribed, view = item
             if subscribed.ended:
                 continue
+            if isinstance(view, CoorddError):
+                subscribed.fail(view)
             show(subscribed.callback, view)
             with suppress(TransportError):
                 self._hand_over(subscribed.taken)
@@ -322,6 +344,11 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
         callback(view)
     except Exception:
         _log.exception("subscription callback failed")
+
+
+def log_final_error(error: CoorddError) -> None:
+    """Log the end of a subscription, because its callback may discard the error."""
+    _log.warning("a subscription has ended: %s", error)
 
 
 def _require_threads() -> None:

@@ -11,6 +11,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from coordd.client import request_types
+from coordd.client.blocking_query import SLOW_WAIT_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.routing import INDEXES, cluster_of
 from coordd.client.steps import Steps
@@ -19,9 +20,6 @@ from coordd.messages.client import ReadResult
 from coordd.messages.command import Done
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents, SetHistory, prefix_end
 from coordd.types import Index
-
-_WAIT_S = 30.0
-"""Duration of a blocking read. Servers keep events for at least a minute: none is missed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +67,7 @@ class Following:
         return self._cluster_id
 
     def next(self) -> ClientRequest[ReadResult]:
-        return request_types.read(self._query, index=self._index, wait=_WAIT_S)
+        return request_types.read(self._query, index=self._index, wait=SLOW_WAIT_S)
 
     def take(self, answer: ReadResult) -> Iterator[Changes]:
         """Yield the changes on a page, holding back a write that continues on the next page.

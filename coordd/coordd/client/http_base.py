@@ -36,8 +36,6 @@ from coordd.messages.codec import decode_reply, encode_request, wrap_for_forward
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
 PATH = "/v1/coordd/request"
-WAIT_S = 30.0
-"""Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")

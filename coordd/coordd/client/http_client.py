@@ -2,19 +2,23 @@
 socket. `http_base.py` lists the differences to `Client`."""
 
 import http.client
+import os
+import socket
 import ssl
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
+from contextlib import suppress
 from typing import TypeVar
 from weakref import WeakSet
 
 from coordd import limits
-from coordd.client import forks, request_types
+from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
-from coordd.client.http_base import ANSWER_S, PATH, WAIT_S, HttpAgent, Tls
+from coordd.client.blocking_query import WAIT_S, BlockingQuery, QueryLog
+from coordd.client.http_base import ANSWER_S, PATH, HttpAgent, Tls
 from coordd.client.long_poll import LongPoll
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
@@ -24,9 +28,8 @@ from coordd.limits.reader import read_stream
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
-from coordd.types import Index
 
-__all__ = ["PATH", "HttpClient", "HttpSubscribed", "Tls"]
+__all__ = ["PATH", "WAIT_S", "HttpClient", "HttpSubscribed", "Tls"]
 
 T = TypeVar("T")
 
@@ -40,7 +43,32 @@ class _HttpsConnection(http.client.HTTPSConnection):
 
     def connect(self) -> None:
         http.client.HTTPConnection.connect(self)
-        self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._name or self.host)
+        self.sock = self._tls.wrap_socket(
+            self.sock, server_hostname=self._name or self.host, do_handshake_on_connect=False
+        )
+        self.sock.do_handshake()  # after the assignment, so that another thread can interrupt it
+
+
+class _KeptConnection:
+    """The persistent connection of one subscription's thread, which any thread may interrupt."""
+
+    def __init__(self) -> None:
+        self.connection: http.client.HTTPConnection | None = None
+        self.socket: socket.socket | None = None
+        """`connection` lets go of its socket while it reads a last response."""
+        self.is_released = False
+        self.owner: threading.Thread | None = None
+        self._pid = os.getpid()
+
+    def release(self) -> None:
+        self.is_released = True
+        if self.connection is None or os.getpid() != self._pid:  # after a fork, the parent still uses it
+            return
+        if threading.current_thread() is self.owner:
+            self.connection.close()
+        elif (sock := self.connection.sock or self.socket) is not None:
+            with suppress(OSError):
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)  # that of TLS would change state that is in use
 
 
 HttpSubscribed = LongPoll
@@ -81,6 +109,9 @@ class HttpClient(AnyClient):
     def _reset_threads(self) -> None:
         self._subscribed: WeakSet[HttpSubscribed] = WeakSet()
         """Subscriptions whose thread is still running."""
+        self._query_log = QueryLog()
+        self._of_thread = threading.local()
+        """On the thread of a subscription, `kept` is its connection while it polls."""
         self._pool = ThreadPoolExecutor(AT_ONCE, "coordd-http")
         self.renewer = Renewer(lambda ask: begin(self.ask, ask))  # renewals don't wait for the pool
 
@@ -95,13 +126,15 @@ class HttpClient(AnyClient):
 
     @property
     def connected(self) -> frozenset[str]:
-        """The agent's address if the last request succeeded, otherwise empty."""
+        """The agent's address if it has answered the last request, otherwise empty. Whether the
+        agent reaches its servers shows in the `freshness` of a subscription."""
         return self._connected
 
     def close(self) -> None:
         for subscribed in tuple(self._subscribed):
             subscribed.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
+        self._connected = frozenset()
 
     def start(self, ask: ClientRequest[T]) -> "Future[T]":
         """Begin a request on a pool of threads, which runs up to 8 at the same time."""
@@ -113,34 +146,64 @@ class HttpClient(AnyClient):
         agent can't be reached or does not answer as an agent would."""
         self._check_process()
         timeout = ask.total_timeout(self.timeout)
-        try:
-            reply = self._post(ask, timeout)
-        except CoorddError:
-            self._connected = frozenset()
-            raise
-        self._connected = frozenset((self.address,))
+        reply = self._post(ask, timeout)
         if isinstance(reply, Error):
             raise request_error(reply.code, reply.text, reply.hint)
         return watched(ask, self.renewer.refused).result(reply)
 
     def _post(self, ask: ClientRequest[T], timeout: float) -> ReplyBody:
         headers, frame = self._http.encode(ask, timeout)
-        connection = self._connection(timeout + ANSWER_S)
+        kept: _KeptConnection | None = getattr(self._of_thread, "kept", None)
         try:
-            connection.connect()
-        except OSError as error:
-            raise self._http.connect_error(error) from error
+            reply = self._http.decode(ask, *self._exchange(ask, headers, frame, timeout + ANSWER_S, kept))
+        except CoorddError as error:
+            if kept is None or not kept.is_released:
+                self._connected = frozenset((self.address,) if isinstance(error, ConflictError) else ())
+            raise
+        if kept is None or not kept.is_released:
+            self._connected = frozenset((self.address,))
+        return reply
+
+    def _exchange(
+        self, ask: ClientRequest[T], headers: dict[str, str], frame: bytes, timeout: float, kept: _KeptConnection | None
+    ) -> tuple[int, bytes]:
+        """Send a request, and return the status and the body of the response."""
+        connection = kept.connection if kept is not None else None
+        is_reused = connection is not None and connection.sock is not None
+        if connection is None or not is_reused:
+            connection = self._connect(timeout, kept)
+        is_complete = False
         try:
+            if kept is not None and kept.is_released:
+                raise ConnectionAbortedError
+            connection.sock.settimeout(timeout)
             connection.request("POST", self._http.path, frame, headers)
             with connection.getresponse() as answer:
                 content = read_stream(answer, limits.AGENT_RESPONSE, self.address)
             if answer.length:
                 raise http.client.IncompleteRead(content, answer.length)
+            is_complete = True
+            return answer.status, content
         except (OSError, http.client.HTTPException) as error:
-            raise self._http.response_error(ask, error) from error
+            if not is_reused or isinstance(error, TimeoutError) or (kept is not None and kept.is_released):
+                raise self._http.response_error(ask, error) from error
         finally:
+            if kept is None or not is_complete:
+                connection.close()
+        return self._exchange(ask, headers, frame, timeout, kept)  # a proxy may close a persistent connection
+
+    def _connect(self, timeout: float, kept: _KeptConnection | None) -> http.client.HTTPConnection:
+        connection = self._connection(timeout)
+        if kept is not None:
+            kept.connection = connection
+        try:
+            connection.connect()
+        except OSError as error:
             connection.close()
-        return self._http.decode(ask, answer.status, content)
+            raise self._http.connect_error(error) from error
+        if kept is not None:
+            kept.socket = connection.sock
+        return connection
 
     def _find_agent_current(self) -> bool:
         """Return whether the agent knows feature level 5. An older one refuses this query as
@@ -161,14 +224,18 @@ class HttpClient(AnyClient):
     def subscribe(
         self, query: Query, callback: Callable[[View | CoorddError], None], *, token: str | None = None
     ) -> HttpSubscribed:
-        """Call `callback` with the query's result, and again after each change. Each subscription
-        has a thread of its own."""
+        """Call `callback` with the query's result, and again after each change. An error passed to
+        it is final. Each subscription has a thread and a connection of its own."""
         self._check_process()
+        state, kept = BlockingQuery(query, settings.clock(), token=token, log=self._query_log), _KeptConnection()
 
-        def read(index: Index) -> ReadResult:
-            wanted = request_types.read(query, index=index, wait=WAIT_S if index else 0.0)
-            return self.ask(replace(wanted, token=token))
+        def ask_on_kept(read: ClientRequest[ReadResult]) -> ReadResult:
+            self._of_thread.kept, kept.owner = kept, threading.current_thread()
+            try:
+                return self.ask(read)
+            finally:
+                self._of_thread.kept = None  # the callback's writes must not be repeated
 
-        subscribed = HttpSubscribed(read, callback)
+        subscribed = HttpSubscribed.of(state, ask_on_kept, callback, kept.release)
         self._subscribed.add(subscribed)
         return subscribed

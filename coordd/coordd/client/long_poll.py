@@ -1,11 +1,16 @@
-"""Emulates a subscription with a thread of blocking queries, for remote datacenters and HTTP."""
+"""Runs a blocking query on a thread of its own, as a subscription for HTTP and remote datacenters."""
 
 import threading
 from collections.abc import Callable
+from typing import Self
 
-from coordd.backoff import MAX_RETRY_S, RetryPolicy
-from coordd.client.blocking import show
-from coordd.errors import CoorddError, NoPathError
+from coordd.backoff import MAX_RETRY_S
+from coordd.client import settings
+from coordd.client.blocking import log_final_error, show
+from coordd.client.blocking_query import BlockingQuery, RepeatedRead
+from coordd.client.freshness import Freshness
+from coordd.client.request_types import ClientRequest
+from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View
 from coordd.types import Index
 
@@ -14,46 +19,99 @@ PAUSE_S = MAX_RETRY_S
 
 
 class LongPoll:
+    """A subscription that consists of repeated reads."""
+
     def __init__(
         self,
         read: Callable[[Index], ReadResult],
         callback: Callable[[View | CoorddError], None],
         *,
         survives_cuts: bool = False,
+        wait_s: float = 60.0,
+        interval_s: float = 0.0,
     ) -> None:
-        """`read` waits for a change after an index, or returns immediately for index 0. `callback`
-        receives each result, and the final error. With `survives_cuts`, a NoPathError is passed to
-        `callback` but is not final."""
-        self._read = read
-        self._callback = callback
-        self._retry = RetryPolicy(NoPathError) if survives_cuts else RetryPolicy()
-        self._ended = threading.Event()
-        threading.Thread(target=self._run, name="coordd-reads", daemon=True).start()
+        """`read` waits at most `wait_s` for a change after an index, or returns immediately for index
+        0. It is called again `interval_s` after each result. `callback` receives each new result, and
+        the final error. With `survives_cuts`, a NoPathError is passed to `callback` but is not final."""
+        state = RepeatedRead(settings.clock(), wait_s=wait_s + interval_s, survives_cuts=survives_cuts)
 
-    def close(self) -> None:
-        self._ended.set()
+        def attempt() -> ReadResult:
+            state.begin(settings.clock(), wait_s)
+            return read(state.index)
+
+        self._start(state, attempt, callback, interval_s, lambda: None)
+
+    @classmethod
+    def of(
+        cls,
+        query: BlockingQuery,
+        ask: Callable[[ClientRequest[ReadResult]], ReadResult],
+        callback: Callable[[View | CoorddError], None],
+        release: Callable[[], None] = lambda: None,
+    ) -> Self:
+        """Follow a query through `ask`. `release` is called at the end, from any thread and possibly
+        twice. It should make a pending `ask` fail."""
+        self = cls.__new__(cls)
+        self._start(query, lambda: ask(query.request(settings.clock())), callback, 0.0, release)
+        return self
+
+    def _start(
+        self,
+        state: RepeatedRead,
+        attempt: Callable[[], ReadResult],
+        callback: Callable[[View | CoorddError], None],
+        interval_s: float,
+        release: Callable[[], None],
+    ) -> None:
+        self._state = state
+        self._callback = callback
+        self._release = release
+        self._ended = threading.Event()
+        threading.Thread(target=self._run, args=(attempt, interval_s), name="coordd-reads", daemon=True).start()
+
+    @property
+    def freshness(self) -> Freshness:
+        """`freshness.age()` is the age of the last view."""
+        return self._state.freshness
+
+    @property
+    def error(self) -> CoorddError | None:
+        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+        return self._state.error
 
     @property
     def ended(self) -> bool:
+        """Whether the subscription was closed, or has failed for good."""
         return self._ended.is_set()
 
-    def _run(self) -> None:
-        index: Index = 0
-        while not self.ended:
-            try:
-                result = self._read(index)
-            except CoorddError as error:
-                if not error.retryable:
-                    self._deliver(error)
-                if not self._retry.retries(error):
-                    return
-                self._ended.wait(self._retry.delay_after(error))
-                continue
-            self._retry.reset()
-            if result.index != index:
-                self._deliver(View(1, result.index, index, result.value, result.filtered, result.index))
-            index = result.index
+    def close(self) -> None:
+        """Cancel the subscription. A callback may still be running."""
+        self._ended.set()
+        self._release()
 
-    def _deliver(self, view: View | CoorddError) -> None:
-        if not self.ended:
+    def _run(self, attempt: Callable[[], ReadResult], interval_s: float) -> None:
+        try:
+            while not self.ended:
+                self._ended.wait(self._step(attempt, interval_s))
+        except CoorddError as error:
+            self._ended.set()
+            log_final_error(error)
+            show(self._callback, error)
+        finally:
+            self._state.close()
+            self.close()
+
+    def _step(self, attempt: Callable[[], ReadResult], interval_s: float) -> float:
+        """Read once, and return the seconds until the next read. Raises: a permanent error."""
+        try:
+            result = attempt()
+        except CoorddError as error:
+            if self.ended:
+                return 0.0
+            delay = self._state.failed(error, settings.clock())
+            if not error.retryable:
+                show(self._callback, error)
+            return delay
+        if not self.ended and (view := self._state.received(result, settings.clock())) is not None:
             show(self._callback, view)
+        return interval_s

@@ -33,6 +33,12 @@ WATCHDOG_S, _MAX_WATCHDOG_S = 10.0, 300.0
 can't keep a large snapshot from completing."""
 WARN_S = 10.0
 """The age at which a warning is logged."""
+UNCONFIRMED = "no server with a leader has confirmed the view"
+CURRENT_AGAIN = "subscriptions are current again"
+
+
+def stale_warning(age_s: float) -> str:
+    return f"subscriptions may be outdated: no server with a leader has confirmed them for {age_s:.0f} s"
 
 
 class Report(NamedTuple):
@@ -125,8 +131,8 @@ class StaleWarning:
         oldest = max(ages, default=0.0)
         if oldest > WARN_S and not self._has_warned:
             self._has_warned = True
-            return f"subscriptions may be outdated: no server with a leader has confirmed them for {oldest:.0f} s"
+            return stale_warning(oldest)
         if not oldest and self._has_warned:
             self._has_warned = False
-            return "subscriptions are current again" if ages else ""
+            return CURRENT_AGAIN if ages else ""
         return ""

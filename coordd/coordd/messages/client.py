@@ -48,6 +48,15 @@ class Write(Wire, frozen=True, tag="w"):
     lowest: int = 0
 
 
+class SeenView(Row, frozen=True):
+    """The view that a polling client has, apart from `Read.index`. The defaults mean none."""
+
+    applied: Index = 0
+    """The view is from the state at this index, or from a later one."""
+    filtered: bool = False
+    cluster_id: str = ""
+
+
 class Read(Wire, frozen=True, tag="r"):
     """Run a query. With `index` above 0 it is a blocking query: the server replies after a change
     past that index, or after `wait_ms`."""
@@ -58,6 +67,9 @@ class Read(Wire, frozen=True, tag="r"):
     """For `stale` only: refuse to answer from a state that is older than this; 0 for any age."""
     index: Index = 0
     wait_ms: int = 0
+    seen: SeenView | None = None
+    """Lets an agent answer from its own subscription, with `ReadResult.view`. Servers and older
+    agents ignore this."""
 
     @property
     def waits(self) -> bool:
@@ -346,6 +358,20 @@ class BatchResults(Wire, frozen=True, tag="wr"):
     replies: tuple[tuple[int, Written], ...]
 
 
+class ViewStatus(Row, frozen=True):
+    """The state of the agent's view that has answered a read with `Read.seen`."""
+
+    applied: Index
+    cluster_id: str
+    held_ms: int
+    """How long the agent has held the request. `ReadResult.age_ms` refers to the end of that time."""
+    grace_ms: int
+    """Up to what age the agent counts the view as current."""
+    unchanged: bool = False
+    """The client keeps its view, and `ReadResult.value` is a placeholder."""
+    reset: bool = False
+
+
 class ReadResult(Wire, frozen=True, tag="rd"):
     index: Index
     """Index of the last change to what the query covers, at least 1. Use it as `index` of the next
@@ -356,6 +382,7 @@ class ReadResult(Wire, frozen=True, tag="rd"):
     known_leader: bool = True
     filtered: bool = False
     """Whether rows were left out because the token may not see them."""
+    view: ViewStatus | None = None
 
 
 class View(Wire, frozen=True, tag="vw"):

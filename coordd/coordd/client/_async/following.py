@@ -1,39 +1,56 @@
-"""Reads and blocking queries that retry across elections and lost connections."""
+"""Runs the state machines of `blocking_query.py`: reads that retry across elections and lost connections."""
 
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import replace
 
-from coordd.backoff import RetryPolicy
-from coordd.client import request_types
+from coordd.client import settings
 from coordd.client._async.shell import sleep
+from coordd.client.blocking_query import SLOW_WAIT_S, BlockingQuery, RepeatedRead
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
-from coordd.messages.client import ReadResult
+from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query
-
-_MAX_WAIT_S = 30.0
 
 
 async def retry_transient(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], wanted: ClientRequest[ReadResult]
 ) -> ReadResult:
-    """Send a read, and retry until it succeeds or fails with a permanent error."""
-    retry = RetryPolicy()
+    """Send a read, and retry until it succeeds or fails with a permanent error. An outage is logged."""
+    read = RepeatedRead(settings.clock(), wait_s=math.inf)  # no other reply is due
     while True:
+        timeout = read.begin(settings.clock(), wanted.wait)
         try:
-            return await ask(wanted)
+            result = await ask(replace(wanted, timeout=wanted.timeout or timeout))
         except CoorddError as error:
-            await sleep(retry.delay_after(error))
+            await sleep(read.failed(error, settings.clock()))
+        else:
+            read.confirm(result, settings.clock())
+            return result
+
+
+async def views(
+    ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], query: BlockingQuery
+) -> AsyncGenerator[View]:
+    """Yield the views of a blocking query. Raises: permanent errors, such as DeniedError, or
+    TransportError after `close`."""
+    try:
+        while True:
+            try:
+                result = await ask(query.request(settings.clock()))
+            except CoorddError as error:
+                await sleep(query.failed(error, settings.clock()))
+                continue
+            if (view := query.received(result, settings.clock())) is not None:
+                yield view
+    finally:
+        query.close()
 
 
 async def results(
     ask: Callable[[ClientRequest[ReadResult]], Awaitable[ReadResult]], query: Query
 ) -> AsyncGenerator[ReadResult]:
-    """Yield a query's result, and again whenever it may have changed. Duplicates are possible.
-    Raises: permanent errors, such as DeniedError, or TransportError after `close`."""
-    index = 0
-    while True:
-        wait = _MAX_WAIT_S if index else 0.0
-        result = await retry_transient(ask, request_types.read(query, index=index, wait=wait))
-        if result.index != index:
-            yield result
-        index = result.index
+    """Yield a query's result, and again whenever it may have changed. The first is linearizable.
+    Duplicates are possible. Raises: as `views`."""
+    async for view in views(ask, BlockingQuery(query, settings.clock(), accepts_stale=False, wait_s=SLOW_WAIT_S)):
+        yield ReadResult(view.index, view.value, filtered=view.filtered)
