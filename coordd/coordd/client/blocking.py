@@ -25,7 +25,7 @@ from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
 from coordd.client.groups import CoreWithGroups
 from coordd.client.links import AllLinks
-from coordd.client.progress import STALE_S, UNCONFIRMED
+from coordd.client.progress import UNCONFIRMED, is_overdue
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.subscriptions import Subscription
@@ -61,7 +61,7 @@ class Subscribed:
         """The error that has ended the subscription, or why its view is not confirmed, or None."""
         if self.ended:
             return self._final_error
-        if self.freshness.age() <= (0.0 if self.freshness.is_confirmed else STALE_S):
+        if not is_overdue(self.freshness):
             return None
         if self._client.connected:
             return NoLeaderError(UNCONFIRMED)

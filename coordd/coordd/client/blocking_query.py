@@ -247,6 +247,8 @@ class BlockingQuery(RepeatedRead):
                 query = self._index_query(self._view.value) or query
             if self._is_answered:  # otherwise learn at once that the outage is over
                 wait_s = self._plain_wait_s(self._view.value) if self._is_plain else self._wait_s
+                if not self._has_warned:
+                    wait_s = min(wait_s, max(WAIT_S, self.freshness.current_at + WARN_S - now))
         seen = None if self._must_read or self._is_plain else self._seen
         self._sent = Read(query, consistency, 0, self.index if wait_s or seen else 0, int(wait_s * 1000), seen)
         timeout = self.begin(now, wait_s)

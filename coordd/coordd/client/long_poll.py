@@ -9,8 +9,9 @@ from coordd.client import settings
 from coordd.client.blocking import log_final_error, show
 from coordd.client.blocking_query import BlockingQuery, RepeatedRead
 from coordd.client.freshness import Freshness
+from coordd.client.progress import UNCONFIRMED, is_overdue
 from coordd.client.request_types import ClientRequest
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import ReadResult, View
 from coordd.types import Index
 
@@ -77,7 +78,10 @@ class LongPoll:
     @property
     def error(self) -> CoorddError | None:
         """The error that has ended the subscription, or why its view is not confirmed, or None."""
-        return self._state.error
+        error = self._state.error
+        if error is None and not self.ended and is_overdue(self.freshness):  # the read is still pending
+            return NoLeaderError(UNCONFIRMED)
+        return error
 
     @property
     def ended(self) -> bool:

@@ -82,6 +82,8 @@ class Prober:
     def tick(self, now: float) -> None:
         if self._probe_at <= now and self._servers.up:
             self._probe_due_servers(now)
+        if self._stale_warning.due_at == math.inf and len(self._subscriptions):
+            self._stale_warning.due_at = now + WARN_S
         if self._stale_warning.due_at <= now and (text := self._stale_warning.check(self._subscriptions, now)):
             self._log(text)
 
@@ -95,7 +97,6 @@ class Prober:
             self._probe_if_due(server, now)
 
     def _first_view(self, subscription: Subscription, now: float) -> None:
-        self._stale_warning.due_at = min(self._stale_warning.due_at, now + WARN_S)
         link = self._link(subscription.server)
         report = None if self._servers.agent else link.report
         if report is not None and link.is_foreign:

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from coordd.backoff import doubled
+from coordd.client.freshness import Freshness
 from coordd.client.subscriptions import Subscription
 from coordd.messages.client import Progress
 
@@ -35,6 +36,11 @@ WARN_S = 10.0
 """The age at which a warning is logged."""
 UNCONFIRMED = "no server with a leader has confirmed the view"
 CURRENT_AGAIN = "subscriptions are current again"
+
+
+def is_overdue(freshness: Freshness) -> bool:
+    """Return whether a confirmation is overdue. The first one may take `STALE_S`."""
+    return freshness.age() > (0.0 if freshness.is_confirmed else STALE_S)
 
 
 def stale_warning(age_s: float) -> str:
@@ -126,7 +132,7 @@ class StaleWarning:
 
     def check(self, subscriptions: Iterable[Subscription], now: float) -> str:
         """Return a log message, or ""."""
-        ages = [subscription.freshness.age(now) for subscription in subscriptions if subscription.shown_at]
+        ages = [subscription.freshness.age(now) for subscription in subscriptions]
         self.due_at = now + WARN_S / 2 if ages else math.inf
         oldest = max(ages, default=0.0)
         if oldest > WARN_S and not self._has_warned:

@@ -1202,7 +1202,7 @@ def test_refused_subscription_backs_off_and_is_logged_once() -> None:
         answered = len(subscribes)
         harness.advance(0.2)
     assert 15 <= answered <= 40
-    assert [text.endswith("keeps being rejected: no more of them") for text in harness.core.complaints] == [True]
+    assert sum(text.endswith("keeps being rejected: no more of them") for text in harness.core.complaints) == 1
 
 
 def test_denied_subscription_ends() -> None:

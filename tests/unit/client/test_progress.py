@@ -39,6 +39,14 @@ class Subscriber(CoreHarness):
         return self.subscription.freshness.age(self.now)
 
 
+def test_subscription_without_a_first_view_is_reported() -> None:
+    harness = CoreHarness("a")
+    subscribe(harness)
+    for _ in range(16):
+        harness.advance(1)
+    assert sum("may be outdated" in text for text in harness.core.warnings) == 1
+
+
 def test_freshness_is_zero_until_a_confirmation_is_overdue() -> None:
     freshness = Freshness(100.0)
     assert freshness.age(100.5) == 0.5
