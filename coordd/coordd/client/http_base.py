@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coordd import limits
-from coordd.client import request_types, settings
+from coordd.client import blocking_query, request_types, settings
 from coordd.client.calls import policy_of, require_decodable, require_forwardable
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
@@ -40,6 +40,8 @@ from coordd.messages.codec import decode_reply, encode_request, wrap_for_forward
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
 PATH = "/v1/coordd/request"
+WAIT_S = blocking_query.WAIT_S
+"""Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 _MIN_REPEAT_S = 0.001

@@ -17,6 +17,7 @@ from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
+from coordd.client.blocking import log_final_error
 from coordd.client.blocking_query import WAIT_S, BlockingQuery, QueryLog
 from coordd.client.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
 from coordd.client.long_poll import LongPoll
@@ -240,6 +241,11 @@ class HttpClient(AnyClient):
             finally:
                 self._of_thread.kept = None  # the callback's writes must not be repeated
 
-        subscribed = HttpSubscribed.of(state, ask_on_kept, callback, kept.release)
+        def deliver(view: View | CoorddError) -> None:
+            if isinstance(view, CoorddError):
+                log_final_error(view)
+            callback(view)
+
+        subscribed = HttpSubscribed.of(state, ask_on_kept, deliver, kept.release)
         self._subscribed.add(subscribed)
         return subscribed

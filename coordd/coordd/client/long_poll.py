@@ -6,7 +6,7 @@ from typing import Self
 
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
-from coordd.client.blocking import log_final_error, show
+from coordd.client.blocking import show
 from coordd.client.blocking_query import BlockingQuery, RepeatedRead
 from coordd.client.freshness import Freshness
 from coordd.client.progress import UNCONFIRMED, is_overdue
@@ -99,7 +99,6 @@ class LongPoll:
                 self._ended.wait(self._step(attempt, interval_s))
         except CoorddError as error:
             self._ended.set()
-            log_final_error(error)
             show(self._callback, error)
         finally:
             self._state.close()

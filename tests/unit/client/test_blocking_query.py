@@ -4,15 +4,16 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
 
-from coordd.client import AsyncHttpClient
+from coordd.client import AsyncHttpClient, Client
 from coordd.client.blocking_query import BlockingQuery
 from coordd.client.http_client import HttpClient
 from coordd.client.long_poll import LongPoll
-from coordd.errors import AgentUnreachableError, CoorddError, DeniedError, NoLeaderError, NoPathError
+from coordd.errors import AgentUnreachableError, CoorddError, DeniedError, NoAnswerError, NoLeaderError, NoPathError
 from coordd.messages.client import Read, ReadResult, Reply, View, ViewStatus
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.query import Keys, KvGet
@@ -103,7 +104,7 @@ def test_large_result_without_an_index_query_is_read_less_often() -> None:
     assert (sent(query, 100.0).wait_ms, query.freshness.age(108.0)) == (7000, 0)
 
 
-def test_long_poll_reports_a_cut_and_ends_with_a_permanent_error(caplog: pytest.LogCaptureFixture) -> None:
+def test_long_poll_reports_a_cut_and_ends_with_a_permanent_error() -> None:
     cut, denied = NoPathError(), DeniedError("token deleted")
     replies: list[ReadResult | CoorddError] = [ReadResult(5, A), cut, ReadResult(5, A), ReadResult(6, B), denied]
     seen: SimpleQueue[View | CoorddError] = SimpleQueue()
@@ -117,7 +118,6 @@ def test_long_poll_reports_a_cut_and_ends_with_a_permanent_error(caplog: pytest.
     expected = [View(1, 5, 0, A, changed=5), cut, View(1, 6, 5, B, changed=6), denied]
     assert [seen.get(timeout=TIMEOUT_S) for _ in expected] == expected
     assert (poll.ended, poll.error, poll.freshness.is_current()) == (True, denied, False)
-    assert "token deleted" in caplog.text
 
 
 async def test_subscription_to_a_wrong_port_has_an_error() -> None:
@@ -125,6 +125,15 @@ async def test_subscription_to_a_wrong_port_has_an_error() -> None:
         subscribed = client.subscribe(KvGet("a"), print)
         await eventually(lambda: isinstance(subscribed.error, AgentUnreachableError))
         assert (subscribed.freshness.age() > 0, subscribed.ended, client.connected) == (True, False, frozenset())
+
+
+def test_subscription_on_the_socket_has_an_error(tmp_path: Path) -> None:
+    seen: SimpleQueue[View | CoorddError] = SimpleQueue()
+    with Client(agent=str(tmp_path / "missing.sock")) as client:
+        subscribed = client.subscribe(KvGet("a"), seen.put)
+        subscribed.freshness.current_at -= 10
+        assert isinstance(subscribed.error, NoAnswerError)
+    assert (subscribed.error, subscribed.ended) == (seen.get(timeout=TIMEOUT_S), True)
 
 
 class Proxy:

@@ -96,6 +96,18 @@ async def test_subscription_delivers_views_despite_callback_errors(client: HttpC
     await on_thread(work)
 
 
+async def test_final_error_of_a_subscription_is_kept_and_logged(
+    cluster: UnitCluster, client: HttpClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.state.done(AclBootstrap("root", bytes(32)))
+    seen: queue.SimpleQueue[View | CoorddError] = queue.SimpleQueue()
+    subscribed = client.subscribe(KvGet("a"), seen.put, token="deleted")
+    error = await on_thread(lambda: seen.get(timeout=30))
+    assert isinstance(error, DeniedError)
+    assert (subscribed.ended, subscribed.error) == (True, error)
+    assert f"a subscription has ended: {error}" in caplog.text
+
+
 async def test_requests_are_authorized_with_the_clients_token(cluster: UnitCluster, client: HttpClient) -> None:
     cluster.state.done(AclBootstrap("root", bytes(32)))
     for work in (lambda: client.kv_put("a", b"1"), lambda: client.request(InfoRequest())):
