@@ -234,6 +234,8 @@ async def test_agent_behind_a_proxy_is_called_with_its_path_and_password() -> No
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         requests.append(await reader.readuntil(b"\r\n\r\n"))
+        # Closing with an unread body would reset the connection.
+        await reader.readexactly(int(requests[-1].partition(b"Content-Length: ")[2].split()[0]))
         writer.write(b"HTTP/1.0 404 Not Found\r\n\r\n")
         writer.close()
 
