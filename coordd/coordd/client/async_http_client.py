@@ -30,11 +30,11 @@ from coordd.errors import (
     NoLeaderError,
     RequestError,
     TransportError,
-    request_error,
 )
 from coordd.messages.client import Error, Read, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 
 T = TypeVar("T")
 
@@ -163,7 +163,7 @@ class AsyncHttpClient(AsyncRequests):
         while attempts.should_repeat(reply := await self._post(attempts.ask, attempts.timeout)):
             pass
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:

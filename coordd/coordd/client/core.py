@@ -32,6 +32,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Set
 from functools import partial
 from types import MappingProxyType
+from typing import get_args
 
 import msgspec
 
@@ -48,7 +49,7 @@ from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
 from coordd.client.subscriptions import Subscription
 from coordd.client.token_rotation import TokenRotation
 from coordd.client.uploads import BULK_BYTES
-from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError, request_error
+from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError
 from coordd.messages.client import (
     PUSHED,
     AgentBeat,
@@ -72,6 +73,7 @@ from coordd.messages.command import Done, Failure, RegisterClient, encode
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.local import LocalBody
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 from coordd.types import Index
 
 MAX_CALLS = 16_384
@@ -97,6 +99,7 @@ _LIST_LEADERLESS_S = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
 _DETOUR_LOG_S = 60.0
+_LOCAL_KINDS = frozenset(get_args(LocalBody))
 
 Result = ReplyBody | RequestError
 
@@ -207,7 +210,7 @@ class ClientCore:
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             require_forwardable(body, server, datacenter)
-        if type(body) is not Write and isinstance(body, LocalBody):
+        if type(body) in _LOCAL_KINDS:
             require_decodable(body)  # an agent would not answer
         if numbered and or_once and now < self._unregistered_until:
             numbered = False
@@ -500,8 +503,8 @@ class ClientCore:
                 self._assign_numbers(now)
             case Written(result=Failure(code="conflict")):
                 self._assign_numbers(now)  # an earlier attempt succeeded, but its answer was lost: register again
-            case Written(result=Failure(code=code, text=text)):
-                self._fail_waiting(request_error(code, text), now)
+            case Written(result=Failure() as failure):
+                self._fail_waiting(error_of(failure), now)
             case RequestError(retryable=False):
                 self._fail_waiting(result, now)
             case _:

@@ -42,15 +42,7 @@ from coordd.client.outbox import Outbox, Outgoing, Send
 from coordd.client.sequencing import Numbering
 from coordd.client.servers import ServerList
 from coordd.client.uploads import MEDIUM_BYTES, size_class
-from coordd.errors import (
-    DeniedError,
-    NoAnswerError,
-    NoLeaderError,
-    OutcomeUnknownError,
-    RequestError,
-    TimedOutError,
-    request_error,
-)
+from coordd.errors import DeniedError, NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import (
     AgentBeat,
     BatchResults,
@@ -64,7 +56,7 @@ from coordd.messages.client import (
     is_urgent,
 )
 from coordd.messages.command import Failure
-from coordd.messages.join import NOT_A_CLIENT_PORT
+from coordd.messages.reasons import JOIN_PORT, error_of
 
 __all__ = ["Exchange", "Send"]
 
@@ -371,7 +363,7 @@ class Exchange:
         result = body.result if type(body) is Written else None
         if type(body) is Error:
             if not (body.code == DeniedError.code and self._repeat_with_new_token(call, request, body, now)):
-                self._refused(call, request_error(body.code, body.text, body.hint), server, now)
+                self._refused(call, error_of(body), server, now)
         elif type(result) is Failure and result.code == "unknown-client" and call.policy is Policy.NUMBER:
             self._registration_expired(call)
         else:
@@ -407,7 +399,7 @@ class Exchange:
                 # An agent reports "no leader" just before the deadline, so the retry had no time to reach a server.
                 error = call.refusal
             # A join port gets requests while a listed server is slow, and its error says nothing about that.
-            if error.text != NOT_A_CLIENT_PORT or not self._servers.reaches_listed:
+            if error.reason != JOIN_PORT or not self._servers.reaches_listed:
                 call.refusal = more_informative(call.refusal, error)
                 if type(call.body) is not AgentBeat:  # its error would mislead the callers of other requests
                     self._last_refusal = more_informative(self._last_refusal, error)

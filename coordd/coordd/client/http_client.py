@@ -25,11 +25,12 @@ from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.client.token_rotation import TokenFile
-from coordd.errors import ConflictError, CoorddError, RequestError, request_error
+from coordd.errors import ConflictError, CoorddError, RequestError
 from coordd.limits.reader import read_stream
 from coordd.messages.client import Error, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 
 __all__ = ["PATH", "WAIT_S", "HttpClient", "HttpSubscribed", "Tls"]
 
@@ -153,7 +154,7 @@ class HttpClient(AnyClient):
         while attempts.should_repeat(reply := self._post(attempts.ask, attempts.timeout)):
             pass
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     def _post(self, ask: ClientRequest[T], timeout: float) -> ReplyBody:
