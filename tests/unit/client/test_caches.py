@@ -9,7 +9,7 @@ import pytest
 from coordd.client import AsyncKvCache, Freshness, KvCache, KvList, KvPair, KvPairs, View
 from coordd.client._sync.shell import begin
 from coordd.client.settings import clock
-from coordd.errors import CoorddError, DeniedError, NoAnswerError, TransportError
+from coordd.errors import CoorddError, DeniedError, NoAnswerError, NoLeaderError, TransportError
 from tests.support.waiting import eventually, wait_for
 
 
@@ -108,3 +108,26 @@ async def test_cancelled_entry_unsubscribes() -> None:
     await eventually(lambda: client.open)
     entering.cancel()
     await eventually(lambda: client.open == 0)
+
+
+def test_cache_has_an_error_while_it_is_not_confirmed() -> None:
+    client = Client(view(limit=b"10"))
+    with KvCache(client, "app/") as cache:
+        client.subscriptions[0].freshness.lapse()
+        wait_for(cache.freshness.age)
+        assert isinstance(cache.error, NoLeaderError)
+        client.subscriptions[0].freshness.confirm(clock(), 3600)
+        assert cache.error is None
+    assert cache.error is None
+
+
+@pytest.mark.parametrize("client", [AsyncClient(), "127.0.0.1:8500", None])
+def test_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
+    with pytest.raises(TypeError, match="client must be a client for threads"), KvCache(client, "app/", wait=1):
+        pass
+
+
+@pytest.mark.parametrize("client", [Client(), "127.0.0.1:8500", None])
+async def test_async_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
+    with pytest.raises(TypeError, match="client must be a client for asyncio"):
+        await AsyncKvCache(client, "app/", wait=1).__aenter__()

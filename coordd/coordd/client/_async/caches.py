@@ -16,12 +16,13 @@ from typing import Self
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client._async.requests import AsyncRequests
-from coordd.client._async.shell import Event, Worker, start, subscribe, wait
+from coordd.client._async.shell import Event, Worker, require_subscribable, start, subscribe, wait
 from coordd.client.arguments import as_number, as_str, optional
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
+from coordd.client.progress import UNCONFIRMED, is_overdue
 from coordd.client.settings import seconds
-from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError
+from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError
 from coordd.messages.client import View
 from coordd.messages.query import Health, HealthEntry, KvList, KvPairs, Query, ServiceHealth
 
@@ -30,6 +31,7 @@ class _AsyncCache(ABC):
     """Follows a query during one `with` block."""
 
     def __init__(self, client: AsyncRequests, query: Query, subject: str, wait: float | None) -> None:
+        require_subscribable(client)
         self._client = client
         self._query, self._subject = query, subject
         self._wait = optional(lambda name, value: seconds(as_number(name, value)), "wait", wait)
@@ -45,8 +47,10 @@ class _AsyncCache(ABC):
 
     @property
     def error(self) -> CoorddError | None:
-        """Return the error that has stopped the updates, or None. After a DeniedError the cache
-        keeps its content, and subscribes again until the token is accepted."""
+        """Return the error that has stopped the updates, or a NoLeaderError in an outage, or None.
+        After a DeniedError the cache keeps its content, and subscribes again until the token is accepted."""
+        if self._status.error is None and self._is_filled and not self._closed.is_set() and is_overdue(self.freshness):
+            return NoLeaderError(UNCONFIRMED)
         return self._status.error
 
     async def __aenter__(self) -> Self:
@@ -88,9 +92,9 @@ class _AsyncCache(ABC):
             finally:
                 unsubscribe()
             self._interrupted.clear()
-            if self.error is None or not self._retry.retries(self.error):
+            if (error := self._status.error) is None or not self._retry.retries(error):
                 return
-            await wait(self._closed, self._retry.delay_after(self.error))
+            await wait(self._closed, self._retry.delay_after(error))
 
     def _receive(self, view: View | CoorddError, freshness: Freshness) -> None:
         if self._closed.is_set():

@@ -4,11 +4,13 @@
 """
 
 import asyncio
+import inspect
 from asyncio import Event, Future, sleep
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from coordd.client.arguments import wrong_type
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
 from coordd.messages.client import View
@@ -21,6 +23,7 @@ __all__ = [
     "has_ended",
     "join",
     "notify",
+    "require_subscribable",
     "run_to_completion",
     "shielded",
     "sleep",
@@ -62,6 +65,12 @@ async def wait(event: Event, seconds: float) -> None:
 def notify(callback: Callable[[], None], name: str) -> None:
     """Call an application's callback soon, from the event loop, which handles its exceptions."""
     asyncio.get_running_loop().call_soon(callback)
+
+
+def require_subscribable(client: Any) -> None:
+    """Raise ArgumentTypeError unless `subscribe` can use this client."""
+    if not inspect.isasyncgenfunction(getattr(client, "subscribe", None)):
+        raise wrong_type("client", "a client for asyncio", client)
 
 
 def subscribe(

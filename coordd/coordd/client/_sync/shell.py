@@ -3,6 +3,7 @@
 `_async/shell.py` has the same functions for asyncio.
 """
 
+import inspect
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -10,6 +11,7 @@ from threading import Event
 from time import sleep
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from coordd.client.arguments import wrong_type
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
 from coordd.messages.client import View
@@ -23,6 +25,7 @@ __all__ = [
     "has_ended",
     "join",
     "notify",
+    "require_subscribable",
     "run_to_completion",
     "shielded",
     "sleep",
@@ -61,6 +64,12 @@ def wait(event: Event, seconds: float) -> None:
 def notify(callback: Callable[[], None], name: str) -> None:
     """Call an application's callback on a thread of its own, where it can't hold up the caller."""
     start(callback, name)
+
+
+def require_subscribable(client: Any) -> None:
+    """Raise ArgumentTypeError unless `subscribe` can use this client."""
+    if not hasattr(client, "subscribe") or inspect.isasyncgenfunction(client.subscribe):
+        raise wrong_type("client", "a client for threads", client)
 
 
 def subscribe(
