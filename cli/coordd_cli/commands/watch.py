@@ -146,15 +146,10 @@ class _Watch:
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose
         action fails is tried again before the next one."""
-        from coordd.client import Client
         from coordd_cli.watching.changes import Seen, changes_of
         from coordd_cli.watching.history import resume
 
         seen, client = self._load(), self._call.lasting_link.client
-        if not isinstance(client, Client):
-            raise UsageError(
-                "--changes is not available over HTTP: name the agent's socket with --agent, or servers with --server"
-            )
         backoff = retry_backoff()
         for batch in resume(client, name.removesuffix("*"), seen, since):
             changes = changes_of(batch.events, name)

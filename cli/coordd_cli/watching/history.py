@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 from contextlib import suppress
 
-from coordd.client import Changes, Client
+from coordd.client import AnyClient, Changes
 from coordd.client._sync.following import retry_transient
 from coordd.client.changes import Following, begin
 from coordd.errors import CompactedError
 from coordd_cli.watching.changes import Seen
 
 
-def resume(client: Client, prefix: str, saved: Seen, since: int | None) -> Iterator[Changes]:
+def resume(client: AnyClient, prefix: str, saved: Seen, since: int | None) -> Iterator[Changes]:
     """Yield the starting position, without events, and then every write after it.
 
     The later of `saved` and `since` is the start, so a restart with the same options repeats nothing.
@@ -26,7 +26,7 @@ def resume(client: Client, prefix: str, saved: Seen, since: int | None) -> Itera
     return _open(client, prefix, since, "")
 
 
-def _open(client: Client, prefix: str, index: int | None, cluster: str) -> Iterator[Changes]:
+def _open(client: AnyClient, prefix: str, index: int | None, cluster: str) -> Iterator[Changes]:
     """Read the first page at once, so that only a position that the cluster accepts is saved."""
     now = client.follow(begin(prefix, index))
     start = now.index if isinstance(now, Changes) else now
