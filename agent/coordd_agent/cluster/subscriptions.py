@@ -39,7 +39,7 @@ import msgspec
 from coordd.backoff import RetryPolicy
 from coordd.client.deltas import difference, entries_of
 from coordd.client.freshness import Freshness
-from coordd.errors import CoorddError, InvalidError, NoPathError, TransportError
+from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, TransportError
 from coordd.messages.client import View
 from coordd.messages.prepared_query import PreparedQueries
 from coordd.messages.query import (
@@ -89,6 +89,8 @@ QUERY_BYTES = 2 * 1024
 MAX_STREAMED_BYTES, MAX_LOADING = 64 << 20, 8
 """A blocking query follows only the index while results of deltas take this much memory, or while
 this many of them are still loading, so that their size is unknown."""
+MAX_BORROWED_BYTES = 64 << 20
+"""Limit for the results that polls follow. Results of at most `_UNUSED_BYTES` are always accepted."""
 CATCH_UP_S = 2.0
 """How long `latest` waits for a view to reach an index that the caller has from elsewhere."""
 AFTER_RESET_S = 60.0
@@ -151,6 +153,9 @@ class SharedView:
     followers: int = 0
     callers: int = 0
     """How many followers there are, not counting pins."""
+    borrowers: int = 0
+    borrowed_bytes: int = 0
+    """The size of the result when it was last borrowed, or 0 without borrowers."""
     waiters: dict["asyncio.Future[None]", None] = field(default_factory=dict)
     pins: list[Callable[["SharedView"], None]] = field(default_factory=list)
     task: "asyncio.Task[None] | None" = None
@@ -275,7 +280,7 @@ class Subscriptions:
         self._start_task = start_task
         self._shared: dict[_Key, SharedView] = {}
         self._is_remote = remote
-        self._streamed_bytes = 0
+        self._streamed_bytes = self._borrowed_bytes = 0
         self._loading: set[SharedView] = set()
         """The subscriptions to deltas that have no result yet."""
         self._unused = _Unused()
@@ -343,12 +348,30 @@ class Subscriptions:
                 yield _with_reset(view, is_reset), shared.freshness
 
     @contextlib.asynccontextmanager
-    async def borrow(self, query: AnyQuery, token: str) -> AsyncIterator[SharedView]:
-        """Follow the view that `subscribe` follows, for the duration of a block. Raises: BusyError."""
+    async def borrow(self, query: AnyQuery, token: str, deadline: float) -> AsyncIterator[SharedView]:
+        """Follow the view that `subscribe` follows, for a block that begins with its first result.
+        Raises: as `subscribe`; NoLeaderError at `deadline`; InvalidError if the result is too large."""
         key = _Key(query, token)
         await self._authenticate(key)
         with self._following(key) as shared:
-            yield shared
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await shared.after(None)
+            except TimeoutError:
+                raise NoLeaderError("no server has sent the result to the agent") from None
+            growth = shared.value_bytes - shared.borrowed_bytes
+            if growth > _UNUSED_BYTES and self._borrowed_bytes + growth > MAX_BORROWED_BYTES:
+                raise InvalidError(f"polled results exceed {MAX_BORROWED_BYTES >> 20} MiB")
+            shared.borrowers += 1
+            shared.borrowed_bytes += growth
+            self._borrowed_bytes += growth
+            try:
+                yield shared
+            finally:
+                shared.borrowers -= 1
+                if not shared.borrowers:
+                    self._borrowed_bytes -= shared.borrowed_bytes
+                    shared.borrowed_bytes = 0
 
     async def wait_past(self, query: AnyQuery, token: str, index: Index, known: Index = 0) -> View:
         """Wait until something that the query asks for has changed after `index`, and return the

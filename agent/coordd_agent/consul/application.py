@@ -342,6 +342,9 @@ class Application:
                 return await self._read(endpoint, outcome, request, incoming)
             unauthorized = endpoint.access.by == "cluster" and not request.cluster.judged and outcome.status < 400
             invariant(not unauthorized, "an endpoint has not authorized its caller", path=endpoint.path)
+            if request.cluster.is_idle_poll:
+                incoming.is_idle_poll = True
+                self._rates.refund(request.token, other_host(incoming.address))
             return self._with_common_headers(await self._answer_reply(outcome, request))
         except Exception as error:
             return self._with_common_headers(_error_reply(endpoint, error))

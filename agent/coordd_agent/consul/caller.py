@@ -45,6 +45,7 @@ class Caller:
         "_wait_until",
         "cache",
         "inputs",
+        "is_idle_poll",
         "judged",
         "may_have_written",
         "options",
@@ -67,6 +68,8 @@ class Caller:
         """Whether the servers or the agent have been asked to authorize the request."""
         self.may_have_written = False
         """If set, the response must not be refused for lack of memory."""
+        self.is_idle_poll = False
+        """Whether the request has waited on the agent's own view, and has found no change."""
         self.inputs: dict[Query, Index] = {}
         """The queries that this request has read so far, with the index of each result."""
         self.options: ReadOptions = DEFAULT_READ

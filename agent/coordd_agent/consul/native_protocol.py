@@ -31,6 +31,8 @@ from coordd_agent.httpserver.paths import NATIVE_PATH
 from coordd_agent.requests.local import TOO_MANY_VALUES, require_hashable
 
 MAX_S = 900.0
+_MIN_IDLE_MS = 1000
+"""A shorter poll counts against the rate limit even if it finds no change."""
 _BOUND = (Subscribe, Credit, Unsubscribe, Keepalive, AgentBeat)
 """Requests that are not allowed over HTTP, because they need a persistent connection or come only
 from agents."""
@@ -50,6 +52,8 @@ async def _request(request: Request) -> Answer:
         reply = await _reply(request, payload)
         if type(reply) is ReadResult:
             await request.cluster.budget.acquire_for(reply.value, result_size(reply.value), request.token)
+            if reply.view is not None:
+                request.cluster.is_idle_poll = reply.view.unchanged and reply.view.held_ms >= _MIN_IDLE_MS
     except CoorddError as error:
         reply = error_reply(error)
     return Answer(encode_reply(Reply(payload.id, reply)), content_type="application/octet-stream")

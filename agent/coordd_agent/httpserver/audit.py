@@ -11,7 +11,7 @@ why. No line contains a token, a parameter or a value.
 
 A request of `coordd.client` (`native_protocol.py`) always gets status 200, whatever its outcome. So its
 line has the outcome of the command inside. `asked` and `about` describe that command, as in the
-servers' logs: `"asked": "KvPut", "about": "key='app/a' …"`.
+servers' logs: `"asked": "KvPut", "about": "key='app/a' …"`. A subscription's idle polls are not logged.
 """
 
 import gzip
@@ -81,6 +81,8 @@ class Audited:
 
     async def _answer(self, incoming: Incoming) -> Reply:
         reply = await await_reply(self.answers.answer(incoming))
+        if incoming.is_idle_poll:
+            return reply
         fields, changes_something, error_reason = _relayed(incoming, reply) or (
             _outcome_fields(reply),
             incoming.method not in _READ_METHODS,

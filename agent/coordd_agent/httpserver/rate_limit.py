@@ -1,7 +1,7 @@
 """Limits the requests per second of each token and of each other host.
 
 With `per_second = 100` a token bucket holds 200 requests, and 100 are added each second. Management
-tokens have no limit, so that operators get through a flood.
+tokens have no limit, so that operators get through a flood. An idle poll of a subscription is refunded.
 """
 
 import time
@@ -22,6 +22,11 @@ def other_host(address: str) -> str:
     return "" if address.startswith("127.") or address == "::1" else address
 
 
+def _keys(token: str, host: str) -> list[tuple[str, Hashable]]:
+    keys: list[tuple[str, Hashable]] = [("token", token_key(token))] if token else []
+    return [*keys, ("host", host)] if host else keys
+
+
 class RateLimiter:
     def __init__(
         self, per_second: int, unbounded: Callable[[str], bool], clock: Callable[[], float] = time.monotonic
@@ -39,10 +44,8 @@ class RateLimiter:
         programs are limited by their tokens alone."""
         if not self.per_second or self._unbounded(token):
             return True
-        keys: list[tuple[str, Hashable]] = [("token", token_key(token))] if token else []
-        keys += [("host", host)] if host else []
         now = self._clock()
-        filled = [(key, self._filled(key, now)) for key in keys]
+        filled = [(key, self._filled(key, now)) for key in _keys(token, host)]
         allowed = all(left >= 1 for _, left in filled)
         for key, left in filled:
             self._buckets.put(key, (left - allowed, now))
@@ -50,7 +53,14 @@ class RateLimiter:
             record_refusal("rate", f"more than {self.per_second} requests per second", setting="http.requests_per_s")
         return allowed
 
+    def refund(self, token: str, host: str) -> None:
+        """Undo `allow`. This may overfill a bucket, so that polls which end together can all be repeated."""
+        if self.per_second and not self._unbounded(token):
+            now = self._clock()
+            for key in _keys(token, host):
+                self._buckets.put(key, (self._filled(key, now) + 1, now))
+
     def _filled(self, key: tuple[str, Hashable], now: float) -> float:
         maximum = self.per_second * BURST_S
         left, at = self._buckets.entries.get(key, (maximum, now))
-        return min(maximum, left + (now - at) * self.per_second)
+        return max(left, min(maximum, left + (now - at) * self.per_second))

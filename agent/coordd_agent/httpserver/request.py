@@ -56,6 +56,8 @@ class Incoming(msgspec.Struct):
     """The metrics of the request's route, which the handler sets."""
     may_block: bool = False
     """Whether the request may wait on purpose, so that its duration is not measured."""
+    is_idle_poll: bool = False
+    """Whether the reply only confirms a subscription's view. The handler sets this."""
 
     _token: str | None = None
 

@@ -165,25 +165,25 @@ class BlockingQueries:
         await self._quota.authenticate(token, size)
         held = self._quota.acquire(token, size)
         try:
-            async with self._subscriptions.borrow(body.query, token) as shared:
-                resets, view = shared.resets, None
+            async with self._subscriptions.borrow(body.query, token, deadline) as shared:
+                resets, view = shared.resets, await shared.after(None)
+
+                def is_foreign() -> bool:
+                    return bool(seen.cluster_id) and shared.cluster_id not in ("", seen.cluster_id)
 
                 def is_reset() -> bool:
-                    is_foreign = bool(seen.cluster_id) and shared.cluster_id not in ("", seen.cluster_id)
-                    return body.index > 0 and (is_foreign or shared.resets != resets)
+                    return body.index > 0 and (is_foreign() or shared.resets != resets)
 
                 def is_newer(view: View) -> bool:
                     return is_reset() or (view.index > seen.applied and _differs(view, body.index, seen))
 
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(deadline) as timeout:
-                        view = await shared.after(None)
-                        timeout.reschedule(min(deadline, began + body.wait_ms / 1000))
+                    async with asyncio.timeout_at(min(deadline, began + body.wait_ms / 1000)):
                         while not is_newer(view):
                             view = await shared.after(view)
-                if view is None:
-                    raise NoLeaderError("no server has sent the result to the agent")
                 view = await shared.after(None)  # the age belongs to the last view
+                if is_foreign() and not shared.freshness.is_current():  # the client may know the newer cluster
+                    raise NoLeaderError("the agent's view is outdated, and from another cluster")
                 # A current view that is older than the client's suggests that entries were lost.
                 is_sent = is_newer(view) or (_differs(view, body.index, seen) and shared.freshness.is_current())
                 return _poll_result(shared, view, clock() - began, unchanged=not is_sent, reset=is_reset())

@@ -52,6 +52,10 @@ _BYTES_PER_S, _MAX_WAIT_S = 32 * 1024, 7.0
 _log = logging.getLogger("coordd.client")
 
 
+class RateLimitedError(AgentUnreachableError):
+    """The agent or a proxy has refused a request with status 429."""
+
+
 def _read_result(reply: ReplyBody) -> ReadResult:
     return request_types.expect(reply, ReadResult)
 
@@ -270,9 +274,10 @@ class BlockingQuery(RepeatedRead):
         return view
 
     def failed(self, error: CoorddError, now: float) -> float:
-        self._is_answered = False
-        if isinstance(error, AgentUnreachableError):  # the agent may come back with another version
-            self._is_plain = False
+        if not isinstance(error, RateLimitedError):  # a request that does not wait would add to the overload
+            self._is_answered = False
+            if isinstance(error, AgentUnreachableError):  # the agent may come back with another version
+                self._is_plain = False
         if self._view is None:
             self._must_read = not (self._accepts_stale and isinstance(error, NoLeaderError | TimedOutError))
         else:
@@ -280,9 +285,11 @@ class BlockingQuery(RepeatedRead):
         return super().failed(error, now)
 
     def _view_received(self, result: ReadResult, status: ViewStatus, now: float) -> View | None:
-        is_older = status.applied <= self._seen.applied and not status.reset
+        delivered = self._view.index if self._view is not None else 0
+        is_older = status.applied <= max(self._seen.applied, delivered - 1) and not status.reset
         if not status.unchanged and is_older and not self._is_same(result):
             self._must_read = True  # only the leader knows whether the agent lags, or entries were lost
+            self.index = max(self.index, delivered)  # an older view with the same value may have lowered it
             return None
         self.confirm(result, now)
         if status.unchanged:

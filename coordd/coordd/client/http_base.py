@@ -169,6 +169,8 @@ class HttpAgent:
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
             if status >= 500 and policy_of(ask.body).has_effect:
                 raise _ServerStatusError(f"the agent's answer was lost: {self.address} answered {status} {text}")
+            if status == 429:
+                raise blocking_query.RateLimitedError(f"{self.address} answered {status} {text}")
             raise AgentUnreachableError(f"{self.address} answered {status} {text}: is it an agent of coordd?")
         return decode_reply(content).body
 

@@ -76,6 +76,18 @@ def test_older_view_of_the_agent_is_checked_with_the_leader(index: int, resets: 
     assert view == (View(1, 40, 50, B, changed=40, reset=True) if resets else None)
 
 
+@pytest.mark.parametrize(("index", "resets"), [(50, False), (40, True)])
+def test_lagging_agent_does_not_replay_changes_after_an_equal_view(index: int, resets: bool) -> None:
+    query = started()
+    query.request(100.0)
+    assert query.received(ReadResult(30, A, view=ViewStatus(30, "c", 2000, 2000)), 102.0) is None
+    query.request(102.0)
+    assert query.received(ReadResult(40, B, view=ViewStatus(40, "c", 0, 2000)), 102.0) is None
+    assert sent(query, 102.0) == Read(KvGet("a"))
+    view = query.received(ReadResult(index, B if resets else A), 102.0)
+    assert view == (View(1, 40, 50, B, changed=40, reset=True) if resets else None)
+
+
 @pytest.mark.parametrize(("accepts_stale", "consistency"), [(True, "stale"), (False, "default")])
 def test_first_view_is_stale_only_without_a_quorum(accepts_stale: bool, consistency: str) -> None:
     query = BlockingQuery(KvGet("a"), 0.0, accepts_stale=accepts_stale)

@@ -4,21 +4,27 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from coordd.client import AsyncHttpClient
+from coordd.client import AsyncHttpClient, request_types
 from coordd.client.freshness import Freshness
 from coordd.client.http_base import ANSWER_S, PATH
 from coordd.client.request_types import ClientRequest
-from coordd.errors import DeniedError
-from coordd.messages.client import Read, ReplyBody, View
+from coordd.errors import DeniedError, NoLeaderError
+from coordd.messages.client import Read, ReplyBody, SeenView, View
 from coordd.messages.command import AclDeleteToken, KvPut
 from coordd.messages.query import KvGet, KvList, KvPairs, Query
+from coordd.processes.audit_file import AuditSettings
+from coordd_agent.cluster import subscriptions
 from coordd_agent.cluster.shared_reads import SharedReads
+from coordd_agent.httpserver.rate_limit import RateLimiter
+from coordd_agent.settings import HttpSettings
 from tests.correctness.sim.agents.cluster import SimulatedCluster, accessor_of
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.support.waiting import eventually
@@ -53,13 +59,13 @@ class Application(AsyncHttpClient):
         self.received_bytes += len(response.body)
         return self._http.decode(ask, response.status, response.body)
 
+    async def follow_query(self, query: Query) -> None:
+        async for view in self.subscribe(query, freshness=self.freshness):
+            self.views.append(view)
+
     @contextlib.asynccontextmanager
     async def following(self, query: Query) -> AsyncIterator["asyncio.Task[None]"]:
-        async def follow() -> None:
-            async for view in self.subscribe(query, freshness=self.freshness):
-                self.views.append(view)
-
-        task = asyncio.create_task(follow())
+        task = asyncio.create_task(self.follow_query(query))
         try:
             await eventually(lambda: self.views, timeout_s=8)
             yield task
@@ -220,3 +226,70 @@ async def test_changes_of_permissions_are_passed_on(cluster: SimulatedCluster, i
         await asyncio.wait((task,), timeout=5)
         assert isinstance(task.exception(), DeniedError)
         assert application.freshness.age() > 0
+
+
+async def test_idle_polls_leave_the_rate_limit_to_other_requests(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "coordd_agent.listeners.RateLimiter", partial(RateLimiter, clock=asyncio.get_running_loop().time)
+    )
+    host = await cluster.start_agent(http=HttpSettings(requests_per_s=3))
+    await cluster.enable_acls()
+    await cluster.put_token("app", {"key_prefix": {"": "write"}})
+    application = Application(host, token="app")
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(20):
+            stack.callback(asyncio.create_task(application.follow_query(KvGet(f"key/{number}"))).cancel)
+        await asyncio.sleep(25)
+        assert len(application.views) == 20
+        for _ in range(20):
+            await application.kv_put("other", b"")
+            await asyncio.sleep(0.5)
+        assert application.freshness.age() == 0
+        writes = await asyncio.gather(*(application.kv_put("other", b"") for _ in range(40)), return_exceptions=True)
+        assert any("429" in str(outcome) for outcome in writes)
+
+
+async def test_audit_log_has_the_views_but_no_idle_polls(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordd_agent.agent.open_audit", Mock(return_value=(file := Mock())))
+    application = Application(await cluster.start_agent(audit=AuditSettings(reads=True)))
+    async with application.following(KvGet("a")):
+        await asyncio.sleep(21)
+        await put(cluster, "a", b"1")
+        await asyncio.sleep(5)
+        assert file.write.call_count == len(application.views) == 2
+
+
+async def test_outdated_view_of_another_cluster_is_not_sent(cluster: SimulatedCluster) -> None:
+    """Behind a proxy, a client may have seen the new cluster through another agent."""
+    host = await cluster.start_agent()
+    application = Application(host)
+    poll = request_types.request(Read(KvGet("a"), "default", 0, 1, 2000, SeenView(1, False, "new cluster")))
+    async with application.following(KvGet("a")):
+        await asyncio.sleep(3)
+        assert (await application.ask(poll)).view.reset
+        cluster.partition([host.name], cluster.servers)
+        await asyncio.sleep(10)
+        with pytest.raises(NoLeaderError):
+            await application.ask(poll)
+
+
+async def test_large_results_beyond_the_limit_are_not_kept_in_the_agent(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscriptions, "MAX_BORROWED_BYTES", 250_000, raising=False)
+    await put(cluster, "large/1", bytes(100_000))
+    host = await cluster.start_agent()
+    assert host.agent is not None
+    table, applications = host.agent._subscriptions, [Application(host) for _ in range(6)]
+    async with contextlib.AsyncExitStack() as stack:
+        for length, application in enumerate(applications, 1):
+            await stack.enter_async_context(application.following(KvList("large/"[:length])))
+        await asyncio.sleep(15)
+        assert sum(shared.value_bytes >= 100_000 for shared in table._shared.values()) == 2
+        await put(cluster, "large/2", b"2")
+        await eventually(lambda: all(len(each.views) == 2 and not each.freshness.age() for each in applications))
+    await eventually(lambda: not table._borrowed_bytes, timeout_s=5)
