@@ -74,6 +74,8 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
     """Whether the reply carries the query metadata headers, such as `X-Consul-Index`."""
     size: int = 0
     """The approximate bytes of a JSON body that can be large, so that it is rendered in slices."""
+    error_reason: str = ""
+    """As `HttpError.reason`."""
 
 
 ABSENT = Answer(status=404, content_type="", has_query_meta=False)

@@ -35,7 +35,7 @@ def from_answer(answer: Answer, extra_headers: Mapping[str, str], *, pretty: boo
     if gzip and isinstance(body, bytes) and len(body) >= MIN_GZIP_BYTES:
         body = gzip_module.compress(body, 1, mtime=0)
         headers["Content-Encoding"] = "gzip"
-    return Reply(answer.status, body, headers)
+    return Reply(answer.status, body, headers, answer.error_reason)
 
 
 def query_meta_headers(result: ReadResult, consistency: Consistency, token: str) -> dict[str, str]:

@@ -199,3 +199,15 @@ async def test_audit_line_does_not_depend_on_the_users_strings(apis: Apis) -> No
         assert await logged(apis.root, "/v1/session/create", {"Behavior": phrase}) == ("ann", "refused")
         assert await logged(apis.reader, f"/v1/kv/{quote(phrase)}", "") == ("ann", "denied")
         assert await logged("wrong", f"/v1/kv/{quote(phrase)}", "") == ("unknown token", "denied")
+
+
+@pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/acl/token/self"])
+async def test_audit_log_does_not_look_up_a_rejected_token_again(apis: Apis, path: str) -> None:
+    async def authorizer(token: str) -> Authorizer:
+        return Authorizer(accessor="looked up")
+
+    lines: list[bytes] = []
+    audited = Audited(apis.api.application, Audit(lines.append, authorizer, lambda: "", reads=False))
+    headers = {"host": "127.0.0.1:8500", "x-consul-token": "wrong"}
+    await audited.answer(Incoming("GET", path.encode(), b"", headers, b""))
+    assert [json.loads(line)["accessor"] for line in lines] == ["unknown token"]

@@ -16,6 +16,7 @@ from coordd.messages.acl_query import OwnToken
 from coordd.messages.command import AclDeleteToken
 from coordd.messages.durations import format_duration
 from coordd.messages.query import ListTokens, TokenInfo, Tokens
+from coordd.messages.reasons import UNKNOWN_TOKEN
 from coordd_agent.catalog.node_ids import is_id
 from coordd_agent.consul.access import cas
 from coordd_agent.consul.access.expanded import expanded, may_write_acl
@@ -159,7 +160,7 @@ async def _self(request: Request) -> Read[AclToken] | Answer:
         # In Consul, only this read resolves the token on the leader; other reads reject it earlier.
         # So this reply reports a known leader.
         about = FAILED_READ_HEADERS | {"X-Consul-KnownLeader": "true"}
-        return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about)
+        return Answer(NOT_FOUND.encode(), 403, "text/plain; charset=utf-8", headers=about, error_reason=UNKNOWN_TOKEN)
 
     def show(result: Tokens) -> Json:
         own = result.tokens[0] if result.tokens else DEFAULT_ANONYMOUS_TOKEN
