@@ -8,13 +8,13 @@ command has succeeded, an empty file named `.NAME.due` lies beside the file.
 
 import time
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coordd.errors import ConfigError, CoorddError, DeniedError, TimedOutError, TransportError
+from coordd.errors import ConfigError, CoorddError, DeniedError, TransportError
 from coordd.limits.reader import has_content
 from coordd.processes.advice import arguments_of, shell_command
 from coordd.processes.file_access import exists, is_replaceable
@@ -26,12 +26,9 @@ from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
 from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Mapping
 
-    from coordd.messages.query import QueryResult
-    from coordd_cli.watching.latest import Latest
-    from coordd_cli.watching.remote import AnyQuery
-    from coordd_cli.watching.templates import Rendering
+    from coordd_cli.watching.template_core import File
 
 
 @command
@@ -50,6 +47,9 @@ def template(
     consul: Annotated[bool, typer.Option("--consul", help="Use consul-template's syntax (Go templates).")] = False,
     once: Annotated[bool, typer.Option("--once", help="Render the files, run the command, and exit.")] = False,
     settle: Annotated[int, duration("How long to batch changes before rendering.")] = 0,
+    command_timeout: Annotated[
+        int, duration("Kill the command and its process group after this time, and retry it.", default="none")
+    ] = 0,
 ) -> None:
     """Render files from services and keys, and again whenever they change: coordctl template web.j2:web.conf --
     COMMAND.
@@ -60,23 +60,32 @@ def template(
     """
     exit_on_sigterm()
     reload = reload_on_sighup()
-    about_agent = partial(_about_agent, call, once) if consul else None
+    about_agent = cache(partial(_about_agent, call, once)) if consul else None
     targets = [_Target(each, about_agent) for each in (files, *(more or ()))]
-    _Run(call, targets, arguments or [], once, settle / 1000, reload).run()
+    _Run(call, targets, arguments or [], once=once, settle_s=settle / 1000, timeout_s=command_timeout / 1000).run(reload)
+
+
+def _agent_metrics(call: Call, metric: str) -> "Mapping[str, object]":
+    from coordd.messages.client import Info, InfoRequest, Servers, ServersRequest
+
+    try:
+        metrics = call.link.request(InfoRequest(), Info).figures
+    except DeniedError:
+        if metric != "datacenter":
+            raise
+        metrics = {"cluster_name": call.link.request(ServersRequest(), Servers).cluster_name}  # needs no permission
+    # A server's cluster has the datacenter's name.
+    return {"datacenter": metrics["cluster_name"]} | metrics if "cluster_name" in metrics else metrics
 
 
 def _about_agent(call: Call, once: bool, metric: str) -> str:
     """Return one of the agent's metrics. Unless `once` is set, wait for the agent."""
-    from coordd.messages.client import Info, InfoRequest
-
     backoff = retry_backoff()
     while True:
         try:
-            metrics = call.link.request(InfoRequest(), Info).figures
-            if "cluster_name" in metrics:  # a server, whose cluster has the datacenter's name
-                metrics = {"datacenter": metrics["cluster_name"]} | metrics
-        except (TransportError, TimedOutError) as error:
-            if once:
+            metrics = _agent_metrics(call, metric)
+        except CoorddError as error:
+            if once or not (error.retryable or isinstance(error, TransportError)):
                 raise
             call.render.note(f"{error}; this will be tried again")
             time.sleep(backoff.next())
@@ -152,77 +161,80 @@ class _Target:
 
 
 class _Run:
+    """Performs what `TemplateCore` decides."""
+
     def __init__(
-        self,
-        call: Call,
-        targets: list[_Target],
-        arguments: list[str],
-        once: bool,
-        settle: float,
-        reload: Reload,
+        self, call: Call, targets: list[_Target], arguments: list[str], *, once: bool, settle_s: float, timeout_s: float
     ) -> None:
         self._call = call
         self._targets = targets
         self._arguments = arguments
         self._once = once
-        self._settle = settle
-        self._reload = reload
-        self._due = any(target.due for target in targets)
-        """Whether a file has changed since the command last succeeded."""
+        self._settle_s = settle_s
+        self._timeout_s = timeout_s
+        self._connect(any(target.due for target in targets))
 
-    def run(self) -> None:
-        from coordd_cli.watching.latest import Latest
+    def _connect(self, is_due: bool) -> None:
+        from coordd_cli.watching.subscriber import Subscriber
+        from coordd_cli.watching.template_core import TemplateCore
 
-        backoff = retry_backoff()
-        again = None
-        views = Latest(self._call, lasting=not self._once)
-        while True:
-            renderings = [target.template.render(partial(_result, views)) for target in self._targets]
-            views.follow(query for rendering in renderings for query in rendering.queries)
-            if all(rendering.whole for rendering in renderings):
-                again = backoff.after(self._write(views, renderings) and (not self._due or self._run_command()))
-                if self._once:
-                    return
-            views.wait(again, partial(self._is_due, renderings))
-            time.sleep(self._settle)
-            if self._reload.due:
-                self._read_again()
-                views.follow(())
-                views = Latest(self._call)
+        self._subscriber = Subscriber(self._call, lasting=not self._once)
+        self._core = TemplateCore(
+            [target.template.render for target in self._targets],
+            self._subscriber.latest,
+            once=self._once,
+            settle_s=self._settle_s,
+            is_due=is_due,
+            command=next(iter(self._arguments), ""),
+        )
 
-    def _is_due(self, renderings: "list[Rendering]") -> bool:
-        """Return whether to render again for a reason other than a change in the cluster."""
+    def run(self, reload: Reload) -> None:
         from coordd_cli.watching.templates import has_changed
 
-        return self._reload.due or any(map(has_changed, renderings))
+        while True:
+            self._step()
+            if self._core.is_done:
+                return
+            self._subscriber.wait(self._core.next_deadline)
+            if reload.due:
+                reload.due = False
+                self._read_again()
+            elif any(map(has_changed, self._core.renderings)):
+                self._core.render_again()
+
+    def _step(self) -> None:
+        from coordd_cli.watching.template_core import RunCommand, WriteFiles
+
+        for action in self._core.step(self._subscriber.deliver()):
+            if isinstance(action, WriteFiles):
+                self._write(action.files)
+            elif isinstance(action, RunCommand):
+                self._run_command()
+            else:
+                self._subscriber.perform(action)
 
     def _read_again(self) -> None:
         """Read the templates again, and the token's file too, by closing the connection."""
-        self._reload.due = False
         for target in self._targets:
             try:
                 target.read_again()
             except ConfigError as error:
                 self._call.render.note(f"{error}; the previous template is used until this is fixed")
-        self._call.close()
+        self._subscriber.close()
+        self._connect(self._core.is_due)
 
-    def _write(self, views: "Latest", renderings: "list[Rendering]") -> bool:
-        """Write the files of all templates that could be rendered. Returns False if one of them
-        could not be written."""
-        written = True
-        for target, rendering in zip(self._targets, renderings, strict=True):
-            hidden = next(filter(None, (_hidden_part(views, query) for query in rendering.queries)), "")
-            if rendering.fault:
-                self._fail(CoorddError(rendering.fault))
-                continue
+    def _write(self, files: "Iterable[File]") -> None:
+        changed = failed = False
+        for file in files:
             try:
-                self._due |= target.write(rendering.text.encode(errors="surrogateescape"), self._show, hidden)
-            except DeniedError as error:
-                self._fail(error)
+                changed |= self._targets[file.template].write(file.content, self._show, file.hidden)
             except CoorddError as error:
-                self._fail(error, "; this will be tried again")
-                written = False
-        return written
+                if self._once:
+                    raise
+                is_retried = not isinstance(error, DeniedError)
+                self._call.render.note(f"{error}; this will be tried again" if is_retried else str(error))
+                failed |= is_retried
+        self._core.files_written(self._subscriber.now(), changed=changed, failed=failed)
 
     def _show(self, content: bytes) -> None:
         if self._once:
@@ -230,45 +242,8 @@ class _Run:
         else:
             print_when_possible(content, self._call.render.note)
 
-    def _run_command(self) -> bool:
-        if self._arguments and (fault := run_handler(self._arguments)) is not None:
-            self._fail(fault, ", and will be run again")
-            return False
-        for target in self._targets:
+    def _run_command(self) -> None:
+        error = run_handler(self._arguments, timeout_s=self._timeout_s, meanwhile=self._step) if self._arguments else None
+        for target in self._targets if error is None else ():
             target.done()
-        self._due = False
-        return True
-
-    def _fail(self, error: CoorddError, what_follows: str = "") -> None:
-        """Print the error and continue. With `--once` raise it, because there is no second try."""
-        if self._once:
-            raise error
-        self._call.render.note(f"{error}{what_follows}")
-
-
-def _result(views: "Latest", query: "AnyQuery") -> "QueryResult | None":
-    view = views.get(query)
-    return None if view is None else view.value
-
-
-def _hidden_part(views: "Latest", query: "AnyQuery") -> str:
-    """Describe a query's subject if ACLs hide all of it; otherwise return ""."""
-    from coordd.messages import query as q
-    from coordd_cli.watching.latest import hides_all
-    from coordd_cli.watching.remote import RemoteQuery
-
-    view = views.get(query)
-    if view is None or not hides_all(view):
-        return ""
-    match query.query if isinstance(query, RemoteQuery) else query:
-        case q.ServiceHealth(service=name):
-            return f"service {name!r}"
-        case q.NodeCatalog(node=name):
-            return f"node {name!r}"
-        case q.ListServices():
-            return "the services"
-        case q.ListNodes():
-            return "the nodes"
-        case q.KvList(prefix=prefix):
-            return f"the keys below {prefix!r}"
-    return "what it asks for"
+        self._core.command_ended(error, self._subscriber.now())

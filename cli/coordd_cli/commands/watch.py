@@ -5,6 +5,7 @@ retried. The newest state is therefore always handled, even if intermediate stat
 `--state` this also holds across restarts, because the file is written after each success.
 """
 
+import math
 import shutil
 import sys
 import time
@@ -25,9 +26,10 @@ from coordd_cli.call import Call, UsageError, command
 from coordd_cli.files import replace_file, require_writable
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import arguments_before_separator
+from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_json, visible
 from coordd_cli.signals import Reload, exit_on_sigterm, reload_on_sighup
-from coordd_cli.watching.handler import print_when_possible, retry_backoff, run_handler
+from coordd_cli.watching.handler import CommandTimer, print_when_possible, retry_backoff, run_handler
 
 if TYPE_CHECKING:
     from coordd_cli.watching.changes import Change, Seen
@@ -62,6 +64,9 @@ def watch(
     since: Annotated[
         int | None, typer.Option(help="With --changes: begin after this index, unless --state has a later one.", min=0)
     ] = None,
+    command_timeout: Annotated[
+        int, duration("Kill the command and its process group after this time, and retry it.", default="none")
+    ] = 0,
 ) -> None:
     """Run a command whenever something changes, or print the changes: coordctl watch service web -- COMMAND.
 
@@ -86,7 +91,7 @@ def watch(
         name, arguments = _name_and_command(kind, [name, *arguments], call.render.note)
     exit_on_sigterm()
     reload = reload_on_sighup()
-    watched = _Watch(call, arguments, as_json or call.render.json, state)
+    watched = _Watch(call, arguments, as_json or call.render.json, state, command_timeout / 1000)
     if changes:
         watched.run_for_each(name, since)
     else:
@@ -108,40 +113,46 @@ def _name_and_command(kind: str, words: list[str], note: Callable[[str], None]) 
 
 
 class _Watch:
-    def __init__(self, call: Call, arguments: list[str], as_json: bool, state: Path | None) -> None:
+    def __init__(self, call: Call, arguments: list[str], as_json: bool, state: Path | None, timeout_s: float) -> None:
         self._call = call
         self._arguments = arguments
         self._json = as_json
         self._state = state
+        self._timeout_s = timeout_s
         self._kept: Seen | None = None
         """What the file of `--state` holds."""
 
     def run(self, kind: str, name: str, reload: Reload) -> None:
         from coordd_cli.watching.changes import QUERIES, Seen, difference, fingerprints, items_of
-        from coordd_cli.watching.latest import Latest, hides_all
+        from coordd_cli.watching.subscriber import Subscriber
 
         seen = self._load()
         query = QUERIES[kind](name)
-        views = Latest(self._call)
-        views.follow([query])
         backoff = retry_backoff()
-        again = None
+        subscriber, version, retry_at = Subscriber(self._call), 0, math.inf
         while True:
-            views.wait(again, lambda: reload.due)
             if reload.due:  # a new connection reads the token's file again
                 reload.due = False
-                self._call.close()
-                views = Latest(self._call)
-                views.follow([query])
-            view = views.get(query)
-            if view is None or (seen.items and hides_all(view)):
+                subscriber.close()
+                subscriber, version = Subscriber(self._call), 0
+            latest = subscriber.latest
+            latest.follow([query], subscriber.now())
+            subscriber.step()
+            if query in latest.errors:
+                raise latest.errors[query]
+            if latest.version == version and subscriber.now() < retry_at:
+                subscriber.wait(min(retry_at, latest.next_deadline))
                 continue
-            items = items_of(view.value)
+            version, retry_at = latest.version, math.inf
+            result = latest.results.get(query)
+            if result is None or (seen.items and result.is_hidden):
+                continue
+            items = items_of(result.value)
             changes = difference(seen.items, items)
             done = not changes and bool(seen.index)
-            if not done and (done := self._act(view.index, changes, list(items.values()))):
-                seen = Seen(view.index, fingerprints(items))
-            again = backoff.after(done and self._keep(seen))
+            if not done and (done := self._act(result.index, changes, list(items.values()), subscriber.step)):
+                seen = Seen(result.index, fingerprints(items))
+            retry_at = subscriber.now() + (backoff.after(done and self._keep(seen)) or math.inf)
 
     def run_for_each(self, name: str, since: int | None) -> None:
         """Act on each write to the cluster, in order, with all its changes together. A write whose
@@ -163,13 +174,23 @@ class _Watch:
             while (seconds := backoff.after(self._keep(Seen(batch.index, cluster=batch.cluster)))) is not None:
                 time.sleep(seconds)
 
-    def _act(self, index: int, changes: "list[Change]", items: list[object]) -> bool:
+    def _act(
+        self, index: int, changes: "list[Change]", items: list[object], follow: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Print the changes, or run the command. `follow` is called regularly while it runs."""
         if not self._arguments:
             for change in changes:
                 self._print(index, change)
             return True
         document = msgspec.json.encode({"index": index, "changes": changes, "items": items})
-        error = run_handler(self._arguments, document)
+        timer = CommandTimer(self._arguments[0], time.monotonic())
+
+        def meanwhile() -> None:
+            follow()
+            if warning := timer.warning(time.monotonic()):
+                self._call.render.note(warning)
+
+        error = run_handler(self._arguments, document, timeout_s=self._timeout_s, meanwhile=meanwhile)
         if error is not None:
             self._call.render.note(f"{error}, and will be run again")
         return error is None

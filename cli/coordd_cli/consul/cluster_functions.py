@@ -6,7 +6,7 @@ They query through `Ask`, and return an empty result until the reply arrives
 
 import re
 from collections.abc import Callable, Iterable, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from coordd.messages import query as q
@@ -30,22 +30,24 @@ _STATES = ("any", "passing", "warning", "critical", "maintenance")
 
 
 def cluster_functions(ask: Ask, about_agent: Callable[[str], str]) -> Mapping[str, Callable[..., Any]]:
-    """Return the functions by name. `about_agent` returns a field of the agent's status, such as
+    """Return the functions for one rendering, by name. `about_agent` returns a field of the agent's status, such as
     `node`."""
     cluster = _Cluster(ask, about_agent)
+    # A loop may repeat a call for each item of its result, so a result is converted once.
+    ls, tree = cache(cluster.ls), cache(cluster.tree)
     return {
         "datacenters": cluster.datacenters,
-        "service": cluster.service,
-        "services": cluster.services,
+        "service": cache(cluster.service),
+        "services": cache(cluster.services),
         "key": cluster.key,
         "keyExists": cluster.key_exists,
         "keyOrDefault": cluster.key_or_default,
-        "ls": cluster.ls,
-        "safeLs": _not_empty(cluster.ls, cluster.pairs),
-        "tree": cluster.tree,
-        "safeTree": _not_empty(cluster.tree, cluster.pairs),
-        "node": cluster.node,
-        "nodes": cluster.nodes,
+        "ls": ls,
+        "safeLs": _not_empty(ls, cluster.pairs),
+        "tree": tree,
+        "safeTree": _not_empty(tree, cluster.pairs),
+        "node": cache(cluster.node),
+        "nodes": cache(cluster.nodes),
     }
 
 

@@ -5,11 +5,15 @@ they run ends together with coordctl.
 """
 
 import errno
+import math
 import os
+import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from coordd.backoff import Backoff
 from coordd.errors import CoorddError
@@ -22,6 +26,7 @@ _MAX_BACKOFF_S = 60.0
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL."""
+_CHECK_S, _EXIT_POLL_S = 0.5, 0.02
 
 
 def retry_backoff() -> Backoff:
@@ -46,20 +51,77 @@ def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
             time.sleep(seconds)
 
 
-def run_handler(arguments: Sequence[str], document: bytes = b"") -> CoorddError | None:
-    """Run a command with this standard input. Returns the error if it has failed."""
+class CommandTimer:
+    """Decides when a running command is reported, because changes wait for it. No I/O."""
+
+    def __init__(self, name: str, now: float) -> None:
+        self._name, self._started_at = name, now
+        self._has_warned = False
+
+    def warning(self, now: float) -> str:
+        """Return the warning once it is due, and otherwise ""."""
+        from coordd.client.progress import WARN_S
+
+        if self._has_warned or (age := now - self._started_at) <= WARN_S:
+            return ""
+        self._has_warned = True
+        return (
+            f"{self._name} has been running for {age:.0f} s, and no change is applied until it exits; "
+            "--command-timeout limits that time"
+        )
+
+
+def run_handler(
+    arguments: Sequence[str],
+    document: bytes = b"",
+    *,
+    timeout_s: float = 0.0,
+    meanwhile: Callable[[], None] = lambda: None,
+) -> CoorddError | None:
+    """Run a command with this standard input, and return the error if it has failed. `meanwhile` is
+    called regularly while it runs.
+
+    With a timeout the command gets a process group of its own, which is killed as a whole. Otherwise
+    it stays in coordctl's group, where it can use the terminal.
+    """
     try:
-        process = subprocess.Popen(arguments, stdin=subprocess.PIPE)
+        process = subprocess.Popen(arguments, stdin=subprocess.PIPE, process_group=0 if timeout_s else None)
     except OSError as error:
         return UsageError(f"{arguments[0]} can't be run: {error.strerror}")
+    deadline = time.monotonic() + (timeout_s or math.inf)
     try:
-        process.communicate(document)
+        # After a timeout of its own, `communicate` would not send the rest of the document.
+        waiter = threading.Thread(target=process.communicate, args=(document,), name="coordctl-command", daemon=True)
+        waiter.start()
+        while waiter.is_alive() and process.poll() is None and (left := deadline - time.monotonic()) > 0:
+            waiter.join(min(left, _CHECK_S))
+            meanwhile()
     except BaseException:
-        process.terminate()
-        try:
-            process.wait(_GRACE_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        _stop(process, is_group=bool(timeout_s))
         raise
-    return CoorddError(f"{arguments[0]} ended with {describe_exit(process.returncode)}") if process.returncode else None
+    if waiter.is_alive() and time.monotonic() >= deadline:
+        _stop(process, is_group=True)
+        return CoorddError(f"{arguments[0]} was killed after {timeout_s:g} s (--command-timeout)")
+    return CoorddError(f"{arguments[0]} ended with {describe_exit(status)}") if (status := process.wait()) else None
+
+
+def _stop(process: "subprocess.Popen[bytes]", *, is_group: bool) -> None:
+    """Send SIGTERM, and SIGKILL to whatever is left after the grace period."""
+
+    def send(number: int) -> bool:
+        has_exited = process.poll() is not None
+        with suppress(ProcessLookupError, PermissionError):
+            if is_group or not has_exited:
+                os.kill(-process.pid if is_group else process.pid, number)
+                return True
+        return False
+
+    deadline = time.monotonic() + _GRACE_S
+    send(signal.SIGTERM)
+    try:
+        while send(0) and time.monotonic() < deadline:
+            time.sleep(_EXIT_POLL_S)
+    finally:
+        if send(signal.SIGKILL):
+            with suppress(subprocess.TimeoutExpired):  # a process in uninterruptible sleep
+                process.wait(_GRACE_S)

@@ -1,154 +1,424 @@
-"""Follow the newest results of some queries, for a command that acts on one result after the other.
+"""Keep the newest results of some queries, for a command that acts on one result after the other.
+No I/O: `subscriber.py` performs the actions, and `template_core.py` shows how.
 
-    views = Latest(call)
-    views.follow([ServiceHealth("web")])
-    while True:
-        views.wait()
-        act_on(views.get(ServiceHealth("web")))
+The contract:
 
-A new result replaces the one before, even while the command is busy. So a slow command misses
-results in between, but never the last one.
-
-There is one exception. If the token loses a right, the next result lacks what it may no longer
-read, as if that had been deleted. A load balancer would lose its servers, so the last whole result
-is kept. A token that never saw everything gets each result, unless nothing is left in it.
+- A new result replaces the one before. A slow command misses results in between, but never the last.
+- All keys and prefixes are from one state if one transaction can read them (`batches.py`).
+- There are at most `max_subscriptions` subscriptions. The remaining queries are polled, and so are
+  those for which the agent or server has no subscription left. Both are reported once.
+- Rows that the token may no longer read do not count as deleted, because a load balancer would lose
+  its servers. The last result is kept until access is restored. So a filtered view that lacks
+  something waits for one read of the token's rules (`visibility.py`).
+- Results that are older than `WARN_S`, or are that late, are reported once.
 """
 
-import threading
-import time
-from collections.abc import Callable, Iterable
-from functools import partial
-from typing import TYPE_CHECKING
+import heapq
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import count
+from typing import Literal, NamedTuple, Protocol, TypeAlias
 
-from coordd.client.blocking import Subscribed
-from coordd.errors import CoorddError, NoPathError
-from coordd.messages.client import View
-from coordd_cli.call import Call
-from coordd_cli.watching.changes import items_of
-from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
-from coordd_cli.watching.topology import ServerInstances, TopologyQuery, poll
+from coordd.access.authorizer import Authorizer, authorizer_of
+from coordd.client.freshness import Freshness
+from coordd.client.progress import WARN_S
+from coordd.errors import BusyError, CoorddError, DeniedError, NoPathError, RequestError
+from coordd.messages.client import ReadResult, View
+from coordd.messages.query import Query, QueryResult, ResolveToken, TokenRules
+from coordd.types import Index
+from coordd_cli.watching import visibility
+from coordd_cli.watching.batches import Planner, datacenter_of, divide, in_datacenter, is_batch, local_part
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery
+from coordd_cli.watching.topology import TopologyQuery
 
-if TYPE_CHECKING:
-    from coordd.client.long_poll import LongPoll
-
-_POLL_S = 2.0
-"""How often to check the connection to the agent or server, and to call `is_due`."""
-
-
-def hides_all(view: View) -> bool:
-    """Return whether a result is empty for a token that may not read everything."""
-    return view.filtered and not items_of(view.value)
+MAX_SUBSCRIPTIONS, MAX_HTTP_SUBSCRIPTIONS = 256, 64
+"""Over HTTP each takes a thread and a connection, of which an agent allows 200 for each host."""
+MAX_POLLS_IN_FLIGHT = 6
+MIN_POLL_S, MAX_POLLS_PER_S = 2.0, 500
+CHECK_S = 1.0
+"""How often ages are checked, and failed reads are repeated."""
+RECHECK_RULES_S = 5.0
+"""How often the rules are read while they hide a result. A grant need not change that result."""
 
 
-def _has_lost_permissions(before: View, view: View) -> bool:
-    """Return whether the token could read more when the result `before` arrived."""
-    return view.filtered and (not before.filtered or (hides_all(view) and not hides_all(before)))
+class Subscribe(NamedTuple):
+    """Subscribe, call `subscribed`, and pass each view and the final error to `received`."""
+
+    number: int
+    query: AnyQuery
+
+
+class Unsubscribe(NamedTuple):
+    number: int
+
+
+class Read(NamedTuple):
+    """Read once, and pass the result or the error to `received`."""
+
+    number: int
+    query: Query | RemoteQuery
+    consistency: Literal["default", "stale"] = "default"
+
+
+class Note(NamedTuple):
+    """Print a warning."""
+
+    text: str
+
+
+Action: TypeAlias = Subscribe | Unsubscribe | Read | Note
+Reply: TypeAlias = View | ReadResult
+
+
+class Subscription(Protocol):
+    @property
+    def freshness(self) -> Freshness: ...
+
+    @property
+    def error(self) -> CoorddError | None: ...
+
+
+class Result(NamedTuple):
+    value: QueryResult
+    index: Index
+    origin: int
+    """Results with the same origin are from one state."""
+    is_hidden: bool = False
+    """Whether the value is empty because the token may read nothing that the query covers."""
+
+
+class _Arrival(NamedTuple):
+    serial: int
+    reply: Reply
+    at: float
+
+
+class _Rules(NamedTuple):
+    value: TokenRules
+    index: Index
+    authorizer: Authorizer
+
+
+@dataclass(eq=False)
+class _Feed:
+    """A source, which is subscribed to or polled."""
+
+    source: AnyQuery
+    queries: tuple[AnyQuery, ...]
+    is_polled: bool
+    number: int = 0
+    """Of the subscription or the next poll."""
+    subscription: Subscription | None = None
+    newest: _Arrival | None = None
+    applied: int = 0
+    """The serial of the last arrival that became the queries' results."""
+    opened_under: TokenRules | None = None
+    """The rules that were read just before the source was opened again."""
+    failing_since: float = math.inf
+    final_error: CoorddError | None = None
+
+
+class _RulesRead(NamedTuple):
+    datacenter: str
+    arrivals: list[tuple[_Feed, _Arrival]]
+    """The views that arrived before the read began, which its result is therefore not older than."""
 
 
 class Latest:
-    """Subscriptions to some queries, and the newest result of each."""
+    """The newest result of each query. Call `step` after each event, and at `next_deadline`.
 
-    def __init__(self, call: Call, *, lasting: bool = True) -> None:
-        """Connect, and report disconnects, reconnects and ACL filtering to the user. With
-        `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
-        self._call = call
-        self._link = call.lasting_link if lasting else call.link
-        self._client = self._link.client
-        self._note = call.render.note
-        self._lasting = lasting
-        self._without_path: set[str] = set()
-        """The datacenters that were already reported as unreachable."""
-        self._is_reported = not lasting
-        """Whether ACL filtering has been reported. A one-shot command reports it on exit."""
-        self._reached = True
-        self._changed = threading.Condition()
-        self._subscribed: dict[AnyQuery, Subscribed | LongPoll] = {}
-        self._views: dict[AnyQuery, View] = {}
-        self._outdated: set[AnyQuery] = set()
-        """The queries whose last result is kept because the token has lost permissions."""
-        self._error: CoorddError | None = None
-        self._news = False
+    With `lasting`, an unreachable datacenter is not an error, because it may come back.
+    `about_token` names the token in messages.
+    """
 
-    def follow(self, queries: Iterable[AnyQuery]) -> None:
-        """Subscribe to these queries, and end the subscriptions to all others."""
-        wanted = set(queries)
-        for query in self._subscribed.keys() - wanted:
-            self._subscribed.pop(query).close()
-            with self._changed:
-                self._views.pop(query, None)
-                self._outdated.discard(query)
-        for query in wanted - self._subscribed.keys():
-            self._subscribed[query] = self._subscribe(query)
+    def __init__(
+        self, *, lasting: bool = True, about_token: str = "", max_subscriptions: int = MAX_HTTP_SUBSCRIPTIONS
+    ) -> None:
+        self.results: dict[AnyQuery, Result] = {}
+        self.errors: dict[AnyQuery, CoorddError] = {}
+        """The queries that have failed for good."""
+        self.version = 0
+        """Rises whenever a result or an error changes."""
+        self.is_filtered = False
+        """Whether ACLs have filtered any result."""
+        self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
+        self._planner = Planner()
+        self._wanted: frozenset[AnyQuery] = frozenset()
+        self._must_plan = False
+        self._numbers = count(1)
+        self._feeds: dict[AnyQuery, _Feed] = {}
+        self._by_number: dict[int, _Feed] = {}
+        self._unanswered: set[_Feed] = set()
+        self._polls: list[tuple[float, int]] = []
+        """A heap of the times and numbers of the next polls."""
+        self._polls_in_flight: set[int] = set()
+        self._poll_s = MIN_POLL_S
+        self._rules_due: dict[_Feed, float] = {}
+        """The feeds whose newest view needs the rules, and when to read them."""
+        self._rules_reads: dict[int, _RulesRead] = {}
+        self._rules: _Rules | None = None
+        self._actions: list[Action] = []
+        self._reported: set[object] = set()
+        self._last_error: CoorddError | None = None
+        self._check_at = -math.inf
 
-    def _subscribe(self, query: AnyQuery) -> "Subscribed | LongPoll":
-        take = partial(self._take, query)
-        if isinstance(query, TopologyQuery):
-            return poll(self._client, query, take)
-        if isinstance(query, RemoteQuery):
-            return subscribe_remote(self._client, query, take)
-        return self._client.subscribe(query, take)
+    @property
+    def is_complete(self) -> bool:
+        """Return whether each query has a result or an error from its present source."""
+        return not self._unanswered and not self._must_plan
 
-    def _take(self, query: AnyQuery, view: View | CoorddError) -> None:
-        with self._changed:
-            if isinstance(query, RemoteQuery | ServerInstances):
-                if self._lasting and isinstance(view, NoPathError):
-                    self._report_no_path(query.datacenter)
-                    return
-                self._without_path.discard(query.datacenter)
-            if isinstance(view, View):
-                before = self._views.get(query)
-                if before is not None and _has_lost_permissions(before, view):
-                    self._report_lost_permissions(query)
-                    return
-                self._outdated.discard(query)
-                self._views[query] = view
-                self._link.filtered |= view.filtered
+    @property
+    def next_deadline(self) -> float:
+        may_poll = self._polls and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT
+        return min(self._check_at, self._polls[0][0] if may_poll else math.inf)
+
+    def follow(self, queries: Iterable[AnyQuery], now: float) -> None:
+        """Follow these queries, and forget all others."""
+        if (wanted := frozenset(queries)) != self._wanted:
+            for query in self._wanted - wanted:
+                self.results.pop(query, None)
+                self.errors.pop(query, None)
+                self._reported.discard(("lost", query))
+            self._wanted = wanted
+            self._plan(now)
+
+    def subscribed(self, number: int, subscription: Subscription) -> None:
+        if feed := self._by_number.get(number):
+            feed.subscription = subscription
+
+    def received(self, number: int, reply: Reply | CoorddError, now: float) -> None:
+        """Take a view, a read's result, or an error."""
+        self._polls_in_flight.discard(number)
+        if rules_read := self._rules_reads.pop(number, None):
+            self._on_rules(rules_read, reply, now)
+        elif feed := self._by_number.get(number):
+            if feed.is_polled:
+                is_first = isinstance(reply, CoorddError) and feed in self._unanswered
+                heapq.heappush(self._polls, (now + (CHECK_S if is_first else self._poll_s), number))
+            if isinstance(reply, CoorddError):
+                self._on_error(feed, reply, now)
+            elif self._planner.accepts(feed.source, reply.value):
+                self._reported.discard(("no path", datacenter_of(feed.source)))
+                feed.newest, feed.failing_since = _Arrival(next(self._numbers), reply, now), math.inf
+                self._apply(feed, feed.newest, None, now)
             else:
-                self._error = view
-            self._news = True
-            self._changed.notify()
+                self._must_plan = True
 
-    def _report_no_path(self, datacenter: str) -> None:
-        if datacenter not in self._without_path:
-            self._without_path.add(datacenter)
-            self._note(f"there is no path to datacenter {datacenter}; waiting for one")
+    def step(self, now: float) -> list[Action]:
+        """Return what to do now."""
+        if self._must_plan:
+            self._plan(now)
+        if now >= self._check_at:
+            self._check_at = now + CHECK_S
+            self._poll_refused_subscriptions(now)
+            self._check_age(now)
+        self._read_rules(now)
+        while self._polls and self._polls[0][0] <= now and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT:
+            if feed := self._by_number.get(number := heapq.heappop(self._polls)[1]):
+                self._polls_in_flight.add(number)
+                consistency: Literal["default", "stale"] = "stale" if datacenter_of(feed.source) else "default"
+                self._actions.append(Read(number, feed.source, consistency))  # type: ignore[arg-type]  # no topology
+        actions, self._actions = self._actions, []
+        return actions
 
-    def _report_lost_permissions(self, query: AnyQuery) -> None:
-        if query not in self._outdated:
-            self._outdated.add(query)
-            self._note(
-                f"the token may no longer read all of this {self._call.about_token}: keeping the last result "
-                "until access is restored, or this command is restarted"
+    def _report(self, subject: object, text: str) -> None:
+        if subject not in self._reported:
+            self._reported.add(subject)
+            self._actions.append(Note(text))
+
+    # --- sources ------------------------------------------------------------------------------------------------------
+
+    def _plan(self, now: float) -> None:
+        self._must_plan = False
+        plan = self._planner.plan(self._wanted)
+        for source in [source for source in self._feeds if source not in plan]:
+            self._close(feed := self._feeds.pop(source))
+            self._unanswered.discard(feed)
+        free = self._max_subscriptions - sum(not feed.is_polled for feed in self._feeds.values())
+        for source, queries in plan.items():
+            is_polled = free <= 0 and not isinstance(source, TopologyQuery)
+            if source not in self._feeds:
+                feed = self._feeds[source] = _Feed(source, queries, is_polled)
+                self._unanswered.add(feed)
+                self._open(feed, now)
+                free -= not is_polled
+            elif (feed := self._feeds[source]).queries != queries:
+                self._change_queries(feed, queries, now)
+        polled = sum(feed.is_polled for feed in self._feeds.values())
+        self._poll_s = max(MIN_POLL_S, polled / MAX_POLLS_PER_S)
+        if polled and self._lasting:
+            self._report(
+                "polled",
+                f"{len(plan):,} queries exceed the limit of {self._max_subscriptions} subscriptions for one command; "
+                f"the others are polled every {self._poll_s:.0f} s",
             )
 
-    def get(self, query: AnyQuery) -> View | None:
-        with self._changed:
-            return self._views.get(query)
+    def _change_queries(self, feed: _Feed, queries: tuple[AnyQuery, ...], now: float) -> None:
+        feed.queries = queries
+        self._unanswered.add(feed)
+        if feed.final_error is not None:
+            self._fail(feed, feed.final_error)
+        elif feed.newest is not None:
+            self._apply(feed, feed.newest, None, now)
 
-    def wait(self, seconds: float | None = None, is_due: Callable[[], bool] = lambda: False) -> None:
-        """Wait until there is a new result and every query has one, or `seconds` are over, or
-        `is_due`, which is called every two seconds, is true. Raises: CoorddError if a subscription
-        has ended."""
-        deadline = None if seconds is None else time.monotonic() + seconds
-        with self._changed:
-            while self._error is None and not (self._news and self._subscribed.keys() <= self._views.keys()):
-                left = None if deadline is None else deadline - time.monotonic()
-                if left is not None and left <= 0:
-                    break
-                self._changed.wait(_POLL_S if left is None else min(_POLL_S, left))
-                self._check_connection()
-                if is_due():
-                    break
-            self._news = False
-            if self._error is not None:
-                raise self._error
-        if self._link.filtered and not self._is_reported:
-            self._is_reported = True
-            self._note(self._call.left_out)
+    def _open(self, feed: _Feed, now: float) -> None:
+        feed.number = next(self._numbers)
+        self._by_number[feed.number] = feed
+        if feed.is_polled:
+            heapq.heappush(self._polls, (now, feed.number))
+        else:
+            self._actions.append(Subscribe(feed.number, feed.source))
 
-    def _check_connection(self) -> None:
-        reached = bool(self._client.connected)
-        if reached != self._reached:
-            self._reached = reached
-            fate = "is reachable again" if reached else "can't be reached; retrying"
-            self._note(f"{self._link.peer_description} {fate}")
+    def _close(self, feed: _Feed) -> None:
+        if self._by_number.pop(feed.number, None) and not feed.is_polled:
+            self._actions.append(Unsubscribe(feed.number))
+        self._rules_due.pop(feed, None)
+        feed.subscription = feed.newest = None
+
+    def _poll_refused_subscriptions(self, now: float) -> None:
+        for feed in self._feeds.values():
+            error = feed.subscription.error if feed.subscription else None
+            if isinstance(error, BusyError) and feed.newest is None and not isinstance(feed.source, TopologyQuery):
+                self._report("busy", f"a subscription was refused: {error}; polling instead")
+                self._close(feed)
+                feed.is_polled = True
+                self._open(feed, now)
+
+    def _is_transient(self, feed: _Feed, error: CoorddError) -> bool:
+        if isinstance(error, NoPathError) and self._lasting and (datacenter := datacenter_of(feed.source)):
+            self._report(("no path", datacenter), f"there is no path to datacenter {datacenter}; waiting for one")
+            return True
+        return error.retryable
+
+    def _on_error(self, feed: _Feed, error: CoorddError, now: float) -> None:
+        if self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
+            self._last_error = error
+            feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
+        elif is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError):
+            self._planner.refuse(feed.source)
+            self._must_plan = True
+        else:
+            self._fail(feed, error)
+
+    def _fail(self, feed: _Feed, error: CoorddError) -> None:
+        self._close(feed)
+        feed.final_error = error
+        for query in feed.queries:
+            self.results.pop(query, None)
+            self.errors[query] = error
+        self._unanswered.discard(feed)
+        self.version += 1
+
+    # --- results and permissions --------------------------------------------------------------------------------------
+
+    def _last_valid(self, query: AnyQuery) -> QueryResult | None:
+        result = self.results.get(query)
+        return None if result is None or result.is_hidden else result.value
+
+    def _apply(self, feed: _Feed, arrival: _Arrival, rules: _Rules | None, now: float) -> None:
+        """Make a view the result of the feed's queries, all at once, unless it must wait for rules."""
+        reply = arrival.reply
+        self.is_filtered |= reply.filtered
+        values = divide(feed.source, feed.queries, reply.value)
+        doubtful = [
+            query
+            for query in (values if reply.filtered else ())
+            if visibility.needs_rules(self._last_valid(query), values[query])
+        ]
+        if doubtful and rules is None:
+            self._rules_due[feed] = now
+            return
+        verdicts = {query: self._classify(rules, query, values[query]) for query in doubtful if rules}
+        accepts_loss = any(verdicts[query] == "valid" and values[query] != self._last_valid(query) for query in doubtful)
+        if rules and accepts_loss and rules.index > reply.index and feed.opened_under != rules.value:
+            # The view may stem from stricter rules, which have been replaced since.
+            self._close(feed)
+            feed.opened_under = rules.value
+            self._open(feed, now)
+            return
+        feed.applied, feed.opened_under = arrival.serial, None
+        for query, value in values.items():
+            self._store(query, Result(value, reply.index, arrival.serial), verdicts.get(query, "valid"))
+        if feed in self._unanswered:
+            self._unanswered.remove(feed)
+            self.version += 1
+        if arrival is feed.newest:
+            self._rules_due.pop(feed, None)
+            if any(verdict != "valid" for verdict in verdicts.values()):
+                self._rules_due[feed] = now + RECHECK_RULES_S
+
+    def _classify(self, rules: _Rules, query: AnyQuery, value: QueryResult) -> str | DeniedError:
+        try:
+            return visibility.classify(rules.authorizer, local_part(query), self._last_valid(query), value)
+        except DeniedError as error:
+            return error
+
+    def _store(self, query: AnyQuery, result: Result, verdict: str | DeniedError) -> None:
+        before = self.results.get(query)
+        if isinstance(verdict, DeniedError):
+            self.results.pop(query, None)
+            self.version += query not in self.errors
+            self.errors[query] = verdict
+        elif verdict == "lost" and before is not None:
+            self.results[query] = before._replace(origin=result.origin)
+            text = (
+                f"the token may no longer read all of this {self._about_token}: keeping the last result "
+                "until access is restored, or this command is restarted"
+            )
+            if Note(text) not in self._actions[-1:]:  # one change of the rules may affect many queries
+                self._report(("lost", query), text)
+            self._reported.add(("lost", query))
+        else:
+            self.results[query] = result = result._replace(is_hidden=verdict == "hidden")
+            self.version += before is None or (before.value, before.is_hidden) != (result.value, result.is_hidden)
+            self.errors.pop(query, None)
+            self._reported.discard(("lost", query))
+
+    def _read_rules(self, now: float) -> None:
+        """Start one read for all views that wait for a datacenter's rules."""
+        busy = {read.datacenter for read in self._rules_reads.values()}
+        due: dict[str, list[tuple[_Feed, _Arrival]]] = {}
+        for feed, at in self._rules_due.items():
+            if at <= now and feed.newest is not None and (datacenter := datacenter_of(feed.source)) not in busy:
+                due.setdefault(datacenter, []).append((feed, feed.newest))
+        for datacenter, arrivals in due.items():
+            self._rules_reads[number := next(self._numbers)] = _RulesRead(datacenter, arrivals)
+            # Without a leader, old rules are good enough for first results, from which nothing is gone.
+            may_be_stale = all(
+                now - arrival.at >= CHECK_S and self.results.keys().isdisjoint(feed.queries) for feed, arrival in arrivals
+            )
+            query = in_datacenter(datacenter, ResolveToken())
+            self._actions.append(Read(number, query, "stale" if may_be_stale else "default"))
+
+    def _on_rules(self, read: _RulesRead, reply: Reply | CoorddError, now: float) -> None:
+        if not isinstance(reply, CoorddError) and isinstance(value := reply.value, TokenRules):
+            known = self._rules.authorizer if self._rules and self._rules.value == value else None
+            self._rules = _Rules(value, reply.index, known or authorizer_of(value))
+        for feed, arrival in read.arrivals:
+            if feed not in self._rules_due or arrival.serial < max(feed.applied, feed.number):
+                continue
+            if not isinstance(reply, CoorddError):
+                self._apply(feed, arrival, self._rules, now)
+            elif self._is_transient(feed, reply):
+                self._last_error, self._rules_due[feed] = reply, now + CHECK_S
+            else:
+                self._fail(feed, reply)
+
+    # --- age ----------------------------------------------------------------------------------------------------------
+
+    def _age(self, feed: _Feed, now: float) -> float:
+        age = feed.subscription.freshness.age(now) if feed.subscription else max(0.0, now - feed.failing_since)
+        is_held = feed.newest is not None and feed.newest.serial > feed.applied and feed in self._rules_due
+        return max(age, now - feed.newest.at) if feed.newest and is_held else age
+
+    def _check_age(self, now: float) -> None:
+        oldest = max(self._feeds.values(), key=lambda feed: self._age(feed, now), default=None)
+        age = self._age(oldest, now) if oldest else 0.0
+        if oldest and age > WARN_S:
+            error = oldest.subscription.error if oldest.subscription else self._last_error
+            text = f"subscriptions may be outdated: no server with a leader has confirmed them for {age:.0f} s"
+            self._report("stale", f"{text} ({error})" if error else text)
+        elif not age and "stale" in self._reported:
+            self._reported.remove("stale")
+            self._actions.append(Note("subscriptions are current again"))

@@ -15,7 +15,7 @@ import codecs
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
@@ -181,9 +181,11 @@ class _Functions:
 
     def __init__(self, dependencies: _Dependencies) -> None:
         self._dependencies = dependencies
+        self._items: dict[AnyQuery, list[Document]] = {}
 
     def table(self) -> dict[str, Callable[..., Any]]:
-        named = (self.service, self.services, self.key, self.keys, self.node, self.nodes, self.env)
+        lists = (self.service, self.services, self.keys, self.nodes)
+        named = (*map(_computed_once, lists), self.key, self.node, self.env)
         return {function.__name__: function for function in named}
 
     def service(self, name: str, tag: str = "", status: str = "passing") -> list[Document]:
@@ -232,5 +234,14 @@ class _Functions:
         return os.environ.get(name, default)
 
     def _ask(self, query: AnyQuery) -> list[Document]:
-        result = self._dependencies.ask(query)
-        return [] if result is None else list(items_of(result).values())
+        if query not in self._items:
+            result = self._dependencies.ask(query)
+            self._items[query] = [] if result is None else list(items_of(result).values())
+        return self._items[query]
+
+
+def _computed_once(function: Callable[..., list[Document]]) -> Callable[..., list[Document]]:
+    """Cache a function's results, because a loop may repeat a call for each item of its result. Each
+    call gets a list of its own, which the template may sort or shorten."""
+    cached = cache(function)
+    return wraps(function)(lambda *arguments, **options: cached(*arguments, **options).copy())

@@ -197,6 +197,7 @@ COMMAND_PARTS = Limit("a write to the catalog", 2 * REGISTRATION_PARTS.size, "se
 CATALOG_BRACKETS = Limit("the JSON in a write to the catalog", 65_536, "opening brackets")
 RENEWED_SESSIONS = Limit("a renewal", 1001, "sessions")
 QUERY_CHECK_IDS = Limit("a query for checks", 100, "check ids")
+QUERY_SERVICES = Limit("a query for the instances of several services", 512, "services")
 QUERY_NODE_FIELDS = Limit("a query for nodes", 8, "fields")
 
 # --- Files and options ------------------------------------------------------------------------------------------------

@@ -88,6 +88,9 @@ class ListServices(Wire, frozen=True, tag="qs"):
     counts: bool = False
     """Return the numbers of nodes and instances by status instead of the names. An older server
     returns the names anyway, and `ServiceNames.counts` is None."""
+    health_of: tuple[str, ...] = ()
+    """Return the `ServiceHealth` of each of these services instead of the names, and ignore the other
+    fields. An older server or agent returns the names anyway, and `ServiceNames.health` is None."""
 
 
 class ServiceHealth(Wire, frozen=True, tag="qh"):

@@ -152,6 +152,8 @@ def _node_catalog(rows: Rows, query: q.NodeCatalog, authorizer: Authorizer, acce
 
 
 def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+    if query.health_of:
+        return q.ServiceNames((), health=_health_of_each(rows, query.health_of, authorizer, accessor))
     if query.counts:
         return q.ServiceNames((), counts=health_counts.count(rows, authorizer))
     sees_some = authorizer.allows_some("service", "read")
@@ -164,6 +166,23 @@ def _list_services(rows: Rows, query: q.ListServices, authorizer: Authorizer, ac
             tags.setdefault(name, set()).update(from_json(of_instance))
     version = _instances_version(rows, authorizer) if query.instances and is_restricted(query, authorizer) else ""
     return q.ServiceNames(tuple((name, tuple(sorted(tags[name]))) for name in sorted(tags)), version=version)
+
+
+def _health_of_each(rows: Rows, names: tuple[str, ...], authorizer: Authorizer, accessor: str) -> tuple[q.Health, ...]:
+    """Return each service's instances. A repeated name gets none, or it would multiply the result."""
+    by_name = {fold(name): name for name in names}
+    return tuple(
+        _service_health(rows, q.ServiceHealth(name), authorizer, accessor)
+        if by_name.pop(fold(name), None)
+        else q.Health(())
+        for name in names
+    )
+
+
+def _services_seen(query: q.ListServices) -> Permissions:
+    if query.health_of:
+        return (see("node"), *(see("service", name) for name in query.health_of))
+    return (see("service"), *((see("node"),) if query.troubles or query.instances or query.counts else ()))
 
 
 def _instances_version(rows: Rows, authorizer: Authorizer) -> str:
@@ -179,6 +198,8 @@ def _instances_version(rows: Rows, authorizer: Authorizer) -> str:
 
 
 def _service_list_topics(query: q.ListServices) -> tuple[Topic, ...]:
+    if query.health_of:
+        return tuple(dict.fromkeys(("service", fold(name)) for name in query.health_of))
     topics: tuple[Topic, ...] = (("services",),)
     if query.instances or query.counts:
         topics = _ALL_INSTANCES
@@ -238,7 +259,7 @@ def _instance_topics(query: q.ServiceHealth) -> tuple[Topic, ...]:
     return (*topics, ("prepared-queries",)) if query.prepared else topics
 
 
-def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, accessor: str) -> q.QueryResult:
+def _service_health(rows: Rows, query: q.ServiceHealth, authorizer: Authorizer, accessor: str) -> q.Health:
     instances, following = _instances(rows, query, authorizer)
     seen = [row for row in instances if authorizer.sees(row.node, row.name)]
     in_bulk = len(seen) > _FEW and not (query.address or query.mesh)
@@ -490,11 +511,7 @@ _KINDS: dict[type, _Kind] = {
         lambda query: (("node", fold(query.node)),),
         lambda query: (see("node", query.node), see("service")),
     ),
-    q.ListServices: _Kind(
-        _list_services,
-        _service_list_topics,
-        lambda query: (see("service"), *((see("node"),) if query.troubles or query.instances or query.counts else ())),
-    ),
+    q.ListServices: _Kind(_list_services, _service_list_topics, _services_seen),
     q.ServiceHealth: _Kind(_service_health, _instance_topics, scopes.instances),
     q.ListChecks: _Kind(
         _list_checks, _check_topics, lambda query: (see("node", query.node), see("service", query.service))

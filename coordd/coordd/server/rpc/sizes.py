@@ -19,7 +19,7 @@ from coordd.messages.acl import AclEnrol, AclSetPolicy, AclStart
 from coordd.messages.archive import RestoreRows
 from coordd.messages.datacenter import JoinDatacenter, Offer, RenewDatacenter
 from coordd.messages.keyspace import Choice, KvChange, KvRead
-from coordd.messages.query import ReadPart, ReadTransaction
+from coordd.messages.query import ListServices, ReadPart, ReadTransaction
 from coordd.messages.refusals import Invalid, Refused
 from coordd.messages.value_count import has_too_many_values, values_in
 from coordd.state.keys import etcd_operations, transactions
@@ -103,6 +103,11 @@ def _steps(message: ReadTransaction | ReadPart | c.PrepareTransaction) -> None:
     transactions.check_length(message.steps)
 
 
+def _services(query: ListServices) -> None:
+    if len(query.health_of) > limits.QUERY_SERVICES.size:
+        raise InvalidError(limits.QUERY_SERVICES.too_large)
+
+
 def _operations(message: KvChange | KvRead) -> None:
     if type(message.operation) is Choice:
         try:
@@ -153,6 +158,7 @@ _COUNTS: Mapping[type, Callable[[Any], None]] = {
     c.AcquireLocks: _at_most("locks", limits.LOCKS_PER_REQUEST, Invalid.LOCK_COUNT),
     c.ReleaseLocks: _at_most("names", limits.LOCKS_PER_REQUEST, Invalid.TOO_MANY_LOCKS),
     c.KvDeleteTree: _deletion,
+    ListServices: _services,
     RestoreRows: _chunk,
 }
 """The messages whose parts each take work before the state counts them."""

@@ -1,0 +1,122 @@
+"""Perform the actions of `Latest` with a client. Callbacks only queue their results, so all state
+belongs to the main thread."""
+
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+
+from coordd.client import Client, request_types, settings
+from coordd.client.any_client import AnySubscribed
+from coordd.errors import CoorddError
+from coordd_cli.call import Call
+from coordd_cli.watching.latest import (
+    MAX_HTTP_SUBSCRIPTIONS,
+    MAX_SUBSCRIPTIONS,
+    Action,
+    Latest,
+    Note,
+    Read,
+    Reply,
+    Subscribe,
+    Unsubscribe,
+)
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
+from coordd_cli.watching.topology import TopologyQuery, poll
+
+_CONNECTION_CHECK_S = 2.0
+
+
+class Subscriber:
+    """A connection, and the `Latest` that it feeds."""
+
+    def __init__(self, call: Call, *, lasting: bool = True) -> None:
+        """Connect, and report disconnects, reconnects and ACL filtering to the user. With
+        `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
+        self._call = call
+        self._link = call.lasting_link if lasting else call.link
+        self._client = self._link.client
+        maximum = MAX_SUBSCRIPTIONS if isinstance(self._client, Client) else MAX_HTTP_SUBSCRIPTIONS
+        self.latest = Latest(lasting=lasting, about_token=call.about_token, max_subscriptions=maximum)
+        self._is_filtering_reported = not lasting
+        """A one-shot command reports it on exit."""
+        self._is_reachable = True
+        self._check_connection_at = self.now() + _CONNECTION_CHECK_S
+        self._subscriptions: dict[int, AnySubscribed] = {}
+        self._replies: SimpleQueue[tuple[int, Reply | CoorddError]] = SimpleQueue()
+
+    @staticmethod
+    def now() -> float:
+        return settings.clock()
+
+    def close(self) -> None:
+        while self._subscriptions:
+            self._subscriptions.popitem()[1].close()
+        self._call.close()
+
+    def wait(self, deadline: float) -> None:
+        """Wait until a reply has arrived, or until the deadline."""
+        with suppress(Empty):
+            self.latest.received(*self._replies.get(timeout=max(0.0, deadline - self.now())), self.now())
+
+    def deliver(self) -> float:
+        """Pass on the replies that have arrived, and return the time."""
+        for _ in range(self._replies.qsize()):
+            self.latest.received(*self._replies.get(), self.now())
+        self._link.filtered |= self.latest.is_filtered
+        if self._link.filtered and not self._is_filtering_reported:
+            self._is_filtering_reported = True
+            self._call.render.note(self._call.left_out)
+        if self.now() >= self._check_connection_at:
+            self._check_connection()
+        return self.now()
+
+    def step(self) -> None:
+        """Keep the results current, for a caller that uses `latest` directly."""
+        for action in self.latest.step(self.deliver()):
+            self.perform(action)
+
+    def perform(self, action: Action) -> None:
+        match action:
+            case Subscribe(number, query):
+                try:
+                    self._subscriptions[number] = self._subscribe(query, partial(self._queue, number))
+                except CoorddError as error:
+                    self._queue(number, error)
+                else:
+                    self.latest.subscribed(number, self._subscriptions[number])
+            case Unsubscribe(number) if number in self._subscriptions:
+                self._subscriptions.pop(number).close()
+            case Read():
+                # Not the client's pool, whose threads would delay the exit while the agent is silent.
+                threading.Thread(target=self._read, args=(action,), name="coordctl-read", daemon=True).start()
+            case Note(text):
+                self._call.render.note(text)
+
+    def _queue(self, number: int, reply: Reply | CoorddError) -> None:
+        self._replies.put((number, reply))
+
+    def _subscribe(self, query: AnyQuery, callback: Callable[[Reply | CoorddError], None]) -> AnySubscribed:
+        if isinstance(query, TopologyQuery):
+            return poll(self._client, query, callback)
+        if isinstance(query, RemoteQuery):
+            return subscribe_remote(self._client, query, callback)
+        return self._client.subscribe(query, callback)
+
+    def _read(self, read: Read) -> None:
+        datacenter, query = read.query if isinstance(read.query, RemoteQuery) else ("", read.query)
+        try:
+            request = request_types.read(query, consistency=read.consistency)
+            request = request_types.forward_to_datacenter(datacenter, request) if datacenter else request
+            self._queue(read.number, self._client.ask(request))
+        except CoorddError as error:
+            self._queue(read.number, error)
+
+    def _check_connection(self) -> None:
+        self._check_connection_at = self.now() + _CONNECTION_CHECK_S
+        if (is_reachable := bool(self._client.connected)) != self._is_reachable:
+            self._is_reachable = is_reachable
+            state = "is reachable again" if is_reachable else "can't be reached; retrying"
+            self._call.render.note(f"{self._link.peer_description} {state}")

@@ -1,0 +1,217 @@
+"""Decide when templates are rendered, their files written and their command run. No I/O.
+
+The contract, beyond that of `latest.py`:
+
+- Files are written only once every template has a result for each of its queries.
+- The keys and prefixes in all files of one round are from one state. If they can't be, because one
+  transaction can't read them, that is reported once.
+- The command runs after a file has changed, and is retried until it succeeds. No file is written
+  while it runs. A command that runs for more than `WARN_S` is reported.
+- A query's error ends the run only if a template needs the query. While results are missing, a
+  template may ask for names that it has built from empty values.
+
+`commands/template.py` drives it with threads, and the simulator in virtual time:
+
+    latest = Latest()
+    core = TemplateCore([Template(path).render], latest)
+    while not core.is_done:
+        while actions := core.step(now):         # raises the CoorddError that ends the run
+            for action in actions:
+                match action:
+                    case Subscribe(number, query):
+                        open[number] = subscribe(query, partial(latest.received, number))
+                        latest.subscribed(number, open[number])      # has .freshness and .error
+                    case Unsubscribe(number):
+                        open.pop(number).close()
+                    case Read(number, query, consistency):
+                        ...  # later: latest.received(number, result_or_error, now)
+                    case WriteFiles(files):
+                        core.files_written(now, changed=write(files))
+                    case RunCommand():
+                        ...  # later: core.command_ended(None or error, now)
+                    case Note(text):
+                        print(text)
+        wait_for_an_event(until=core.next_deadline)
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeAlias
+
+from coordd import limits
+from coordd.errors import CoorddError
+from coordd.messages.query import QueryResult
+from coordd_cli.watching import visibility
+from coordd_cli.watching.batches import local_part, reads_keys
+from coordd_cli.watching.handler import CommandTimer, retry_backoff
+from coordd_cli.watching.latest import Action, Latest, Note, Result
+from coordd_cli.watching.remote import AnyQuery
+from coordd_cli.watching.templates import Lookup, Rendering
+
+MAX_PINNED_S = 5.0
+_MIXED = (
+    f"the keys can't be read in one transaction, which is limited to {limits.TRANSACTION_STEPS.size} keys and "
+    "prefixes, 2 MiB, and one Raft group and datacenter: the output may briefly mix old and new values"
+)
+
+
+class File(NamedTuple):
+    template: int
+    """The template's position."""
+    content: bytes
+    hidden: str = ""
+    """Describes data of which the token may read nothing. An existing file must then be kept."""
+
+
+class WriteFiles(NamedTuple):
+    """Write the files whose content differs, and call `files_written` before the next step."""
+
+    files: tuple[File, ...]
+
+
+class RunCommand(NamedTuple):
+    """Start the command, and call `command_ended` when it has exited or was killed."""
+
+    attempt: int = 1
+
+
+TemplateAction: TypeAlias = Action | WriteFiles | RunCommand
+
+
+class TemplateCore:
+    """The state of one `coordctl template`.
+
+    `is_due` says that an earlier process has changed a file, and the command has not succeeded
+    since. With `once`, failures are raised, because there is no second try.
+    """
+
+    def __init__(
+        self,
+        templates: Sequence[Callable[[Lookup], Rendering]],
+        latest: Latest,
+        *,
+        once: bool = False,
+        settle_s: float = 0.0,
+        is_due: bool = False,
+        command: str = "the command",
+    ) -> None:
+        self.is_done = False
+        """Whether `once` is set, and everything has succeeded."""
+        self.is_due = is_due
+        """Whether a file has changed since the command last succeeded."""
+        self.renderings: list[Rendering] = []
+        self._templates, self._latest, self._once, self._settle_s = templates, latest, once, settle_s
+        self._command = command
+        self._timer: CommandTimer | None = None
+        """Set while the command runs."""
+        self._attempts = 0
+        self._backoff = retry_backoff()
+        self._render_at = -math.inf
+        self._version = latest.version
+        self._followed: set[AnyQuery] = set()
+        self._pinned: dict[AnyQuery, Result] = {}
+        """The results that an incomplete rendering has used. It is completed with them, or else a
+        list that keeps changing would keep asking for results that have not arrived."""
+        self._pinned_at = -math.inf
+        self._has_warned_of_mixing = False
+        self._actions: list[TemplateAction] = []
+
+    @property
+    def next_deadline(self) -> float:
+        """Return when `step` must be called, unless an event comes first. It may be in the past."""
+        may_render = self._timer is None and self._latest.is_complete
+        if self._actions or (may_render and self._render_at == math.inf and self._latest.version != self._version):
+            return -math.inf
+        return min(self._latest.next_deadline, self._render_at if may_render else math.inf)
+
+    def render_again(self) -> None:
+        """Render for a reason outside the cluster, such as a changed include file."""
+        self._render_at = -math.inf
+
+    def step(self, now: float) -> list[TemplateAction]:
+        """Return what to do now. Raises: CoorddError if the run must end."""
+        if self._actions:
+            actions, self._actions = self._actions, []
+            return actions
+        if self.is_done:
+            return []
+        self._actions += self._latest.step(now)
+        if self._timer is not None:
+            self._actions += [Note(text)] if (text := self._timer.warning(now)) else []
+        elif self._latest.is_complete:
+            if self._latest.version != self._version:
+                self._render_at = min(self._render_at, now + self._settle_s)
+            while self._render_at <= now and self._latest.is_complete:
+                self._render(now)
+            self._actions += self._latest.step(now)
+        actions, self._actions = self._actions, []
+        return actions
+
+    def files_written(self, now: float, *, changed: bool, failed: bool = False) -> None:
+        """Take the outcome of `WriteFiles`. If a file has `failed`, all are tried again later."""
+        self.is_due |= changed
+        if self.is_due and not failed:
+            self._timer, self._attempts = CommandTimer(self._command, now), self._attempts + 1
+            self._actions.append(RunCommand(self._attempts))
+        else:
+            self._end_round(not failed, now)
+
+    def command_ended(self, error: CoorddError | None, now: float) -> None:
+        """Take the outcome of `RunCommand`. Raises: `error`, with `once`."""
+        self._timer = None
+        if error is None:
+            self.is_due, self._attempts = False, 0
+        else:
+            self._fail(error, ", and will be run again")
+        self._end_round(error is None, now)
+
+    def _end_round(self, succeeded: bool, now: float) -> None:
+        self.is_done = self._once
+        if (delay := self._backoff.after(succeeded)) is not None:
+            self._render_at = min(self._render_at, now + delay)
+
+    def _fail(self, error: CoorddError, what_follows: str = "") -> None:
+        if self._once:
+            raise error
+        self._actions.append(Note(f"{error}{what_follows}"))
+
+    def _render(self, now: float) -> None:
+        """Render all templates. Unless that completes the round, `_render_at` stays due."""
+        latest = self._latest
+        if not self._pinned or now - self._pinned_at > MAX_PINNED_S:
+            self._pinned, self._pinned_at, self._version = {}, now, latest.version
+        results = latest.results | self._pinned
+
+        def lookup(query: AnyQuery) -> QueryResult | None:
+            return result.value if (result := results.get(query)) else None
+
+        self.renderings = [render(lookup) for render in self._templates]
+        asked = {query for rendering in self.renderings for query in rendering.queries}
+        missing = asked - results.keys()
+        if missing and missing <= latest.errors.keys():
+            raise latest.errors[min(missing, key=repr)]
+        # An incomplete rendering may stop early, and its later queries will be needed again.
+        self._followed = asked | {query for query in self._followed if missing and not reads_keys(query)}
+        latest.follow(self._followed, now)
+        is_mixed = len({results[query].origin for query in asked - missing if reads_keys(query)}) > 1
+        if missing or (is_mixed and not latest.is_complete):
+            keeps_keys = not is_mixed and not any(map(reads_keys, missing))
+            self._pinned = {query: results[query] for query in asked - missing if keeps_keys or not reads_keys(query)}
+            return
+        self._pinned, self._render_at = {}, math.inf
+        if is_mixed and not self._has_warned_of_mixing:
+            self._has_warned_of_mixing = True
+            self._actions.append(Note(_MIXED))
+        self._write(results)
+
+    def _write(self, results: dict[AnyQuery, Result]) -> None:
+        files = []
+        for number, rendering in enumerate(self.renderings):
+            if rendering.fault and not self._once:
+                self._actions.append(Note(rendering.fault))
+            elif rendering.fault:
+                raise CoorddError(rendering.fault)
+            else:
+                hidden = (visibility.describe(local_part(query)) for query in rendering.queries if results[query].is_hidden)
+                files.append(File(number, rendering.text.encode(errors="surrogateescape"), min(hidden, default="")))
+        self._actions.append(WriteFiles(tuple(files)))

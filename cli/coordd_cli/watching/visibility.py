@@ -1,0 +1,105 @@
+"""Tell a deleted row from a row that the token may no longer read. Pure functions.
+
+A filtered result looks the same in both cases, so the token's rules decide: a row that is gone was
+deleted if the rules still allow reading it.
+"""
+
+from collections.abc import Iterator
+from typing import Literal
+
+from coordd.access.authorizer import Authorizer
+from coordd.messages import query as q
+from coordd.messages.keyspace import prefix_end
+from coordd.messages.query import QueryResult
+from coordd_cli.watching.remote import AnyQuery
+
+
+def _subjects(result: QueryResult) -> Iterator[tuple[str, str]]:
+    """Yield the resources and names that a token must be allowed to read to get this result."""
+    match result:
+        case q.KvPairs(pairs):
+            yield from (("key", pair.key) for pair in pairs)
+        case q.Health(entries):
+            for entry in entries:
+                yield from (("node", entry.node.node), ("service", entry.service.service.name))
+        case q.ServiceNames(services):
+            yield from (("service", name) for name, _ in services)
+        case q.Nodes(nodes):
+            yield from (("node", node.node) for node in nodes)
+        case q.Catalog(nodes_with_services):
+            for node in nodes_with_services:
+                yield "node", node.node.node
+                yield from (("service", info.service.name) for info in node.services)
+        case q.Checks(checks):
+            yield from (("node", info.node) for info in checks)
+            yield from (("service", info.service_name) for info in checks if info.service_name)
+        case q.Locks(locks):
+            yield from (("lock", lock.name) for lock in locks)
+
+
+def _is_empty(result: QueryResult) -> bool:
+    return next(_subjects(result), None) is None
+
+
+def _gone(before: QueryResult | None, result: QueryResult) -> set[tuple[str, str]]:
+    return set() if before is None or before == result else set(_subjects(before)).difference(_subjects(result))
+
+
+def needs_rules(before: QueryResult | None, result: QueryResult) -> bool:
+    """Return whether missing permissions could explain this filtered result."""
+    return _is_empty(result) or bool(_gone(before, result))
+
+
+def _allows_some(authorizer: Authorizer, query: AnyQuery) -> bool:
+    """Return whether the token may read any row that the query could ever return."""
+
+    def allows(resource: str, name: str = "") -> bool:
+        return authorizer.allows(resource, name, "read") if name else authorizer.allows_some(resource, "read")
+
+    match query:
+        case q.KvList(prefix):
+            return next(authorizer.readable("key", prefix, prefix_end(prefix)), None) is not None
+        case q.ServiceHealth(service=name) | q.ListChecks(service=name):
+            return allows("node") and (not name or allows("service", name))
+        case q.NodeCatalog(name):
+            return allows("node", name)
+        case q.ListNodes():
+            return allows("node")
+        case q.ListServices():
+            return allows("service")
+        case q.ListLocks(name):
+            return allows("lock", name)
+    return True
+
+
+def classify(
+    authorizer: Authorizer, query: AnyQuery, before: QueryResult | None, result: QueryResult
+) -> Literal["valid", "lost", "hidden"]:
+    """Classify a filtered result. `before` is the query's last valid result.
+
+    - `lost`: the token could read more when `before` arrived.
+    - `hidden`: the token may read nothing that the query covers, and there is no earlier result.
+
+    Raises: DeniedError for a single key that the token may not read, as a server would.
+    """
+    if isinstance(query, q.KvGet) and _is_empty(result):
+        authorizer.require("key", query.key, "read")
+    if _is_empty(result) and not _allows_some(authorizer, query):
+        return "hidden" if before is None else "lost"
+    is_readable = all(authorizer.allows(resource, name, "read") for resource, name in _gone(before, result))
+    return "valid" if is_readable else "lost"
+
+
+def describe(query: AnyQuery) -> str:
+    match query:
+        case q.ServiceHealth(service=name):
+            return f"service {name!r}"
+        case q.NodeCatalog(node=name):
+            return f"node {name!r}"
+        case q.ListServices():
+            return "the services"
+        case q.ListNodes():
+            return "the nodes"
+        case q.KvList(prefix=prefix):
+            return f"the keys below {prefix!r}"
+    return "what it asks for"
