@@ -84,9 +84,10 @@ class Quota:
                 and used > 1
                 and (party[0].binds_trusted or not (trusted or self._trusts(caller[0][1])))
             ):
-                raise OverShareError(f"too many {self._what} {party[0].whose}; try again after a pause", party)
+                what = f"{self._what} {party[0].whose} (at most {max(1, int(party[0].part * maximum)):,})"
+                raise OverShareError(f"too many {what}; try again after a pause", party)
         if total > maximum - maximum // RESERVED and (total > maximum or not (trusted or self._trusts(caller[0][1]))):
-            raise BusyError(f"too many {self._what}; try again after a pause")
+            raise BusyError(f"too many {self._what} (at most {maximum:,}); try again after a pause")
         self.taken = total
         for party in caller:
             used_by[party] = used_by.get(party, 0) + count

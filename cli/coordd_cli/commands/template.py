@@ -62,7 +62,9 @@ def template(
     reload = reload_on_sighup()
     about_agent = cache(partial(_about_agent, call, once)) if consul else None
     targets = [_Target(each, about_agent) for each in (files, *(more or ()))]
-    _Run(call, targets, arguments or [], once=once, settle_s=settle / 1000, timeout_s=command_timeout / 1000).run(reload)
+    _Run(call, targets, arguments or [], once=once, settle_s=settle / 1000, timeout_s=command_timeout / 1000).run(
+        reload
+    )
 
 
 def _agent_metrics(call: Call, metric: str) -> "Mapping[str, object]":
@@ -243,7 +245,9 @@ class _Run:
             print_when_possible(content, self._call.render.note)
 
     def _run_command(self) -> None:
-        error = run_handler(self._arguments, timeout_s=self._timeout_s, meanwhile=self._step) if self._arguments else None
+        error = (
+            run_handler(self._arguments, timeout_s=self._timeout_s, meanwhile=self._step) if self._arguments else None
+        )
         for target in self._targets if error is None else ():
             target.done()
         self._core.command_ended(error, self._subscriber.now())

@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
-from coordd.client.progress import WARN_S
+from coordd.client.progress import CURRENT_AGAIN, UNCONFIRMED, WARN_S, stale_warning
 from coordd.errors import BusyError, CoorddError, DeniedError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import Query, QueryResult, ResolveToken, TokenRules
@@ -295,7 +295,9 @@ class Latest:
         if self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
-        elif is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError):
+        elif (
+            is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError)
+        ):
             self._planner.refuse(feed.source)
             self._must_plan = True
         else:
@@ -330,7 +332,9 @@ class Latest:
             self._rules_due[feed] = now
             return
         verdicts = {query: self._classify(rules, query, values[query]) for query in doubtful if rules}
-        accepts_loss = any(verdicts[query] == "valid" and values[query] != self._last_valid(query) for query in doubtful)
+        accepts_loss = any(
+            verdicts[query] == "valid" and values[query] != self._last_valid(query) for query in doubtful
+        )
         if rules and accepts_loss and rules.index > reply.index and feed.opened_under != rules.value:
             # The view may stem from stricter rules, which have been replaced since.
             self._close(feed)
@@ -386,7 +390,8 @@ class Latest:
             self._rules_reads[number := next(self._numbers)] = _RulesRead(datacenter, arrivals)
             # Without a leader, old rules are good enough for first results, from which nothing is gone.
             may_be_stale = all(
-                now - arrival.at >= CHECK_S and self.results.keys().isdisjoint(feed.queries) for feed, arrival in arrivals
+                now - arrival.at >= CHECK_S and self.results.keys().isdisjoint(feed.queries)
+                for feed, arrival in arrivals
             )
             query = in_datacenter(datacenter, ResolveToken())
             self._actions.append(Read(number, query, "stale" if may_be_stale else "default"))
@@ -417,8 +422,8 @@ class Latest:
         age = self._age(oldest, now) if oldest else 0.0
         if oldest and age > WARN_S:
             error = oldest.subscription.error if oldest.subscription else self._last_error
-            text = f"subscriptions may be outdated: no server with a leader has confirmed them for {age:.0f} s"
-            self._report("stale", f"{text} ({error})" if error else text)
+            reason = f" ({error})" if error and str(error) != UNCONFIRMED else ""
+            self._report("stale", stale_warning(age) + reason)
         elif not age and "stale" in self._reported:
             self._reported.remove("stale")
-            self._actions.append(Note("subscriptions are current again"))
+            self._actions.append(Note(CURRENT_AGAIN))

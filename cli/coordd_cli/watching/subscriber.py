@@ -10,6 +10,7 @@ from queue import Empty, SimpleQueue
 
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
+from coordd.client.progress import CURRENT_AGAIN
 from coordd.errors import CoorddError
 from coordd_cli.call import Call
 from coordd_cli.watching.latest import (
@@ -27,6 +28,13 @@ from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
 from coordd_cli.watching.topology import TopologyQuery, poll
 
 _CONNECTION_CHECK_S = 2.0
+_CLIENT_LOGGERS = ("coordd.client", "coordd.client.blocking", "coordd.client.links")
+_REPORTED_HERE = ("subscriptions may be outdated", CURRENT_AGAIN, "a subscription has ended", "watching for changes")
+"""The library's warnings that `Latest` gives too, once for all kinds of sources."""
+
+
+def _is_new(record: logging.LogRecord) -> bool:
+    return not record.getMessage().startswith(_REPORTED_HERE)
 
 
 class Subscriber:
@@ -35,6 +43,8 @@ class Subscriber:
     def __init__(self, call: Call, *, lasting: bool = True) -> None:
         """Connect, and report disconnects, reconnects and ACL filtering to the user. With
         `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
+        for name in _CLIENT_LOGGERS:
+            logging.getLogger(name).addFilter(_is_new)
         self._call = call
         self._link = call.lasting_link if lasting else call.link
         self._client = self._link.client

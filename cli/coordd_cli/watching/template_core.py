@@ -212,6 +212,8 @@ class TemplateCore:
             elif rendering.fault:
                 raise CoorddError(rendering.fault)
             else:
-                hidden = (visibility.describe(local_part(query)) for query in rendering.queries if results[query].is_hidden)
+                hidden = (
+                    visibility.describe(local_part(query)) for query in rendering.queries if results[query].is_hidden
+                )
                 files.append(File(number, rendering.text.encode(errors="surrogateescape"), min(hidden, default="")))
         self._actions.append(WriteFiles(tuple(files)))

@@ -61,6 +61,8 @@ class Subscribed:
         """The error that has ended the subscription, or why its view is not confirmed, or None."""
         if self.ended:
             return self._final_error
+        if self.state is not None and self.state.refusals and self._client.connected:
+            return self.state.refusal
         if self.freshness.age() <= (0.0 if self.freshness.is_confirmed else STALE_S):
             return None
         if self._client.connected:

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from coordd.client.deltas import Assembler
 from coordd.client.freshness import Freshness
+from coordd.errors import RequestError
 from coordd.messages.client import Subscribe, View
 from coordd.messages.query import Query
 from coordd.messages.stream import Checkpoint, Delta, has_deltas
@@ -87,6 +88,8 @@ class Subscription:
     """Whether this server has sent a complete view."""
     is_reset: bool = False
     """Whether the next view that is delivered belongs to another history."""
+    refusal: RequestError | None = None
+    """The last transient error, which counts while `refusals` is not 0."""
     behind_since: float = math.inf
     restarts: int = 0
     """This and `behind_since` are the watchdog's (`progress.py`)."""

@@ -220,7 +220,7 @@ async def test_subscriptions_per_program_are_limited(cluster: UnitCluster, monke
         relay = Relay(Subscriptions(cluster.agent_client, group.create_task), group.create_task)
         for number in range(3):
             relay.subscribe(b"greedy", Subscribe(number, WEB), "", take)
-        assert refused == [Error("busy", "too many subscriptions of this program; try again after a pause")]
+        assert refused == [Error("busy", "too many subscriptions of this program (at most 2); try again after a pause")]
         relay.subscribe(b"modest", Subscribe(1, WEB), "", take)
         assert len(refused) == 1
 
