@@ -145,6 +145,8 @@ class Latest:
         self._lasting, self._about_token, self._max_subscriptions = lasting, about_token, max_subscriptions
         self._planner = Planner()
         self._wanted: frozenset[AnyQuery] = frozenset()
+        self._suspended: dict[AnyQuery, Result] = {}
+        """The last results of queries that were dropped, and may come back."""
         self._must_plan = False
         self._numbers = count(1)
         self._feeds: dict[AnyQuery, _Feed] = {}
@@ -173,15 +175,19 @@ class Latest:
         may_poll = self._polls and len(self._polls_in_flight) < MAX_POLLS_IN_FLIGHT
         return min(self._check_at, self._polls[0][0] if may_poll else math.inf)
 
-    def follow(self, queries: Iterable[AnyQuery], now: float) -> None:
-        """Follow these queries, and forget all others."""
+    def follow(self, queries: Iterable[AnyQuery], now: float, *, is_final: bool = True) -> None:
+        """Follow these queries, and forget all others. Unless the set `is_final`, the others may come
+        back, and keep their protection against lost permissions."""
         if (wanted := frozenset(queries)) != self._wanted:
             for query in self._wanted - wanted:
-                self.results.pop(query, None)
+                if result := self.results.pop(query, None):
+                    self._suspended[query] = result
                 self.errors.pop(query, None)
                 self._reported.discard(("lost", query))
             self._wanted = wanted
             self._plan(now)
+        if is_final:
+            self._suspended = {query: result for query, result in self._suspended.items() if query in wanted}
 
     def subscribed(self, number: int, subscription: Subscription) -> None:
         if feed := self._by_number.get(number):
@@ -315,7 +321,7 @@ class Latest:
     # --- results and permissions --------------------------------------------------------------------------------------
 
     def _last_valid(self, query: AnyQuery) -> QueryResult | None:
-        result = self.results.get(query)
+        result = self.results.get(query) or self._suspended.get(query)
         return None if result is None or result.is_hidden else result.value
 
     def _apply(self, feed: _Feed, arrival: _Arrival, rules: _Rules | None, now: float) -> None:
@@ -359,7 +365,8 @@ class Latest:
             return error
 
     def _store(self, query: AnyQuery, result: Result, verdict: str | DeniedError) -> None:
-        before = self.results.get(query)
+        suspended = self._suspended.pop(query, None)
+        before = self.results.get(query) or suspended
         if isinstance(verdict, DeniedError):
             self.results.pop(query, None)
             self.version += query not in self.errors
@@ -390,7 +397,7 @@ class Latest:
             self._rules_reads[number := next(self._numbers)] = _RulesRead(datacenter, arrivals)
             # Without a leader, old rules are good enough for first results, from which nothing is gone.
             may_be_stale = all(
-                now - arrival.at >= CHECK_S and self.results.keys().isdisjoint(feed.queries)
+                now - arrival.at >= CHECK_S and not any(map(self._last_valid, feed.queries))
                 for feed, arrival in arrivals
             )
             query = in_datacenter(datacenter, ResolveToken())

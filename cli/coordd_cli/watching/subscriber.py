@@ -4,9 +4,7 @@ belongs to the main thread."""
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
-from queue import Empty, SimpleQueue
 
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
@@ -55,7 +53,10 @@ class Subscriber:
         self._is_reachable = True
         self._check_connection_at = self.now() + _CONNECTION_CHECK_S
         self._subscriptions: dict[int, AnySubscribed] = {}
-        self._replies: SimpleQueue[tuple[int, Reply | CoorddError]] = SimpleQueue()
+        self._arrived = threading.Condition()
+        self._replies: dict[tuple[int, bool], Reply | CoorddError] = {}
+        """The newest view and the newest error of each number, so that a blocked command needs no
+        more memory with time."""
 
     @staticmethod
     def now() -> float:
@@ -68,13 +69,15 @@ class Subscriber:
 
     def wait(self, deadline: float) -> None:
         """Wait until a reply has arrived, or until the deadline."""
-        with suppress(Empty):
-            self.latest.received(*self._replies.get(timeout=max(0.0, deadline - self.now())), self.now())
+        with self._arrived:
+            self._arrived.wait_for(lambda: self._replies, max(0.0, deadline - self.now()))
 
     def deliver(self) -> float:
         """Pass on the replies that have arrived, and return the time."""
-        for _ in range(self._replies.qsize()):
-            self.latest.received(*self._replies.get(), self.now())
+        with self._arrived:
+            replies, self._replies = self._replies, {}
+        for (number, _), reply in replies.items():
+            self.latest.received(number, reply, self.now())
         self._link.filtered |= self.latest.is_filtered
         if self._link.filtered and not self._is_filtering_reported:
             self._is_filtering_reported = True
@@ -106,7 +109,11 @@ class Subscriber:
                 self._call.render.note(text)
 
     def _queue(self, number: int, reply: Reply | CoorddError) -> None:
-        self._replies.put((number, reply))
+        key = number, isinstance(reply, CoorddError)
+        with self._arrived:
+            self._replies.pop(key, None)  # keeps the order of arrival
+            self._replies[key] = reply
+            self._arrived.notify()
 
     def _subscribe(self, query: AnyQuery, callback: Callable[[Reply | CoorddError], None]) -> AnySubscribed:
         if isinstance(query, TopologyQuery):

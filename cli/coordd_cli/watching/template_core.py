@@ -126,7 +126,7 @@ class TemplateCore:
 
     def render_again(self) -> None:
         """Render for a reason outside the cluster, such as a changed include file."""
-        self._render_at = -math.inf
+        self._version = -1
 
     def step(self, now: float) -> list[TemplateAction]:
         """Return what to do now. Raises: CoorddError if the run must end."""
@@ -192,7 +192,7 @@ class TemplateCore:
             raise latest.errors[min(missing, key=repr)]
         # An incomplete rendering may stop early, and its later queries will be needed again.
         self._followed = asked | {query for query in self._followed if missing and not reads_keys(query)}
-        latest.follow(self._followed, now)
+        latest.follow(self._followed, now, is_final=not missing)
         is_mixed = len({results[query].origin for query in asked - missing if reads_keys(query)}) > 1
         if missing or (is_mixed and not latest.is_complete):
             keeps_keys = not is_mixed and not any(map(reads_keys, missing))
