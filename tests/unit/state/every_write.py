@@ -147,6 +147,7 @@ _VARIANTS: list[q.Query] = [
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
     q.ListServices(counts=True),
+    q.ListServices(health_of=("WEB", "db", "web")),
     q.ServiceHealth("WEB", times=True),
     q.ServiceHealth("web", mesh=True),
     q.ServiceHealth("", address="10.1.0.9"),

@@ -1,59 +1,217 @@
-"""The results that `watch` and `template` use when the permissions of their token change."""
+"""The results that `watch` and `template` use with restricted tokens, beyond their limits, and in outages."""
 
-from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any
+import json
 
-from coordd.messages.client import View
-from coordd.messages.query import Health, ServiceHealth
-from coordd_cli.watching.latest import Latest
-from tests.unit.cli.support import instance
+import msgspec
+import pytest
 
-WEB = ServiceHealth("web")
-BOTH = Health((instance("web", "a"), instance("web", "b")))
-ONE = Health((instance("web", "a"),))
-NONE: Health = Health(())
+from coordd.access.authorizer import Authorizer
+from coordd.access.rules import parse_rules
+from coordd.errors import BusyError, DeniedError, NoLeaderError, NoPathError
+from coordd.messages import command as c
+from coordd.messages import query as q
+from coordd_cli.watching.remote import RemoteQuery
+from coordd_cli.watching.visibility import classify
+from tests.unit.cli.watching.driver import Driver
 
-
-class FakeClient:
-    """Keeps the callback of the one subscription."""
-
-    connected = frozenset({"server"})
-    on_view: Callable[[View], None]
-
-    def subscribe(self, query: object, callback: Callable[[View], None]) -> None:
-        self.on_view = callback
+WEB = '{{range service "web"}}{{.Node}};{{end}}'
+ALLOWED = '{{range ls "lb/allow"}}{{.Value}};{{end}}'
+LOST = "may no longer read"
 
 
-def following() -> tuple[Latest, FakeClient, list[str]]:
-    client, notes = FakeClient(), []  # type: ignore[var-annotated]
-    call: Any = SimpleNamespace(
-        lasting_link=SimpleNamespace(client=client, filtered=False),
-        render=SimpleNamespace(note=notes.append),
-        about_token="(token: mine)",
-    )
-    views = Latest(call)
-    views.follow([WEB])
-    return views, client, notes
+def rules(*nodes: str, keys: tuple[str, ...] = ()) -> str:
+    named = {"service": ("web",), "node_prefix": nodes, "key_prefix": keys}
+    return json.dumps({resource: dict.fromkeys(names, "read") for resource, names in named.items()})
 
 
-def test_result_is_kept_when_the_token_loses_permissions() -> None:
-    views, client, notes = following()
-    for number, (value, filtered, known) in enumerate(
-        [(BOTH, False, BOTH), (ONE, True, BOTH), (NONE, True, BOTH), (ONE, False, ONE), (NONE, False, NONE)]
-    ):
-        client.on_view(View(1, number + 1, number, value, filtered))
-        view = views.get(WEB)
-        assert view is not None
-        assert view.value == known, number
-    assert len(notes) == 1
-    assert "may no longer read" in notes[0]
+def register(driver: Driver, node: str, *names: str, port: int = 80) -> None:
+    services = tuple(c.ServiceDefinition(name, name, port=port) for name in names)
+    driver.write(c.Register(node, "10.0.0.1", services=services))
 
 
-def test_always_restricted_token_gets_its_filtered_results() -> None:
-    views, client, _ = following()
-    for number, (value, known) in enumerate([(BOTH, BOTH), (ONE, ONE), (NONE, ONE), (BOTH, BOTH)]):
-        client.on_view(View(1, number + 1, number, value, filtered=True))
-        view = views.get(WEB)
-        assert view is not None
-        assert view.value == known, number
+@pytest.mark.parametrize("also", ["", '{{keyOrDefault "lb/allow/other" ""}}', '{{keyOrDefault "app/x" ""}}'])
+def test_partly_visible_lists_may_become_empty(driver: Driver, also: str) -> None:
+    driver.allow(rules("a", keys=("lb/allow/", "app/")))
+    driver.put({"lb/allow/guest": "guest"})
+    register(driver, "a", "web")
+    driver.start(ALLOWED + WEB + also)
+    for command in (c.KvDelete("lb/allow/guest"), c.Deregister("a")):
+        driver.write(command)
+        driver.settle()
+    assert (driver.outputs, driver.notes) == (["guest;a;", "a;", ""], [])
+    assert not any(file.hidden for files in driver.written for file in files)
+
+
+@pytest.mark.parametrize("before", [("",), ("a", "b")])
+@pytest.mark.parametrize("after", [("a",), ("z",), ()])
+def test_result_is_kept_while_the_token_lacks_permissions(driver: Driver, before: tuple, after: tuple) -> None:
+    driver.allow(rules(*before))
+    register(driver, "a", "web")
+    register(driver, "b", "web")
+    driver.start(WEB)
+    driver.allow(rules(*after))
+    driver.advance(12)
+    driver.write(c.Deregister("b"))
+    driver.advance(1)
+    assert driver.outputs == ["a;b;"]
+    assert [LOST in note for note in driver.notes] == [True]
+    driver.allow(rules(*before))
+    driver.advance(6)
+    assert driver.outputs == ["a;b;", "a;"]
+
+
+def test_view_from_stricter_rules_is_not_judged_by_the_restored_ones(driver: Driver) -> None:
+    driver.allow(rules("a"))
+    register(driver, "a", "web")
+    driver.start(WEB)
+    driver.allow(rules())
+    driver.deliver_views()
+    driver.allow(rules("a"))
+    driver.answer_reads()
+    driver.settle()
+    assert driver.outputs == ["a;"]
+
+
+def test_deletion_shows_although_other_tokens_keep_changing(driver: Driver) -> None:
+    driver.allow(rules("a"))
+    register(driver, "a", "web")
+    driver.start(WEB)
+    driver.write(c.Deregister("a"))
+    for number in range(2):
+        driver.deliver_views()
+        driver.allow(rules("a"))
+        driver.write(c.AclPutPolicy(f"other{number}", "{}"))
+        driver.answer_reads()
+    assert driver.outputs == ["a;", ""]
+
+
+def test_lost_prefix_does_not_freeze_the_other_keys(driver: Driver) -> None:
+    driver.allow(rules(keys=("lb/", "app/")))
+    driver.put({"lb/allow/guest": "guest", "app/next": "a", "app/a": 1, "app/b": 2})
+    driver.start('{{key (print "app/" (key "app/next")) | parseJSON | add 0}}' + ALLOWED)
+    driver.allow(rules(keys=("app/",)))
+    driver.put({"app/next": "b"})
+    driver.settle()
+    assert driver.outputs == ["1guest;", "2guest;"]
+
+
+def test_data_without_any_permission_is_marked_until_one_is_granted(driver: Driver) -> None:
+    driver.start(ALLOWED)
+    driver.allow(rules(keys=("lb/allow/",)))
+    driver.advance(6)
+    assert [files[0].hidden for files in driver.written] == ["the keys below 'lb/allow'", ""]
+
+
+@pytest.mark.parametrize("also", ["", '{{keyOrDefault "app/x" ""}}', '{{ls "secret"}}'])
+def test_denied_key_is_an_error_in_any_source(driver: Driver, also: str) -> None:
+    with pytest.raises(DeniedError, match="lacks permission 'key:read' on \"secret/x\""):
+        driver.start('{{keyOrDefault "secret/x" "default"}}' + also)
+    assert not driver.written
+
+
+@pytest.mark.parametrize(
+    ("query", "empty", "needed"),
+    [
+        (q.ListChecks(service="web"), q.Checks(()), {"node": {"a": "read"}, "service": {"web": "read"}}),
+        (q.ListChecks(), q.Checks(()), {"node": {"a": "read"}}),
+        (q.ListLocks("job"), q.Locks(()), {"lock": {"job": "read"}}),
+        (q.ListLocks(), q.Locks(()), {"lock": {"job": "read"}}),
+        (q.ListNodes(), q.Nodes(()), {"node": {"a": "read"}}),
+        (q.NodeCatalog("a"), q.Catalog(()), {"node": {"a": "read"}}),
+        (q.ListServices(), q.ServiceNames(()), {"service": {"web": "read"}}),
+    ],
+)
+def test_empty_result_is_hidden_only_without_any_permission(query: q.Query, empty: q.QueryResult, needed: dict) -> None:
+    def verdict(granted: dict) -> str:
+        return classify(Authorizer([parse_rules(json.dumps(granted))]), query, None, empty)
+
+    assert verdict(needed) == "valid"
+    for resource in needed:
+        assert verdict({other: needed[other] for other in needed if other != resource}) == "hidden"
+
+
+def all_services(count: int) -> str:
+    return f'{{{{range $n := loop {count}}}}}{{{{range service (print "s" $n)}}}}{{{{.Port}}}};{{{{end}}}}{{{{end}}}}'
+
+
+@pytest.mark.slow
+def test_thousands_of_services_need_few_subscriptions_and_renderings(driver: Driver) -> None:
+    for first in range(0, 2000, 100):
+        register(driver, f"n{first}", *(f"s{number}" for number in range(first, first + 100)))
+    driver.start(all_services(2000))
+    assert len(driver.subscriptions) <= 8
+    assert driver.renderings <= 3
+    register(driver, "n0", "s0", port=81)
+    driver.settle()
+    assert (driver.outputs, driver.notes) == (["80;" * 2000, "81;" + "80;" * 1999], [])
+
+
+def test_each_spelling_of_a_service_gets_its_instances(driver: Driver) -> None:
+    register(driver, "a", "s1")
+    driver.start(all_services(40) + '{{len (service "S1")}}')
+    assert driver.outputs == ["80;1"]
+
+
+def test_services_beyond_the_limit_are_polled_from_an_older_server(driver: Driver) -> None:
+    def without_batches(query, reply):
+        return msgspec.structs.replace(reply, value=q.ServiceNames(())) if isinstance(query, q.ListServices) else reply
+
+    driver.intercept = without_batches
+    register(driver, "a", *(f"s{number}" for number in range(40)))
+    driver.start(all_services(40), max_subscriptions=4)
+    register(driver, "a", "s39", port=81)
+    driver.advance(2)
+    assert driver.outputs == ["80;" * 40, "80;" * 39 + "81;"]
+    assert len(driver.subscriptions) == 4
+    assert ["limit of 4 subscriptions" in note for note in driver.notes] == [True]
+
+
+def test_refused_subscription_is_reported_and_polled(driver: Driver) -> None:
+    driver.intercept = lambda query, reply: None
+    driver.start(WEB)
+    (subscription,) = driver.subscriptions.values()
+    subscription.error = BusyError("too many subscriptions (at most 1,024)")
+    driver.now += 1
+    driver.step()
+    driver.intercept = lambda query, reply: reply
+    driver.settle()
+    assert (driver.outputs, driver.subscriptions) == ([""], {})
+    assert ["at most 1,024" in note for note in driver.notes] == [True]
+
+
+@pytest.mark.parametrize("starts_in_outage", [False, True])
+def test_outage_is_reported_once(driver: Driver, starts_in_outage: bool) -> None:
+    if not starts_in_outage:
+        driver.start(WEB + '{{ls "app/"}}')
+    driver.intercept = lambda query, reply: None
+    if starts_in_outage:
+        driver.start(WEB)
+    driver.advance(10)
+    assert not driver.notes
+    driver.advance(1)
+    assert ["may be outdated" in note for note in driver.notes] == [True]
+    driver.advance(30)
+    driver.intercept = lambda query, reply: reply
+    driver.advance(2)
+    assert driver.notes[1:] == ["subscriptions are current again"]
+
+
+def test_view_that_waits_for_the_rules_ages(driver: Driver) -> None:
+    driver.allow(rules("a"))
+    register(driver, "a", "web")
+    driver.start(WEB)
+    driver.intercept = lambda query, reply: NoLeaderError("no leader") if query == q.ResolveToken() else reply
+    driver.write(c.Deregister("a"))
+    driver.advance(12)
+    assert driver.outputs == ["a;"]
+    assert ["may be outdated" in note for note in driver.notes] == [True]
+
+
+def test_missing_path_is_reported_once_and_waited_for(driver: Driver) -> None:
+    no_path = NoPathError("No path to datacenter")
+    driver.intercept = lambda query, reply: no_path if isinstance(query, RemoteQuery) else reply
+    driver.put({"app/a": 1, "app/b": 2})
+    driver.start('{{key "app/a@dc2"}}{{key "app/b@dc2"}}')
+    driver.intercept = lambda query, reply: reply
+    driver.settle()
+    assert (driver.outputs, driver.notes) == (["12"], ["there is no path to datacenter dc2; waiting for one"])

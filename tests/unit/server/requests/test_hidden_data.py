@@ -80,6 +80,7 @@ VARIANTS: tuple[q.Query, ...] = (
     q.ListServices(node_meta=(("rack", "a"),)),
     q.ListServices(troubles=True),
     q.ListServices(counts=True),
+    q.ListServices(health_of=("open", "hid0")),
     q.ListServices(instances=True),
     q.ListServices(instances=True, node_meta=(("rack", "a"),)),
     q.ServiceHealth("open"),

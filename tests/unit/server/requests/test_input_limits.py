@@ -126,6 +126,7 @@ CASES = (
     Case(limits.CATALOG_BRACKETS, LARGE, brackets, is_counted_first=True),
     Case(limits.RENEWED_SESSIONS, LARGE, lambda n: wire.RenewSession("", batch=(Renewal("", ("s",) * n),)), True, True),
     Case(limits.QUERY_CHECK_IDS, LARGE, lambda n: q.ListChecks(ids=("up",) * n)),
+    Case(limits.QUERY_SERVICES, LARGE, lambda n: q.ListServices(health_of=("web",) * n), is_counted_first=True),
     Case(limits.QUERY_NODE_FIELDS, LARGE, lambda n: q.ListNodes(later=(("zone", "a"),) * n)),
     Case(limits.BACKUP_CHUNK_VALUES, LARGE, chunk, False, True),
 )

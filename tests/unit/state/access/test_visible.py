@@ -71,6 +71,8 @@ def expected(state: StateHarness, token: Authorizer, name: str) -> Iterator[tupl
             health,
             q.Health(tuple(entry for entry in entries if token.sees(entry.node.node, entry.service.service.name))),
         )
+    own = state.get(q.Health, q.ServiceHealth(name), token)
+    yield q.ListServices(health_of=(name, "none", name)), q.ServiceNames((), health=(own, q.Health(()), q.Health(())))
     (entry,) = state.get(q.Catalog, q.NodeCatalog(name)).entries
     entry = replace(
         entry,

@@ -155,6 +155,7 @@ _QUERY_VARIANTS: list[q.Query | Case] = [
     q.ListServices(instances=True),
     q.ListServices(troubles=True),
     q.ListServices(counts=True),
+    q.ListServices(health_of=("service-7", "service-8")),
     q.ServiceHealth("service-7", times=True),
     q.ServiceHealth("service-7", after=""),
     q.ServiceHealth("common"),

@@ -1,0 +1,96 @@
+"""Tests templates and watches as an ordinary user runs them: over HTTP, with a restricted token."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from coordd.client import Client
+from coordd.messages import command as c
+from coordd.processes.children import clean_environment
+from coordd.testing import Cluster
+from tests.support.state.harness import hashed
+from tests.support.waiting import TIMEOUT_S, wait_for
+from tests.unit.cli.small_cluster import coordctl
+from tests.unit.cli.support import running
+
+RULES = '{"service_prefix": {"": "read"}, "node_prefix": {"": "read"}, "key_prefix": {"app/": "read"}}'
+HANG = "while kill -0 $PPID 2>&-; do sleep 1; done"
+"""A script that runs for as long as coordctl does."""
+
+
+class Site(NamedTuple):
+    cluster: Cluster
+    root: Client
+    http: dict[str, str]
+    socket: dict[str, str]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with Cluster(1) as cluster, cluster.agent() as agent, cluster.client(token="root", timeout=TIMEOUT_S) as root:
+        with cluster.client(timeout=TIMEOUT_S) as anonymous:
+            anonymous.write(c.AclBootstrap("root", hashed("root")))
+        root.write(c.AclPutPolicy("reader", RULES))
+        root.write(c.AclPutToken("reader", hashed("reader"), ("reader",)))
+        common = clean_environment(tmp_path, COORD_TOKEN="reader", COORD_TIMEOUT_S=f"{TIMEOUT_S:g}")
+        http, socket = {"CONSUL_HTTP_ADDR": agent.http}, {"COORD_AGENT": f"ipc://{agent.socket}"}
+        yield Site(cluster, root, common | http, common | socket)
+
+
+def content(path: Path) -> str:
+    return path.read_text() if path.exists() else ""
+
+
+def test_reloads_get_whole_transactions_and_empty_lists(site: Site, tmp_path: Path) -> None:
+    source, made, reloads = tmp_path / "in", tmp_path / "made", tmp_path / "reloads"
+    source.write_text('{{key "app/user"}} {{key "app/password"}} {{range nodes}}{{.Datacenter}}{{end}}\n')
+    site.root.write(c.Register("h1", "127.0.0.1"))
+    with running(
+        site.http, tmp_path, "template", "--consul", f"{source}:{made}", "--", "sh", "-c", f"cat {made} >> {reloads}"
+    ):
+        for number in range(20):
+            puts = (c.KvPut(key, b"%d" % number) for key in ("app/user", "app/password"))
+            site.root.write(c.Transaction(tuple(c.Step(change=put) for put in puts)))
+            wait_for(lambda: content(reloads).endswith(f"{number} {number} test\n"), "the reload")  # noqa: B023
+    assert content(reloads) == "".join(f"{number} {number} test\n" for number in range(20))
+
+    source.write_text('{{range tree "app"}}{{.Key}} {{end}}.')
+    with running(site.http, tmp_path, "template", "--consul", f"{source}:{made}"):
+        wait_for(lambda: content(made) == "password user .", "the keys")
+        site.root.write(c.KvDeleteTree("app/"))
+        wait_for(lambda: content(made) == ".", "the empty list")
+
+
+def test_hanging_commands_are_killed_and_retried(site: Site, tmp_path: Path) -> None:
+    (source := tmp_path / "in").write_text('{{key("app/x", "")}}')
+    template = ("template", f"{source}:{tmp_path / 'made'}", "--command-timeout", "200ms")
+    done = coordctl(*template, "--once", "--", "sleep", "1000", environment=site.http)
+    assert (done.returncode, done.stderr) == (1, "coordctl: sleep was killed after 0.2 s (--command-timeout)\n")
+    for command in (template, ("watch", "kv", "app/x", "--command-timeout", "200ms")):
+        with running(site.http, tmp_path, *command, "--", "sh", "-c", HANG) as (stderr, _):
+            wait_for(lambda: stderr.read_text().count("and will be run again") >= 2, "the retry")
+
+
+def test_outage_and_hanging_command_are_reported_once(site: Site, tmp_path: Path) -> None:
+    (source := tmp_path / "in").write_text('{{key("app/x", "x")}}{{service("web")|length}}')
+    with ExitStack() as stack:
+
+        def start(name: str, environment: dict[str, str], *arguments: str) -> Path:
+            (directory := tmp_path / name).mkdir()
+            return stack.enter_context(running(environment, directory, *arguments))[0]
+
+        logs = [start(name, getattr(site, name), "template", f"{source}:-") for name in ("http", "socket")]
+        wait_for(lambda: all(content(log.with_name("out")) == "x0" for log in logs), "the outputs")
+        started = tmp_path / "started"
+        hanging = start("watch", site.http, "watch", "kv", "app/x", "--", "sh", "-c", f"touch {started}; {HANG}")
+        wait_for(started.exists, "the command")
+        site.cluster.servers[0].kill()
+        logs += [hanging, start("late", site.http, "template", f"{source}:-")]
+        wait_for(lambda: all("may be outdated" in log.read_text() for log in logs), "the warnings")
+        wait_for(lambda: "sh has been running for" in hanging.read_text(), "the command's warning")
+        site.cluster.servers[0].start()
+        wait_for(lambda: all("current again" in log.read_text() for log in logs), "the recovery")
+        assert [log.read_text().count("may be outdated") for log in logs] == [1] * 4

@@ -1,0 +1,40 @@
+"""Running the command of a watch or template."""
+
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from coordd_cli.watching import handler
+from tests.support.waiting import TIMEOUT_S, wait_for
+
+pytestmark = pytest.mark.processes
+
+
+def has_exited(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_timeout_kills_children_that_ignore_sigterm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handler, "_GRACE_S", 0.1)
+    pid = tmp_path / "pid"
+    script = f"(trap '' TERM; sh -c 'echo $$ > {pid}; exec sleep 1000') & wait"
+    error = handler.run_handler(
+        ["sh", "-c", script],
+        bytes(1 << 20),
+        timeout_s=0.2,
+        meanwhile=lambda: wait_for(lambda: pid.exists() and pid.read_text(), "the child"),
+    )
+    assert str(error) == "sh was killed after 0.2 s (--command-timeout)"
+    wait_for(lambda: has_exited(int(pid.read_text())), "the child's exit")
+
+
+@pytest.mark.parametrize(("timeout_s", "is_own_group"), [(0.0, False), (TIMEOUT_S, True)])
+def test_slow_command_gets_all_input(monkeypatch: pytest.MonkeyPatch, timeout_s: float, is_own_group: bool) -> None:
+    monkeypatch.setattr(handler, "_CHECK_S", 0.001)
+    code = f"import os, sys; assert (len(sys.stdin.read()), os.getpgrp() == os.getpid()) == (1 << 20, {is_own_group})"
+    assert handler.run_handler([sys.executable, "-c", code], bytes(1 << 20), timeout_s=timeout_s) is None
