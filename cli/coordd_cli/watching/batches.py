@@ -167,7 +167,8 @@ def divide(source: AnyQuery, queries: Sequence[AnyQuery], value: QueryResult) ->
         return {source: value}
     if isinstance(value, q.ServiceNames):
         return dict(zip(queries, value.health or (), strict=True))
-    pairs = value.pairs if isinstance(value, q.KvPairs) else [pair for _, pair in value.keys]  # type: ignore[union-attr]
+    assert isinstance(value, q.KvPairs | q.Transacted)
+    pairs = value.pairs if isinstance(value, q.KvPairs) else [pair for _, pair in value.keys]
     by_key = sorted((pair.key, position) for position, pair in enumerate(pairs))
 
     def matching(query: AnyQuery) -> q.KvPairs:

@@ -6,7 +6,7 @@ The contract:
 - A new result replaces the one before. A slow command misses results in between, but never the last.
 - All keys and prefixes are from one state if one transaction can read them (`batches.py`).
 - There are at most `max_subscriptions` subscriptions. The remaining queries are polled, and so are
-  those for which the agent or server has no subscription left. Both are reported once.
+  those whose subscription is refused for a limit, or for spanning Raft groups. That is reported once.
 - Rows that the token may no longer read do not count as deleted, because a load balancer would lose
   its servers. The last result is kept until access is restored. So a filtered view that lacks
   something waits for one read of the token's rules (`visibility.py`).
@@ -16,16 +16,16 @@ The contract:
 import heapq
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
-from coordd.client.progress import CURRENT_AGAIN, UNCONFIRMED, WARN_S, stale_warning
-from coordd.errors import BusyError, CoorddError, DeniedError, NoPathError, RequestError
+from coordd.client.progress import CURRENT_AGAIN, STALE_S, UNCONFIRMED, WARN_S, stale_warning
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
-from coordd.messages.query import Query, QueryResult, ResolveToken, TokenRules
+from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
 from coordd.types import Index
 from coordd_cli.watching import visibility
 from coordd_cli.watching.batches import Planner, datacenter_of, divide, in_datacenter, is_batch, local_part
@@ -59,6 +59,8 @@ class Read(NamedTuple):
     number: int
     query: Query | RemoteQuery
     consistency: Literal["default", "stale"] = "default"
+    timeout_s: float | None = None
+    """None for the client's own."""
 
 
 class Note(NamedTuple):
@@ -79,7 +81,8 @@ class Subscription(Protocol):
     def error(self) -> CoorddError | None: ...
 
 
-class Result(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Result:
     value: QueryResult
     index: Index
     origin: int
@@ -94,7 +97,8 @@ class _Arrival(NamedTuple):
     at: float
 
 
-class _Rules(NamedTuple):
+@dataclass(frozen=True)
+class _Rules:
     value: TokenRules
     index: Index
     authorizer: Authorizer
@@ -286,10 +290,13 @@ class Latest:
         for feed in self._feeds.values():
             error = feed.subscription.error if feed.subscription else None
             if isinstance(error, BusyError) and feed.newest is None and not isinstance(feed.source, TopologyQuery):
-                self._report("busy", f"a subscription was refused: {error}; polling instead")
-                self._close(feed)
-                feed.is_polled = True
-                self._open(feed, now)
+                self._poll_instead(feed, error, now)
+
+    def _poll_instead(self, feed: _Feed, refusal: CoorddError, now: float) -> None:
+        self._report(type(refusal), f"a subscription was refused: {refusal}; polling instead")
+        self._close(feed)
+        feed.is_polled = True
+        self._open(feed, now)
 
     def _is_transient(self, feed: _Feed, error: CoorddError) -> bool:
         if isinstance(error, NoPathError) and self._lasting and (datacenter := datacenter_of(feed.source)):
@@ -306,6 +313,9 @@ class Latest:
         ):
             self._planner.refuse(feed.source)
             self._must_plan = True
+        elif isinstance(local_part(feed.source), KvList) and isinstance(error, ConflictError) and not feed.is_polled:
+            # A prefix that spans Raft groups can be read, but not watched.
+            self._poll_instead(feed, error, now)
         else:
             self._fail(feed, error)
 
@@ -372,7 +382,7 @@ class Latest:
             self.version += query not in self.errors
             self.errors[query] = verdict
         elif verdict == "lost" and before is not None:
-            self.results[query] = before._replace(origin=result.origin)
+            self.results[query] = replace(before, origin=result.origin)
             text = (
                 f"the token may no longer read all of this {self._about_token}: keeping the last result "
                 "until access is restored, or this command is restarted"
@@ -381,7 +391,7 @@ class Latest:
                 self._report(("lost", query), text)
             self._reported.add(("lost", query))
         else:
-            self.results[query] = result = result._replace(is_hidden=verdict == "hidden")
+            self.results[query] = result = replace(result, is_hidden=verdict == "hidden")
             self.version += before is None or (before.value, before.is_hidden) != (result.value, result.is_hidden)
             self.errors.pop(query, None)
             self._reported.discard(("lost", query))
@@ -396,12 +406,12 @@ class Latest:
         for datacenter, arrivals in due.items():
             self._rules_reads[number := next(self._numbers)] = _RulesRead(datacenter, arrivals)
             # Without a leader, old rules are good enough for first results, from which nothing is gone.
-            may_be_stale = all(
-                now - arrival.at >= CHECK_S and not any(map(self._last_valid, feed.queries))
-                for feed, arrival in arrivals
-            )
+            is_first = not any(self._last_valid(query) for feed, _ in arrivals for query in feed.queries)
             query = in_datacenter(datacenter, ResolveToken())
-            self._actions.append(Read(number, query, "stale" if may_be_stale else "default"))
+            if is_first and any(now - arrival.at >= CHECK_S for _, arrival in arrivals):
+                self._actions.append(Read(number, query, "stale"))
+            else:
+                self._actions.append(Read(number, query, "default", STALE_S if is_first else None))
 
     def _on_rules(self, read: _RulesRead, reply: Reply | CoorddError, now: float) -> None:
         if not isinstance(reply, CoorddError) and isinstance(value := reply.value, TokenRules):

@@ -9,7 +9,7 @@ from functools import partial
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
 from coordd.client.progress import CURRENT_AGAIN
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, TransportError
 from coordd_cli.call import Call
 from coordd_cli.watching.latest import (
     MAX_HTTP_SUBSCRIPTIONS,
@@ -125,7 +125,7 @@ class Subscriber:
     def _read(self, read: Read) -> None:
         datacenter, query = read.query if isinstance(read.query, RemoteQuery) else ("", read.query)
         try:
-            request = request_types.read(query, consistency=read.consistency)
+            request = request_types.read(query, consistency=read.consistency, timeout=read.timeout_s)
             request = request_types.forward_to_datacenter(datacenter, request) if datacenter else request
             self._queue(read.number, self._client.ask(request))
         except CoorddError as error:
@@ -133,7 +133,11 @@ class Subscriber:
 
     def _check_connection(self) -> None:
         self._check_connection_at = self.now() + _CONNECTION_CHECK_S
-        if (is_reachable := bool(self._client.connected)) != self._is_reachable:
+        if isinstance(self._client, Client):
+            is_reachable = bool(self._client.connected)
+        else:  # over HTTP, `connected` is also empty while a first request waits for a leader
+            is_reachable = not any(isinstance(each.error, TransportError) for each in self._subscriptions.values())
+        if is_reachable != self._is_reachable:
             self._is_reachable = is_reachable
             state = "is reachable again" if is_reachable else "can't be reached; retrying"
             self._call.render.note(f"{self._link.peer_description} {state}")

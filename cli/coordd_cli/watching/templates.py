@@ -184,8 +184,8 @@ class _Functions:
         self._items: dict[AnyQuery, list[Document]] = {}
 
     def table(self) -> dict[str, Callable[..., Any]]:
-        lists = (self.service, self.services, self.keys, self.nodes)
-        named = (*map(_computed_once, lists), self.key, self.node, self.env)
+        lists: tuple[Callable[..., Any], ...] = (self.service, self.services, self.keys, self.nodes)
+        named: tuple[Callable[..., Any], ...] = (*map(_computed_once, lists), self.key, self.node, self.env)
         return {function.__name__: function for function in named}
 
     def service(self, name: str, tag: str = "", status: str = "passing") -> list[Document]:

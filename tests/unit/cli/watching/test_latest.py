@@ -207,6 +207,16 @@ def test_view_that_waits_for_the_rules_ages(driver: Driver) -> None:
     assert ["may be outdated" in note for note in driver.notes] == [True]
 
 
+def test_first_results_need_no_leader(driver: Driver) -> None:
+    driver.intercept = lambda query, reply: (
+        NoLeaderError("no leader") if driver.reads and driver.reads[0].consistency == "default" else reply
+    )
+    driver.allow(rules("a"))
+    driver.start(WEB)
+    driver.advance(1)
+    assert driver.outputs == [""]
+
+
 def test_missing_path_is_reported_once_and_waited_for(driver: Driver) -> None:
     no_path = NoPathError("No path to datacenter")
     driver.intercept = lambda query, reply: no_path if isinstance(query, RemoteQuery) else reply

@@ -80,6 +80,18 @@ def test_transaction_across_groups_is_divided(driver: Driver) -> None:
     assert [MIXED in note for note in driver.notes] == [True]
 
 
+def test_prefix_across_groups_is_polled(driver: Driver) -> None:
+    def refuse_subscriptions(query, reply):
+        return ConflictError("the keys are in several groups") if driver.subscriptions else reply
+
+    driver.intercept = refuse_subscriptions
+    driver.start('{{len (ls "app/")}}')
+    driver.put({"app/a": 1})
+    driver.advance(2)
+    assert driver.outputs == ["0", "1"]
+    assert ["several groups; polling" in note for note in driver.notes] == [True]
+
+
 def test_divided_results_equal_those_of_single_queries(driver: Driver) -> None:
     rng = random.Random(1)
 
