@@ -15,6 +15,7 @@ from coordd.messages.command import (
     FieldValue,
     ServiceDefinition,
     SessionBehavior,
+    warn_always_true,
 )
 from coordd.messages.coordinate import Coordinates
 from coordd.messages.definition import in_maintenance, severity, worst_of
@@ -361,6 +362,14 @@ class Transacted(Wire, frozen=True, tag="rx"):
     nodes: tuple[tuple[int, NodeInfo], ...] = ()
     services: tuple[tuple[int, ServiceInfo], ...] = ()
     checks: tuple[tuple[int, CheckInfo], ...] = ()
+
+    @property
+    def ok(self) -> bool:
+        """Whether the transaction took effect. The result itself is always true, as `Done` is."""
+        return not self.errors
+
+    def __bool__(self) -> bool:
+        return self.ok or warn_always_true("Transacted")
 
 
 def without_details(result: CommandResult | Transacted | KvOutcome) -> CommandResult:
