@@ -3,33 +3,34 @@
     port = as_int("port", port)  # ArgumentTypeError: port must be an int, not str
 
 Each function returns the value as the type that messages carry, so use its result. Where None has
-always meant the default, pass `value or DEFAULT`. No error shows a value, which may be a secret.
+always meant the default, pass `value or DEFAULT`. A type error shows no value, which may be a secret.
 """
 
+import inspect
 import operator
 from collections.abc import Callable, Iterable
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any, SupportsIndex, TypeVar, cast
 from uuid import UUID
 
 import msgspec
 
 from coordd.errors import InvalidError
+from coordd.messages.command import Fence
+from coordd.messages.entry import UNREADABLE
 
 T = TypeVar("T")
 
 _BINARY = (bytes, bytearray, memoryview)
+_MAX_S = 1e10
+_encoder = msgspec.msgpack.Encoder()
 
 
 class ArgumentTypeError(InvalidError, TypeError):
     """An argument has the wrong type. Nothing was sent."""
-
-
-class _NotUnicodeError(InvalidError, ValueError):
-    """A string has a lone surrogate. Programs may catch this as the ValueError of `str.encode`."""
 
 
 def wrong_type(name: str, expected: str, value: object) -> ArgumentTypeError:
@@ -52,23 +53,21 @@ def as_bytes(name: str, value: object) -> bytes:
     if type(value) is bytes:
         return value
     if isinstance(value, str):
-        try:
-            return value.encode()
-        except UnicodeEncodeError as error:
-            raise _NotUnicodeError(f"{name} can't be encoded as UTF-8: {error.reason}") from None
+        return value.encode()
     if isinstance(value, _BINARY):
         return bytes(value)
     raise wrong_type(name, "str or bytes", value)
 
 
 def as_int(name: str, value: Any) -> int:
+    """Accept a whole number, but not a bool."""
     if type(value) is int:
         return value
-    try:
-        if not isinstance(value, bool):
-            return operator.index(value.value if isinstance(value, Enum) else value)
-    except TypeError:
-        pass
+    number = value.value if isinstance(value, Enum) else value
+    if isinstance(number, float) and number.is_integer():
+        return int(number)
+    if isinstance(number, SupportsIndex) and not isinstance(number, bool):
+        return operator.index(number)
     raise wrong_type(name, "an int", value)
 
 
@@ -79,6 +78,23 @@ def as_number(name: str, value: object) -> float:
     if isinstance(value, Real | Decimal):
         return float(value)
     raise wrong_type(name, "a number", value)
+
+
+def as_seconds(name: str, value: object) -> float:
+    """Accept a finite duration. Raises: InvalidError for other numbers."""
+    if not isinstance(value, int | float | Real | Decimal):
+        raise wrong_type(name, "a number of seconds", value)
+    if not abs(seconds := as_number(name, value)) <= _MAX_S:
+        raise InvalidError(f"{name} must be a finite number of seconds, not {seconds!r}")
+    return seconds
+
+
+def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
+    """Accept one of these strings. Raises: InvalidError for another string."""
+    text = as_str(name, value)
+    if text not in choices:
+        raise InvalidError(f"{name} must be one of {', '.join(map(repr, choices))}, not {text[:32]!r}")
+    return cast(T, text)
 
 
 def as_bool(name: str, value: object) -> bool:
@@ -114,6 +130,44 @@ def as_callable(name: str, value: T) -> T:
     if callable(value):
         return value
     raise wrong_type(name, "callable", value)
+
+
+def as_function(name: str, value: T) -> T:
+    """Accept a callback whose result nobody awaits. A coroutine function would never run."""
+    if inspect.iscoroutinefunction(value):
+        raise ArgumentTypeError(f"{name} must be a plain function, not a coroutine function")
+    return as_callable(name, value)
+
+
+def as_fence(name: str, value: object) -> Fence:
+    """Accept a Fence, or its fields as a pair. A token from the environment is still a string."""
+    match value:
+        case Fence(lock, token) | (lock, token):
+            return Fence(as_str(f"{name}.lock", lock), as_int(f"{name}.token", token))
+    raise wrong_type(name, "a Fence", value)
+
+
+def require_decodable(name: str, value: object, decoder: "msgspec.msgpack.Decoder[Any]") -> None:
+    """Check a message that the caller has built, whose constructor checks no types."""
+    try:
+        decoder.decode(_encoder.encode(value))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise InvalidError(f"{name} contains a number or string that can't be encoded: {error}") from error
+    except (*UNREADABLE, TypeError) as error:
+        raise ArgumentTypeError(f"invalid {_wrong_field(name, value) or f'{name}: {error}'}") from error
+
+
+def _wrong_field(path: str, value: object) -> str:
+    """Return the path and the error of the innermost field that can't be decoded, or ""."""
+    if isinstance(value, tuple | list):
+        return next(filter(None, (_wrong_field(f"{path}[{number}]", item) for number, item in enumerate(value))), "")
+    for field in msgspec.structs.fields(value) if isinstance(value, msgspec.Struct) else ():
+        item, inner = getattr(value, field.name), f"{path}.{field.name}"
+        try:
+            msgspec.msgpack.decode(_encoder.encode(item), type=field.type)
+        except (*UNREADABLE, TypeError) as error:
+            return _wrong_field(inner, item) or f"{inner}: {error}"
+    return ""
 
 
 def optional(convert: Callable[[str, Any], T], name: str, value: object) -> T | None:

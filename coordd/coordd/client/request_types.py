@@ -8,11 +8,22 @@ result or raises an error. For example, `client.kv_get("greeting")` is
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, get_args
 
 import msgspec
 
-from coordd.client.settings import seconds
+from coordd.client.arguments import (
+    as_bool,
+    as_bytes,
+    as_choice,
+    as_fence,
+    as_int,
+    as_seconds,
+    as_str,
+    as_tuple,
+    optional,
+    require_decodable,
+)
 from coordd.errors import ConflictError, InvalidError, TransportError, request_error
 from coordd.messages import codec
 from coordd.messages.archive import RESTORE_ROWS_TAG, FollowLog, SaveRequest
@@ -48,7 +59,6 @@ from coordd.messages.command import (
     encode,
 )
 from coordd.messages.datacenter import Elsewhere
-from coordd.messages.entry import UNREADABLE
 from coordd.messages.query import KvGet, KvPair, KvPairs, Query, Transacted
 from coordd.messages.results import without_details
 from coordd.types import Index
@@ -58,8 +68,8 @@ T = TypeVar("T")
 TRANSFER_S = 8.0
 """About how long 1 MiB takes at 1 Mbit/s."""
 _LEAVE_S = 0.2
-_encoder = msgspec.msgpack.Encoder()
-_reads = msgspec.msgpack.Decoder(Read)
+_CONSISTENCIES: tuple[Consistency, ...] = get_args(Consistency)
+_queries: "msgspec.msgpack.Decoder[Query]" = msgspec.msgpack.Decoder(Query)
 
 
 @dataclass(frozen=True)
@@ -84,7 +94,7 @@ class ClientRequest(Generic[T]):
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
-            seconds(self.timeout)
+            as_seconds("timeout", self.timeout)
 
     def total_timeout(self, default: float) -> float:
         """Return the seconds until the deadline, including `wait`. `default` is the client's timeout."""
@@ -136,6 +146,7 @@ def write(command: Command, *, numbered: bool = True, timeout: float | None = No
     """Run one command. With `numbered=False` the write is not deduplicated: it needs no client
     registration, but fails with OutcomeUnknownError if its reply is lost. Raises: as
     `write_body`."""
+    numbered = as_bool("numbered", numbered)
     return ClientRequest(write_body(command), written, numbered=numbered, timeout=timeout, fence=_fence_of(command))
 
 
@@ -176,16 +187,17 @@ def read(
     wait: float = 0.0,
     timeout: float | None = None,
 ) -> ClientRequest[ReadResult]:
-    body = require_readable(Read(query, consistency, int(seconds(max_stale) * 1000), index, int(seconds(wait) * 1000)))
+    consistency, index = as_choice("consistency", consistency, _CONSISTENCIES), as_int("index", index)
+    max_stale, wait = as_seconds("max_stale", max_stale), as_seconds("wait", wait)
+    if not -(2**63) <= index < 2**64:
+        raise InvalidError(f"index must have at most 64 bits, not {index}")
+    body = require_readable(Read(query, consistency, int(max_stale * 1000), index, int(wait * 1000)))
     return ClientRequest(body, lambda reply: expect(reply, ReadResult), wait=wait if index else 0.0, timeout=timeout)
 
 
 def require_readable(body: Read) -> Read:
-    """Raise InvalidError if servers could not decode the request, and so would not answer."""
-    try:
-        _reads.decode(_encoder.encode(body))
-    except (*UNREADABLE, OverflowError, TypeError, UnicodeEncodeError) as error:
-        raise InvalidError(f"invalid query: {error}") from error
+    """Raise InvalidError if servers could not decode the query, and so would not answer."""
+    require_decodable("query", body.query, _queries)
     return body
 
 
@@ -193,7 +205,8 @@ def kv_get(key: str, consistency: Consistency) -> ClientRequest[KvPair | None]:
     def result(reply: ReplyBody) -> KvPair | None:
         return next(iter(expect(expect(reply, ReadResult).value, KvPairs).pairs), None)
 
-    return ClientRequest(require_readable(Read(KvGet(key), consistency)), result)
+    body = Read(KvGet(as_str("key", key)), as_choice("consistency", consistency, _CONSISTENCIES))
+    return ClientRequest(require_readable(body), result)
 
 
 def kv_put(
@@ -206,13 +219,20 @@ def kv_put(
     release: str | None = None,
     fence: Fence | None = None,
 ) -> ClientRequest[Done]:
-    if not isinstance(value, str | bytes | bytearray | memoryview):
-        raise InvalidError(f"the value of key {key!r} must be str or bytes, not {type(value).__name__}")
-    return _done(KvPut(key, value.encode() if isinstance(value, str) else value, flags, cas, acquire, release, fence))
+    command = KvPut(
+        as_str("key", key),
+        as_bytes("value", value),
+        as_int("flags", flags),
+        optional(as_int, "cas", cas),
+        optional(as_str, "acquire", acquire),
+        optional(as_str, "release", release),
+        optional(as_fence, "fence", fence),
+    )
+    return _done(command)
 
 
 def kv_delete(key: str, *, cas: Index | None = None, fence: Fence | None = None) -> ClientRequest[Done]:
-    return _done(KvDelete(key, cas, fence))
+    return _done(KvDelete(as_str("key", key), optional(as_int, "cas", cas), optional(as_fence, "fence", fence)))
 
 
 def create_session(
@@ -220,8 +240,15 @@ def create_session(
 ) -> ClientRequest[str]:
     """Create a session, whose id is chosen here: a repeated request must not create another."""
     session = str(uuid.uuid4())
-    times = int(seconds(ttl) * 1000), int(seconds(lock_delay) * 1000)
-    command = CreateSession(session, node, name, *times, behavior, checks)
+    command = CreateSession(
+        session,
+        as_str("node", node),
+        as_str("name", name),
+        int(as_seconds("ttl", ttl) * 1000),
+        int(as_seconds("lock_delay", lock_delay) * 1000),
+        as_choice("behavior", behavior, get_args(SessionBehavior)),
+        as_tuple("checks", checks, as_str),
+    )
 
     def result(reply: ReplyBody) -> str:
         written(reply)
@@ -231,7 +258,8 @@ def create_session(
 
 
 def renew_session(session: str, timeout: float | None = None) -> ClientRequest[float]:
-    return ClientRequest(RenewSession(session), lambda reply: expect(reply, Renewed).ttl_ms / 1000, timeout=timeout)
+    body = RenewSession(as_str("session", session))
+    return ClientRequest(body, lambda reply: expect(reply, Renewed).ttl_ms / 1000, timeout=timeout)
 
 
 def renew_sessions(sessions: Sequence[str], timeout: float | None = None) -> ClientRequest[Renewed]:
@@ -251,7 +279,7 @@ def servers() -> ClientRequest[Servers]:
 
 
 def info(server: str) -> ClientRequest[Info]:
-    return ClientRequest(InfoRequest(), lambda reply: expect(reply, Info), server=server)
+    return ClientRequest(InfoRequest(), lambda reply: expect(reply, Info), server=as_str("server", server or ""))
 
 
 R = TypeVar("R")

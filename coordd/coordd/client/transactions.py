@@ -9,6 +9,7 @@ names every such condition.
 
 import msgspec
 
+from coordd.client.arguments import as_bool, as_bytes, as_fence, as_int, as_str, optional
 from coordd.messages.command import Deregister, Expect, Fence, KvDelete, KvPut, Look, Step
 from coordd.types import Index
 
@@ -17,45 +18,46 @@ def if_key(key: str, *, exists: bool | None = None, index: Index | None = None, 
     """Require that a key exists, has this modify index, or is held by this session. `index=0` means
     that the key does not exist, as with `kv_put(cas=0)`. `session=""` means that no session holds
     the key. A lock NAME is held by the session of the key NAME/.lock."""
-    return _condition(Expect("key", key, exists=exists, index=index, session=session))
+    return _condition(Expect("key", as_str("key", key), session=optional(as_str, "session", session)), exists, index)
 
 
 def if_node(node: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
-    return _condition(Expect("node", node, exists=exists, index=index))
+    return _condition(Expect("node", as_str("node", node)), exists, index)
 
 
 def if_service(node: str, service: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
     """Require that a service exists or has this modify index. `service` is its id on the node."""
-    return _condition(Expect("service", node, service, exists=exists, index=index))
+    return _condition(Expect("service", as_str("node", node), as_str("service", service)), exists, index)
 
 
 def if_check(node: str, check: str, *, exists: bool | None = None, index: Index | None = None) -> Step:
     """Require that a check exists or has this modify index. `check` is its id on the node."""
-    return _condition(Expect("check", node, check, exists=exists, index=index))
+    return _condition(Expect("check", as_str("node", node), as_str("check", check)), exists, index)
 
 
-def _condition(expect: Expect) -> Step:
+def _condition(expect: Expect, exists: bool | None, index: Index | None) -> Step:
     """Return the condition as a step. `index=0` is translated into `exists=False`, because the
     servers know no index 0."""
-    if expect.index == 0 and not expect.exists:
-        expect = msgspec.structs.replace(expect, exists=False, index=None)
-    return Step(expect=expect)
+    exists, index = optional(as_bool, "exists", exists), optional(as_int, "index", index)
+    if index == 0 and not exists:
+        exists, index = False, None
+    return Step(expect=msgspec.structs.replace(expect, exists=exists, index=index))
 
 
 def put(key: str, value: bytes | str, *, fence: Fence | None = None) -> Step:
     """Set a key. If the lock of `fence` is not held, the whole transaction fails."""
-    return Step(change=KvPut(key, value.encode() if isinstance(value, str) else value, fence=fence))
+    return Step(change=KvPut(as_str("key", key), as_bytes("value", value), fence=optional(as_fence, "fence", fence)))
 
 
 def delete(key: str, *, fence: Fence | None = None) -> Step:
-    return Step(change=KvDelete(key, fence=fence))
+    return Step(change=KvDelete(as_str("key", key), fence=optional(as_fence, "fence", fence)))
 
 
 def deregister(node: str, *, service: str = "", check: str = "") -> Step:
     """Deregister a service or a check by its id, or the whole node."""
-    return Step(change=Deregister(node, service, check))
+    return Step(change=Deregister(as_str("node", node), as_str("service", service), as_str("check", check)))
 
 
 def get(key: str) -> Step:
     """Return a key as it is after the steps before this one. The key need not exist."""
-    return Step(look=Look("key", key, optional=True))
+    return Step(look=Look("key", as_str("key", key), optional=True))
