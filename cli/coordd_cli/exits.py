@@ -10,6 +10,7 @@ from coordd.errors import (
     NoLeaderError,
     NotFoundError,
     NotLeaderError,
+    NotRecordedError,
     OutcomeUnknownError,
     TimedOutError,
     UnknownClientError,
@@ -30,10 +31,12 @@ class ExitCode(IntEnum):
     DIFFERENT = 8
     NOT_NOW = 9
     NO_REDUNDANCY = 10
+    NOT_RECORDED = 11
     TIMED_OUT = 124
 
 
 _BY_ERROR: dict[type[CoorddError], ExitCode] = {
+    NotRecordedError: ExitCode.NOT_RECORDED,  # first, since it may also be a LockLostError or a DeniedError
     ConfigError: ExitCode.USAGE,
     NotFoundError: ExitCode.NOT_FOUND,
     DeniedError: ExitCode.DENIED,

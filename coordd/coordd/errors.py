@@ -179,6 +179,14 @@ class LockLostError(RequestError):
     code = "lock-lost"
 
 
+class NotRecordedError(RequestError):
+    """The work of `run_once` or of a queue's job has succeeded, but that could not be recorded, so
+    it may run again. The error is also a LockLostError if the lock was lost."""
+
+    code = "not-recorded"
+    may_have_taken_effect = True
+
+
 class InternalError(RequestError):
     """The program has a bug, which is described in its log. A write may have taken effect, so read
     before you write again."""

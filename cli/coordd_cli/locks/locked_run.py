@@ -6,19 +6,21 @@ import resource
 import signal
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING
 
 import typer
 
 from coordd.backoff import Backoff
-from coordd.client._sync.once import done_turns, mark_done
-from coordd.errors import CoorddError, LockLostError
+from coordd.client._sync.lock import release_or_log
+from coordd.client._sync.once import done_turns_of, mark_done
+from coordd.errors import AgentUnreachableError, CoorddError, LockLostError
 from coordd.messages.query import ListLocks, ListSessions, LockInfo, Locks, Sessions
 from coordd.processes.guarded import TERMINATING, not_ignored
 from coordd_cli.call import Call
 from coordd_cli.documents import described_session, described_user, semaphore_holders_hint
+from coordd_cli.locks import outages
 from coordd_cli.locks.supervisor import Supervisor
 from coordd_cli.signals import handled
 
@@ -48,22 +50,37 @@ class _CommandKilled(_Interrupted):
 
 
 def run_locked(
-    call: Call, held: "Lock", arguments: list[str], ttl: float, environment: Mapping[str, str], once: str = ""
+    call: Call,
+    name: str,
+    create: Callable[[float | None], "Lock"],
+    arguments: list[str],
+    *,
+    ttl: float,
+    wait: float | None,
+    once: str = "",
 ) -> int:
     """Wait for the lock, run the command, release the lock, and return the command's exit code.
-    `environment` is added to this process's own. `once` is the `turn` of `run_once`. Raises:
-    LockLostError if the command was ended because the lock was lost, or could soon have been.
+    `create` returns the lock, given what is left of `wait` once the agent is reached. `once` is the
+    `turn` of `run_once`.
+
+    Raises: LockLostError if the command was ended because the lock was lost, or could soon have
+    been; NotRecordedError if the command has succeeded, but may run again.
 
     If a signal to this process kills the command, this process dies of the same signal once the lock
     is released. systemd counts that as a clean stop, and a shell leaves its loop. A signal during the
     wait gives the exit code 128 + number.
     """
-    supervisor = Supervisor(arguments, {**os.environ, **environment}, min(GRACE_SHARE * ttl, MAX_GRACE_S))
-    with handled(not_ignored(TERMINATING), _end_wait):
+    environment, grace = {**os.environ, "COORD_LOCK_NAME": name}, min(GRACE_SHARE * ttl, MAX_GRACE_S)
+    with handled(not_ignored(TERMINATING), _end_wait), outages.warnings_printed():
         try:
+            held = create(outages.connect(call, name, wait))
+            supervisor = Supervisor(arguments, environment, grace)
             with supervisor:
-                with _explained(call, held):
-                    held.acquire()
+                try:
+                    with _explained(call, held):
+                        held.acquire()
+                except AgentUnreachableError as error:
+                    raise outages.unreachable(name, wait, error) from None
                 return _run_and_release(call, held, supervisor, once)
         except _Interrupted as interrupt:
             _ignore_interrupts()
@@ -76,7 +93,7 @@ def run_locked(
 def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str) -> int:
     survivors = why = ""
     try:
-        done = done_turns(call.link.client, held.name) if once else ()
+        done = done_turns_of(call.link.client, held) if once else ()
         if once in done:
             call.render.note(f"{held.name}: {once} has been done")
             return 0
@@ -87,7 +104,7 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
                 name = signal.Signals(min(outcome.interrupts)).name
                 call.render.note(f"{held.name}: {once} is not marked as done: the command was interrupted by {name}")
             else:
-                mark_done(call.link.client, held, done, once)
+                _mark_done(call, held, done, once)
     finally:
         if not survivors:
             why = held.why_at_risk  # the command ends a moment before the lock is lost
@@ -103,12 +120,18 @@ def _run_and_release(call: Call, held: "Lock", supervisor: Supervisor, once: str
     return outcome.status
 
 
+def _mark_done(call: Call, held: "Lock", done: tuple[str, ...], once: str) -> None:
+    """Record the run. A signal stops the retries, but not the attempt that is under way."""
+    signals: list[int] = []
+    with handled(not_ignored(TERMINATING), lambda number, _: signals.append(number)):
+        mark_done(call.link.client, held, done, once, stop=lambda: bool(signals))
+
+
 def _release(call: Call, held: "Lock") -> None:
     """Release the lock, retrying for at most the TTL, after which it expires anyway."""
     client = call.link.client
     client.timeout = max(_MIN_RELEASE_S, min(client.timeout, held.left))
-    with contextlib.suppress(CoorddError):
-        held.release()
+    release_or_log(held)
 
 
 @contextlib.contextmanager

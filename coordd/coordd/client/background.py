@@ -2,7 +2,7 @@
 
 import logging
 
-from coordd.errors import CoorddError
+from coordd.errors import CoorddError, InternalError
 
 _log = logging.getLogger("coordd.client")
 
@@ -21,6 +21,18 @@ class TaskStatus:
         if type(error) is not type(self.error):
             _log.warning("%s failed: %s", self._task, error)
         self.error = error
+
+    def crashed(self, error: BaseException) -> None:
+        """Report an unexpected exception, with its traceback. `error` becomes an InternalError."""
+        if not isinstance(self.error, InternalError):
+            _log.error("%s failed: %r", self._task, error, exc_info=error)
+        self.error = InternalError(f"{self._task} failed: {error!r}")
+
+    def report(self, error: BaseException) -> None:
+        if isinstance(error, CoorddError):
+            self.failed(error)
+        else:
+            self.crashed(error)
 
     def succeeded(self) -> None:
         if self.error is not None:

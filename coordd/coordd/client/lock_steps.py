@@ -18,7 +18,15 @@ from collections.abc import Callable
 from coordd.client import request_types, semaphores
 from coordd.client.locks import Hold
 from coordd.client.steps import Steps
-from coordd.errors import ConflictError, InvalidError, LockLostError, LockTakenError, NotFoundError, RequestError
+from coordd.errors import (
+    ConflictError,
+    CoorddError,
+    InvalidError,
+    LockLostError,
+    LockTakenError,
+    NotFoundError,
+    RequestError,
+)
 from coordd.messages.command import CreateSession, DestroySession, LockAcquire, LockCancel, LockGrant, LockRelease
 from coordd.messages.lock import (
     AcquiredLocks,
@@ -129,11 +137,11 @@ def downgrade(hold: Hold) -> Steps[None]:
 def release(hold: Hold) -> Steps[None]:
     """Release the lock, then destroy its session. If the release fails, destroy the session anyway,
     which also releases the lock, and then raise the error."""
-    failed: RequestError | None = None
+    failed: CoorddError | None = None
     if hold.tokens:
         try:
             yield from _release_locks(hold)
-        except RequestError as error:
+        except CoorddError as error:
             failed = error
     hold.tokens = ()
     yield from end_session(hold)

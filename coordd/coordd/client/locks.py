@@ -175,6 +175,15 @@ class Hold:
     """Why the agent can't forward the commands of feature level 5, or None if it can."""
     process: int = field(default_factory=os.getpid)
     """The id of the holder's process. A forked child has a copy of the hold, but not the lock."""
+    releasing: bool = False
+    """Whether the holder has begun to release the lock."""
+    renewal_error: CoorddError | None = None
+    """Why the last renewal failed, or None if it succeeded."""
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the lock is held, and its holder still wants it."""
+        return bool(self.tokens) and not self.releasing and not self.guard.lost
 
     @property
     def token(self) -> Index:
@@ -326,8 +335,10 @@ class Attempts:
         """Return the seconds until the next attempt. Raises: an error if there is to be none."""
         name, wait = self._settings.name, self._settings.wait
         self._reached = self._reached or (self._hold is not None and self._hold.created)
+        if wait == 0 or (wait is None and not self._reached):  # a wrong address must not hang the caller forever
+            raise error
         # A waiter has no lock to lose, so it may join the queue again after its session has expired.
-        if not self._reached or wait == 0 or not (error.retryable or isinstance(error, LockLostError)):
+        if not (error.retryable or isinstance(error, LockLostError)):
             raise error
         if self._has_time:
             return PAUSE_S

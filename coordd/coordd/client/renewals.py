@@ -60,6 +60,9 @@ class Renewals:
     def __len__(self) -> int:
         return len(self._held)
 
+    def __contains__(self, hold: Hold) -> bool:
+        return hold in self._held
+
     def add(self, hold: Hold, tell: Callable[[], None]) -> None:
         """Start to renew a lock's session. If the lock is lost, `take_lost` returns `tell`, once.
         Raises: InvalidError if the session holds a lock of this name already: releasing one would

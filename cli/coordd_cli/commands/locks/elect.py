@@ -19,7 +19,7 @@ from coordd_cli.parsing.values import duration
 from coordd_cli.render import as_json, visible
 
 if TYPE_CHECKING:
-    from coordd.client import Leader
+    from coordd.client import Election, Leader
 
 
 @command
@@ -52,14 +52,11 @@ def elect(
         raise UsageError("--follow can't be combined with a command")
     from coordd_cli.locks.locked_run import run_locked
 
-    candidate = call.link.client.election(
-        name,
-        value or f"{socket.gethostname()}:{os.getpid()}",
-        ttl=ttl / 1000,
-        wait=None if wait is None else wait / 1000,
-        purpose="leads" if not value else value[:512],
-    )
-    status = run_locked(call, candidate, arguments, ttl / 1000, {"COORD_LOCK_NAME": name})
+    def create(left: float | None) -> "Election":
+        proclaimed, purpose = value or f"{socket.gethostname()}:{os.getpid()}", value[:512] or "leads"
+        return call.link.client.election(name, proclaimed, ttl=ttl / 1000, wait=left, purpose=purpose)
+
+    status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=None if wait is None else wait / 1000)
     if status:
         raise typer.Exit(status if pass_exit else 1)
 

@@ -7,7 +7,7 @@ A name such as `list` may be a verb or a lock. If the line has a `--`, the word 
 """
 
 from contextlib import suppress
-from typing import Annotated, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 import click
 import typer
@@ -23,6 +23,9 @@ from coordd_cli.documents import described_session, lock_document, past_document
 from coordd_cli.parsing import completion
 from coordd_cli.parsing.command_groups import Noun, without_verb
 from coordd_cli.parsing.values import duration
+
+if TYPE_CHECKING:
+    from coordd.client import Lock
 
 TTL: TypeAlias = Annotated[
     int, duration("Session TTL: how soon the lock is released if this host fails.", default="15s")
@@ -86,7 +89,11 @@ def run(
     ttl: TTL = 15_000,
     wait: Annotated[
         int | None,
-        duration("How long to wait; forever by default. With 0, exit code 1 if the lock is held.", is_maximum=True),
+        duration(
+            "How long to wait, even if the agent or the servers are down; by default forever, once they were reached. "
+            "With 0, exit code 1 if the lock is held.",
+            is_maximum=True,
+        ),
     ] = None,
     limit: Annotated[
         int,
@@ -106,18 +113,19 @@ def run(
     ] = None,
     purpose: Annotated[str, typer.Option(help="A description, shown to waiters and by `coordctl lock list`.")] = "",
     once: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="RUN_ID", help="Skip the command if it has succeeded on any host for this RUN_ID, such as a date."
         ),
-    ] = "",
+    ] = None,
     pass_exit: PASS_EXIT = False,
 ) -> None:
     """Run a command while holding a lock: coordctl lock NAME -- COMMAND.
 
     This is the same lock as `consul lock NAME` uses: the key NAME/.lock. The command gets its fencing token in
     COORD_LOCK_TOKEN and the lock's name in COORD_LOCK_NAME. It is killed before another client could acquire the
-    lock (exit code 6). A DURATION is 500ms, 15s, 10m or 1h; a plain number means seconds.
+    lock (exit code 6). With --once, exit code 11 means that it succeeded, but that this was not recorded.
+    A DURATION is 500ms, 15s, 10m or 1h; a plain number means seconds.
 
     To inspect and manage locks: coordctl lock list, info NAME, release NAME, graph. To acquire a lock with one of
     these names, put -- before the command: coordctl lock list -- COMMAND.
@@ -127,20 +135,24 @@ def run(
         raise UsageError(f"missing command to run while {name!r} is held: {example}")
     if also and (limit > 1 or fenced):
         raise UsageError("--also can't be combined with --limit or --fenced")
+    if once == "":
+        raise UsageError("--once needs a RUN_ID, such as a date, but it is empty: is a variable not set?")
     if once and (also or shared or limit > 1):
         raise UsageError("--once can't be combined with --also, --shared or --limit")
     from coordd_cli.locks.locked_run import run_locked
 
-    seconds = ttl / 1000, None if wait is None else wait / 1000
-    purpose = purpose or once[:512]
-    if also:
-        wanted = [WantedLock(lock_name, shared) for lock_name in (name, *also)]
-        held = call.link.client.locks(wanted, ttl=seconds[0], wait=seconds[1], purpose=purpose)
-    else:
-        held = call.link.client.lock(
-            name, ttl=seconds[0], wait=seconds[1], limit=limit, shared=shared, purpose=purpose, fenced=fenced
+    purpose = purpose or (once or "")[:512]
+
+    def create(left: float | None) -> "Lock":
+        if also:
+            wanted = [WantedLock(lock_name, shared) for lock_name in (name, *also)]
+            return call.link.client.locks(wanted, ttl=ttl / 1000, wait=left, purpose=purpose)
+        return call.link.client.lock(
+            name, ttl=ttl / 1000, wait=left, limit=limit, shared=shared, purpose=purpose, fenced=fenced
         )
-    status = run_locked(call, held, arguments, seconds[0], {"COORD_LOCK_NAME": name}, once)
+
+    wait_s = None if wait is None else wait / 1000
+    status = run_locked(call, name, create, arguments, ttl=ttl / 1000, wait=wait_s, once=once or "")
     if status:
         raise typer.Exit(status if pass_exit else 1)
 

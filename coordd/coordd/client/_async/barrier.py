@@ -5,17 +5,23 @@ example `{"round": 3, "arrived": ["host 1"], "parties": 2}`. The last party to a
 next round, and the others notice that the number has changed.
 """
 
+import math
 import socket
 import uuid
-from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.retrying import for_seconds, for_timeout, for_wait, retry
 from coordd.client._async.shell import run_to_completion
+from coordd.client.arguments import as_int, as_number, as_str, optional
+from coordd.client.background import TaskStatus
 from coordd.client.settings import clock
 from coordd.errors import ConflictError, CoorddError, InvalidError, TimedOutError
+from coordd.messages.client import ReadResult
 from coordd.messages.query import KvGet, KvPair, KvPairs
 from coordd.types import Index
 
@@ -29,6 +35,12 @@ class _Round(msgspec.Struct, frozen=True):
     """0 if no party has arrived, or if an earlier version has written the value."""
 
 
+@dataclass
+class _Arrival:
+    round: int = 0
+    """The round in which the party has arrived, or may have if a reply was lost. 0: in none."""
+
+
 class AsyncBarrier:
     """A barrier for a number of `parties`. Each of them calls `arrive`, and may do so again for the
     next round.
@@ -38,56 +50,101 @@ class AsyncBarrier:
     """
 
     def __init__(self, client: AsyncRequests, name: str, parties: int, *, party: str = "") -> None:
+        client, name, parties = as_client(client), as_str("name", name), as_int("parties", parties)
         if parties < 1:
             raise InvalidError(f"barrier {name!r}: parties must be at least 1, not {parties}")
         self.name = name
-        self.party = party or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
+        self.party = as_str("party", party or "") or f"{socket.gethostname()}/{uuid.uuid4().hex[:8]}"
         self._client = client
         self._parties = parties
+        self._status = TaskStatus(f"reading or updating barrier {name!r}")
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the last attempt to arrive, wait or withdraw failed, or None if it succeeded."""
+        return self._status.error
 
     async def arrive(self, wait: float | None = None) -> None:
-        """Wait until all parties have arrived. If this fails or is cancelled, this party does not
-        count as arrived. Raises: TimedOutError after `wait` seconds; ConflictError if the others
-        expect another number of parties."""
+        """Wait until all parties have arrived, even if the agent or the servers are down meanwhile.
+        If this fails or is cancelled, this party does not count as arrived.
+
+        Raises: TimedOutError after `wait` seconds, or another retryable error if the cluster can't
+        be reached then; ConflictError if the others expect another number of parties.
+        """
+        wait, arrival = optional(as_number, "wait", wait), _Arrival()
         try:
-            await self._wait(wait)
+            await self._wait(wait, arrival)
         except BaseException:
-            await run_to_completion(self._withdraw)
+            await run_to_completion(self._withdraw, arrival)
             raise
 
-    async def _wait(self, wait: float | None) -> None:
-        deadline = None if wait is None else clock() + wait
-        own_round = await self._change(arrive=True)
+    async def _wait(self, wait: float | None, arrival: _Arrival) -> None:
+        deadline = math.inf if wait is None else clock() + wait
+        before, after = (
+            for_wait(None if wait is None else deadline, self._client.timeout),
+            for_seconds(deadline - clock()),
+        )
+        await retry(
+            self._status, lambda error: (after if arrival.round else before)(error), partial(self._add, arrival)
+        )
         index: Index = 0
         while True:
-            left = _MAX_WAIT_S if deadline is None else min(_MAX_WAIT_S, deadline - clock())
-            result = await self._client.read(KvGet(self.name), index=index, wait=max(left, 0.0) if index else 0.0)
+            is_over = clock() >= deadline
+            result = await retry(self._status, after, partial(self._read, index, deadline))
             pair = next(iter(request_types.expect(result.value, KvPairs).pairs), None)
-            if _round_in(self.name, pair).round != own_round:
+            if _round_in(self.name, pair).round != arrival.round:
                 return
-            if left <= 0 and await self._change(arrive=False) == own_round:
+            if is_over and await self._remove() == arrival.round:
                 raise TimedOutError(f"barrier {self.name!r}: not all {self._parties} have arrived within {wait} s")
             index = result.index
 
-    async def _withdraw(self) -> None:
-        with suppress(CoorddError):
-            await self._change(arrive=False)
+    async def _read(self, index: Index, deadline: float) -> ReadResult:
+        index = 0 if self.error else index  # a read that does not wait shows at once that the cluster is back
+        wait = max(min(_MAX_WAIT_S, deadline - clock()), 0.0) if index else 0.0
+        return await self._client.read(KvGet(self.name), index=index, wait=wait)
 
-    async def _change(self, *, arrive: bool) -> int:
-        """Add this party to the current round, or remove it. Returns the number of that round."""
+    async def _withdraw(self, arrival: _Arrival) -> None:
+        try:
+            await retry(self._status, for_timeout(self._client.timeout if arrival.round else 0.0), self._remove)
+        except CoorddError as error:
+            self._status.failed(error)
+
+    async def _add(self, arrival: _Arrival) -> None:
+        """Add this party to the current round, and note that round in `arrival`."""
         while True:
             pair = await self._client.kv_get(self.name)
             now = _round_in(self.name, pair)
-            if not arrive and self.party not in now.arrived:
-                return now.round
-            if arrive and now.arrived and now.parties not in (0, self._parties):
+            if arrival.round not in (0, now.round):
+                return  # the write whose reply was lost has counted: the round is over
+            if now.arrived and now.parties not in (0, self._parties):
                 raise ConflictError(f"barrier {self.name!r} is for {now.parties} parties, not {self._parties}")
-            others = tuple(each for each in now.arrived if each != self.party)
-            arrived = (*others, self.party) if arrive else others
-            then = _Round(now.round + 1) if len(arrived) >= self._parties else _Round(now.round, arrived, self._parties)
-            value = msgspec.json.encode(then)
-            if (await self._client.kv_put(self.name, value, cas=pair.modify_index if pair else 0)).ok:
+            in_doubt, arrival.round = arrival.round, now.round
+            try:
+                if await self._write(pair, now, (*self._others(now), self.party)):
+                    return
+            except CoorddError as error:
+                if not error.may_have_taken_effect:
+                    arrival.round = in_doubt
+                raise
+            arrival.round = in_doubt
+
+    async def _remove(self) -> int:
+        """Remove this party from the current round, and return the number of that round."""
+        while True:
+            pair = await self._client.kv_get(self.name)
+            now = _round_in(self.name, pair)
+            if self.party not in now.arrived or await self._write(pair, now, self._others(now)):
                 return now.round
+
+    def _others(self, now: _Round) -> tuple[str, ...]:
+        return tuple(party for party in now.arrived if party != self.party)
+
+    async def _write(self, pair: KvPair | None, now: _Round, arrived: tuple[str, ...]) -> bool:
+        """Replace the list of parties, or begin the next round. Return False if the key has changed."""
+        then = _Round(now.round + 1) if len(arrived) >= self._parties else _Round(now.round, arrived, self._parties)
+        return (
+            await self._client.kv_put(self.name, msgspec.json.encode(then), cas=pair.modify_index if pair else 0)
+        ).ok
 
 
 def _round_in(name: str, pair: KvPair | None) -> _Round:

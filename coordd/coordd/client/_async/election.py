@@ -6,17 +6,18 @@
 `elections.py` explains how the leader is stored.
 """
 
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from coordd.backoff import RetryPolicy
 from coordd.client import elections
 from coordd.client._async.following import results
-from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock
+from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock, release_or_log
+from coordd.client._async.retrying import Limit, for_seconds, retry
 from coordd.client._async.shell import run_to_completion, sleep, start
+from coordd.client.arguments import as_bytes
 from coordd.client.locks import Hold
-from coordd.errors import ConflictError, CoorddError, LockLostError
+from coordd.errors import ConflictError, CoorddError, DeniedError, LockLostError
 
 
 class AsyncElection(AsyncLock):
@@ -41,37 +42,50 @@ class AsyncElection(AsyncLock):
             try:
                 await self.proclaim(self.value)
             except BaseException:
-                await run_to_completion(self._resign_quietly)
+                await run_to_completion(release_or_log, self)
                 raise
-        self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election")
+        self._watcher = start(partial(self._keep_proclaimed, self._held()), "coordd-election", self._watching)
 
     async def _keep_proclaimed(self, hold: Hold) -> None:
         """Proclaim the value again whenever a client deletes the key by which observers find this
         leader. The lock itself stays held then."""
-        retry = RetryPolicy(*SURVIVABLE_ERRORS)
-        while hold.tokens and not hold.guard.lost:
+        policy = RetryPolicy(*SURVIVABLE_ERRORS)
+        query = elections.leader_query(self.name)
+        while hold.is_kept:
             try:
-                async for result in results(self._client.ask, elections.leader_query(self.name)):
-                    if not hold.tokens or result.filtered:
+                async for result in results(self._ask_as_watcher, query):
+                    if not hold.is_kept:
+                        return
+                    if result.filtered:
+                        self._watching.failed(DeniedError(f"the token may not read the key {query.key!r}"))
                         return
                     if elections.leader_in(result) is None:
-                        again = elections.proclaim(hold.fences[0], hold.session, self.value)
-                        await self._client.ask(replace(again, fence=None))  # if it is refused, the lock is still held
-                    retry.reset()
+                        again = elections.proclaim(hold.fences[0], hold.session, self.value or "")
+                        await self._ask_as_watcher(replace(again, fence=None))  # a refusal does not lose the lock
+                    policy.reset()
             except SURVIVABLE_ERRORS as error:
-                await sleep(retry.delay_after(error))
-            except CoorddError:
-                return  # no longer the leader, or another datacenter owns the key
+                await sleep(policy.delay_after(error))
+            except CoorddError as error:  # no longer the leader, or another datacenter owns the key
+                if hold.is_kept:
+                    self._watching.failed(error)
+                return
 
     async def proclaim(self, value: bytes | str) -> None:
-        """Replace the value that observers see. Raises: LockLostError if this candidate does not
-        lead any more."""
+        """Replace the value that observers see. This retries through any outage that the leadership
+        survives. Raises: LockLostError if this candidate does not lead any more."""
+        as_bytes("value", value)
+        await self._proclaim(value, for_seconds(self._settings.ttl))
+
+    async def _proclaim(self, value: bytes | str, limit: Limit) -> None:
         self.check()
         (fence,) = self._held().fences
+        send = partial(self._client.ask, elections.proclaim(fence, self.session, value))
         try:
-            done = await self._client.ask(elections.proclaim(fence, self.session, value))
-        except ConflictError as error:
-            raise LockLostError(f"election {self.name!r}: this candidate is no longer the leader") from error
+            done = await retry(self._begin_step("proclaiming the value of"), self._while_valid(limit), send)
+        except CoorddError as error:
+            if isinstance(error, ConflictError) or not self.left:
+                raise LockLostError(f"election {self.name!r}: this candidate is no longer the leader") from error
+            raise
         if not done.ok:
             raise LockLostError(f"election {self.name!r}: this candidate is no longer the leader")
         self.value = value
@@ -80,14 +94,11 @@ class AsyncElection(AsyncLock):
         """Give up leadership to the next candidate. Raises: as `release`."""
         await self.release()
 
-    async def release(self) -> None:
+    async def _release(self, limit: Limit) -> None:
         try:
-            if self.value and self.token:
-                with suppress(CoorddError):  # clear the value, which would otherwise stay in the key
-                    await self.proclaim("")
+            if self.value and self.left and not self._is_inherited:
+                await self._proclaim("", limit)  # the value would otherwise stay in the key
+        except CoorddError as error:
+            self._step.failed(error)
         finally:  # even if interrupted, or the client would keep renewing the lock
-            await super().release()
-
-    async def _resign_quietly(self) -> None:
-        with suppress(CoorddError):
-            await self.release()
+            await super()._release(limit)

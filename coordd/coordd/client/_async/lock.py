@@ -8,9 +8,9 @@
 `locks.py` explains how the holder knows that the lock is lost before others can take it.
 """
 
+import math
 import os
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
@@ -18,7 +18,11 @@ from coordd.backoff import RetryPolicy
 from coordd.client import forks, lock_steps, locks, request_types, semaphores
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
+from coordd.client._async.retrying import Limit, for_seconds, for_timeout, retry
+from coordd.client._async.run import follow_async
 from coordd.client._async.shell import Event, Worker, notify, run_to_completion, shielded, sleep, start
+from coordd.client.arguments import as_function, as_number, optional
+from coordd.client.background import TaskStatus
 from coordd.client.locks import Hold, LockSettings, LockState
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
@@ -43,6 +47,7 @@ link is partitioned."""
 
 class _LockClient(Protocol):
     agent_is_current: bool
+    timeout: float
 
     @property
     def renewer(self) -> AsyncRenewer: ...
@@ -61,8 +66,8 @@ class AsyncLock(LockState):
     asyncio calls `on_lost` from the event loop, threads call it on a thread of its own. Long work
     should call `check` between its steps, and pass `token` as a fence to whatever it writes to.
 
-    The block ends with LockLostError if the lock was lost in it. It ends without an error if
-    releasing the lock fails, because the lock is then released when its session expires.
+    The block ends with LockLostError if the lock was lost in it. If releasing the lock fails,
+    that is only logged, because the lock is then released when its session expires.
     """
 
     def __init__(self, client: _LockClient, settings: LockSettings, on_lost: Callable[[], None] | None = None) -> None:
@@ -71,8 +76,22 @@ class AsyncLock(LockState):
         """Set when the lock is lost, but not when it is released. It is a `threading.Event`, or for
         asyncio an `asyncio.Event`."""
         self._client = client
-        self._on_lost = on_lost
+        self._on_lost = on_lost if on_lost is None else as_function("on_lost", on_lost)
         self._watcher: Worker | None = None
+        self._watching = TaskStatus(f"watching the keys of lock {self.name!r}")
+        self._step = TaskStatus(f"acquiring lock {self.name!r}")
+        """The status of the latest step, such as acquiring or releasing."""
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the last renewal, watch or retried step failed, or None if they succeeded. A
+        LockLostError once the lock is lost."""
+        hold = self._hold
+        if hold is None:
+            return None
+        if self.lost.is_set() or (hold.tokens and hold.guard.lost):
+            return LockLostError(f"lock {self.name!r} was lost: {hold.guard.why}")
+        return self._step.error or (None if hold.releasing else hold.renewal_error or self._watching.error)
 
     async def acquire(self) -> None:
         """Take the lock. Each instance can be taken once. Raises: ConflictError if the lock is not
@@ -87,6 +106,7 @@ class AsyncLock(LockState):
                 return
             except CoorddError as error:
                 delay = attempts.pause_after(error)
+                self._step.failed(error)
             self._client.agent_is_current = False  # the agent may have been replaced by another version
             await sleep(delay)
 
@@ -98,7 +118,7 @@ class AsyncLock(LockState):
             raise
         except BaseException:
             # Cancelled. The session may exist, perhaps with a long TTL.
-            await run_to_completion(self._run_ignoring_errors, lock_steps.end_session(hold))
+            await run_to_completion(self._clean_up, "ending the session of", lock_steps.end_session(hold))
             raise
         self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
         try:
@@ -107,11 +127,11 @@ class AsyncLock(LockState):
                 await sleep(locks.PAUSE_S)
         except BaseException:
             self._client.renewer.remove(hold)
-            await run_to_completion(self._run_ignoring_errors, lock_steps.give_up(hold))
+            await run_to_completion(self._clean_up, "leaving the queue of", lock_steps.give_up(hold))
             raise
         self._client.renewer.add(hold, self._notify_lost)
         if hold.settings.as_consul:
-            self._watcher = start(partial(self._watch_slot, hold), "coordd-place")
+            self._watcher = start(partial(self._watch_slot, hold), "coordd-place", self._watching)
 
     async def _is_granted(self, hold: Hold, attempts: locks.Attempts) -> bool:
         """Wait in the lock's queue. Return False if no server responds and the queue position may
@@ -119,22 +139,39 @@ class AsyncLock(LockState):
         try:
             if not hold.settings.as_consul:  # a semaphore only needs keys, which every agent supports
                 hold.obstacle = await self._client.agent_obstacle()
-            await self._client.follow(lock_steps.acquire(hold, clock))
+            await follow_async(lock_steps.acquire(hold, clock), self._ask_as_waiter)
         except CoorddError as error:
             if not attempts.keeps_queue_position(error):
                 raise
+            self._step.failed(error)
             return False
         return True
+
+    async def _ask_as_waiter(self, ask: ClientRequest[T]) -> T:
+        result = await self._client.ask(ask)
+        self._step.succeeded()
+        return result
+
+    async def _ask_as_watcher(self, ask: ClientRequest[T]) -> T:
+        """Send a watcher's request, and report its failure unless the lock is no longer wanted."""
+        try:
+            result = await self._client.ask(ask)
+        except CoorddError as error:
+            if self._held().is_kept:
+                self._watching.failed(error)
+            raise
+        self._watching.succeeded()
+        return result
 
     async def _watch_slot(self, hold: Hold) -> None:
         """Watch the semaphore slot until the lock is released or lost, and give the lock up if the
         slot is removed or unreadable. The slot is a key, so a delete or a restore can remove it
         while the session stays valid."""
-        settings, lose, retry = hold.settings, self._client.renewer.lose, RetryPolicy(*SURVIVABLE_ERRORS)
-        while hold.tokens and not hold.guard.lost:
+        settings, lose, policy = hold.settings, self._client.renewer.lose, RetryPolicy(*SURVIVABLE_ERRORS)
+        while hold.is_kept:
             try:
-                async for result in results(self._client.ask, KvList(f"{settings.name}/")):
-                    retry.reset()
+                async for result in results(self._ask_as_watcher, KvList(f"{settings.name}/")):
+                    policy.reset()
                     pairs = request_types.expect(result.value, KvPairs).pairs
                     if not semaphores.has_slot(settings.name, hold.session, settings.places, pairs):
                         why = (
@@ -144,13 +181,31 @@ class AsyncLock(LockState):
                         )
                         return lose(hold, why)
             except SURVIVABLE_ERRORS as error:
-                await sleep(retry.delay_after(error))
+                await sleep(policy.delay_after(error))
             except CoorddError as error:
                 return lose(hold, f"its slot can't be watched: {error}")
 
-    async def _run_ignoring_errors(self, steps: Steps[None]) -> None:
-        with suppress(CoorddError):
-            await self._client.follow(steps)
+    def _begin_step(self, action: str) -> TaskStatus:
+        self._step = TaskStatus(f"{action} lock {self.name!r}")
+        return self._step
+
+    def _while_valid(self, limit: Limit) -> Limit:
+        guard = self._held().guard
+        return lambda error: min(guard.left, limit(error))
+
+    async def _follow(self, status: TaskStatus, limit: Limit, steps: Steps[None]) -> None:
+        """Run idempotent steps, and retry each within `limit` while the session is valid."""
+        limit = self._while_valid(limit)
+        await follow_async(steps, lambda ask: retry(status, limit, partial(self._client.ask, ask)))
+
+    async def _clean_up(self, action: str, steps: Steps[None]) -> None:
+        """Undo a step whose own error the caller gets. A failure is logged."""
+        status = TaskStatus(f"{action} lock {self.name!r}")
+        try:
+            await self._follow(status, for_timeout(min(self._client.timeout, self._settings.ttl)), steps)
+        except CoorddError as error:
+            status.failed(error)
+            self._step.error = error
 
     def session_for(self, client: _LockClient) -> str:
         """Return this lock's session, for use by another lock of the same client. The client
@@ -169,26 +224,39 @@ class AsyncLock(LockState):
         there are other holders; LockTakenError if they did not release in time. After either error
         the lock is still shared. LockLostError if the lock is lost.
         """
-        hold = self._changeable()
+        wait = optional(as_number, "wait", wait)
+        hold, limit = self._changeable(), for_seconds(math.inf if wait is None else wait)
         try:
-            await self._client.follow(lock_steps.upgrade(hold, wait, clock))
+            await self._follow(self._begin_step("upgrading"), limit, lock_steps.upgrade(hold, wait, clock))
         except BaseException:
-            await run_to_completion(self._run_ignoring_errors, lock_steps.stay_shared(hold))
+            await run_to_completion(self._clean_up, "cancelling the upgrade of", lock_steps.stay_shared(hold))
             raise
 
     async def downgrade(self) -> None:
         """Downgrade an exclusive lock to shared, keeping its fencing token. Raises:
         LockLostError."""
-        await self._client.follow(lock_steps.downgrade(self._changeable()))
+        steps = lock_steps.downgrade(self._changeable())
+        await self._follow(self._begin_step("downgrading"), for_timeout(self._client.timeout), steps)
 
     async def release(self) -> None:
-        """Release the lock. Raises: a RequestError. The lock is then released when its session
-        expires. In a forked child it raises TransportError, and the parent keeps the lock."""
+        """Release the lock. While the agent is down, this retries for the client's `timeout`.
+
+        Raises: a CoorddError. The lock is then released when its session expires. In a forked child
+        it raises TransportError, and the parent keeps the lock.
+        """
+        await self._release(for_timeout(self._client.timeout))
+
+    async def _release(self, limit: Limit) -> None:
         if self._hold is not None:
-            if self._hold.process != os.getpid():
+            if self._is_inherited:
                 raise forks.inherited_error()
+            self._hold.releasing = True
             self._client.renewer.remove(self._hold)
-            await shielded(self._client.follow, lock_steps.release(self._hold))
+            await shielded(self._follow, self._begin_step("releasing"), limit, lock_steps.release(self._hold))
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._hold is not None and self._hold.process != os.getpid()
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -197,8 +265,7 @@ class AsyncLock(LockState):
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         guard = self._held().guard
         lost = guard.lost
-        with suppress(CoorddError):
-            await self.release()
+        await release_or_log(self)
         if lost and kind is None:
             raise LockLostError(f"lock {self.name!r} was lost before the work was done: {guard.why}")
 
@@ -206,3 +273,13 @@ class AsyncLock(LockState):
         self.lost.set()
         if self._on_lost is not None:
             notify(self._on_lost, f"lost-{self.name}")
+
+
+async def release_or_log(lock: AsyncLock, limit: Limit | None = None) -> None:
+    """Release a lock, and report a failure only in the log and in `lock.error`. Locks that are
+    released together share a `limit` for their retries."""
+    try:
+        await (lock.release() if limit is None else lock._release(limit))
+    except CoorddError as error:
+        if not lock._is_inherited:  # a forked child may leave its parent's block
+            lock._step.failed(error)

@@ -5,12 +5,14 @@ leaves the list when its session expires.
 """
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from functools import partial
 
 from coordd.client import request_types
-from coordd.client._async.lock import AsyncLock
+from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.retrying import for_timeout, retry
 from coordd.client._async.shell import run_to_completion
+from coordd.client.background import TaskStatus
 from coordd.errors import ConflictError, CoorddError
 from coordd.messages.lock import LockHolder
 from coordd.messages.query import ListLocks, Locks
@@ -30,6 +32,12 @@ class AsyncMembers:
         self._purpose = f"{number:.12g} {unit}"
         self._unit = unit
         self._index: Index = 0
+        self.status = TaskStatus(f"following the members of {self.lock.name!r}")
+        """For the loop that calls `watch`."""
+
+    @property
+    def error(self) -> CoorddError | None:
+        return self.lock.error or self.status.error
 
     @property
     def me(self) -> str:
@@ -40,7 +48,7 @@ class AsyncMembers:
         earlier members have given another number."""
         await self.lock.acquire()
         try:
-            holders = [*await self._holders(0.0)]
+            holders = [*await retry(self.status, for_timeout(self._client.timeout), partial(self._holders, 0.0))]
             self._require_agreement(holders)
         except BaseException:  # otherwise the other members would leave a share of the work to this process
             await run_to_completion(self.leave)
@@ -48,8 +56,7 @@ class AsyncMembers:
         return self._members(holders)
 
     async def leave(self) -> None:
-        with suppress(CoorddError):
-            await self.lock.release()
+        await release_or_log(self.lock)
 
     async def watch(self, wait: float) -> tuple[str, ...]:
         """Return all members after a change or `wait` seconds, in the same order for everyone."""

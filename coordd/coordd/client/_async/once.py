@@ -7,12 +7,16 @@
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 
 from coordd.client import runs
-from coordd.client._async.lock import AsyncLock
-from coordd.client._async.requests import AsyncRequests
-from coordd.errors import DeniedError
+from coordd.client._async.lock import AsyncLock, release_or_log
+from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.retrying import record, retry
+from coordd.client._async.shell import IS_ASYNC
+from coordd.client.arguments import as_callable, as_function, as_str
+from coordd.client.background import TaskStatus
+from coordd.errors import CoorddError, DeniedError
 
 _log = logging.getLogger(__name__)
 
@@ -33,29 +37,58 @@ async def run_once_async(
     safe to restart. The latest 1,000 run ids are remembered in the key NAME/.done; delete it to
     forget them.
 
-    Raises: as `AsyncLock.acquire`; any exception from `work`; LockLostError or ConflictError if the
-    lock was lost, in which case another host does the work.
+    The success is recorded while the lock is valid, through an agent's restart or a lost quorum.
+
+    Raises: as `AsyncLock.acquire`; any exception from `work`; LockLostError if the lock was lost, in
+    which case another host does the work; NotRecordedError if `work` has returned, but may run again.
     """
-    async with client.lock(name, ttl=ttl, wait=wait, purpose=turn) as lock:
-        done = await done_turns(client, name)
+    turn, work = as_str("turn", turn), (as_callable if IS_ASYNC else as_function)("work", work)
+    lock = as_client(client).lock(name, ttl=ttl, wait=wait, purpose=turn)
+    await lock.acquire()
+    try:
+        done = await done_turns_of(client, lock)
         if turn in done:
             return False
         await work(lock)
         await mark_done(client, lock, done, turn)
-    return True
+        return True
+    finally:
+        await release_or_log(lock)
+
+
+async def done_turns_of(client: AsyncRequests, lock: AsyncLock) -> tuple[str, ...]:
+    """Return the completed runs, and retry while the lock is valid. Raises: LockLostError."""
+    status = TaskStatus(f"reading the completed runs of {lock.name!r}")
+    try:
+        done = await retry(status, lambda _: lock.left, partial(done_turns, client, lock.name))
+    except CoorddError:
+        lock.check()
+        raise
+    lock.check()
+    return done
 
 
 async def done_turns(client: AsyncRequests, name: str) -> tuple[str, ...]:
     last = await client.kv_get(runs.last_key(name))
-    with suppress(DeniedError):  # `mark_done` logs a warning
-        return runs.are_done(last, await client.kv_get(runs.turns_key(name)))
-    return runs.are_done(last, None)
-
-
-async def mark_done(client: AsyncRequests, lock: AsyncLock, done: tuple[str, ...], turn: str) -> None:
-    """Record that a run is done. Raises: LockLostError or ConflictError if the lock was lost."""
     try:
-        await client.kv_put(runs.turns_key(lock.name), runs.with_turn(done, turn), fence=lock.fence)
+        return runs.are_done(last, await client.kv_get(runs.turns_key(name)))
+    except DeniedError:  # `mark_done` logs a warning
+        return runs.are_done(last, None)
+
+
+async def mark_done(
+    client: AsyncRequests, lock: AsyncLock, done: tuple[str, ...], turn: str, stop: Callable[[], bool] = lambda: False
+) -> None:
+    """Record that a run is done. Retry while the lock is valid, or until `stop` returns True.
+    Raises: NotRecordedError."""
+    write = partial(_write_record, client, lock, done, turn)
+    await record(f"run {turn!r} of {lock.name!r}", lock, write, stop)
+
+
+async def _write_record(client: AsyncRequests, lock: AsyncLock, done: tuple[str, ...], turn: str) -> None:
+    fence = lock.fence
+    try:
+        await client.kv_put(runs.turns_key(fence.lock), runs.with_turn(done, turn), fence=fence)
     except DeniedError:
-        _log.warning("only the last run id is recorded: the token may not write the key %r", runs.turns_key(lock.name))
-    await client.kv_put(runs.last_key(lock.name), turn, fence=lock.fence)
+        _log.warning("only the last run id is recorded: the token may not write the key %r", runs.turns_key(fence.lock))
+    await client.kv_put(runs.last_key(fence.lock), turn, fence=fence)

@@ -13,8 +13,9 @@ from typing import Self
 
 from coordd.backoff import RetryPolicy
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Worker, sleep, start
+from coordd.client.arguments import as_number, as_str, optional
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, InvalidError, TimedOutError
 
@@ -30,6 +31,7 @@ class AsyncRateLimit:
     """
 
     def __init__(self, client: AsyncRequests, name: str, per_second: float, *, ttl: float = 15.0) -> None:
+        client, name, per_second = as_client(client), as_str("name", name), as_number("per_second", per_second)
         if not per_second > 0:
             raise InvalidError(f"rate {name!r}: per_second must be positive, not {per_second}")
         self.per_second = per_second
@@ -39,11 +41,16 @@ class AsyncRateLimit:
         self._next_at = 0.0
         self._worker: Worker | None = None
 
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the membership can't be renewed or `members` can't be updated, or None."""
+        return self._group.error
+
     async def __aenter__(self) -> Self:
         """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
         another rate."""
         self.members = len(await self._group.join())
-        self._worker = start(self._follow, "coordd-rate")
+        self._worker = start(self._follow, "coordd-rate", self._group.status)
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -53,6 +60,7 @@ class AsyncRateLimit:
         """Wait until the next operation is allowed. Raises: TimedOutError, immediately and without
         consuming capacity, if the wait would exceed `timeout` seconds; LockLostError if this
         process is no longer a member."""
+        timeout = optional(as_number, "timeout", timeout)
         with self._mutex:
             self._group.lock.check()
             now = clock()
@@ -64,10 +72,14 @@ class AsyncRateLimit:
             await sleep(at - now)
 
     async def _follow(self) -> None:
-        retry = RetryPolicy(CoorddError)
-        while self._group.lock.left:
+        retry, group = RetryPolicy(CoorddError), self._group
+        while group.lock.left:
             try:
-                self.members = max(1, len(await self._group.watch(_WATCH_S)))
+                # After a failure, a read that does not wait shows at once that the cluster is back.
+                self.members = max(1, len(await group.watch(0.0 if group.status.error else _WATCH_S)))
+                group.status.succeeded()
                 retry.reset()
             except CoorddError as error:
+                if group.lock.left:
+                    group.status.failed(error)
                 await sleep(retry.delay_after(error))

@@ -3,12 +3,14 @@
 `renewals.py` decides what is due. This module waits, sends the requests, and reports lost locks.
 """
 
+import logging
 import threading
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from coordd.client._async.shell import Event, Future, Worker, has_ended, start, wait
+from coordd.client._async.shell import Event, Future, Worker, has_ended, notify, sleep, start, wait
+from coordd.client.background import TaskStatus
 from coordd.client.locks import Hold
 from coordd.client.renewals import Renewals
 from coordd.client.request_types import ClientRequest
@@ -23,6 +25,8 @@ Begin: TypeAlias = Callable[[ClientRequest[Renewed]], Future[Renewed]]
 _MAX_SLEEP_S = 1.0
 """Timers stop while the host is suspended, but TTLs don't, so the clock is checked at least this
 often."""
+_TASK = "renewing the sessions of locks"
+_log = logging.getLogger("coordd.client")
 
 
 class AsyncRenewer:
@@ -34,6 +38,14 @@ class AsyncRenewer:
         self._mutex = threading.Lock()
         self._changed: Event | None = None
         self._worker: Worker | None = None
+        self._status = TaskStatus(_TASK)
+        self._lost: list[Hold] = []
+        """The lost locks that are not in the log yet."""
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the last renewal failed, or None if it succeeded."""
+        return self._status.error
 
     @property
     def is_idle(self) -> bool:
@@ -42,7 +54,7 @@ class AsyncRenewer:
     def add(self, hold: Hold, tell: Callable[[], None]) -> None:
         """Renew a lock's session. `tell` is called if the lock is lost, and must return quickly."""
         with self._mutex:
-            self._renewals.add(hold, tell)
+            self._renewals.add(hold, partial(self._tell, hold, tell))
         self.resume()
 
     def remove(self, hold: Hold) -> None:
@@ -64,7 +76,7 @@ class AsyncRenewer:
         """Wake the worker to check for due renewals. Restart it if its event loop was closed."""
         with self._mutex:
             if self._renewals and (self._worker is None or has_ended(self._worker)):
-                self._changed = Event()
+                self._changed, self._status = Event(), TaskStatus(_TASK)
                 self._renewals.discard_in_flight()
                 self._worker = start(self._run, "coordd-renewals")
             if self._changed is not None:
@@ -72,27 +84,48 @@ class AsyncRenewer:
 
     async def _run(self) -> None:
         while True:
-            with self._mutex:
-                for tell in self._renewals.take_lost():
-                    tell()
-                if not self._renewals or self._changed is None:
-                    self._worker = self._changed = None
+            try:
+                if not await self._run_once():
                     return
-                changed = self._changed
-                changed.clear()
-                holds = self._renewals.due()
-                delay = self._renewals.next_at - clock()
-            if holds:
-                self._renew(holds)
-            else:
-                await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_S))
+            except Exception as error:  # without this worker, no holder would learn of its loss
+                self._status.report(error)
+                await sleep(_MAX_SLEEP_S)
+
+    async def _run_once(self) -> bool:
+        """Report losses, and send a renewal or wait. Return False if no lock is left."""
+        with self._mutex:
+            for tell in self._renewals.take_lost():
+                tell()
+            if self._lost:
+                lost, self._lost = self._lost, []
+                notify(partial(_log_losses, lost), "coordd-lost")  # a handler that blocks must not delay renewals
+            if not self._renewals or self._changed is None:
+                self._worker = self._changed = None
+                return False
+            changed = self._changed
+            changed.clear()
+            holds = self._renewals.due()
+            delay = self._renewals.next_at - clock()
+        if holds:
+            self._renew(holds)
+        else:
+            await wait(changed, min(max(delay, 0.0), _MAX_SLEEP_S))
+        return True
+
+    def _tell(self, hold: Hold, tell: Callable[[], None]) -> None:
+        if hold.tokens:
+            self._lost.append(hold)
+        try:
+            tell()
+        except Exception as error:  # the other holders must still be notified
+            TaskStatus(f"reporting the loss of lock {hold.settings.name!r}").report(error)
 
     def _renew(self, holds: list[Hold]) -> None:
         """Send a renewal without waiting for its answer: others may be due meanwhile."""
         sent_at = clock()
         try:
             self._begin(self._renewals.ask(holds)).add_done_callback(partial(self._ended, holds, sent_at))
-        except CoorddError as error:
+        except Exception as error:
             self._answered(holds, sent_at, error)
 
     def _ended(self, holds: list[Hold], sent_at: float, future: Future[Renewed]) -> None:
@@ -102,4 +135,16 @@ class AsyncRenewer:
     def _answered(self, holds: list[Hold], sent_at: float, answer: Renewed | BaseException) -> None:
         with self._mutex:
             self._renewals.answered(holds, sent_at, answer)
+            kept = [hold for hold in holds if hold in self._renewals]
         self.resume()
+        if not isinstance(answer, BaseException):
+            self._status.succeeded()
+        elif kept:
+            self._status.report(answer)
+        for hold in kept:
+            hold.renewal_error = self._status.error
+
+
+def _log_losses(holds: list[Hold]) -> None:
+    for hold in holds:
+        _log.warning("lock %r was lost: %s", hold.settings.name, hold.guard.why)

@@ -2,7 +2,10 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import TypeVar
+
+import msgspec
 
 from coordd.client import elections, request_types
 from coordd.client._async.election import AsyncElection
@@ -10,6 +13,19 @@ from coordd.client._async.following import results, retry_transient
 from coordd.client._async.lock import AsyncLock
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.run import follow_async
+from coordd.client._async.shell import IS_ASYNC
+from coordd.client.arguments import (
+    as_bool,
+    as_bytes,
+    as_instance,
+    as_int,
+    as_number,
+    as_str,
+    as_tuple,
+    optional,
+    require_decodable,
+    wrong_type,
+)
 from coordd.client.changes import Changes, Following, begin
 from coordd.client.elections import Leader
 from coordd.client.locks import LockSettings
@@ -18,12 +34,24 @@ from coordd.client.request_types import ClientRequest
 from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
-from coordd.messages.command import Command, DestroySession, Done, Fence, KvDeleteTree, LockGrant, SessionBehavior, Step
+from coordd.messages.command import (
+    Command,
+    DestroySession,
+    Done,
+    Fence,
+    KvDeleteTree,
+    LockGrant,
+    SessionBehavior,
+    Step,
+    command_decoder,
+)
 from coordd.messages.lock import WantedLock
 from coordd.messages.query import Health, HealthEntry, Keys, KvList, KvPair, KvPairs, Query, ServiceHealth, Transacted
 from coordd.types import Index
 
 T = TypeVar("T")
+
+_steps = msgspec.msgpack.Decoder(tuple[Step, ...])
 
 
 class AsyncRequests(ABC):
@@ -38,12 +66,14 @@ class AsyncRequests(ABC):
     """
 
     renewer: AsyncRenewer
+    timeout: float
     agent = ""
     """Address of the agent that forwards requests, or "" if the client connects to the servers
     directly."""
     agent_is_current = False
     """Whether the agent is known to support feature level 5."""
     _datacenter = ""
+    _is_async = IS_ASYNC
 
     @abstractmethod
     async def ask(self, ask: ClientRequest[T]) -> T: ...
@@ -71,7 +101,8 @@ class AsyncRequests(ABC):
         return await self.ask(request_types.kv_get(key, consistency))
 
     async def kv_list(self, prefix: str = "", *, consistency: Consistency = "default") -> tuple[KvPair, ...]:
-        return request_types.expect((await self.read(KvList(prefix), consistency=consistency)).value, KvPairs).pairs
+        result = await self.read(KvList(as_str("prefix", prefix)), consistency=consistency)
+        return request_types.expect(result.value, KvPairs).pairs
 
     async def kv_keys(
         self, prefix: str = "", separator: str = "", *, consistency: Consistency = "default"
@@ -79,7 +110,8 @@ class AsyncRequests(ABC):
         """Return the names of all keys with this prefix. `separator` truncates each name after its
         first separator past the prefix: with "/", `app/a/x` and `app/a/y` under `app/` become
         `app/a/`."""
-        result = await self.read(KvList(prefix, keys_only=True, separator=separator), consistency=consistency)
+        query = KvList(as_str("prefix", prefix), keys_only=True, separator=as_str("separator", separator))
+        result = await self.read(query, consistency=consistency)
         return request_types.expect(result.value, Keys).keys
 
     async def kv_put(
@@ -94,7 +126,7 @@ class AsyncRequests(ABC):
         fence: Fence | None = None,
     ) -> Done:
         """Set a key. Text is stored as UTF-8. At most one of these conditions may be given. If it
-        does not hold, nothing changes, and `Done.ok` is False.
+        does not hold, nothing changes, and `Done.ok` is False. The result itself is always true.
 
         - `cas`: set the key only if this is its modify index. 0: only if there is no such key.
         - `acquire`: also lock the key for the session with this id, unless another one holds it.
@@ -114,6 +146,7 @@ class AsyncRequests(ABC):
     async def kv_delete_prefix(self, prefix: str) -> None:
         """Delete all keys with this prefix. "" deletes every key. A very large number of keys is
         deleted in several steps, which other clients can observe."""
+        prefix = as_str("prefix", prefix)
         while not request_types.expect(await self.write(KvDeleteTree(prefix, in_parts=True)), Done).ok:
             pass
 
@@ -132,6 +165,8 @@ class AsyncRequests(ABC):
         cluster, or the cluster was bootstrapped again. Reread the keys, and resume from the index
         in the error's `hint`. HistoryOffError if an operator has disabled key history.
         """
+        prefix, previous = as_str("prefix", prefix), as_bool("previous", previous)
+        since = since if isinstance(since, Changes) else optional(as_int, "since", since)
         if obstacle := await self.agent_obstacle():
             raise obstacle
         following = Following(prefix, await self.follow(begin(prefix, since)), previous=previous)
@@ -147,6 +182,7 @@ class AsyncRequests(ABC):
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> Done | LockGrant:
         """Run any command. `numbered` is explained at `request_types.write`."""
+        require_decodable("command", command, command_decoder)
         return await self.ask(request_types.write(command, numbered=numbered, timeout=timeout))
 
     async def transact(
@@ -155,7 +191,10 @@ class AsyncRequests(ABC):
         *,
         timeout: float | None = None,  # noqa: ASYNC109
     ) -> Transacted | Done:
-        """Run a transaction. `request_types.transact` explains the result."""
+        """Run all steps, or none of them. The result's `ok` says which; the result itself is always
+        true. `request_types.transact` explains its two types."""
+        steps = as_tuple("steps", steps, partial(as_instance, kind=Step))
+        require_decodable("steps", steps, _steps)
         return await self.ask(request_types.transact(steps, timeout=timeout))
 
     async def read(
@@ -209,11 +248,11 @@ class AsyncRequests(ABC):
         return await self.ask(request_types.renew_session(session))
 
     async def destroy_session(self, session: str) -> None:
-        await self.ask(request_types.write(DestroySession(session)))
+        await self.ask(request_types.write(DestroySession(as_str("session", session))))
 
     async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
         """Return the instances of a service without a critical check, as DNS does."""
-        result = await self.read(ServiceHealth(service), consistency=consistency)
+        result = await self.read(ServiceHealth(as_str("service", service)), consistency=consistency)
         entries = request_types.expect(result.value, Health).entries
         return tuple(entry for entry in entries if entry.status != "critical")
 
@@ -253,7 +292,8 @@ class AsyncRequests(ABC):
     ) -> AsyncLock:
         """Return a lock for use in a `with` block. `AsyncLock` explains what a holder must do.
 
-        - `wait`: seconds to wait for the lock. None waits forever, once the cluster was reached.
+        - `wait`: seconds to wait for the lock, even if the agent or the servers are down. None waits
+          forever, once the cluster was reached.
         - `lock_delay`: seconds for which the lock can't be acquired after it was lost.
         - `node`: the lock is also lost when this node is deregistered.
         - `shared`: acquire in shared mode, as the read side of a read-write lock.
@@ -270,9 +310,18 @@ class AsyncRequests(ABC):
         Raises: LockLostError if `same_session_as` is not held, InvalidError if another client holds
         it.
         """
-        session = same_session_as.session_for(self) if same_session_as is not None else ""
+        other = None if same_session_as is None else as_instance("same_session_as", same_session_as, AsyncLock)
         settings = LockSettings(
-            name, ttl, wait, lock_delay, node, limit, shared, purpose, fenced, detect_deadlock, session=session
+            as_str("name", name),
+            *_lock_times(ttl, wait),
+            as_number("lock_delay", lock_delay),
+            as_str("node", node),
+            as_int("limit", limit),
+            as_bool("shared", shared),
+            as_str("purpose", purpose or ""),
+            as_bool("fenced", fenced),
+            as_bool("detect_deadlock", detect_deadlock),
+            session="" if other is None else other.session_for(self),
         )
         return AsyncLock(self, settings, on_lost)
 
@@ -289,9 +338,15 @@ class AsyncRequests(ABC):
     ) -> AsyncLock:
         """Return several locks for use in one `with` block. They are granted atomically: all or
         none. `AsyncLock.tokens` has the fencing token of each."""
-        several = tuple(WantedLock(lock) if isinstance(lock, str) else lock for lock in wanted)
-        name = ", ".join(lock.name for lock in several)
-        settings = LockSettings(name, ttl, wait, lock_delay, node, purpose=purpose, several=several)
+        several = as_tuple("wanted", wanted, _as_wanted)
+        settings = LockSettings(
+            ", ".join(lock.name for lock in several),
+            *_lock_times(ttl, wait),
+            as_number("lock_delay", lock_delay),
+            as_str("node", node),
+            purpose=as_str("purpose", purpose or ""),
+            several=several,
+        )
         return AsyncLock(self, settings, on_lost)
 
     def election(
@@ -307,25 +362,46 @@ class AsyncRequests(ABC):
         """Return a candidate. Its `with` block begins when it is elected, and then it proclaims
         `value`.
 
-        `wait` is the seconds to wait for other candidates; None waits forever. A queued candidate
-        also waits through outages. But if the cluster is unavailable when the campaign begins, the
-        campaign fails after `timeout` with a retryable error, such as NoLeaderError: campaign again.
+        `wait` is the seconds to wait for other candidates, and for an agent or servers that are
+        down. None waits forever once the candidate is queued. If the cluster is unavailable before
+        that, the campaign fails with a retryable error, such as NoLeaderError: campaign again.
         """
-        election = AsyncElection(self, LockSettings(name, ttl, wait, purpose=purpose), on_lost)
+        settings = LockSettings(as_str("name", name), *_lock_times(ttl, wait), purpose=as_str("purpose", purpose or ""))
+        election = AsyncElection(self, settings, on_lost)
+        as_bytes("value", value or "")
         election.value = value
         return election
 
     async def leader(self, election: str) -> Leader | None:
         """Return the election's leader, or None. This requires only read permission on the key
         NAME/.lock."""
-        return elections.leader_in(await self.ask(request_types.read(elections.leader_query(election))))
+        query = elections.leader_query(as_str("election", election))
+        return elections.leader_in(await self.ask(request_types.read(query)))
 
     async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
         """Yield the leader of an election, and again after each change of the leader or of what it
         proclaims. None: there is no leader."""
         last: tuple[Leader | None, ...] = ()
-        async for result in results(self.ask, elections.leader_query(election)):
+        async for result in results(self.ask, elections.leader_query(as_str("election", election))):
             leader = elections.leader_in(result)
             if last != (leader,):
                 last = (leader,)
                 yield leader
+
+
+def as_client(client: AsyncRequests) -> AsyncRequests:
+    """Check the argument `client` of a recipe. Wrappers and test doubles are accepted."""
+    if not hasattr(client, "kv_get") or getattr(client, "_is_async", None) is (not IS_ASYNC):
+        raise wrong_type("client", f"a client as from {'connect_async' if IS_ASYNC else 'connect'}()", client)
+    return client
+
+
+def _lock_times(ttl: object, wait: object) -> tuple[float, float | None]:
+    return as_number("ttl", ttl), optional(as_number, "wait", wait)
+
+
+def _as_wanted(name: str, lock: object) -> WantedLock:
+    if not isinstance(lock, WantedLock):
+        return WantedLock(as_str(name, lock))
+    shared, places = as_bool(f"{name}.shared", lock.shared), as_int(f"{name}.places", lock.places)
+    return WantedLock(as_str(f"{name}.name", lock.name), shared, places)

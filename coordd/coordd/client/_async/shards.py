@@ -12,13 +12,15 @@ for a moment. Therefore an owner also holds a lock for each of its shards, NAME/
 
 import hashlib
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 from typing import NamedTuple, Self
 
-from coordd.client._async.lock import AsyncLock
+from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests
-from coordd.errors import ConflictError, CoorddError, RequestError
+from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.retrying import for_timeout, is_transient
+from coordd.client._async.shell import sleep
+from coordd.client.arguments import as_int, as_str
+from coordd.errors import ConflictError, CoorddError
 from coordd.types import Index
 
 _WATCH_S = 5.0
@@ -44,12 +46,18 @@ class AsyncShards:
     process dies, others get its shards after `ttl` seconds."""
 
     def __init__(self, client: AsyncRequests, name: str, count: int, *, ttl: float = 15.0) -> None:
-        self.name = name
-        self.count = count
-        self._client = client
+        self.name = as_str("name", name)
+        self.count = as_int("count", count)
+        self._client = as_client(client)
         self._ttl = ttl
-        self._group = AsyncMembers(client, name, ttl, count, "shards")
+        self._group = AsyncMembers(client, self.name, ttl, self.count, "shards")
         self._held: dict[int, AsyncLock] = {}
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the membership or a shard can't be renewed, or `changes` can't follow the members, or
+        None."""
+        return self._group.error or next(filter(None, (lock.error for lock in [*self._held.values()])), None)
 
     async def __aenter__(self) -> Self:
         """Join the group. Raises: as `AsyncLock.acquire`; ConflictError if others have given
@@ -60,20 +68,17 @@ class AsyncShards:
     async def __aexit__(self, *exception: object) -> None:
         """Release all shards. The work on them must have ended."""
         await self._group.leave()
-        for lock in self._held.values():
-            with suppress(CoorddError):
-                await lock.release()
-        self._held.clear()
+        await self._release([*self._held])
 
     def lock(self, shard: int) -> AsyncLock:
         """Return the lock of a shard that this process owns. Call its `check` before each step of
         work, and use its `fence` for writes."""
-        return self._held[shard]
+        return self._held[as_int("shard", shard)]
 
     async def changes(self) -> AsyncGenerator[ShardChange]:
-        """Yield the shards to start with, and then each change. Raises: LockLostError if this
-        process is no longer a member."""
-        wait = 0.0
+        """Yield the shards to start with, and then each change. It continues through any outage that
+        the membership survives. Raises: LockLostError if this process is no longer a member."""
+        wait, wanted, status = 0.0, set[int](), self._group.status
         taken = dict[int, Index]()  # not reported yet, since an error may interrupt the loop that takes them
         while True:
             try:
@@ -83,21 +88,30 @@ class AsyncShards:
                 for shard in wanted - self._held.keys():
                     if token := await self._take(shard):
                         taken[shard] = token
-            except RequestError as error:
-                if not error.retryable:
+                status.succeeded()
+            except CoorddError as error:
+                if not is_transient(error):
                     raise
-                wait = _HAND_OVER_S
-                continue
+                status.failed(error)
+                self._group.lock.check()
+                if not any(lock.lost.is_set() for lock in self._held.values()):
+                    wait = 0.0
+                    await sleep(_HAND_OVER_S)
+                    continue
             over = [shard for shard, lock in self._held.items() if shard not in wanted or lock.lost.is_set()]
             gained = {shard: token for shard, token in taken.items() if shard not in over}
             leaving = tuple(shard for shard in over if shard not in taken)
             taken.clear()
             if gained or leaving:
                 yield ShardChange(gained, leaving)
-            for shard in over:
-                with suppress(CoorddError):
-                    await self._held.pop(shard).release()
+            await self._release(over)
             wait = _HAND_OVER_S if wanted - self._held.keys() else _WATCH_S
+
+    async def _release(self, shards: list[int]) -> None:
+        limit = for_timeout(self._client.timeout)
+        for shard in shards:
+            if (lock := self._held.pop(shard, None)) is not None:
+                await release_or_log(lock, limit)
 
     async def _take(self, shard: int) -> Index:
         """Try to take a shard. Returns its generation, or 0 if another process still has it."""

@@ -9,7 +9,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from coordd.client.background import TaskStatus
+
 __all__ = [
+    "IS_ASYNC",
     "Event",
     "Future",
     "Worker",
@@ -25,6 +28,8 @@ __all__ = [
 P = ParamSpec("P")
 T = TypeVar("T")
 
+IS_ASYNC: bool = True
+
 Worker: TypeAlias = "asyncio.Task[None]"
 """Work in the background."""
 
@@ -32,8 +37,17 @@ _unfinished: set["asyncio.Task[Any]"] = set()
 """Tasks of `run_to_completion`. An event loop has only weak references, so they could be deleted."""
 
 
-def start(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> Worker:
-    return asyncio.get_running_loop().create_task(work(), name=name)
+def start(work: Callable[[], Coroutine[Any, Any, None]], name: str, status: TaskStatus | None = None) -> Worker:
+    """Start background work. An exception that ends it is logged, and shows in `status`."""
+
+    async def run() -> None:
+        try:
+            await work()
+        except Exception as error:
+            (status or TaskStatus(f"task {name}")).report(error)
+            raise
+
+    return asyncio.get_running_loop().create_task(run(), name=name)
 
 
 def has_ended(worker: Worker) -> bool:
@@ -57,7 +71,16 @@ async def run_to_completion(work: Callable[P, Coroutine[Any, Any, T]], *args: P.
     task = asyncio.get_running_loop().create_task(work(*args, **kwargs))
     _unfinished.add(task)
     task.add_done_callback(_unfinished.discard)
-    return await asyncio.shield(task)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        task.add_done_callback(_report_abandoned)
+        raise
+
+
+def _report_abandoned(task: "asyncio.Task[Any]") -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        TaskStatus("cleaning up after a cancelled call").report(error)
 
 
 shielded = run_to_completion

@@ -8,19 +8,27 @@
 A worker holds a lock for its job. `jobs.py` describes the keys of a queue.
 """
 
+import logging
 import random
 import time
 import uuid
-from contextlib import suppress
+from functools import partial
 from typing import Self
 
 from coordd.client import jobs, request_types
-from coordd.client._async.lock import AsyncLock
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.lock import AsyncLock, release_or_log
+from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.retrying import for_timeout, for_wait, record, retry
 from coordd.client._async.shell import run_to_completion
+from coordd.client.arguments import as_instance, as_number, as_str
+from coordd.client.background import TaskStatus
 from coordd.client.settings import clock
-from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, LockLostError, NoJobError
+from coordd.client.transactions import if_key
+from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoJobError
+from coordd.messages.client import ReadResult
+from coordd.messages.command import Step
 from coordd.messages.query import Keys, KvList
+from coordd.types import Index
 
 _MAX_WAIT_S, _MIN_WAIT_S = 30.0, 0.01
 _MAX_NAME_LENGTH = 98
@@ -29,11 +37,13 @@ has up to 128 characters."""
 _SHUFFLE_WINDOW = 16
 """A worker first tries this many of the oldest jobs in random order, so that concurrent workers
 rarely collide."""
+_log = logging.getLogger("coordd.client")
 
 
 class AsyncJob:
     """A job that this worker has taken, for a `with` block. The job is done when the block ends
-    without an error.
+    without an error. That is recorded while the job's lock is valid, through an outage too; failing
+    that, the block raises NotRecordedError.
 
     If the block ends with an error, the job is tried again after a pause. If it is interrupted, for
     example by KeyboardInterrupt, the next worker gets the job at once.
@@ -60,16 +70,14 @@ class AsyncJob:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
+        lock = self.lock
         try:
             if kind is None:
-                await self._client.kv_delete(self.lock.name, fence=self.lock.fence)
+                await record(f"job {lock.name!r}", lock, lambda: self._client.kv_delete(lock.name, fence=lock.fence))
             elif self._queue is not None and issubclass(kind, Exception):
-                with suppress(CoorddError):  # if this fails, the next worker gets the job at once
-                    await self._queue.put_back(self)
-        except ConflictError as lost:
-            raise LockLostError(f"job {self.lock.name!r} was lost before it was done; another worker does it") from lost
+                await self._queue._put_back_or_log(self)
         finally:
-            await self.lock.__aexit__(kind, error, trace)
+            await release_or_log(lock)
 
 
 class AsyncWorkQueue:
@@ -85,6 +93,10 @@ class AsyncWorkQueue:
     def __init__(
         self, client: AsyncRequests, name: str, *, ttl: float = 15.0, tries: int | None = 100, backoff: float = 1.0
     ) -> None:
+        client, name, ttl = as_client(client), as_str("name", name), as_number("ttl", ttl)
+        backoff = as_number("backoff", backoff)
+        if tries is not None:
+            as_number("tries", tries)
         if len(name) > _MAX_NAME_LENGTH:
             raise InvalidError(f"a queue name must have at most {_MAX_NAME_LENGTH} characters, not {len(name)}")
         if tries is not None and tries < 1:
@@ -96,6 +108,12 @@ class AsyncWorkQueue:
         self._ttl = ttl
         self._tries = tries
         self._backoff = backoff
+        self._status = TaskStatus(f"taking or postponing a job of queue {name!r}")
+
+    @property
+    def error(self) -> CoorddError | None:
+        """Why the last attempt to take or postpone a job failed, or None if it succeeded."""
+        return self._status.error
 
     @property
     def failed(self) -> "AsyncWorkQueue":
@@ -107,33 +125,55 @@ class AsyncWorkQueue:
         await self._client.kv_put(jobs.new_key(self.name, time.time_ns(), uuid.uuid4().hex), value, cas=0)
 
     async def take(self, wait: float | None = None) -> AsyncJob:
-        """Wait for a job. Raises: NoJobError after `wait` seconds; NoAnswerError or NoLeaderError
-        if the cluster can't be reached."""
-        deadline = None if wait is None else clock() + wait
-        index, delay = 0, _MAX_WAIT_S
+        """Wait for a job, even if the agent or the servers are down. Without `wait`, an outage is
+        outlasted only as long as a request's timeout.
+
+        Raises: NoJobError after `wait` seconds; a retryable error, such as NoLeaderError, if the
+        cluster still can't be reached then.
+        """
+        deadline = None if wait is None else clock() + as_number("wait", wait)
+        index, delay, timeout = 0, _MAX_WAIT_S, self._client.timeout
         while True:
             left = _MAX_WAIT_S if deadline is None else deadline - clock()
-            longest = max(min(left, delay, _MAX_WAIT_S), _MIN_WAIT_S)
-            query = KvList(f"{self.name}/", keys_only=True)
-            result = await self._client.read(query, index=index, wait=longest if index else 0.0)
+            longest = max(min(left, delay, _MAX_WAIT_S), _MIN_WAIT_S) if index else 0.0
+            read = partial(self._read_keys, index, clock() + longest)
+            result = await retry(self._status, for_wait(deadline, timeout + longest), read)
             free, delay = jobs.ready(self.name, set(request_types.expect(result.value, Keys).keys), time.time_ns())
             for key in _shuffled(free):
-                if job := await self._try(key):
+                if job := await retry(self._status, for_wait(deadline, timeout), partial(self._try, key)):
                     return job
             if left <= 0:
                 raise NoJobError(f"queue {self.name!r} had no job within {wait} s")
             index = result.index
 
+    async def _read_keys(self, index: Index, until: float) -> ReadResult:
+        wait = max(until - clock(), _MIN_WAIT_S) if index else 0.0
+        # After a failure, a read that does not wait shows at once that the cluster is back.
+        query, index = KvList(f"{self.name}/", keys_only=True), 0 if self.error else index
+        return await self._client.read(query, index=index, wait=wait)
+
     async def put_back(self, job: AsyncJob) -> None:
-        """Postpone a failed job, or move it to the queue `failed`. Raises: a RequestError. The job
-        is then unchanged."""
+        """Postpone a failed job, or move it to the queue `failed`. Raises: a CoorddError."""
+        job = as_instance("job", job, AsyncJob)
         key, fence, failures = job.lock.name, job.lock.fence, job.failures + 1
         if self._tries is not None and failures >= self._tries:
-            with suppress(DeniedError, InvalidError):  # no permission for the queue `failed`, or its name is too long
-                await self._client.transact(jobs.dead_letter(self.failed.name, key, job.value, fence))
-                return
+            try:
+                return await self._move(key, jobs.dead_letter(self.failed.name, key, job.value, fence))
+            except (DeniedError, InvalidError) as error:  # no permission for `failed`, or its name is too long
+                _log.warning("job %r can't be moved to the dead-letter queue, and is retried: %s", key, error)
         again = jobs.try_again(self.name, key, job.value, fence, failures, self._backoff, time.time_ns())
-        await self._client.transact(again)
+        return await self._move(key, again)
+
+    async def _move(self, key: str, steps: tuple[Step, ...]) -> None:
+        # Without the condition, a retry could bring back a job that another worker has done meanwhile.
+        move = partial(self._client.transact, (if_key(key, exists=True), *steps))
+        await retry(self._status, for_timeout(min(self._client.timeout, self._ttl)), move)
+
+    async def _put_back_or_log(self, job: AsyncJob) -> None:
+        try:
+            await self.put_back(job)
+        except CoorddError as error:  # the next worker gets the job at once
+            self._status.failed(error)
 
     async def _try(self, key: str) -> AsyncJob | None:
         lock = self._client.lock(key, ttl=self._ttl, wait=0)
@@ -143,11 +183,11 @@ class AsyncWorkQueue:
             return None
         try:
             pair = await self._client.kv_get(key)
-        except BaseException as error:  # otherwise the job would stay locked
-            await run_to_completion(lock.__aexit__, type(error), error, None)
+        except BaseException:  # otherwise the job would stay locked
+            await run_to_completion(release_or_log, lock)
             raise
         if pair is None:  # another worker has already done the job
-            await lock.release()
+            await release_or_log(lock)
             return None
         return AsyncJob(self._client, lock, pair.value or b"", pair.flags, self)
 

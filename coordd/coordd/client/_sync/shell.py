@@ -8,9 +8,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Event
 from time import sleep
-from typing import ParamSpec, TypeAlias, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar
+
+from coordd.client.background import TaskStatus
 
 __all__ = [
+    "IS_ASYNC",
     "Event",
     "Future",
     "Worker",
@@ -27,12 +30,23 @@ __all__ = [
 P = ParamSpec("P")
 T = TypeVar("T")
 
+IS_ASYNC: bool = False
+
 Worker: TypeAlias = threading.Thread
 """Work in the background."""
 
 
-def start(work: Callable[[], None], name: str) -> Worker:
-    worker = threading.Thread(target=work, name=name, daemon=True)
+def start(work: Callable[[], None], name: str, status: TaskStatus | None = None) -> Worker:
+    """Start background work. An exception that ends it is logged, and shows in `status`."""
+
+    def run() -> None:
+        try:
+            work()
+        except Exception as error:
+            (status or TaskStatus(f"thread {name}")).report(error)
+            raise
+
+    worker = threading.Thread(target=run, name=name, daemon=True)
     worker.start()
     return worker
 
@@ -71,7 +85,18 @@ def begin(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> "Future[T]
 
 def run_to_completion(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function on a thread of its own, where it continues if the caller is interrupted."""
-    return begin(work, *args, **kwargs).result()
+    future = begin(work, *args, **kwargs)
+    try:
+        return future.result()
+    except BaseException:
+        if not future.done():
+            future.add_done_callback(_report_abandoned)
+        raise
+
+
+def _report_abandoned(future: "Future[Any]") -> None:
+    if (error := future.exception()) is not None:
+        TaskStatus("cleaning up after an interrupted call").report(error)
 
 
 def shielded(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

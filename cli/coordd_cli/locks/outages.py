@@ -1,0 +1,75 @@
+"""What `coordctl lock` and `coordctl elect` do and print while the agent is down."""
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections.abc import Iterator
+
+from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
+from coordd.client.settings import clock
+from coordd.errors import NoAnswerError, NoLeaderError, TransportError
+from coordd_cli.call import Call
+from coordd_cli.render import visible
+
+_MIN_WAIT_S = 0.001
+"""A wait of 0 would report a held lock with another exit code."""
+
+
+def connect(call: Call, name: str, wait: float | None) -> float | None:
+    """Open `call.link`, retrying for `wait` seconds, and return what is left of them.
+
+    `call.lasting_link` would not do: only the running agent's socket shows whether this user must
+    use HTTP instead.
+    """
+    deadline, backoff, has_failed = clock() + (wait or 0.0), Backoff(MIN_RETRY_S, MAX_RETRY_S), False
+    while True:
+        try:
+            _ = call.link
+        except TransportError as error:
+            if wait and isinstance(error.__cause__, PermissionError):
+                raise
+            if (left := deadline - clock()) <= 0:
+                raise unreachable(name, wait, error) from error.__cause__
+            if not has_failed:
+                call.render.note(f"waiting for lock {name!r}: {error}")
+            has_failed = True
+            time.sleep(min(backoff.next_with_jitter(), left))
+        else:
+            return max(round(deadline - clock(), 3), _MIN_WAIT_S) if has_failed else wait
+
+
+def unreachable(name: str, wait: float | None, error: TransportError) -> Exception:
+    """Return the error for an agent that stayed unreachable. With `--wait 0` its exit code must not
+    be 1, which means that another client holds the lock."""
+    if wait is None:
+        return error
+    if wait == 0:
+        return NoLeaderError(f"lock {name!r} can't be requested: {error}")
+    return NoAnswerError(f"lock {name!r} was not granted before the wait timed out: {error}")
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        line = f"coordctl: {visible(record.getMessage())}\n"
+        if threading.current_thread() is threading.main_thread():
+            _write(line)
+        else:  # a pager or Ctrl-S can block standard error, which must not stop the renewals
+            threading.Thread(target=_write, args=(line,), daemon=True).start()
+
+
+def _write(line: str) -> None:
+    with contextlib.suppress(OSError):
+        os.write(2, line.encode(errors="replace"))
+
+
+@contextlib.contextmanager
+def warnings_printed() -> Iterator[None]:
+    """Print the library's warnings, such as that of a failed renewal, to standard error."""
+    logger, handler = logging.getLogger("coordd.client"), _Warnings(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
