@@ -19,6 +19,7 @@ __all__ = [
     "Worker",
     "begin",
     "has_ended",
+    "join",
     "notify",
     "run_to_completion",
     "shielded",
@@ -55,6 +56,10 @@ def has_ended(worker: Worker) -> bool:
     """Return False. Unlike a task, which may end with its event loop, the renewer's thread clears
     the reference to itself before it ends."""
     return False
+
+
+def join(worker: Worker) -> None:
+    worker.join()
 
 
 def wait(event: Event, seconds: float) -> None:
