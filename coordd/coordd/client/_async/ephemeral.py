@@ -20,7 +20,7 @@ from typing import Self
 
 from coordd.backoff import Backoff
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
 from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
 from coordd.client.background import TaskStatus
@@ -68,7 +68,7 @@ class _AsyncEphemeral(ABC):
         ttl = as_number("ttl", ttl)
         if not MIN_TTL_S <= ttl <= 86_400:
             raise InvalidError(f"TTL must be between {MIN_TTL_S:g} s and one day, not {ttl} s")
-        self._client = client
+        self._client = as_client(client)
         self._ttl = ttl
         self._status = TaskStatus(f"registering {subject}")
         self._removal = f"removing {subject}"
@@ -96,7 +96,7 @@ class _AsyncEphemeral(ABC):
             self._status.failed(error)
         else:
             self._status.succeeded()
-        self._blocks.append((block, start(partial(self._keep_alive, block), "coordd-kept")))
+        self._blocks.append((block, start(partial(self._keep_alive, block), "coordd-kept", self._status)))
         return self
 
     async def __aexit__(self, *exception: object) -> None:

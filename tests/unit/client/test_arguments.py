@@ -1,0 +1,210 @@
+"""Walks the public signatures, and passes a wrong type for each argument."""
+
+import ast
+import asyncio
+import datetime
+import enum
+import inspect
+import re
+import textwrap
+import uuid
+import warnings
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+import pytest
+
+import coordd.client as library
+from coordd.client import AsyncHttpClient, Barrier, Fence, KvGet, WantedLock, request_types, run_once, transactions
+from coordd.client._async.requests import AsyncRequests
+from coordd.client._sync.requests import Requests
+from coordd.client.http_client import HttpClient
+from coordd.client.request_types import ClientRequest
+from coordd.errors import InvalidError
+from coordd.messages.command import Done, KvPut, Step, command_decoder
+from coordd.messages.query import StepError, Transacted
+from tests.reference.python import PUBLIC
+
+INTERNAL = {"ask", "follow", "request", "session_for"}
+RECIPES = ("Barrier", "EphemeralKey", "RateLimit", "Service", "Shards", "WorkQueue")
+WRONG: dict[str, tuple[object, ...]] = {
+    "str": (b"key", 5, None, ["a"]),
+    "bytes | str": (5, None, ["a"]),
+    "int": ("80", 1.5, None, b"1"),
+    "float": ("15", None, [1]),
+    "bool": ("false",),
+    "Consistency": (True, None, b"stale"),
+    "SessionBehavior": (True, None),
+    "Fence": ("nightly:5", 5, Fence("nightly", "5"), Fence(b"nightly", 5)),  # type: ignore[arg-type]
+    "Index": ("5", 1.5, None),
+    "Index | Changes": ("5", b"5"),
+    "tuple[str, ...]": ("abc", b"abc", None, 5, [b"a"]),
+    "Sequence[str]": ("abc", None, [5]),
+    "Sequence[str | WantedLock]": ("abc", None, [b"a"], WantedLock("a"), [WantedLock(5)]),  # type: ignore[arg-type]
+    "Mapping[str, str]": ("abc", None, {"a": 5}),
+    "tuple[Step, ...]": ("abc", None, transactions.get("a"), [KvPut("a", b"")], [Step(change=KvPut("a", "text"))]),  # type: ignore[arg-type]
+    "Command": ("put", None, KvGet("a"), KvPut("a", "text"), KvPut("a", object())),  # type: ignore[arg-type]
+    "Query": ("key", None, KvGet, KvGet(5), KvPut("a", b"")),  # type: ignore[arg-type]
+    "Callable": ("print", 5, None),
+    "Requests": ("http://127.0.0.1:1", None),
+    "Lock": ("nightly", 5),
+    "Job": ("mails/1", None),
+}
+"""Wrong values for each annotation. A new annotation fails the test until it has a row."""
+RIGHT: dict[str, object] = {
+    "str": "a",
+    "bytes | str": "a",
+    "int": 2,
+    "float": 2.0,
+    "Sequence[str | WantedLock]": ["a"],
+    "tuple[Step, ...]": (),
+    "Command": KvPut("a", b""),
+    "Query": KvGet("a"),
+    "Callable": print,
+}
+NONE_IS_DEFAULT = {"purpose", "party", "server", "id", "election.value"}
+"""Arguments for which None has always meant the default."""
+
+
+class SentError(Exception):
+    """The arguments were accepted, and a request was about to be sent."""
+
+
+class Offline(HttpClient):
+    def ask(self, ask: ClientRequest[Any]) -> Any:
+        raise SentError(ask)
+
+
+class AsyncOffline(AsyncHttpClient):
+    async def ask(self, ask: ClientRequest[Any]) -> Any:
+        raise SentError(ask)
+
+
+def annotations(function: Callable[..., Any]) -> dict[str, str]:
+    """Return the annotations as written in the source, without the prefix `Async`."""
+    source = inspect.getsource(inspect.unwrap(function.__init__ if inspect.isclass(function) else function))
+    arguments = ast.parse(textwrap.dedent(source)).body[0].args  # type: ignore[attr-defined]
+    written = {arg.arg: ast.unparse(arg.annotation) for arg in arguments.args + arguments.kwonlyargs if arg.annotation}
+    return {name: re.sub(r"Async|(?<=Callable)\[.*\]", "", text) for name, text in written.items()}
+
+
+def with_right_arguments(function: Callable[..., Any], client: Any) -> Callable[..., Any]:
+    kinds, right = annotations(function), RIGHT | {"Requests": client}
+    required = (name for name, p in inspect.signature(function).parameters.items() if p.default is p.empty)
+    return partial(function, **{name: right.get(kinds[name]) for name in required})
+
+
+def public_functions(client: Any) -> Iterator[Callable[..., Any]]:
+    is_async = isinstance(client, AsyncRequests)
+    recipes = [getattr(library, f"Async{name}" if is_async else name) for name in RECIPES]
+    yield from (*recipes, library.run_once_async if is_async else run_once)
+    yield from (getattr(transactions, name) for name in PUBLIC["coordd.client.transactions"] or ())
+    yield from (getattr(client, name) for name in vars(Requests) if is_public_method(client, name))
+    for instance in (client.election("a"), *(with_right_arguments(recipe, client)() for recipe in recipes)):
+        yield from (getattr(instance, name) for name in dir(instance) if is_public_method(instance, name))
+
+
+def is_public_method(owner: object, name: str) -> bool:
+    return not name.startswith("_") and name not in INTERNAL and inspect.isfunction(getattr(type(owner), name, None))
+
+
+def outcome(call: Callable[[], Any]) -> Exception | None:
+    """Run a call of either kind of client, and return its exception."""
+    try:
+        result = call()
+        if inspect.isgenerator(result):
+            next(result)
+        elif inspect.isasyncgen(result) or inspect.iscoroutine(result):
+            (anext(result) if inspect.isasyncgen(result) else result).send(None)  # type: ignore[attr-defined]
+    except Exception as error:
+        return error
+    return None
+
+
+@pytest.fixture
+def client() -> Iterator[Any]:
+    with Offline("http://127.0.0.1:1") as offline:
+        yield offline
+
+
+@pytest.mark.parametrize("kind", [Offline, AsyncOffline])
+def test_wrong_type_is_refused_with_the_arguments_name(kind: Any) -> None:
+    client, wrong, count = kind("http://127.0.0.1:1"), [], 0
+    for function in public_functions(client):
+        call = with_right_arguments(function, client)
+        for name, annotation in annotations(function).items():
+            takes_none = annotation.endswith(" | None") or {name, f"{function.__name__}.{name}"} & NONE_IS_DEFAULT
+            for value in WRONG[annotation.removesuffix(" | None")]:
+                if value is None and takes_none:
+                    continue
+                count += 1
+                error = outcome(partial(call, **{name: value}))
+                is_named = re.match(rf"(invalid )?{name}\b", str(error))
+                if not (isinstance(error, InvalidError) and isinstance(error, TypeError) and is_named):
+                    wrong.append(f"{function.__qualname__}({name}={value!r}): {error!r}")
+    client.close()
+    assert not wrong, "\n".join(wrong)
+    assert count > 400
+
+
+def test_error_names_the_field_of_a_message(client: Any) -> None:
+    with pytest.raises(InvalidError, match=r"invalid steps\[1\].change.value: Expected `bytes`, got `str`"):
+        client.transact([transactions.get("a"), Step(change=KvPut("a", "text"))])  # type: ignore[arg-type]
+    with pytest.raises(InvalidError, match=r"fence.token must be an int, not str"):
+        client.kv_delete("a", fence=Fence("nightly", "5"))  # type: ignore[arg-type]
+    with pytest.raises(InvalidError, match=r"consistency must be one of .*'stale'.*, not 'strong'"):
+        client.kv_get("a", consistency="strong")
+
+
+def test_recipe_refuses_a_client_or_callback_of_the_other_kind(client: Any) -> None:
+    """`run_once` would record a coroutine function as done without running it."""
+    with pytest.raises(TypeError, match=r"client must be a client as from connect\(\), not AsyncOffline"):
+        Barrier(AsyncOffline("http://127.0.0.1:1"), "a", 2)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match=r"client must be a client as from connect_async\(\)"):
+        library.AsyncBarrier(client, "a", 2)
+    with pytest.raises(TypeError, match="work must be a plain function"):
+        run_once(client, "a", "1", asyncio.sleep)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="on_lost must be a plain function"):
+        client.lock("a", on_lost=asyncio.sleep)
+
+
+class Name(enum.Enum):
+    A = "a"
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [(Name.A, "a"), (uuid.UUID(int=0), str(uuid.UUID(int=0))), (datetime.date(2026, 1, 2), "2026-01-02")],
+)
+def test_values_that_are_encoded_as_the_right_type_are_accepted(key: Any, text: str) -> None:
+    flags: Any = enum.IntEnum("Flags", "ONE").ONE
+    ask: Any = request_types.kv_put(key, bytearray(b"v"), flags=flags, fence=("nightly", 5))  # type: ignore[arg-type]
+    assert command_decoder.decode(ask.body.command) == KvPut(text, b"v", 1, fence=Fence("nightly", 5))
+
+
+def test_lenient_arguments_of_released_programs_are_accepted(client: Any) -> None:
+    assert client.locks(name for name in "ab").names == ("a", "b")
+    assert client.lock("a", ttl=Decimal(15), wait=False, limit=1.0, shared=0, purpose=None).name == "a"
+    assert client.election("a", None).name == "a"
+    assert Barrier(client, "a", 2, party=None).party  # type: ignore[arg-type]
+    assert library.WorkQueue(client, "a", tries=float("inf")).name == "a"  # type: ignore[arg-type]
+    with pytest.raises(SentError):
+        client.create_session("n", checks=["a"])
+    with pytest.raises(SentError):
+        client.transact([transactions.get("a")])
+
+
+@pytest.mark.parametrize("failed", [Done(5, ok=False), Transacted(5, (StepError(0, "conflict", "no"),))])
+def test_failed_write_stays_true_with_a_warning_at_the_callers_line(failed: Done | Transacted) -> None:
+    with pytest.warns(RuntimeWarning, match="always true: test its attribute `ok`") as caught:
+        assert failed
+    assert (failed.ok, [warning.filename for warning in caught]) == (False, [__file__])
+
+
+@pytest.mark.parametrize("succeeded", [Done(5), Transacted(5)])
+def test_successful_write_is_true_without_a_warning(succeeded: Done | Transacted) -> None:
+    with warnings.catch_warnings(action="error"):
+        assert succeeded
+    assert succeeded.ok
