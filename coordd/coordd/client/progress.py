@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from coordd.backoff import doubled
+from coordd.client.freshness import Freshness
 from coordd.client.subscriptions import Subscription
 from coordd.messages.client import Progress
 
@@ -33,6 +34,17 @@ WATCHDOG_S, _MAX_WATCHDOG_S = 10.0, 300.0
 can't keep a large snapshot from completing."""
 WARN_S = 10.0
 """The age at which a warning is logged."""
+UNCONFIRMED = "no server with a leader has confirmed the view"
+CURRENT_AGAIN = "subscriptions are current again"
+
+
+def is_overdue(freshness: Freshness) -> bool:
+    """Return whether a confirmation is overdue. The first one may take `STALE_S`."""
+    return freshness.age() > (0.0 if freshness.is_confirmed else STALE_S)
+
+
+def stale_warning(age_s: float) -> str:
+    return f"subscriptions may be outdated: no server with a leader has confirmed them for {age_s:.0f} s"
 
 
 class Report(NamedTuple):
@@ -120,13 +132,13 @@ class StaleWarning:
 
     def check(self, subscriptions: Iterable[Subscription], now: float) -> str:
         """Return a log message, or ""."""
-        ages = [subscription.freshness.age(now) for subscription in subscriptions if subscription.shown_at]
+        ages = [subscription.freshness.age(now) for subscription in subscriptions]
         self.due_at = now + WARN_S / 2 if ages else math.inf
         oldest = max(ages, default=0.0)
         if oldest > WARN_S and not self._has_warned:
             self._has_warned = True
-            return f"subscriptions may be outdated: no server with a leader has confirmed them for {oldest:.0f} s"
+            return stale_warning(oldest)
         if not oldest and self._has_warned:
             self._has_warned = False
-            return "subscriptions are current again" if ages else ""
+            return CURRENT_AGAIN if ages else ""
         return ""
