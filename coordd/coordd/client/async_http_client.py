@@ -29,11 +29,11 @@ from coordd.errors import (
     NoLeaderError,
     RequestError,
     TransportError,
-    request_error,
 )
 from coordd.messages.client import Error, Read, ReadResult, ReplyBody, View
 from coordd.messages.lock import ListSessionLocks
 from coordd.messages.query import Query
+from coordd.messages.reasons import error_of
 
 T = TypeVar("T")
 
@@ -159,7 +159,7 @@ class AsyncHttpClient(AsyncRequests):
     async def _ask(self, ask: ClientRequest[T], seconds_left: float) -> T:
         reply = await self._post(ask, seconds_left)
         if isinstance(reply, Error):
-            raise request_error(reply.code, reply.text, reply.hint)
+            raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)
 
     async def _post(self, ask: ClientRequest[Any], seconds_left: float) -> ReplyBody:
