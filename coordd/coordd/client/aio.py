@@ -28,7 +28,7 @@ from coordd.client.links import AllLinks, Connector
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError, TransportError
-from coordd.messages.client import Body, Keepalive, Read, ReplyBody, ServerInfo, View, Write
+from coordd.messages.client import Body, Keepalive, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query
 from coordd.messages.stream import Delta
 from coordd.transport.clients import Connection, Context, close_context, open_context
@@ -302,7 +302,7 @@ class AsyncClient(AsyncRequests):
         Raises: RequestError if the server ends the subscription, TransportError if the client was
         closed.
         """
-        request_types.require_readable(Read(query))
+        token = request_types.subscription_token(query, token, freshness)
         self._begin()
         views: asyncio.Queue[View | CoorddError] = asyncio.Queue()
         subscription = self._core.subscribe(query, settings.clock(), token=token, context=views, freshness=freshness)

@@ -125,6 +125,7 @@ class AsyncHttpClient(AsyncRequests):
         """Yield the query's result, and again after each change. It continues after a restart of
         the agent. `freshness.age()` is the age of the last view. Raises: a permanent RequestError,
         or TransportError if the client was closed."""
+        token = request_types.subscription_token(query, token, freshness)
         state = BlockingQuery(query, settings.clock(), token=token, freshness=freshness, log=self._query_log)
         async with aclosing(views(self.ask, state)) as changed:
             async for view in changed:

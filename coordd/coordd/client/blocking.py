@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
+from coordd.client.arguments import as_function
 from coordd.client.calls import Call
 from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
@@ -30,7 +31,7 @@ from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.subscriptions import Subscription
 from coordd.errors import ConfigError, CoorddError, NoAnswerError, NoLeaderError, RequestError, TransportError
-from coordd.messages.client import Read, View
+from coordd.messages.client import View
 from coordd.messages.query import Query
 from coordd.transport.clients import Poller, Wakeup, close_context, open_context
 from coordd.transport.security import generate
@@ -235,7 +236,7 @@ class Client(AnyClient):
         callback is final: a RequestError if the server cancelled the subscription, or a
         TransportError if the client was closed.
         """
-        request_types.require_readable(Read(query))
+        token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
         subscribed = Subscribed(self, callback)
         with self._lock:
             if self._views_thread is None:

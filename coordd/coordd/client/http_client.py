@@ -17,6 +17,7 @@ from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
+from coordd.client.arguments import as_function
 from coordd.client.blocking_query import WAIT_S, BlockingQuery, QueryLog
 from coordd.client.http_base import ANSWER_S, PATH, HttpAgent, Tls
 from coordd.client.long_poll import LongPoll
@@ -228,6 +229,7 @@ class HttpClient(AnyClient):
         """Call `callback` with the query's result, and again after each change. An error passed to
         it is final. Each subscription has a thread and a connection of its own."""
         self._check_process()
+        token, callback = request_types.subscription_token(query, token), as_function("callback", callback)
         state, kept = BlockingQuery(query, settings.clock(), token=token, log=self._query_log), _KeptConnection()
 
         def ask_on_kept(read: ClientRequest[ReadResult]) -> ReadResult:

@@ -17,6 +17,7 @@ from coordd.client.arguments import (
     as_bytes,
     as_choice,
     as_fence,
+    as_instance,
     as_int,
     as_seconds,
     as_str,
@@ -24,6 +25,7 @@ from coordd.client.arguments import (
     optional,
     require_decodable,
 )
+from coordd.client.freshness import Freshness
 from coordd.errors import ConflictError, InvalidError, TransportError
 from coordd.messages import codec, reasons
 from coordd.messages.archive import RESTORE_ROWS_TAG, FollowLog, SaveRequest
@@ -202,6 +204,14 @@ def require_readable(body: Read) -> Read:
     """Raise InvalidError if servers could not decode the query, and so would not answer."""
     require_decodable("query", body.query, _queries)
     return body
+
+
+def subscription_token(query: Query, token: str | None, freshness: Freshness | None = None) -> str | None:
+    """Check the arguments that all clients' `subscribe` have, and return the token."""
+    require_readable(Read(query))
+    if freshness is not None:
+        as_instance("freshness", freshness, Freshness)
+    return optional(as_str, "token", token)
 
 
 def kv_get(key: str, consistency: Consistency) -> ClientRequest[KvPair | None]:

@@ -10,14 +10,28 @@ import textwrap
 import uuid
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from decimal import Decimal
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordd.client as library
-from coordd.client import AsyncHttpClient, Barrier, Fence, KvGet, WantedLock, request_types, run_once, transactions
+from coordd.client import (
+    AsyncClient,
+    AsyncHttpClient,
+    Barrier,
+    Client,
+    Fence,
+    Freshness,
+    KvGet,
+    WantedLock,
+    request_types,
+    run_once,
+    transactions,
+)
 from coordd.client._async.requests import AsyncRequests
 from coordd.client._sync.requests import Requests
 from coordd.client.http_client import HttpClient
@@ -25,7 +39,6 @@ from coordd.client.request_types import ClientRequest
 from coordd.errors import InvalidError
 from coordd.messages.command import Done, KvPut, Step, command_decoder
 from coordd.messages.query import StepError, Transacted
-from tests.reference.python import PUBLIC
 
 INTERNAL = {"ask", "follow", "request", "session_for"}
 RECIPES = ("Barrier", "EphemeralKey", "RateLimit", "Service", "Shards", "WorkQueue")
@@ -50,6 +63,7 @@ WRONG: dict[str, tuple[object, ...]] = {
     "Callable": ("print", 5, None),
     "Requests": ("http://127.0.0.1:1", None),
     "Lock": ("nightly", 5),
+    "Freshness": (5.0, Freshness),
     "Job": ("mails/1", None),
 }
 """Wrong values for each annotation. A new annotation fails the test until it has a row."""
@@ -100,7 +114,8 @@ def public_functions(client: Any) -> Iterator[Callable[..., Any]]:
     is_async = isinstance(client, AsyncRequests)
     recipes = [getattr(library, f"Async{name}" if is_async else name) for name in RECIPES]
     yield from (*recipes, library.run_once_async if is_async else run_once)
-    yield from (getattr(transactions, name) for name in PUBLIC["coordd.client.transactions"] or ())
+    steps = (value for name, value in inspect.getmembers(transactions, inspect.isfunction) if not name.startswith("_"))
+    yield from (function for function in steps if function.__module__ == transactions.__name__)
     yield from (getattr(client, name) for name in vars(Requests) if is_public_method(client, name))
     for instance in (client.election("a"), *(with_right_arguments(recipe, client)() for recipe in recipes)):
         yield from (getattr(instance, name) for name in dir(instance) if is_public_method(instance, name))
@@ -129,24 +144,35 @@ def client() -> Iterator[Any]:
         yield offline
 
 
+def assert_wrong_types_are_named(function: Callable[..., Any], client: Any) -> int:
+    """Return the number of wrong values that were tried."""
+    call, count = with_right_arguments(function, client), 0
+    for name, annotation in annotations(function).items():
+        takes_none = annotation.endswith(" | None") or {name, f"{function.__name__}.{name}"} & NONE_IS_DEFAULT
+        for value in WRONG[annotation.removesuffix(" | None")]:
+            if value is None and takes_none:
+                continue
+            count += 1
+            error = outcome(partial(call, **{name: value}))
+            is_named = re.match(rf"(invalid )?{name}\b", str(error))
+            case = f"{function.__qualname__}({name}={value!r}): {error!r}"
+            assert (isinstance(error, InvalidError), isinstance(error, TypeError), bool(is_named)) == (True,) * 3, case
+    return count
+
+
 @pytest.mark.parametrize("kind", [Offline, AsyncOffline])
 def test_wrong_type_is_refused_with_the_arguments_name(kind: Any) -> None:
-    client, wrong, count = kind("http://127.0.0.1:1"), [], 0
-    for function in public_functions(client):
-        call = with_right_arguments(function, client)
-        for name, annotation in annotations(function).items():
-            takes_none = annotation.endswith(" | None") or {name, f"{function.__name__}.{name}"} & NONE_IS_DEFAULT
-            for value in WRONG[annotation.removesuffix(" | None")]:
-                if value is None and takes_none:
-                    continue
-                count += 1
-                error = outcome(partial(call, **{name: value}))
-                is_named = re.match(rf"(invalid )?{name}\b", str(error))
-                if not (isinstance(error, InvalidError) and isinstance(error, TypeError) and is_named):
-                    wrong.append(f"{function.__qualname__}({name}={value!r}): {error!r}")
-    client.close()
-    assert not wrong, "\n".join(wrong)
-    assert count > 400
+    with closing(kind("http://127.0.0.1:1")) as client:
+        assert sum(assert_wrong_types_are_named(function, client) for function in public_functions(client)) > 400
+
+
+async def test_wrong_type_is_refused_by_each_clients_subscribe(tmp_path: Path) -> None:
+    """On the socket, such a token would be encoded on the client's own thread."""
+    path, address = str(tmp_path / "none"), "http://127.0.0.1:1"
+    clients: list[Any] = [Client(agent=path), AsyncClient(agent=path), Offline(address), AsyncOffline(address)]
+    for client in clients:
+        with closing(client):
+            assert assert_wrong_types_are_named(client.subscribe, client)
 
 
 def test_error_names_the_field_of_a_message(client: Any) -> None:

@@ -1,3 +1,5 @@
+"""Tests how the failures of background work are reported."""
+
 import asyncio
 import logging
 import threading

@@ -37,6 +37,14 @@ PASS_EXIT: TypeAlias = Annotated[
 
 LockName = Annotated[str, typer.Argument(help="The lock's name.", autocompletion=completion.locks)]
 Prefix = Annotated[str, typer.Argument(help="Only locks with this prefix.", autocompletion=completion.locks)]
+_Wait: TypeAlias = Annotated[
+    int | None,
+    duration(
+        "How long to wait, even if the agent or the servers are down; by default forever, once they were reached. "
+        "With 0, exit code 1 if the lock is held.",
+        is_maximum=True,
+    ),
+]
 _RUN = "run"
 
 
@@ -87,14 +95,7 @@ def run(
         typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The command to run while the lock is held."),
     ] = None,
     ttl: TTL = 15_000,
-    wait: Annotated[
-        int | None,
-        duration(
-            "How long to wait, even if the agent or the servers are down; by default forever, once they were reached. "
-            "With 0, exit code 1 if the lock is held.",
-            is_maximum=True,
-        ),
-    ] = None,
+    wait: _Wait = None,
     limit: Annotated[
         int,
         typer.Option(min=1, help="Maximum number of holders (a semaphore); all must use the same limit. Default: 1."),

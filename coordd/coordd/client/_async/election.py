@@ -54,7 +54,7 @@ class AsyncElection(AsyncLock):
         while hold.is_kept:
             try:
                 async for result in results(self._ask_as_watcher, query):
-                    if not hold.is_kept:
+                    if hold.releasing or not hold.tokens:
                         return
                     if result.filtered:
                         self._watching.failed(DeniedError(f"the token may not read the key {query.key!r}"))

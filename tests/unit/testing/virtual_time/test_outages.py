@@ -156,7 +156,7 @@ async def test_job_is_completed_through_a_restart(client: LikeHttp, other: Async
 async def test_job_that_outlasts_its_lock_is_reported_as_not_recorded(client: LikeHttp) -> None:
     queue = AsyncWorkQueue(client, "mails", ttl=TTL)
     await queue.put("x")
-    with pytest.raises(NotRecordedError, match="job 'mails/.* succeeded, but not recorded"):
+    with pytest.raises(NotRecordedError, match=r"job 'mails/.* succeeded, but not recorded"):
         async with await queue.take():
             client.fail_for(math.inf)
 
@@ -321,9 +321,12 @@ async def test_leader_proclaims_and_resigns_through_an_outage(client: LikeHttp, 
 
 
 async def test_recipes_log_nothing_without_a_failure(client: LikeHttp, caplog: pytest.LogCaptureFixture) -> None:
-    async with client.election("lead", "a") as election, client.lock("pool", limit=2) as slot:
-        async with AsyncRateLimit(client, "api", 5) as limit:
-            await asyncio.sleep(20)
+    async with (
+        client.election("lead", "a") as election,
+        client.lock("pool", limit=2) as slot,
+        AsyncRateLimit(client, "api", 5) as limit,
+    ):
+        await asyncio.sleep(20)
     await asyncio.sleep(60)
     assert [election.error, slot.error, limit.error] == [None] * 3
     assert not [record for record in caplog.records if record.name == "coordd.client"]
