@@ -25,6 +25,7 @@ from coordd.messages.entry import UNREADABLE
 T = TypeVar("T")
 
 _BINARY = (bytes, bytearray, memoryview)
+_NUMBERS = (int, float, Real, Decimal)
 _MAX_S = 1e10
 _encoder = msgspec.msgpack.Encoder()
 
@@ -75,14 +76,16 @@ def as_number(name: str, value: object) -> float:
     """Accept any real number, such as a duration in seconds. The caller checks its range."""
     if type(value) is float or type(value) is int:
         return value
-    if isinstance(value, Real | Decimal):
+    if isinstance(value, _NUMBERS):
         return float(value)
     raise wrong_type(name, "a number", value)
 
 
 def as_seconds(name: str, value: object) -> float:
     """Accept a finite duration. Raises: InvalidError for other numbers."""
-    if not isinstance(value, int | float | Real | Decimal):
+    if type(value) is float and -_MAX_S <= value <= _MAX_S:
+        return value
+    if not isinstance(value, _NUMBERS):
         raise wrong_type(name, "a number of seconds", value)
     if not abs(seconds := as_number(name, value)) <= _MAX_S:
         raise InvalidError(f"{name} must be a finite number of seconds, not {seconds!r}")
@@ -91,6 +94,8 @@ def as_seconds(name: str, value: object) -> float:
 
 def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
     """Accept one of these strings. Raises: InvalidError for another string."""
+    if type(value) is str and value in choices:
+        return value
     text = as_str(name, value)
     if text not in choices:
         raise InvalidError(f"{name} must be one of {', '.join(map(repr, choices))}, not {text[:32]!r}")

@@ -236,10 +236,10 @@ def kv_put(
         as_str("key", key),
         as_bytes("value", value),
         as_int("flags", flags),
-        optional(as_int, "cas", cas),
-        optional(as_str, "acquire", acquire),
-        optional(as_str, "release", release),
-        optional(as_fence, "fence", fence),
+        cas if cas is None else as_int("cas", cas),  # `optional` would cost a call on the hottest path
+        acquire if acquire is None else as_str("acquire", acquire),
+        release if release is None else as_str("release", release),
+        fence if fence is None else as_fence("fence", fence),
     )
     return _done(command)
 

@@ -41,8 +41,8 @@ from tests.support.waiting import TIMEOUT_S, wait_for
 ID_FIELDS = ("ID", "SecretID", "secret", "token", "key", "addresses")
 VARIES = re.compile(r'"(\w*(?i:index|revision)|header|version|TTL|time)": ?("[^"]*"|\d+|{[^}]*}),?\s*')
 """Fields of responses that are not compared."""
-WAITS = re.compile("^waiting for lock .*\n", re.MULTILINE)
-"""The line that `coordctl lock` prints if a reply is slow."""
+WAITS = re.compile("^(waiting for lock |coordctl: (acquiring|renewing the sessions of) lock).*\n", re.MULTILINE)
+"""The lines that `coordctl lock` prints if a reply is slow, or a request is retried."""
 LOCAL_ONLY = re.compile("POST /v3/|coordctl (maint|resolve)")
 """Requests that can't be forwarded to another datacenter."""
 
