@@ -42,6 +42,7 @@ from coordd.messages.query import Health, HealthEntry, KvGet, KvList, KvPair, Kv
 
 if TYPE_CHECKING:
     from coordd.client._async.barrier import AsyncBarrier
+    from coordd.client._async.caches import AsyncKvCache, AsyncServiceCache
     from coordd.client._async.election import AsyncElection
     from coordd.client._async.ephemeral import AsyncEphemeralKey, AsyncService
     from coordd.client._async.lock import AsyncLock
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from coordd.client._async.shards import AsyncShards
     from coordd.client._async.work_queue import AsyncJob, AsyncWorkQueue
     from coordd.client._sync.barrier import Barrier
+    from coordd.client._sync.caches import KvCache, ServiceCache
     from coordd.client._sync.ephemeral import EphemeralKey, Service
     from coordd.client._sync.once import run_once
     from coordd.client._sync.rate_limit import RateLimit
@@ -58,6 +60,8 @@ if TYPE_CHECKING:
     from coordd.client.aio import AsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
     from coordd.client.connecting import connect, connect_async
+    from coordd.client.http_base import Tls
+    from coordd.client.http_client import HttpClient
 
 __all__ = [
     "AnyClient",
@@ -67,9 +71,11 @@ __all__ = [
     "AsyncEphemeralKey",
     "AsyncHttpClient",
     "AsyncJob",
+    "AsyncKvCache",
     "AsyncLock",
     "AsyncRateLimit",
     "AsyncService",
+    "AsyncServiceCache",
     "AsyncShards",
     "AsyncWorkQueue",
     "Barrier",
@@ -82,7 +88,9 @@ __all__ = [
     "Freshness",
     "Health",
     "HealthEntry",
+    "HttpClient",
     "Job",
+    "KvCache",
     "KvGet",
     "KvList",
     "KvPair",
@@ -91,9 +99,11 @@ __all__ = [
     "Lock",
     "RateLimit",
     "Service",
+    "ServiceCache",
     "ServiceHealth",
     "Shards",
     "Subscribed",
+    "Tls",
     "View",
     "WantedLock",
     "WorkQueue",
@@ -105,6 +115,7 @@ __all__ = [
 
 _LAZY_SYNC = {
     "barrier": ("Barrier",),
+    "caches": ("KvCache", "ServiceCache"),
     "ephemeral": ("EphemeralKey", "Service"),
     "once": ("run_once",),
     "rate_limit": ("RateLimit",),
@@ -114,6 +125,7 @@ _LAZY_SYNC = {
 """Imported from `_sync` on first use, so that a command of `coordctl` starts quickly."""
 _LAZY_ASYNC = {
     "barrier": ("AsyncBarrier",),
+    "caches": ("AsyncKvCache", "AsyncServiceCache"),
     "election": ("AsyncElection",),
     "ephemeral": ("AsyncEphemeralKey", "AsyncService"),
     "lock": ("AsyncLock",),
@@ -126,13 +138,19 @@ _LAZY_TOP = {
     "aio": ("AsyncClient",),
     "async_http_client": ("AsyncHttpClient",),
     "connecting": ("connect", "connect_async"),
+    "http_base": ("Tls",),
+    "http_client": ("HttpClient",),
 }
 
 
-def __getattr__(name: str) -> object:
+def _import_name(name: str) -> object:
     """Import a name on first use. Importing asyncio would double the start time of a command."""
     for package, table in (("", _LAZY_TOP), ("_sync.", _LAZY_SYNC), ("_async.", _LAZY_ASYNC)):
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}{module}"), name)
-    raise AttributeError(name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+    __getattr__ = _import_name

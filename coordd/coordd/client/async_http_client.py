@@ -18,10 +18,11 @@ from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
 from coordd.client.blocking_query import BlockingQuery, QueryLog
 from coordd.client.freshness import Freshness
-from coordd.client.http_base import ANSWER_S, HttpAgent, Tls
+from coordd.client.http_base import ANSWER_S, Attempts, HttpAgent, Tls
 from coordd.client.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
+from coordd.client.token_rotation import TokenFile
 from coordd.errors import (
     BusyError,
     ConflictError,
@@ -56,13 +57,14 @@ class AsyncHttpClient(AsyncRequests):
         address: str,
         *,
         token: str = "",
+        token_file: TokenFile | None = None,
         timeout: float = 10.0,
         tls: Tls | None = None,
         auth: str = "",
         datacenter: str = "",
     ) -> None:
-        self.timeout = seconds(timeout)
-        self._http = HttpAgent(address, token, tls, auth, datacenter)
+        self.timeout = seconds(timeout, "timeout")
+        self._http = HttpAgent(address, token, tls, auth, datacenter, token_file)
         self.agent = self.address = self._http.address
         self._datacenter = datacenter
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -158,7 +160,9 @@ class AsyncHttpClient(AsyncRequests):
         return loop
 
     async def _ask(self, ask: ClientRequest[T], seconds_left: float) -> T:
-        reply = await self._post(ask, seconds_left)
+        attempts = Attempts(ask, seconds_left, self._http.rotation)
+        while attempts.should_repeat(reply := await self._post(attempts.ask, attempts.timeout)):
+            pass
         if isinstance(reply, Error):
             raise error_of(reply)
         return watched(ask, self.renewer.refused).result(reply)

@@ -1,6 +1,7 @@
-"""Tests how the failures of background work are reported."""
-
 import asyncio
+
+"""Tests how background work reports its failures."""
+
 import logging
 import threading
 
