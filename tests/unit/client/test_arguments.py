@@ -34,9 +34,10 @@ from coordd.client import (
 )
 from coordd.client._async.requests import AsyncRequests
 from coordd.client._sync.requests import Requests
-from coordd.client.http_client import HttpClient
+from coordd.client.connecting import connect, connect_async
+from coordd.client.http_client import HttpClient, Tls
 from coordd.client.request_types import ClientRequest
-from coordd.errors import InvalidError
+from coordd.errors import CoorddError, InvalidError
 from coordd.messages.command import Done, KvPut, Step, command_decoder
 from coordd.messages.query import StepError, Transacted
 
@@ -80,6 +81,8 @@ RIGHT: dict[str, object] = {
 }
 NONE_IS_DEFAULT = {"purpose", "party", "server", "id", "election.value"}
 """Arguments for which None has always meant the default."""
+UNCHECKED_SETTINGS = {"on_servers", "on_members", "other_keys", "connector", "verify"}
+"""The hooks of agents and simulations, and a flag for which a wrong value means the safe default."""
 
 
 class SentError(Exception):
@@ -173,6 +176,17 @@ async def test_wrong_type_is_refused_by_each_clients_subscribe(tmp_path: Path) -
     for client in clients:
         with closing(client):
             assert assert_wrong_types_are_named(client.subscribe, client)
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient, HttpClient, AsyncHttpClient, Tls, connect, connect_async])
+def test_wrong_setting_of_a_client_is_named(kind: Any, tmp_path: Path) -> None:
+    address = "http://127.0.0.1:1"
+    right = {"address": address, "agent": str(tmp_path / "none"), "environ": {"COORD_HTTP": address}}
+    parameters = inspect.signature(kind).parameters
+    for name in parameters.keys() - UNCHECKED_SETTINGS:
+        arguments = {key: value for key, value in right.items() if key in parameters} | {name: object()}
+        with pytest.raises(CoorddError, match=rf"^{name}\b"):
+            kind(**arguments)
 
 
 def test_error_names_the_field_of_a_message(client: Any) -> None:

@@ -1,7 +1,6 @@
-import asyncio
-
 """Tests how background work reports its failures."""
 
+import asyncio
 import logging
 import threading
 
