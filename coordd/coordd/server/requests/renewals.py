@@ -94,7 +94,14 @@ class Renewals:
         self._require_leader()
         if sum(max(1, len(part.sessions), len(part.describe)) for part in batch) > MAX_SESSIONS:
             raise InvalidError(f"at most {MAX_SESSIONS} sessions can be renewed per request")
-        denials = [self._denials(part.token, part.sessions) for part in batch]
+        sessions: dict[str, list[str]] = {}
+        for part in batch:
+            sessions.setdefault(part.token, []).extend(part.sessions)
+        by_token = {token: self._denials(token, tuple(ids)) for token, ids in sessions.items()}  # each session once
+        denials = [
+            {session: error for session in part.sessions if (error := by_token[part.token].get(session))}
+            for part in batch
+        ]
         for part, denied in zip(batch, denials, strict=True):
             if denied:
                 on_denied(part.token, *next(iter(denied.items())))

@@ -8,12 +8,13 @@ before the command is proposed.
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Set
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from coordd.access.authorizer import EVERYTHING, Access, Authorizer, Span
-from coordd.access.builtin import GROUP
+from coordd.access.builtin import ANONYMOUS, GROUP
 from coordd.errors import DeniedError
 from coordd.messages import acl, acl_query, archive, client, command, keyspace, levels, lock, prepared_query, query
 from coordd.messages.command import Command
@@ -67,26 +68,37 @@ class _Indirect(Permission):
             authorizer.require(self.resource, self.name, self.access, reported_as=self.told)
 
 
-class _HeldKeys(Permission):
-    """Access to each key of the session `name`, except `exempt`. The keys are read during the check,
-    which skips prefixes that the token may access entirely: a lease may have 100,000 keys."""
+class _Holdings(Permission):
+    """Access to each lock and key of the session `name`. A lock's own key needs only access to the lock.
+
+    They are read during the check, so a request that names a session many times reads them once. The
+    check skips prefixes that the token may access entirely: a lease may have 100,000 keys."""
 
     rows: Rows
-    exempt: Set[str]
 
     def granted(self, authorizer: Authorizer) -> bool:
         return self._first_denied(authorizer) is None
 
     def require(self, authorizer: Authorizer) -> None:
-        if (key := self._first_denied(authorizer)) is not None:
-            authorizer.require("key", key, self.access, reported_as=("session", self.name))
+        if (denied := self._first_denied(authorizer)) is not None:
+            authorizer.require(*denied, self.access, reported_as=("session", self.name))
 
-    def _first_denied(self, authorizer: Authorizer) -> str | None:
+    def _first_denied(self, authorizer: Authorizer) -> tuple[str, str] | None:
+        """Return the resource and name of a lock or key that the token may not access."""
+        locks = {holder.name for holder in lock_holders.of_session(self.rows, self.name)}
+        locks |= set(map(str, self.rows.lock_waiters.column("name", "WHERE session = ?", (self.name,))))
+        for name in sorted(locks):
+            if not authorizer.allows("lock", name, self.access):
+                return "lock", name
+        key = self._first_denied_key(authorizer, {name + LOCK_KEY for name in locks})
+        return None if key is None else ("key", key)
+
+    def _first_denied_key(self, authorizer: Authorizer, exempt: Set[str]) -> str | None:
         tail, start = "WHERE session <> '' AND session = ? AND key >= ? ORDER BY key LIMIT ?", ""
         while True:
             keys = [str(key) for key in self.rows.kv.column("key", tail, (self.name, start, _KEYS_PER_PAGE))]
             for key in keys:
-                if key not in self.exempt and not authorizer.allows("key", key, self.access):
+                if key not in exempt and not authorizer.allows("key", key, self.access):
                     return key
             if len(keys) < _KEYS_PER_PAGE or not (start := self._next_to_check(authorizer, keys[-1])):
                 return None
@@ -307,17 +319,14 @@ def _owned(rows: Rows, session: str) -> Permissions:
     disabled requires write access to everything it holds, like an etcd lease. Once its token is
     deleted, a session requires that and the permission to create it, so that it survives a rotation."""
     owner = rows.session_owners.get(session)
-    if owner is not None and rows.tokens.get(owner.accessor) is not None:
+    if owner is not None and (owner.accessor == ANONYMOUS or rows.tokens.get(owner.accessor) is not None):
         return (Permission("token", owner.accessor, "write"),)
     row = rows.sessions.get(session) if session and rows.acl_enabled else None
     if row is None or row.node:
         return ()
-    locks = {holder.name for holder in lock_holders.of_session(rows, session)}
-    locks |= set(map(str, rows.lock_waiters.column("name", "WHERE session = ?", (session,))))
-    keys = _HeldKeys("held keys", session, "write")
-    keys.rows, keys.exempt = rows, {name + LOCK_KEY for name in locks}
-    held = (keys, *(_indirect(Permission("lock", name, "write"), "session", session) for name in sorted(locks)))
-    return held if owner is None else (Permission("session", "", "write"), *held)
+    held = _Holdings("session holdings", session, "write")  # sorts after the cheaper permissions
+    held.rows = rows
+    return (held,) if owner is None else (Permission("session", "", "write"), held)
 
 
 def lock_in_session(rows: Rows, item: command.LockAcquire | command.LockCancel) -> Permissions:
@@ -402,14 +411,24 @@ def refused_steps(
     steps: tuple[command.Step, ...], authorizer: Authorizer, needed: Callable[[command.Step], Permissions]
 ) -> tuple[query.StepError, ...]:
     """Return the steps of a transaction that the authorizer denies, with the first reason of each."""
+    denial = partial(_denial, authorizer)
+    cached_denial = cache(denial)  # only for holdings: other permissions may be equal, yet differ in their errors
     refused = []
     for number, step in enumerate(_steps_to_authorize(steps)):
-        try:
-            for permission in needed(step):
-                permission.require(authorizer)
-        except DeniedError as error:
-            refused.append(query.StepError(number, "denied", error.text))
+        for permission in needed(step):
+            if text := (cached_denial if type(permission) is _Holdings else denial)(permission):
+                refused.append(query.StepError(number, "denied", text))
+                break
     return tuple(refused)
+
+
+def _denial(authorizer: Authorizer, permission: Permission) -> str:
+    """Return why the token lacks a permission, or "" if it has it."""
+    try:
+        permission.require(authorizer)
+    except DeniedError as error:
+        return error.text
+    return ""
 
 
 def _expect(rows: Rows, expect: command.Expect | None) -> Permissions:

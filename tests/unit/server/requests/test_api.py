@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -41,13 +42,17 @@ from coordd.messages.command import KvDelete, KvPut
 from coordd.messages.coordinate import Coordinate, UpdateCoordinates
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 from coordd.messages.entry import CommandHeader, encode_command
+from coordd.messages.keyspace import Choice, KvChange, Put
 from coordd.messages.lock import GetLockGraph, ListSessionLocks, LostLock, WantedLock
 from coordd.messages.peer import AppendEntries, ReadIndexRequest, ReadIndexResponse
+from coordd.messages.renewals import Renewal
 from coordd.messages.server_health import GetServerStatuses, SetServerStatus
 from coordd.messages.timeline import NoteLeader, NoteLeaderMove
 from coordd.messages.value_count import MAX_VALUES
 from coordd.server.requests.writes import RESET_FILE
 from coordd.server.runtime.metrics import ServerMetrics
+from coordd.state.access import permissions
+from coordd.state.locks import holders
 from coordd.state.locks.sessions import SessionAlive
 from coordd.types import LogSlice
 from tests.support.server import harness as support
@@ -1081,6 +1086,33 @@ def test_session_of_a_deleted_token_requires_all_permissions_that_it_took(guarde
             assert code(guarded.request(request, token=token)) == "denied", (token, request)
     assert code(guarded.request(RenewSession("mine"), token="new")) == "Renewed"
     assert code(guarded.request(write(c.DestroySession("mine")), token="new")) == "Written"
+
+
+@pytest.mark.parametrize(("token", "max_reads"), [("new", 2), ("sessions-only", 2), (NOBODY, 0)])
+def test_locks_of_a_deleted_token_are_not_read_for_each_part_of_a_request(
+    guarded: RequestHarness, monkeypatch: pytest.MonkeyPatch, token: str, max_reads: int
+) -> None:
+    """A session may have a thousand locks, and a request may name it a thousand times."""
+    guarded.write_all(
+        c.AclPutPolicy("sessions", '{"session_prefix": {"": "write"}}'),
+        c.AclPutPolicy("locks", '{"lock": {"l": "write"}, "key": {"k": "write"}}'),
+        *(c.AclPutToken(name, hashed(name), ("sessions", "locks")) for name in ("old", "new")),
+        c.AclPutToken("sessions-only", hashed("sessions-only"), ("sessions",)),
+        token=ROOT,
+    )
+    create = c.CreateSession("mine", "", ttl_ms=20_000, node_checks=())
+    guarded.write_all(create, c.LockAcquire("l", "mine"), token="old")
+    guarded.write_all(c.AclDeleteToken("old"), token=ROOT)
+    of_session = Mock(wraps=holders.of_session)
+    monkeypatch.setattr(permissions, "lock_holders", Mock(of_session=of_session))
+    for request in (
+        RenewSession("", batch=(Renewal(token, ("mine",)),) * 10),
+        write(KvChange(Choice(success=(Put("k", b"", "mine"),) * 10))),
+        write(c.Transaction((c.Step(change=c.DestroySession("mine")),) * 10)),
+    ):
+        of_session.reset_mock()
+        guarded.request(request, token=token)
+        assert of_session.call_count <= max_reads, request
 
 
 @pytest.mark.parametrize(

@@ -317,7 +317,7 @@ def test_unowned_session_needs_write_permission_on_everything_it_holds(state: St
         "while ACLs are disabled"
     )
     state.done(acl.AclStart("root", bytes(32)))
-    held = {("held keys", "s"), ("lock", "job")}
+    held = {("session holdings", "s")}
     put = KvChange(Put("other", b"", "s"))
     for command, more in (
         (c.DestroySession("s"), ("session", "")),

@@ -1,4 +1,4 @@
-"""A session from before ACLs were enabled requires write permission on everything that it holds."""
+"""A session from before ACLs, or of a deleted token, requires write permission on all that it holds."""
 
 import json
 import random
@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import pytest
 
 from coordd.access.authorizer import Authorizer
+from coordd.access.builtin import ANONYMOUS
 from coordd.errors import DeniedError
 from coordd.messages import command as c
 from coordd.messages.keyspace import Choice, KvChange, Put, SetHistory, lease_session
@@ -84,3 +85,24 @@ def test_key_of_a_held_lock_needs_only_the_permission_for_the_lock() -> None:
     authorizer = state.authorizer("job")
     assert not authorizer.allows("key", "job/.lock", "write")
     assert all(need.granted(authorizer) for need in state.machine.required(c.LockAcquire("job", LEASE, 0)))
+
+
+@pytest.mark.parametrize(("owner", "is_open"), [("deleted", True), ("root", False), (ANONYMOUS, False)])
+def test_only_the_session_of_a_deleted_token_is_open_to_others(owner: str, is_open: bool) -> None:
+    """The anonymous token exists even without a row."""
+    state = with_lease([])
+    state.session("owned", owner=owner)
+    authorizer = token_with(state, {})
+    assert all(need.granted(authorizer) for need in state.machine.required(c.DestroySession("owned"))) is is_open
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_session_requires_the_locks_that_it_holds_or_waits_for(is_waiting: bool) -> None:
+    state = with_lease([])
+    if is_waiting:
+        state.grant(c.LockAcquire("job", state.session("first"), 0))
+    state.grant(c.LockAcquire("job", LEASE, 60_000))
+    state.done(c.AclPutPolicy("other", '{"lock": {"job": "deny"}, "key_prefix": {"": "write"}}'))
+    state.done(c.AclPutToken("other", hashed("other"), ("other",)))
+    with pytest.raises(DeniedError, match=f'on "{LEASE}"'):
+        authorize(state, PUT, state.authorizer("other"))
