@@ -427,7 +427,11 @@ class ClientCore:
         return completed
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
-        return self._placement.take_views()
+        views = self._placement.take_views()
+        for subscription, view in views:
+            if subscription.rotation is not None and not subscription.denied:  # or the view may be the last token's
+                subscription.rotation.answered(subscription.token, None, view)
+        return views
 
     # --- internal requests ---------- --------------------------------------------------------------------------------
 
@@ -436,7 +440,7 @@ class ClientCore:
         while completed := self._exchange.take_completed():
             for call, result in completed:
                 if call.rotation is not None:
-                    call.rotation.answered(call.token, result)
+                    call.rotation.answered(call.token, call.body, result)
                 callback = self._callbacks.pop(call, None)
                 if callback is None:
                     self._completed.append((call, result))

@@ -114,7 +114,7 @@ class Attempts:
         if self._rotation is None:
             return False
         if type(reply) is not Error or reply.code != DeniedError.code:
-            self._rotation.answered(self._tokens[-1], reply)
+            self._rotation.answered(self._tokens[-1], self.ask.body, reply)
             return False
         now = settings.clock()
         if (token := self._rotation.after_denial(self._tokens, reply, now)) is None:

@@ -24,10 +24,11 @@ import msgspec
 from coordd.access.token_file import read_secret
 from coordd.client import forks
 from coordd.client.background import TaskStatus
-from coordd.errors import ConfigError
+from coordd.errors import ConfigError, CoorddError
 from coordd.messages.client import Body, Error, ReadResult, Renewed, RenewSession, Write, Written
 from coordd.messages.command import CreateSession, has_type
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.local import LocalBody
 from coordd.messages.reasons import UNKNOWN_TOKEN, reason_of
 
 REREAD_S = 1.0
@@ -82,9 +83,9 @@ class TokenRotation:
         """Let the next request read the file."""
         self._read_at = -math.inf
 
-    def answered(self, token: str, reply: object) -> None:
-        """Record a reply, which may prove that the cluster knows the token."""
-        if (self._fallback or self._unknown) and isinstance(reply, ReadResult | Written | Renewed):
+    def answered(self, token: str, body: Body | None, reply: object) -> None:
+        """Record a reply, which may prove that the cluster knows the token. `body` is as in `token_for`."""
+        if (self._fallback or self._unknown) and _proves_token(body, reply):
             with self._lock:
                 if token == self.token:
                     self._fallback = ""
@@ -164,6 +165,13 @@ def _is_special(path: Path) -> bool:
         return False
 
 
+def _proves_token(body: object, reply: object) -> bool:
+    """Return whether only a known token gets this reply. Servers answer some requests for any token."""
+    if body is None or isinstance(body, LocalBody):
+        return not isinstance(reply, Error | CoorddError)
+    return isinstance(reply, ReadResult | Written | Renewed)
+
+
 def _owned_session_ttl(body: Write) -> float:
     """Return the TTL in seconds if a write creates a session that belongs to its token, or else 0."""
     if not has_type(body.command, CreateSession):
@@ -172,4 +180,4 @@ def _owned_session_ttl(body: Write) -> float:
         session = _sessions.decode(body.command)
     except UNREADABLE:
         return 0.0
-    return 0.0 if session.node else session.ttl_ms / 1000 or math.inf
+    return 0.0 if session.node else session.ttl_ms / 1000

@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -9,8 +10,9 @@ from coordd.client import request_types
 from coordd.client.http_base import Attempts
 from coordd.client.token_rotation import REREAD_S, TokenRotation, open_token_file
 from coordd.errors import DeniedError
-from coordd.messages.client import Error, Read, ReadResult, RenewSession, Subscribe, View, Write, Written
+from coordd.messages.client import Error, Keepalive, Ok, Read, ReadResult, RenewSession, Subscribe, View, Write, Written
 from coordd.messages.command import CreateSession, Done, KvPut
+from coordd.messages.local import ListLocalServices
 from coordd.messages.query import KvGet, KvPairs
 from tests.unit.client.core_harness import CoreHarness
 
@@ -113,8 +115,32 @@ def test_token_that_is_created_after_it_was_saved_is_used(rotation: TokenRotatio
 def test_previous_token_is_no_way_around_a_denial(rotation: TokenRotation, file: Path) -> None:
     file.write_text(NEW)
     assert rotation.after_denial((rotation.token_for(READ, 1.0),), FORBIDDEN, 1.0) is None
-    rotation.answered(NEW, RESULT)
+    rotation.answered(NEW, READ, RESULT)
     assert rotation.after_denial((NEW,), UNKNOWN, 2.0) is None
+
+
+@pytest.mark.parametrize("use", ["local request", "subscription", "keepalive"])
+def test_revoked_token_does_not_bring_back_the_previous_one(rotation: TokenRotation, file: Path, use: str) -> None:
+    """Servers answer a keepalive with any token, so it proves nothing."""
+    client = harness(rotation, "a")
+    file.write_text(NEW)
+    rotation.reread_soon()
+    if use == "subscription":
+        client.core.follow(client.core.new_subscription(KvGet("a"), None), client.now)
+        server, request = client.fetch_one()
+        assert isinstance(request.body, Subscribe)
+        client.reply(server, request, View(request.body.subscription, 1, 0, KvPairs(())))
+        assert client.core.take_views()
+    else:
+        body: Any = Keepalive() if use == "keepalive" else ListLocalServices()
+        assert not Attempts(request_types.request(body), 60.0, rotation).should_repeat(Ok())
+    assert rotation.after_denial((NEW,), UNKNOWN, client.now) == (OLD if use == "keepalive" else None)
+
+
+def test_invalid_session_does_not_keep_the_token_for_ever(rotation: TokenRotation, file: Path) -> None:
+    rotation.token_for(request_types.write_body(CreateSession("s", "", ttl_ms=0)), 0.0)
+    file.write_text(NEW)
+    assert rotation.token_for(READ, 1.0) == NEW
 
 
 def test_anonymous_token_is_no_fallback(file: Path) -> None:
