@@ -1,0 +1,143 @@
+"""Perform the actions of `Latest` with a client. Callbacks only queue their results, so all state
+belongs to the main thread."""
+
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from coordd.client import Client, request_types, settings
+from coordd.client.any_client import AnySubscribed
+from coordd.client.progress import CURRENT_AGAIN
+from coordd.errors import CoorddError, TransportError
+from coordd_cli.call import Call
+from coordd_cli.watching.latest import (
+    MAX_HTTP_SUBSCRIPTIONS,
+    MAX_SUBSCRIPTIONS,
+    Action,
+    Latest,
+    Note,
+    Read,
+    Reply,
+    Subscribe,
+    Unsubscribe,
+)
+from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
+from coordd_cli.watching.topology import TopologyQuery, poll
+
+_CONNECTION_CHECK_S = 2.0
+_CLIENT_LOGGERS = ("coordd.client", "coordd.client.blocking", "coordd.client.links")
+_REPORTED_HERE = ("subscriptions may be outdated", CURRENT_AGAIN, "a subscription has ended", "watching for changes")
+"""The library's warnings that `Latest` gives too, once for all kinds of sources."""
+
+
+def _is_new(record: logging.LogRecord) -> bool:
+    return not record.getMessage().startswith(_REPORTED_HERE)
+
+
+class Subscriber:
+    """A connection, and the `Latest` that it feeds."""
+
+    def __init__(self, call: Call, *, lasting: bool = True) -> None:
+        """Connect, and report disconnects, reconnects and ACL filtering to the user. With
+        `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
+        for name in _CLIENT_LOGGERS:
+            logging.getLogger(name).addFilter(_is_new)
+        self._call = call
+        self._link = call.lasting_link if lasting else call.link
+        self._client = self._link.client
+        maximum = MAX_SUBSCRIPTIONS if isinstance(self._client, Client) else MAX_HTTP_SUBSCRIPTIONS
+        self.latest = Latest(lasting=lasting, about_token=call.about_token, max_subscriptions=maximum)
+        self._is_filtering_reported = not lasting
+        """A one-shot command reports it on exit."""
+        self._is_reachable = True
+        self._check_connection_at = self.now() + _CONNECTION_CHECK_S
+        self._subscriptions: dict[int, AnySubscribed] = {}
+        self._arrived = threading.Condition()
+        self._replies: dict[tuple[int, bool], Reply | CoorddError] = {}
+        """The newest view and the newest error of each number, so that a blocked command needs no
+        more memory with time."""
+
+    @staticmethod
+    def now() -> float:
+        return settings.clock()
+
+    def close(self) -> None:
+        while self._subscriptions:
+            self._subscriptions.popitem()[1].close()
+        self._call.close()
+
+    def wait(self, deadline: float) -> None:
+        """Wait until a reply has arrived, or until the deadline."""
+        with self._arrived:
+            self._arrived.wait_for(lambda: self._replies, max(0.0, deadline - self.now()))
+
+    def deliver(self) -> float:
+        """Pass on the replies that have arrived, and return the time."""
+        with self._arrived:
+            replies, self._replies = self._replies, {}
+        for (number, _), reply in replies.items():
+            self.latest.received(number, reply, self.now())
+        self._link.filtered |= self.latest.is_filtered
+        if self._link.filtered and not self._is_filtering_reported:
+            self._is_filtering_reported = True
+            self._call.render.note(self._call.left_out)
+        if self.now() >= self._check_connection_at:
+            self._check_connection()
+        return self.now()
+
+    def step(self) -> None:
+        """Keep the results current, for a caller that uses `latest` directly."""
+        for action in self.latest.step(self.deliver()):
+            self.perform(action)
+
+    def perform(self, action: Action) -> None:
+        match action:
+            case Subscribe(number, query):
+                try:
+                    self._subscriptions[number] = self._subscribe(query, partial(self._queue, number))
+                except CoorddError as error:
+                    self._queue(number, error)
+                else:
+                    self.latest.subscribed(number, self._subscriptions[number])
+            case Unsubscribe(number) if number in self._subscriptions:
+                self._subscriptions.pop(number).close()
+            case Read():
+                # Not the client's pool, whose threads would delay the exit while the agent is silent.
+                threading.Thread(target=self._read, args=(action,), name="coordctl-read", daemon=True).start()
+            case Note(text):
+                self._call.render.note(text)
+
+    def _queue(self, number: int, reply: Reply | CoorddError) -> None:
+        key = number, isinstance(reply, CoorddError)
+        with self._arrived:
+            self._replies.pop(key, None)  # keeps the order of arrival
+            self._replies[key] = reply
+            self._arrived.notify()
+
+    def _subscribe(self, query: AnyQuery, callback: Callable[[Reply | CoorddError], None]) -> AnySubscribed:
+        if isinstance(query, TopologyQuery):
+            return poll(self._client, query, callback)
+        if isinstance(query, RemoteQuery):
+            return subscribe_remote(self._client, query, callback)
+        return self._client.subscribe(query, callback)
+
+    def _read(self, read: Read) -> None:
+        datacenter, query = read.query if isinstance(read.query, RemoteQuery) else ("", read.query)
+        try:
+            request = request_types.read(query, consistency=read.consistency, timeout=read.timeout_s)
+            request = request_types.forward_to_datacenter(datacenter, request) if datacenter else request
+            self._queue(read.number, self._client.ask(request))
+        except CoorddError as error:
+            self._queue(read.number, error)
+
+    def _check_connection(self) -> None:
+        self._check_connection_at = self.now() + _CONNECTION_CHECK_S
+        if isinstance(self._client, Client):
+            is_reachable = bool(self._client.connected)
+        else:  # over HTTP, `connected` is also empty while a first request waits for a leader
+            is_reachable = not any(isinstance(each.error, TransportError) for each in self._subscriptions.values())
+        if is_reachable != self._is_reachable:
+            self._is_reachable = is_reachable
+            state = "is reachable again" if is_reachable else "can't be reached; retrying"
+            self._call.render.note(f"{self._link.peer_description} {state}")
