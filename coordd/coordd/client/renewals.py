@@ -85,6 +85,12 @@ class Renewals:
         if hold.ends_session and (others := self._sessions.get(hold.session)):
             next(iter(others.values())).ends_session, hold.ends_session = True, False
 
+    def is_superseded(self, hold: Hold) -> bool:
+        """Return whether releasing a removed lock would also release one that its session has
+        acquired since."""
+        others = {} if hold in self._held else self._sessions.get(hold.session, {})
+        return bool(others) and (hold.ends_session or any(wanted.name in others for wanted in hold.settings.wanted))
+
     def _pop(self, hold: Hold) -> Callable[[], None]:
         of_session = self._sessions[hold.session]
         for wanted in hold.settings.wanted:

@@ -196,7 +196,13 @@ class AsyncLock(LockState):
     async def _follow(self, status: TaskStatus, limit: Limit, steps: Steps[None]) -> None:
         """Run idempotent steps, and retry each within `limit` while the session is valid."""
         limit = self._while_valid(limit)
-        await follow_async(steps, lambda ask: retry(status, limit, partial(self._client.ask, ask)))
+        await follow_async(steps, lambda ask: retry(status, limit, partial(self._ask_unless_superseded, ask)))
+
+    async def _ask_unless_superseded(self, ask: ClientRequest[T]) -> T:
+        # A release names only the session and the lock, so a late one would hit the newer lock.
+        if self._client.renewer.is_superseded(self._held()):
+            raise ConflictError(f"lock {self.name!r} is not released: a newer lock of its session would be lost")
+        return await self._client.ask(ask)
 
     async def _clean_up(self, action: str, steps: Steps[None]) -> None:
         """Undo a step whose own error the caller gets. A failure is logged."""

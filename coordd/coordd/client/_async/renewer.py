@@ -62,6 +62,10 @@ class AsyncRenewer:
             self._renewals.remove(hold)
         self.resume()
 
+    def is_superseded(self, hold: Hold) -> bool:
+        with self._mutex:
+            return self._renewals.is_superseded(hold)
+
     def refused(self, fence: Fence) -> None:
         with self._mutex:
             self._renewals.refused(fence)

@@ -26,7 +26,7 @@ from coordd.errors import (
 )
 from coordd.messages.client import Read, RenewSession, Write
 from coordd.messages.command import CreateSession, KvDelete, KvPut, Transaction, command_decoder
-from coordd.messages.lock import ForceLockRelease
+from coordd.messages.lock import ForceLockRelease, ReleaseLocks
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 
@@ -298,6 +298,22 @@ async def test_lock_is_released_through_a_restart(
     assert await is_free(other, "job")
     assert lock.error is None
     assert "releasing lock 'job' failed: down" in caplog.messages
+
+
+async def test_retried_release_spares_the_lock_that_its_session_took_again(
+    client: LikeHttp, other: AsyncClient
+) -> None:
+    async with client.lock("outer", ttl=TTL) as outer:
+        first = client.lock("job", ttl=TTL, same_session_as=outer)
+        await first.acquire()
+        client.refuses = lambda body: AgentUnreachableError("down") if isinstance(body, ReleaseLocks) else None
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(first.release(), 1.0)  # the retries continue in the background
+        async with client.lock("job", ttl=TTL, same_session_as=outer):
+            client.refuses = lambda _: None
+            await asyncio.sleep(client.timeout)
+            assert not await is_free(other, "job")
+        assert await is_free(other, "job")
 
 
 async def test_release_gives_up_after_the_timeout(cluster: UnitCluster, client: LikeHttp) -> None:
