@@ -118,16 +118,17 @@ class AsyncLock(LockState):
             raise
         except BaseException:
             # Cancelled. The session may exist, perhaps with a long TTL.
-            await run_to_completion(self._clean_up, "ending the session of", lock_steps.end_session(hold))
+            await run_to_completion(self._clean_up, "ending the session of", lock_steps.end_session(hold), False)
             raise
         self._client.renewer.add(hold, lambda: None)  # a waiter has no lock to lose
         try:
             while not await self._is_granted(hold, attempts):
                 self._client.agent_is_current = False
                 await sleep(locks.PAUSE_S)
-        except BaseException:
+        except BaseException as error:
             self._client.renewer.remove(hold)
-            await run_to_completion(self._clean_up, "leaving the queue of", lock_steps.give_up(hold))
+            retries = isinstance(error, CoorddError)  # Ctrl-C and cancellation must not wait for an agent that is down
+            await run_to_completion(self._clean_up, "leaving the queue of", lock_steps.give_up(hold), retries)
             raise
         self._client.renewer.add(hold, self._notify_lost)
         if hold.settings.as_consul:
@@ -204,11 +205,12 @@ class AsyncLock(LockState):
             raise ConflictError(f"lock {self.name!r} is not released: a newer lock of its session would be lost")
         return await self._client.ask(ask)
 
-    async def _clean_up(self, action: str, steps: Steps[None]) -> None:
+    async def _clean_up(self, action: str, steps: Steps[None], retries: bool = True) -> None:
         """Undo a step whose own error the caller gets. A failure is logged."""
         status = TaskStatus(f"{action} lock {self.name!r}")
+        seconds = min(self._client.timeout, self._settings.ttl) if retries else 0.0
         try:
-            await self._follow(status, for_timeout(min(self._client.timeout, self._settings.ttl)), steps)
+            await self._follow(status, for_timeout(seconds), steps)
         except CoorddError as error:
             status.failed(error)
             self._step.error = error

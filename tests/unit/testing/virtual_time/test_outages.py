@@ -198,6 +198,19 @@ async def test_wait_in_a_lasting_outage_ends_with_its_error(
     assert cluster.loop.time() - began == pytest.approx(seconds, abs=1.1)
 
 
+async def test_cancelled_wait_ends_at_once_while_the_agent_is_down(
+    cluster: UnitCluster, client: LikeHttp, other: AsyncClient
+) -> None:
+    async with other.lock("job"):
+        waiter = asyncio.create_task(client.lock("job", ttl=TTL).acquire())
+        await asyncio.sleep(1.0)
+        client.fail_for(math.inf)
+        waiter.cancel()
+        began = cluster.loop.time()
+        await asyncio.wait([waiter])
+        assert cluster.loop.time() - began < 0.1
+
+
 async def test_wait_survives_a_lost_reply_to_its_session(client: LikeHttp) -> None:
     client.loses_reply_to = CreateSession
     async with client.lock("job", wait=60) as lock:
