@@ -49,6 +49,12 @@ def as_str(name: str, value: object) -> str:
     raise wrong_type(name, "a str", value)
 
 
+def as_name(name: str, value: object) -> str:
+    """Accept the name of a lock, from which keys are derived. A member of a `(str, Enum)` is formatted
+    as "Class.MEMBER" in those keys, and processes of all versions must use the same ones."""
+    return value if isinstance(value, str) and isinstance(value, Enum) else as_str(name, value)
+
+
 def as_bytes(name: str, value: object) -> bytes:
     """Accept bytes, or a string, which is encoded as UTF-8."""
     if type(value) is bytes:

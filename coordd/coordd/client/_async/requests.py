@@ -19,6 +19,7 @@ from coordd.client.arguments import (
     as_bytes,
     as_instance,
     as_int,
+    as_name,
     as_number,
     as_str,
     as_tuple,
@@ -312,7 +313,7 @@ class AsyncRequests(ABC):
         """
         other = None if same_session_as is None else as_instance("same_session_as", same_session_as, AsyncLock)
         settings = LockSettings(
-            as_str("name", name),
+            as_name("name", name),
             *_lock_times(ttl, wait),
             as_number("lock_delay", lock_delay),
             as_str("node", node),
@@ -366,7 +367,9 @@ class AsyncRequests(ABC):
         down. None waits forever once the candidate is queued. If the cluster is unavailable before
         that, the campaign fails with a retryable error, such as NoLeaderError: campaign again.
         """
-        settings = LockSettings(as_str("name", name), *_lock_times(ttl, wait), purpose=as_str("purpose", purpose or ""))
+        settings = LockSettings(
+            as_name("name", name), *_lock_times(ttl, wait), purpose=as_str("purpose", purpose or "")
+        )
         election = AsyncElection(self, settings, on_lost)
         as_bytes("value", value or "")
         election.value = value
@@ -375,14 +378,14 @@ class AsyncRequests(ABC):
     async def leader(self, election: str) -> Leader | None:
         """Return the election's leader, or None. This requires only read permission on the key
         NAME/.lock."""
-        query = elections.leader_query(as_str("election", election))
+        query = elections.leader_query(as_name("election", election))
         return elections.leader_in(await self.ask(request_types.read(query)))
 
     async def observe(self, election: str) -> AsyncGenerator[Leader | None]:
         """Yield the leader of an election, and again after each change of the leader or of what it
         proclaims. None: there is no leader."""
         last: tuple[Leader | None, ...] = ()
-        async for result in results(self.ask, elections.leader_query(as_str("election", election))):
+        async for result in results(self.ask, elections.leader_query(as_name("election", election))):
             leader = elections.leader_in(result)
             if last != (leader,):
                 last = (leader,)

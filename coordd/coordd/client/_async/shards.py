@@ -19,7 +19,7 @@ from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.retrying import for_timeout, is_transient
 from coordd.client._async.shell import sleep
-from coordd.client.arguments import as_int, as_str
+from coordd.client.arguments import as_int, as_name
 from coordd.errors import ConflictError, CoorddError
 from coordd.types import Index
 
@@ -46,7 +46,7 @@ class AsyncShards:
     process dies, others get its shards after `ttl` seconds."""
 
     def __init__(self, client: AsyncRequests, name: str, count: int, *, ttl: float = 15.0) -> None:
-        self.name = as_str("name", name)
+        self.name = as_name("name", name)
         self.count = as_int("count", count)
         self._client = as_client(client)
         self._ttl = ttl

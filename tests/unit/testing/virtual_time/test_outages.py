@@ -1,6 +1,7 @@
 """Tests the steps around a lock in an outage, and the reports of background work, on virtual time."""
 
 import asyncio
+import enum
 import math
 from collections.abc import Callable
 from contextlib import aclosing
@@ -131,6 +132,18 @@ async def test_refused_record_keeps_the_class_of_its_error(client: LikeHttp, oth
     with pytest.raises(DeniedError, match="succeeded, but not recorded"):
         await run_once_async(client, "job", "1", lambda _: asyncio.sleep(0), ttl=TTL)
     assert await is_free(other, "job")
+
+
+async def test_enum_member_as_a_name_keeps_the_keys_of_released_versions(other: AsyncClient) -> None:
+    """Otherwise a run would be repeated, and old and new processes would not exclude each other."""
+    name: Any = enum.Enum("Names", {"JOB": "job"}, type=str).JOB
+    await other.kv_put("Names.JOB/.done", "1")
+    assert not await run_once_async(other, name, "1", never)
+    async with other.lock(name, limit=2):
+        assert await other.kv_get("Names.JOB/.lock")
+    async with AsyncShards(other, name, 1) as shards, aclosing(shards.changes()) as changes:
+        await anext(changes)
+        assert shards.lock(0).name == "Names.JOB/0"
 
 
 async def test_completed_runs_are_read_after_a_restart(client: LikeHttp, other: AsyncClient) -> None:
