@@ -13,7 +13,7 @@ from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from numbers import Real
-from typing import Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsFloat, SupportsIndex, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -109,8 +109,8 @@ def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
 
 
 def as_bool(name: str, value: object) -> bool:
-    """Accept a bool, an int or None. A string is refused, since "false" would be true."""
-    if value is None or isinstance(value, int):
+    """Accept a bool, a number or an empty value. Another string is refused, since "false" would be true."""
+    if not value or isinstance(value, (int, SupportsFloat)):
         return bool(value)
     raise wrong_type(name, "a bool", value)
 

@@ -227,6 +227,7 @@ def test_values_that_are_encoded_as_the_right_type_are_accepted(key: Any, text: 
 def test_lenient_arguments_of_released_programs_are_accepted(client: Any) -> None:
     assert client.locks(name for name in "ab").names == ("a", "b")
     assert client.lock("a", ttl=Decimal(15), wait=False, limit=1.0, shared=0, purpose=None).name == "a"
+    assert client.lock("a", limit=2, shared="", fenced=1.0).is_fenced
     assert client.election("a", None).name == "a"
     assert Barrier(client, "a", 2, party=None).party  # type: ignore[arg-type]
     assert library.WorkQueue(client, "a", tries=float("inf")).name == "a"  # type: ignore[arg-type]

@@ -14,7 +14,7 @@ from functools import partial
 import msgspec
 
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_seconds, for_timeout, for_wait, retry
 from coordd.client._async.shell import run_to_completion
 from coordd.client.arguments import as_int, as_number, as_str, optional
@@ -81,7 +81,7 @@ class AsyncBarrier:
     async def _wait(self, wait: float | None, arrival: _Arrival) -> None:
         deadline = math.inf if wait is None else clock() + wait
         before, after = (
-            for_wait(None if wait is None else deadline, self._client.timeout),
+            for_wait(None if wait is None else deadline, timeout_of(self._client)),
             for_seconds(deadline - clock()),
         )
         await retry(
@@ -105,7 +105,7 @@ class AsyncBarrier:
 
     async def _withdraw(self, arrival: _Arrival) -> None:
         try:
-            await retry(self._status, for_timeout(self._client.timeout if arrival.round else 0.0), self._remove)
+            await retry(self._status, for_timeout(timeout_of(self._client) if arrival.round else 0.0), self._remove)
         except CoorddError as error:
             self._status.failed(error)
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from coordd.client import request_types
 from coordd.client._async.lock import AsyncLock, release_or_log
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.requests import AsyncRequests, timeout_of
 from coordd.client._async.retrying import for_timeout, retry
 from coordd.client._async.shell import run_to_completion
 from coordd.client.background import TaskStatus
@@ -48,7 +48,7 @@ class AsyncMembers:
         earlier members have given another number."""
         await self.lock.acquire()
         try:
-            holders = [*await retry(self.status, for_timeout(self._client.timeout), partial(self._holders, 0.0))]
+            holders = [*await retry(self.status, for_timeout(timeout_of(self._client)), partial(self._holders, 0.0))]
             self._require_agreement(holders)
         except BaseException:  # otherwise the other members would leave a share of the work to this process
             await run_to_completion(self.leave)

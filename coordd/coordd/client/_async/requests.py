@@ -67,7 +67,7 @@ class AsyncRequests(ABC):
     """
 
     renewer: AsyncRenewer
-    timeout: float
+    timeout: float = 10.0
     agent = ""
     """Address of the agent that forwards requests, or "" if the client connects to the servers
     directly."""
@@ -394,9 +394,16 @@ class AsyncRequests(ABC):
 
 def as_client(client: AsyncRequests) -> AsyncRequests:
     """Check the argument `client` of a recipe. Wrappers and test doubles are accepted."""
-    if not hasattr(client, "kv_get") or getattr(client, "_is_async", None) is (not IS_ASYNC):
+    is_client = any(hasattr(client, method) for method in ("ask", "kv_get", "kv_put", "lock", "subscribe"))
+    if not is_client or getattr(client, "_is_async", None) is (not IS_ASYNC):
         raise wrong_type("client", f"a client as from {'connect_async' if IS_ASYNC else 'connect'}()", client)
     return client
+
+
+def timeout_of(client: AsyncRequests) -> float:
+    """Return the client's timeout, or the default for a wrapper or test double that has none."""
+    timeout = getattr(client, "timeout", None)
+    return timeout if isinstance(timeout, int | float) else AsyncRequests.timeout
 
 
 def _lock_times(ttl: object, wait: object) -> tuple[float, float | None]:

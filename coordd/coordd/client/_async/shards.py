@@ -16,7 +16,7 @@ from typing import NamedTuple, Self
 
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, is_transient
 from coordd.client._async.shell import sleep
 from coordd.client.arguments import as_int, as_name
@@ -108,7 +108,7 @@ class AsyncShards:
             wait = _HAND_OVER_S if wanted - self._held.keys() else _WATCH_S
 
     async def _release(self, shards: list[int]) -> None:
-        limit = for_timeout(self._client.timeout)
+        limit = for_timeout(timeout_of(self._client))
         for shard in shards:
             if (lock := self._held.pop(shard, None)) is not None:
                 await release_or_log(lock, limit)

@@ -18,7 +18,7 @@ from typing import Self
 
 from coordd.client import jobs, request_types
 from coordd.client._async.lock import AsyncLock, release_or_log
-from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, for_wait, record, retry
 from coordd.client._async.shell import run_to_completion
 from coordd.client.arguments import as_instance, as_int, as_number, as_str, optional
@@ -132,7 +132,7 @@ class AsyncWorkQueue:
         cluster still can't be reached then.
         """
         deadline = None if wait is None else clock() + as_number("wait", wait)
-        index, delay, timeout = 0, _MAX_WAIT_S, self._client.timeout
+        index, delay, timeout = 0, _MAX_WAIT_S, timeout_of(self._client)
         while True:
             left = _MAX_WAIT_S if deadline is None else deadline - clock()
             longest = max(min(left, delay, _MAX_WAIT_S), _MIN_WAIT_S) if index else 0.0
@@ -167,7 +167,7 @@ class AsyncWorkQueue:
     async def _move(self, key: str, steps: tuple[Step, ...]) -> None:
         # Without the condition, a retry could bring back a job that another worker has done meanwhile.
         move = partial(self._client.transact, (if_key(key, exists=True), *steps))
-        await retry(self._status, for_timeout(min(self._client.timeout, self._ttl)), move)
+        await retry(self._status, for_timeout(min(timeout_of(self._client), self._ttl)), move)
 
     async def _put_back_or_log(self, job: AsyncJob) -> None:
         try:

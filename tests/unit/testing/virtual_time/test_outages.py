@@ -5,6 +5,7 @@ import enum
 import math
 from collections.abc import Callable
 from contextlib import aclosing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -360,6 +361,17 @@ async def test_leader_proclaims_and_resigns_through_an_outage(client: LikeHttp, 
     assert await is_free(other, "lead")
     pair = await other.kv_get("lead/.lock")
     assert pair is None or not pair.value
+
+
+async def test_recipes_accept_a_wrapper_with_only_the_methods_that_they_call(other: AsyncClient) -> None:
+    def wrapper(*methods: str) -> Any:
+        return SimpleNamespace(**{method: getattr(other, method) for method in methods})
+
+    await AsyncBarrier(wrapper("kv_get", "kv_put", "read"), "start", 1).arrive()
+    queue = AsyncWorkQueue(wrapper("kv_get", "kv_put", "kv_delete", "lock", "read"), "mail")
+    await queue.put("a")
+    async with await queue.take() as job, AsyncShards(wrapper("lock", "read"), "parts", 1):
+        assert job.value == b"a"
 
 
 async def test_recipes_log_nothing_without_a_failure(client: LikeHttp, caplog: pytest.LogCaptureFixture) -> None:
