@@ -42,7 +42,7 @@ from coordd.messages.command import Done, KvPut, Step, command_decoder
 from coordd.messages.query import StepError, Transacted
 
 INTERNAL = {"ask", "follow", "request", "session_for"}
-RECIPES = ("Barrier", "EphemeralKey", "RateLimit", "Service", "Shards", "WorkQueue")
+RECIPES = ("Barrier", "EphemeralKey", "KvCache", "RateLimit", "Service", "ServiceCache", "Shards", "WorkQueue")
 WRONG: dict[str, tuple[object, ...]] = {
     "str": (b"key", 5, None, ["a"]),
     "bytes | str": (5, None, ["a"]),

@@ -15,12 +15,11 @@ from typing import Self
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests
+from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, start, subscribe, wait
-from coordd.client.arguments import as_number, as_str, optional
+from coordd.client.arguments import as_seconds, as_str, optional
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
-from coordd.client.settings import seconds
 from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError
 from coordd.messages.client import View
 from coordd.messages.query import Health, HealthEntry, KvList, KvPairs, Query, ServiceHealth
@@ -30,9 +29,9 @@ class _AsyncCache(ABC):
     """Follows a query during one `with` block."""
 
     def __init__(self, client: AsyncRequests, query: Query, subject: str, wait: float | None) -> None:
-        self._client = client
+        self._client = as_client(client)
         self._query, self._subject = query, subject
-        self._wait = optional(lambda name, value: seconds(as_number(name, value)), "wait", wait)
+        self._wait = optional(as_seconds, "wait", wait)
         self._status = TaskStatus(f"following {subject}")
         self._retry = RetryPolicy(DeniedError)  # an operator may yet replace the token
         self._is_filled = False
