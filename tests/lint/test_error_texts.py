@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 ALLOWED = {
     "reasons.derive": "recognizes the texts of older versions",
     # A library's exception has the detail only in its text.
+    "calls._with_field_names": "msgspec's path",
     "config._describe_toml_error": "tomllib's line and column",
     "connections.storage_error": "sqlite3's failure to decode a column",
     "consul_json.file_type_error_message": "msgspec's path and types",
