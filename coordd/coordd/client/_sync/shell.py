@@ -3,7 +3,6 @@
 `_async/shell.py` has the same functions for asyncio.
 """
 
-import inspect
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -11,7 +10,6 @@ from threading import Event
 from time import sleep
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
-from coordd.client.arguments import wrong_type
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
 from coordd.errors import CoorddError
@@ -27,7 +25,6 @@ __all__ = [
     "has_ended",
     "join",
     "notify",
-    "require_subscribable",
     "run_to_completion",
     "shielded",
     "sleep",
@@ -77,12 +74,6 @@ def wait(event: Event, seconds: float) -> None:
 def notify(callback: Callable[[], None], name: str) -> None:
     """Call an application's callback on a thread of its own, where it can't hold up the caller."""
     start(callback, name)
-
-
-def require_subscribable(client: Any) -> None:
-    """Raise ArgumentTypeError unless `subscribe` can use this client."""
-    if not hasattr(client, "subscribe") or inspect.isasyncgenfunction(client.subscribe):
-        raise wrong_type("client", "a client for threads", client)
 
 
 def subscribe(

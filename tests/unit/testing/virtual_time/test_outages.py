@@ -1,9 +1,11 @@
 """Tests the steps around a lock in an outage, and the reports of background work, on virtual time."""
 
 import asyncio
+import enum
 import math
 from collections.abc import Callable
 from contextlib import aclosing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,7 +28,7 @@ from coordd.errors import (
 )
 from coordd.messages.client import Read, RenewSession, Write
 from coordd.messages.command import CreateSession, KvDelete, KvPut, Transaction, command_decoder
-from coordd.messages.lock import ForceLockRelease
+from coordd.messages.lock import ForceLockRelease, ReleaseLocks
 from tests.support.waiting import eventually
 from tests.unit.agent.support.cluster import UnitCluster
 
@@ -133,6 +135,18 @@ async def test_refused_record_keeps_the_class_of_its_error(client: LikeHttp, oth
     assert await is_free(other, "job")
 
 
+async def test_enum_member_as_a_name_keeps_the_keys_of_released_versions(other: AsyncClient) -> None:
+    """Otherwise a run would be repeated, and old and new processes would not exclude each other."""
+    name: Any = enum.Enum("Names", {"JOB": "job"}, type=str).JOB
+    await other.kv_put("Names.JOB/.done", "1")
+    assert not await run_once_async(other, name, "1", never)
+    async with other.lock(name, limit=2):
+        assert await other.kv_get("Names.JOB/.lock")
+    async with AsyncShards(other, name, 1) as shards, aclosing(shards.changes()) as changes:
+        await anext(changes)
+        assert shards.lock(0).name == "Names.JOB/0"
+
+
 async def test_completed_runs_are_read_after_a_restart(client: LikeHttp, other: AsyncClient) -> None:
     await other.kv_put("job/.done", "1")
     errors = [AgentUnreachableError("down")] * 3
@@ -196,6 +210,19 @@ async def test_wait_in_a_lasting_outage_ends_with_its_error(
     with pytest.raises(AgentUnreachableError):
         await client.lock("job", wait=wait).acquire()
     assert cluster.loop.time() - began == pytest.approx(seconds, abs=1.1)
+
+
+async def test_cancelled_wait_ends_at_once_while_the_agent_is_down(
+    cluster: UnitCluster, client: LikeHttp, other: AsyncClient
+) -> None:
+    async with other.lock("job"):
+        waiter = asyncio.create_task(client.lock("job", ttl=TTL).acquire())
+        await asyncio.sleep(1.0)
+        client.fail_for(math.inf)
+        waiter.cancel()
+        began = cluster.loop.time()
+        await asyncio.wait([waiter])
+        assert cluster.loop.time() - began < 0.1
 
 
 async def test_wait_survives_a_lost_reply_to_its_session(client: LikeHttp) -> None:
@@ -300,6 +327,22 @@ async def test_lock_is_released_through_a_restart(
     assert "releasing lock 'job' failed: down" in caplog.messages
 
 
+async def test_retried_release_spares_the_lock_that_its_session_took_again(
+    client: LikeHttp, other: AsyncClient
+) -> None:
+    async with client.lock("outer", ttl=TTL) as outer:
+        first = client.lock("job", ttl=TTL, same_session_as=outer)
+        await first.acquire()
+        client.refuses = lambda body: AgentUnreachableError("down") if isinstance(body, ReleaseLocks) else None
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(first.release(), 1.0)  # the retries continue in the background
+        async with client.lock("job", ttl=TTL, same_session_as=outer):
+            client.refuses = lambda _: None
+            await asyncio.sleep(client.timeout)
+            assert not await is_free(other, "job")
+        assert await is_free(other, "job")
+
+
 async def test_release_gives_up_after_the_timeout(cluster: UnitCluster, client: LikeHttp) -> None:
     async with client.lock("job", ttl=3600) as lock:
         client.fail_for(math.inf)
@@ -318,6 +361,17 @@ async def test_leader_proclaims_and_resigns_through_an_outage(client: LikeHttp, 
     assert await is_free(other, "lead")
     pair = await other.kv_get("lead/.lock")
     assert pair is None or not pair.value
+
+
+async def test_recipes_accept_a_wrapper_with_only_the_methods_that_they_call(other: AsyncClient) -> None:
+    def wrapper(*methods: str) -> Any:
+        return SimpleNamespace(**{method: getattr(other, method) for method in methods})
+
+    await AsyncBarrier(wrapper("kv_get", "kv_put", "read"), "start", 1).arrive()
+    queue = AsyncWorkQueue(wrapper("kv_get", "kv_put", "kv_delete", "lock", "read"), "mail")
+    await queue.put("a")
+    async with await queue.take() as job, AsyncShards(wrapper("lock", "read"), "parts", 1):
+        assert job.value == b"a"
 
 
 async def test_recipes_log_nothing_without_a_failure(client: LikeHttp, caplog: pytest.LogCaptureFixture) -> None:
