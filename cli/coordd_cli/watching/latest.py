@@ -22,8 +22,8 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
-from coordd.client.progress import CURRENT_AGAIN, STALE_S, UNCONFIRMED, WARN_S, stale_warning
-from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoPathError, RequestError
+from coordd.client.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
 from coordd.types import Index
@@ -439,7 +439,7 @@ class Latest:
         age = self._age(oldest, now) if oldest else 0.0
         if oldest and age > WARN_S:
             error = oldest.subscription.error if oldest.subscription else self._last_error
-            reason = f" ({error})" if error and str(error) != UNCONFIRMED else ""
+            reason = f" ({error})" if error and not isinstance(error, NoLeaderError) else ""
             self._report("stale", stale_warning(age) + reason)
         elif not age and "stale" in self._reported:
             self._reported.remove("stale")
