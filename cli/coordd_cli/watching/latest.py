@@ -171,7 +171,8 @@ class Latest:
 
     @property
     def is_complete(self) -> bool:
-        """Return whether each query has a result or an error from its present source."""
+        """Return whether each query has a result or an error from its present source, or an
+        earlier result while that source is unreachable."""
         return not self._unanswered and not self._must_plan
 
     @property
@@ -308,6 +309,8 @@ class Latest:
         if self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
+            if all(query in self.results for query in feed.queries):  # from the source that this one replaces
+                self._unanswered.discard(feed)
         elif (
             is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError)
         ):

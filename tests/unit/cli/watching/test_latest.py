@@ -225,3 +225,14 @@ def test_missing_path_is_reported_once_and_waited_for(driver: Driver) -> None:
     driver.intercept = lambda query, reply: reply
     driver.settle()
     assert (driver.outputs, driver.notes) == (["12"], ["there is no path to datacenter dc2; waiting for one"])
+
+
+def test_partition_does_not_freeze_a_template_that_drops_a_remote_key(driver: Driver) -> None:
+    driver.put({"app/mode": "both", "app/a": 1, "app/b": 2})
+    driver.start('{{key "app/mode"}} {{key "app/a@dc2"}}{{if eq (key "app/mode") "both"}}{{key "app/b@dc2"}}{{end}}')
+    no_path = NoPathError("No path to datacenter")
+    driver.intercept = lambda query, reply: no_path if isinstance(query, RemoteQuery) else reply
+    for mode in ("failover", "local"):
+        driver.put({"app/mode": mode})
+        driver.advance(1)
+    assert driver.outputs == ["both 12", "failover 1", "local 1"]
