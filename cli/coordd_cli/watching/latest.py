@@ -194,6 +194,15 @@ class Latest:
         if is_final:
             self._suspended = {query: result for query, result in self._suspended.items() if query in wanted}
 
+    def token_changed(self, now: float) -> None:
+        """Open all sources again, and keep their results. The new token's rules can't explain what
+        a view of the old token lacks. Call this before passing on any reply to the new token."""
+        for feed in self._feeds.values():
+            if feed.final_error is None:
+                self._close(feed)
+                self._open(feed, now)
+        self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
+
     def subscribed(self, number: int, subscription: Subscription) -> None:
         if feed := self._by_number.get(number):
             feed.subscription = subscription

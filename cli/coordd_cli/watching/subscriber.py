@@ -46,6 +46,7 @@ class Subscriber:
         self._call = call
         self._link = call.lasting_link if lasting else call.link
         self._client = self._link.client
+        self._token = call.resolved.read_token()
         maximum = MAX_SUBSCRIPTIONS if isinstance(self._client, Client) else MAX_HTTP_SUBSCRIPTIONS
         self.latest = Latest(lasting=lasting, about_token=call.about_token, max_subscriptions=maximum)
         self._is_filtering_reported = not lasting
@@ -76,6 +77,9 @@ class Subscriber:
         """Pass on the replies that have arrived, and return the time."""
         with self._arrived:
             replies, self._replies = self._replies, {}
+        if (token := self._call.resolved.read_token()) != self._token:
+            self._token = token
+            self.latest.token_changed(self.now())
         for (number, _), reply in replies.items():
             self.latest.received(number, reply, self.now())
         self._link.filtered |= self.latest.is_filtered

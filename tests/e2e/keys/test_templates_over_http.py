@@ -94,3 +94,21 @@ def test_outage_and_hanging_command_are_reported_once(site: Site, tmp_path: Path
         site.cluster.servers[0].start()
         wait_for(lambda: all("current again" in log.read_text() for log in logs), "the recovery")
         assert [log.read_text().count("may be outdated") for log in logs] == [1] * 4
+
+
+@pytest.mark.parametrize("transport", ["http", "socket"])
+def test_old_token_that_loses_its_policy_does_not_empty_the_file(site: Site, tmp_path: Path, transport: str) -> None:
+    source, made, reloads, token = (tmp_path / name for name in ("in", "made", "reloads", "token"))
+    source.write_text('{{range ls "app/"}}{{.Value}}{{end}};')
+    token.write_text("reader")
+    site.root.write(c.AclPutToken("next", hashed("next"), ("reader",)))
+    site.root.write(c.KvPut("app/a", b"1"))
+    environment = {name: value for name, value in getattr(site, transport).items() if name != "COORD_TOKEN"}
+    template = ("template", "--consul", f"{source}:{made}", "--token-file", str(token))
+    with running(environment, tmp_path, *template, "--", "sh", "-c", f"cat {made} >> {reloads}"):
+        wait_for(lambda: content(reloads) == "1;", "the first reload")
+        token.write_text("next")
+        site.root.write(c.AclPutToken("reader", hashed("reader"), ()))
+        site.root.write(c.KvPut("app/a", b"2"))
+        wait_for(lambda: content(reloads).count(";") > 1, "the second reload")
+    assert content(reloads) == "1;2;"
