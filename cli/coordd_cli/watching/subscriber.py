@@ -1,14 +1,13 @@
 """Perform the actions of `Latest` with a client. Callbacks only queue their results, so all state
 belongs to the main thread."""
 
-import logging
 import threading
 from collections.abc import Callable
 from functools import partial
 
 from coordd.client import Client, request_types, settings
 from coordd.client.any_client import AnySubscribed
-from coordd.client.progress import CURRENT_AGAIN
+from coordd.client.background import subscription_log
 from coordd.errors import CoorddError, TransportError
 from coordd_cli.call import Call
 from coordd_cli.watching.latest import (
@@ -26,13 +25,6 @@ from coordd_cli.watching.remote import AnyQuery, RemoteQuery, subscribe_remote
 from coordd_cli.watching.topology import TopologyQuery, poll
 
 _CONNECTION_CHECK_S = 2.0
-_CLIENT_LOGGERS = ("coordd.client", "coordd.client.blocking", "coordd.client.links")
-_REPORTED_HERE = ("subscriptions may be outdated", CURRENT_AGAIN, "a subscription has ended", "watching for changes")
-"""The library's warnings that `Latest` gives too, once for all kinds of sources."""
-
-
-def _is_new(record: logging.LogRecord) -> bool:
-    return not record.getMessage().startswith(_REPORTED_HERE)
 
 
 class Subscriber:
@@ -41,8 +33,7 @@ class Subscriber:
     def __init__(self, call: Call, *, lasting: bool = True) -> None:
         """Connect, and report disconnects, reconnects and ACL filtering to the user. With
         `lasting`, an unavailable agent or datacenter is not an error, because it may come back."""
-        for name in _CLIENT_LOGGERS:
-            logging.getLogger(name).addFilter(_is_new)
+        subscription_log.disabled = True  # `Latest` gives these warnings, once for all kinds of sources
         self._call = call
         self._link = call.lasting_link if lasting else call.link
         self._client = self._link.client

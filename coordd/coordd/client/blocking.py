@@ -21,6 +21,7 @@ from coordd.client import forks, request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
+from coordd.client.background import subscription_log
 from coordd.client.calls import Call
 from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
 from coordd.client.freshness import Freshness
@@ -357,7 +358,7 @@ def show(callback: Callable[[View | CoorddError], None], view: View | CoorddErro
 
 def log_final_error(error: CoorddError) -> None:
     """Log the end of a subscription, because its callback may discard the error."""
-    _log.warning("a subscription has ended: %s", error)
+    subscription_log.warning("a subscription has ended: %s", error)
 
 
 def _require_threads() -> None:

@@ -23,14 +23,13 @@ The contract:
    query instead. For a large result it then asks only for the index, or waits longer.
 """
 
-import logging
 import threading
 
 import msgspec
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client.background import TaskStatus
+from coordd.client.background import TaskStatus, subscription_log
 from coordd.client.freshness import Freshness
 from coordd.client.progress import CURRENT_AGAIN, SLACK_S, STALE_S, UNCONFIRMED, WARN_S, stale_warning
 from coordd.client.request_types import ClientRequest
@@ -49,8 +48,6 @@ _LARGE_BYTES = 8 * 1024
 _BYTES_PER_S, _MAX_WAIT_S = 32 * 1024, 7.0
 """A plain blocking query returns an unchanged result again. It waits longer to stay below this rate."""
 
-_log = logging.getLogger("coordd.client")
-
 
 def _read_result(reply: ReplyBody) -> ReadResult:
     return request_types.expect(reply, ReadResult)
@@ -61,7 +58,7 @@ class QueryLog:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._status = TaskStatus("watching for changes")
+        self._status = TaskStatus("watching for changes", subscription_log)
         self._failing: dict[object, type[CoorddError]] = {}
         self._stale: set[object] = set()
 
@@ -79,14 +76,14 @@ class QueryLog:
     def stale(self, query: object, age_s: float) -> None:
         with self._lock:
             if not self._stale:
-                _log.warning("%s", stale_warning(age_s))
+                subscription_log.warning("%s", stale_warning(age_s))
             self._stale.add(query)
 
     def current(self, query: object) -> None:
         with self._lock:
             self._stale.discard(query)
             if not self._stale:
-                _log.warning("%s", CURRENT_AGAIN)
+                subscription_log.warning("%s", CURRENT_AGAIN)
 
     def forget(self, query: object) -> None:
         with self._lock:

@@ -15,9 +15,11 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from coordd.client.background import subscription_log
 from coordd.client.core import ClientCore
 from coordd.client.exchange import Send
 from coordd.client.groups import CoreWithGroups
+from coordd.client.progress import AgeMessage
 from coordd.client.settings import IPC
 from coordd.errors import CoorddError
 from coordd.resolver.hosts import Resolver, is_numeric
@@ -114,7 +116,8 @@ class Links:
             self._note_partial_frames(now)
         self._core.tick(now)
         while self._core.warnings:
-            _log.warning("%s", self._core.warnings.popleft())
+            warning = self._core.warnings.popleft()
+            (subscription_log if isinstance(warning, AgeMessage) else _log).warning("%s", warning)
         for _ in range(_ROUNDS):
             self._sync_connections(now)
             more = self._received_bytes >= _BYTES_PER_RUN or self._receive(now)

@@ -123,6 +123,12 @@ class Watchdog:
                 yield subscription
 
 
+class AgeMessage(str):
+    """A warning that belongs in `subscription_log`."""
+
+    __slots__ = ()
+
+
 class StaleWarning:
     """Tells the log when views have become old, and when all are current again."""
 
@@ -137,8 +143,8 @@ class StaleWarning:
         oldest = max(ages, default=0.0)
         if oldest > WARN_S and not self._has_warned:
             self._has_warned = True
-            return stale_warning(oldest)
+            return AgeMessage(stale_warning(oldest))
         if not oldest and self._has_warned:
             self._has_warned = False
-            return CURRENT_AGAIN if ages else ""
+            return AgeMessage(CURRENT_AGAIN) if ages else ""
         return ""
