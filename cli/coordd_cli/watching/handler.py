@@ -7,7 +7,9 @@ they run ends together with coordctl.
 import errno
 import math
 import os
+import select
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -35,13 +37,22 @@ def retry_backoff() -> Backoff:
 
 
 def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
-    """Print all of the text. If the disk is full, wait until there is space for the rest."""
+    """Print all of the text. If the disk is full, wait until there is space for the rest. A pipe
+    that nobody reads is reported once."""
+    from coordd.client.progress import WARN_S
+
     sys.stdout.flush()
     pause = retry_backoff()
     left = memoryview(for_stdout(text))
+    stdout = sys.stdout.fileno()
+    may_block = stat.S_IFMT(os.fstat(stdout).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK)
     while left:
+        if may_block and not select.select((), (stdout,), (), WARN_S)[1]:
+            note(f"the output is blocked: nothing has read it for {WARN_S:.0f} s, and changes wait until it is read")
+            may_block = False
         try:
-            left = left[os.write(sys.stdout.fileno(), left) :]
+            # A writable pipe takes only PIPE_BUF bytes without blocking.
+            left = left[os.write(stdout, left[: select.PIPE_BUF] if may_block else left) :]
         except OSError as error:
             if error.errno not in _FULL:
                 raise

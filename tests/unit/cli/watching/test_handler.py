@@ -1,11 +1,14 @@
 """Running the command of a watch or template."""
 
+import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
 import pytest
 
+from coordd.client import progress
 from coordd_cli.watching import handler
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -38,3 +41,15 @@ def test_slow_command_gets_all_input(monkeypatch: pytest.MonkeyPatch, timeout_s:
     monkeypatch.setattr(handler, "_CHECK_S", 0.001)
     code = f"import os, sys; assert (len(sys.stdin.read()), os.getpgrp() == os.getpid()) == (1 << 20, {is_own_group})"
     assert handler.run_handler([sys.executable, "-c", code], bytes(1 << 20), timeout_s=timeout_s) is None
+
+
+def test_blocked_pipe_is_reported_once_and_gets_all_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "WARN_S", 0.001)
+    size, (reading, writing) = 1 << 20, os.pipe()
+    notes: list[str] = []
+    with open(writing, "w") as stdout, ThreadPoolExecutor(1) as pool, open(reading, "rb") as reader:
+        monkeypatch.setattr(sys, "stdout", stdout)
+        pool.submit(handler.print_when_possible, b"x" * size, notes.append)
+        wait_for(lambda: notes, "the warning")
+        assert reader.read(size) == b"x" * size
+    assert ["output is blocked" in note for note in notes] == [True]
