@@ -22,8 +22,8 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
-from coordd.client.progress import CURRENT_AGAIN, STALE_S, UNCONFIRMED, WARN_S, stale_warning
-from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoPathError, RequestError
+from coordd.client.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
+from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules
 from coordd.types import Index
@@ -171,7 +171,8 @@ class Latest:
 
     @property
     def is_complete(self) -> bool:
-        """Return whether each query has a result or an error from its present source."""
+        """Return whether each query has a result or an error from its present source, or an
+        earlier result while that source is unreachable."""
         return not self._unanswered and not self._must_plan
 
     @property
@@ -192,6 +193,15 @@ class Latest:
             self._plan(now)
         if is_final:
             self._suspended = {query: result for query, result in self._suspended.items() if query in wanted}
+
+    def token_changed(self, now: float) -> None:
+        """Open all sources again, and keep their results. The new token's rules can't explain what
+        a view of the old token lacks. Call this before passing on any reply to the new token."""
+        for feed in self._feeds.values():
+            if feed.final_error is None:
+                self._close(feed)
+                self._open(feed, now)
+        self._check_at = now + CHECK_S  # the ages are unknown until `subscribed`
 
     def subscribed(self, number: int, subscription: Subscription) -> None:
         if feed := self._by_number.get(number):
@@ -308,6 +318,8 @@ class Latest:
         if self._is_transient(feed, error) and (feed.is_polled or isinstance(error, NoPathError)):
             self._last_error = error
             feed.failing_since = min(feed.failing_since, now) if feed.is_polled else math.inf
+            if all(query in self.results for query in feed.queries):  # from the source that this one replaces
+                self._unanswered.discard(feed)
         elif (
             is_batch(feed.source) and isinstance(error, RequestError) and type(error) not in (DeniedError, NoPathError)
         ):
@@ -439,7 +451,7 @@ class Latest:
         age = self._age(oldest, now) if oldest else 0.0
         if oldest and age > WARN_S:
             error = oldest.subscription.error if oldest.subscription else self._last_error
-            reason = f" ({error})" if error and str(error) != UNCONFIRMED else ""
+            reason = f" ({error})" if error and not isinstance(error, NoLeaderError) else ""
             self._report("stale", stale_warning(age) + reason)
         elif not age and "stale" in self._reported:
             self._reported.remove("stale")
