@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from coordd.client import AsyncKvCache, Freshness, KvCache, KvList, KvPair, KvPairs, View
+from coordd.client import AsyncHttpClient, AsyncKvCache, Freshness, HttpClient, KvCache, KvList, KvPair, KvPairs, View
 from coordd.client._sync.shell import begin
 from coordd.client.settings import clock
 from coordd.errors import CoorddError, DeniedError, NoAnswerError, NoLeaderError, TransportError
@@ -121,13 +121,16 @@ def test_cache_has_an_error_while_it_is_not_confirmed() -> None:
     assert cache.error is None
 
 
-@pytest.mark.parametrize("client", [AsyncClient(), "127.0.0.1:8500", None])
+@pytest.mark.parametrize("client", [AsyncHttpClient("127.0.0.1:1"), "127.0.0.1:8500", None])
 def test_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
-    with pytest.raises(TypeError, match="client must be a client for threads"), KvCache(client, "app/", wait=1):
+    with (
+        pytest.raises(TypeError, match=r"client must be a client as from connect\(\)"),
+        KvCache(client, "app/", wait=1),
+    ):
         pass
 
 
-@pytest.mark.parametrize("client", [Client(), "127.0.0.1:8500", None])
+@pytest.mark.parametrize("client", [HttpClient("127.0.0.1:1"), "127.0.0.1:8500", None])
 async def test_async_cache_rejects_the_wrong_kind_of_client(client: object) -> None:
-    with pytest.raises(TypeError, match="client must be a client for asyncio"):
+    with pytest.raises(TypeError, match="client must be a client as from connect_async"):
         await AsyncKvCache(client, "app/", wait=1).__aenter__()
