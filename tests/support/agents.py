@@ -59,7 +59,10 @@ class AgentProcess(LocalAgent):
         node: str = "",
         address: str = "127.0.0.1",
         sync_interval_s: int = 5,
+        source: str = "",
     ) -> None:
+        """`source` is the PYTHONPATH of another version of coordd."""
+        self._source = source
         dns_port, http_port = own_ports(2)
         super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))
         self.cluster = cluster
@@ -94,7 +97,7 @@ class AgentProcess(LocalAgent):
         Its modules may already be imported. Without `registers`, as in an outage, wait only until it listens.
         """
         assert not self.running, f"{self.name} is already running"
-        self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first])
+        self.launcher = None if self.wrapper else python_launcher(os.environ, preload=[first], source=self._source)
         super().start()
         self.wait_ready()
         if registers:

@@ -45,7 +45,11 @@ def wait_until_ready(
 
 
 async def eventually(
-    condition: Callable[[], T | Awaitable[T | None] | None], what: str = "", *, timeout_s: float = TIMEOUT_S
+    condition: Callable[[], T | Awaitable[T | None] | None],
+    what: str = "",
+    *,
+    timeout_s: float = TIMEOUT_S,
+    interval_s: float = 0.005,
 ) -> T:
     """Do the same as `wait_for` on the event loop's clock, which may be virtual. `condition` may be async."""
     try:
@@ -54,7 +58,7 @@ async def eventually(
                 result: Any = condition()
                 if value := (await result if inspect.isawaitable(result) else result):
                     return value
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(interval_s)
     except TimeoutError:
         assert not timeout.expired(), f"timed out after {timeout_s} s: {what or condition}"
         raise

@@ -2,12 +2,9 @@
 
 import json
 import re
-import socket
-import subprocess
 import urllib.request
-from contextlib import suppress
 from pathlib import Path
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import pytest
 from selenium import webdriver
@@ -18,7 +15,7 @@ from selenium.webdriver.remote.webelement import WebElement
 
 from coordd.client import Client
 from tests.e2e.ui.browser import HOSTILE, DevCluster, Page, dev, retry_stale
-from tests.support.ports import own_ports
+from tests.support.nginx import proxy
 from tests.support.shells import ODD_NAMES, operands, pasted
 from tests.support.waiting import TIMEOUT_S, wait_for
 
@@ -26,8 +23,6 @@ pytestmark = [
     pytest.mark.needs("chromium", "chromedriver"),
     pytest.mark.xdist_group("dev"),
 ]
-
-DOCS = Path(__file__).parents[3] / "docs" / "web-ui.md"
 
 
 def test_each_view(page: Page) -> None:
@@ -69,36 +64,16 @@ def test_joined_datacenters_are_listed_below_the_servers(page: Page, cluster: De
 
 @pytest.mark.needs("nginx")
 def test_ui_works_below_a_proxy_path(page: Page, cluster: DevCluster, tmp_path: Path) -> None:
-    """The nginx configuration comes from docs/web-ui.md."""
-    snippet = re.search(r"```nginx\n(.*?)```", DOCS.read_text(encoding="utf-8"), re.DOTALL)
-    assert snippet is not None
-    (port,) = own_ports(1)
-    location = snippet[1].replace("127.0.0.1:8500", urlsplit(cluster.page).netloc)
-    paths = "".join(f"{kind}_temp_path {tmp_path};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    (tmp_path / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {tmp_path}/pid; events {{}}\n"
-        f"http {{ access_log off; {paths} server {{ listen 127.0.0.1:{port};\n{location}}} }}"
-    )
-    with subprocess.Popen(["nginx", "-e", str(tmp_path / "log"), "-c", str(tmp_path / "nginx.conf")]) as nginx:
-        try:
-            wait_for(lambda: is_listening(port), "nginx")
-            below = Page(page.driver, f"http://127.0.0.1:{port}/coordd/")
-            below.open("services/web")
-            below.wait_for_text("web", "dev", "127.0.0.1:80")
-            below.open("keys/config/below")
-            below.wait_for_text("There is no such key yet")
-            below.driver.find_element(By.TAG_NAME, "textarea").send_keys("a path")
-            below.click("Compare and save…")
-            below.click("Save it")
-            below.wait_for_text("Saved.")
-        finally:
-            nginx.terminate()
-
-
-def is_listening(port: int) -> bool:
-    with suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
-        return True
-    return False
+    with proxy(tmp_path, cluster.page) as url:
+        below = Page(page.driver, f"{url}/")
+        below.open("services/web")
+        below.wait_for_text("web", "dev", "127.0.0.1:80")
+        below.open("keys/config/below")
+        below.wait_for_text("There is no such key yet")
+        below.driver.find_element(By.TAG_NAME, "textarea").send_keys("a path")
+        below.click("Compare and save…")
+        below.click("Save it")
+        below.wait_for_text("Saved.")
 
 
 def test_changes_appear_without_a_reload(page: Page, cluster: DevCluster) -> None:

@@ -1,0 +1,158 @@
+"""Cases for the recipes."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coordd.client import AsyncBarrier, AsyncClient, AsyncRateLimit, AsyncShards, AsyncWorkQueue, request_types
+from coordd.errors import LockLostError, NoJobError, TimedOutError
+from coordd.messages.local import DeregisterService
+from tests.e2e.clients.deployment import ROOT_TOKEN
+from tests.e2e.clients.trial import LONG_TTL_S, Trial
+from tests.support.waiting import TIMEOUT_S
+
+
+async def ephemeral_key_is_kept_or_reports_why_not(t: Trial) -> None:
+    async with t.library.EphemeralKey(t.client, t.name, "1", ttl=t.ttl) as key:
+        created = await t.stored()
+        await t.fault_begins()
+        if t.fault.is_outage:
+            await t.until_reported(key)
+        await t.fault_ends()
+        assert t.fault.is_outage or await t.stored() == created
+        await t.admin.kv_delete(t.name)
+        assert (await t.until(t.stored, "the key to return")).value == b"1"
+        await t.until(lambda: key.error is None, "`error` to be cleared")
+    assert await t.stored() is None
+
+
+async def service_is_kept_or_reports_why_not(t: Trial) -> None:
+    async def ports() -> list[int]:
+        return [entry.port for entry in await t.admin.instances(t.name)]
+
+    async def is_deregistered() -> bool:
+        return not await ports()
+
+    async with t.library.Service(t.client, t.name, port=80, ttl=t.ttl) as service:
+        assert await t.until(ports, "the instance") == [80]
+        await t.fault_begins()
+        if t.fault.is_outage and t.fault.stops_agent:
+            await t.until_reported(service)
+        await t.fault_ends()
+        assert t.fault.is_outage or await ports() == [80]
+        await t.until(ports, "the instance")
+        async with AsyncClient(agent=str(t.agent.socket), token=ROOT_TOKEN, timeout=TIMEOUT_S) as operator:
+            body: Any = DeregisterService(service.id)
+            await operator.ask(request_types.request(body))
+        await t.until(lambda: asyncio.to_thread(lambda: service.id in t.agent.services()), "a new registration")
+        assert await t.until(ports, "the instance") == [80]
+        await t.until(lambda: service.error is None, "`error` to be cleared")
+    await t.until(is_deregistered, "the instance to leave")
+
+
+async def barrier_opens_when_all_have_arrived(t: Trial) -> None:
+    barrier = t.library.Barrier(t.client, t.name, 2, party="tested")
+    arriving = t.start_waiting(barrier.arrive)
+    await t.until(t.stored, "the first party")
+    await t.fault_ends()
+    assert not arriving.done(), arriving
+    await AsyncBarrier(t.admin, t.name, 2).arrive()
+    await arriving
+    with pytest.raises(TimedOutError):
+        await barrier.arrive(wait=0.1)
+
+
+async def rate_limit_follows_its_members(t: Trial) -> None:
+    async with t.library.RateLimit(t.client, t.name, 1000, ttl=LONG_TTL_S) as limit:
+        await t.fault_begins()
+        await limit.wait()
+        await t.fault_ends()
+        async with AsyncRateLimit(t.admin, t.name, 1000, ttl=LONG_TTL_S):
+            await t.until(lambda: (limit.members, limit.error) == (2, None), "two members")
+
+
+async def rate_limit_stops_in_an_outage(t: Trial) -> None:
+    async def is_stopped() -> bool:
+        try:
+            await limit.wait()
+        except LockLostError:
+            return True
+        return False
+
+    async with t.library.RateLimit(t.client, t.name, 1000, ttl=t.ttl) as limit:
+        await t.fault_begins()
+        if t.fault.is_outage:
+            await t.until(is_stopped, "the limit to refuse")
+            await t.until_reported(limit)
+        await t.fault_ends()
+        assert await is_stopped() == t.fault.is_outage
+
+
+async def shards_are_kept_and_handed_over(t: Trial) -> None:
+    async with t.library.Shards(t.client, t.name, 2, ttl=LONG_TTL_S) as shards:
+        changes = shards.changes()
+        assert sorted((await anext(changes)).gained) == [0, 1]
+        following = t.start(anext(changes))
+        await t.fault_ends()
+        assert not following.done(), following
+        async with AsyncShards(t.admin, t.name, 2, ttl=LONG_TTL_S):
+            (leaving,) = (await following).leaving
+        shards.lock(1 - leaving).check()
+        assert shards.error is None
+
+
+async def job_is_queued_once(t: Trial) -> None:
+    queue = t.library.WorkQueue(t.client, t.name, ttl=LONG_TTL_S)
+    await t.write(lambda: queue.put("mail"), lambda: t.admin.kv_keys(t.name))
+    async with await queue.take() as job:
+        assert (job.value, job.failures) == (b"mail", 0)
+        job.lock.check()
+    with pytest.raises(NoJobError):
+        await queue.take(wait=0)
+
+
+async def waiting_worker_gets_a_job(t: Trial) -> None:
+    queue = t.library.WorkQueue(t.client, t.name, ttl=LONG_TTL_S, tries=2, backoff=0)
+    taking = t.start_waiting(queue.take)
+    await t.fault_ends()
+    await AsyncWorkQueue(t.admin, t.name).put("mail")
+    with pytest.raises(ZeroDivisionError):
+        async with await taking:
+            raise ZeroDivisionError
+    job = await queue.take()
+    assert job.failures == 1
+    await queue.put_back(job)
+    await job.lock.release()
+    async with await queue.failed.take() as job:
+        assert job.value == b"mail"
+
+
+async def job_that_ends_under_the_fault_is_done(t: Trial) -> None:
+    queue = t.library.WorkQueue(t.client, t.name, ttl=LONG_TTL_S)
+    await queue.put("mail")
+    job = await queue.take()
+
+    async def work() -> None:
+        async with job:
+            await t.round.began.wait()
+
+    working = t.start(work())
+    await t.fault_ends()
+    await working
+    assert await t.admin.kv_keys(t.name) == ()
+
+
+async def run_that_ends_under_the_fault_is_recorded(t: Trial) -> None:
+    runs: list[str] = []
+
+    async def work(lock: Any) -> None:
+        runs.append(lock.name)
+        await t.round.began.wait()
+
+    running = t.start(t.library.run_once(t.client, t.name, "monday", work, ttl=LONG_TTL_S))
+    await t.until(lambda: runs or running.done(), "the work to begin")
+    await t.fault_ends()
+    assert await running
+    assert not await t.library.run_once(t.client, t.name, "monday", work, ttl=LONG_TTL_S)
+    assert runs == [t.name]

@@ -1,0 +1,107 @@
+"""Reports each trial as a test, and checks that the cases and the manual's table are complete."""
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from functools import cache
+from importlib import import_module
+
+import pytest
+
+from tests.e2e.clients import faults
+from tests.e2e.clients.cases import CASES
+from tests.e2e.clients.deployment import deploy
+from tests.e2e.clients.differences import AGENT_STOPS, Situation, listed_errors, read_table
+from tests.e2e.clients.facade import is_data
+from tests.e2e.clients.faults import Fault
+from tests.e2e.clients.rounds import CLIENTS, ROUNDS, Trials, run_round
+from tests.e2e.clients.trial import Variant
+from tests.reference import python as reference
+from tests.support.released import is_in_history
+from tests.support.runner.needs import is_there
+
+pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(600)]
+
+Results = Callable[[Fault], Trials]
+
+_ONLY_FOR_THE_CLIENT = {"Freshness.confirm", "Freshness.lapse"}
+"""A client calls these itself, on the object that an application reads."""
+
+
+def find_obstacle(variant: Variant) -> str:
+    if variant.route == "proxy" and not is_there("nginx"):
+        return "needs nginx"
+    if variant.route == "released_agent" and not has_history():
+        return "the last release is not in the repository's history"
+    return ""
+
+
+has_history = cache(is_in_history)
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Results]:
+    """Yield a function that runs a fault's round on first use."""
+    rounds: dict[Fault, Trials] = {}
+
+    def get(fault: Fault) -> Trials:
+        if fault not in rounds:
+            assert all(rounds.values()), "an earlier round has left the cluster broken"
+            rounds[fault] = {}
+            variants = [variant for variant in ROUNDS[fault] if not find_obstacle(variant)]
+            rounds[fault] = asyncio.run(run_round(deployment, fault, variants))
+        assert rounds[fault], "the round has failed: see its first test"
+        return rounds[fault]
+
+    with deploy(tmp_path_factory.mktemp("contract")) as deployment:
+        yield get
+
+
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    ("fault", "variant"),
+    [pytest.param(fault, each, id=f"{fault.name}-{each.name}") for fault in ROUNDS for each in ROUNDS[fault]],
+)
+def test_case(results: Results, fault: Fault, variant: Variant, case: str) -> None:
+    if obstacle := find_obstacle(variant):
+        pytest.skip(obstacle)
+    if failure := results(fault)[variant, case].failure:
+        raise failure
+
+
+def test_table_has_the_situations_of_the_suite() -> None:
+    assert list(read_table()) == [situation.value for situation in Situation]
+
+
+@pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
+def test_table_lists_only_errors_that_occur(results: Results, variant: Variant) -> None:
+    rounds = results(faults.AGENT_RESTARTED), results(faults.AGENT_DOWN)
+    raised = {name for trials in rounds for case in CASES for name in trials[variant, case].raised}
+    assert raised == listed_errors(variant.client, *AGENT_STOPS, outlasts_timeout=True)
+
+
+def list_public_names() -> dict[str, set[str]]:
+    """Return the classes and functions of the library's reference with their members, apart from plain data."""
+    names: dict[str, set[str]] = {}
+    for section in reference.page().split("\n## ")[1:]:
+        module, (_, *definitions) = section.partition("\n")[0], section.split("\n### ")
+        for definition in definitions if module.startswith("coordd.client") else ():
+            name = definition.partition("\n")[0]
+            if not is_data(getattr(import_module(module), name)):
+                members = re.findall(r"^- `([a-z]\w*)(?!\w|`:)", definition, re.MULTILINE)
+                names.setdefault(name, set()).update(members)
+    return names
+
+
+@pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
+def test_every_public_name_has_a_case(results: Results, variant: Variant) -> None:
+    names = list_public_names()
+    clients = {name: names.pop(name) for name in ("AnyClient", "Client", "HttpClient")}
+    names["Client"] = clients[variant.client.removeprefix("Async")]
+    names["Election"] -= names["Lock"]
+    if variant.is_async:
+        del names["Subscribed"]
+    public = {*names, *(f"{name}.{member}" for name in names for member in names[name])}
+    assert {"connect", "Client.kv_put", "Lock.lost", "WorkQueue.take"} <= public
+    used = {name for case in CASES for name in results(faults.NO_FAULT)[variant, case].used}
+    assert public - used == _ONLY_FOR_THE_CLIENT
