@@ -31,13 +31,12 @@ from coordd.errors import (
     TransportError,
 )
 from coordd.limits.reader import as_regular_file, read_file
+from coordd.messages import reasons
 from coordd.messages.client import PROTOCOL_VERSION, ReplyBody, Request
 from coordd.messages.codec import decode_reply, encode_request, wrap_for_forwarding
 from coordd.messages.datacenter import DatacentersRequest, Elsewhere
 
 PATH = "/v1/coordd/request"
-WAIT_S = 30.0
-"""Duration of one blocking read of a subscription."""
 ANSWER_S = 1.0
 """Grace period after the timeout, in which the agent can still report why the request failed."""
 _INVALID_IN_HEADER = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
@@ -114,7 +113,7 @@ class HttpAgent:
         gets a 5xx status."""
         if status != 200:
             text = content[:200].decode(errors="replace")
-            if status == 400 and text.startswith("unreadable request"):
+            if status == 400 and reasons.derive(InvalidError.code, text) == reasons.UNREADABLE_REQUEST:
                 raise request_types.outdated(self.address)
             # A proxy sends such a status if the agent fails or is slow after it has received the request.
             if status >= 500 and policy_of(ask.body).has_effect:

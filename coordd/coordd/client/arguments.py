@@ -1,0 +1,175 @@
+"""Type checks for the arguments of the public API. Each error names the argument.
+
+    port = as_int("port", port)  # ArgumentTypeError: port must be an int, not str
+
+Each function returns the value as the type that messages carry, so use its result. Where None has
+always meant the default, pass `value or DEFAULT`. A type error shows no value, which may be a secret.
+"""
+
+import inspect
+import operator
+from collections.abc import Callable, Iterable
+from datetime import date, time
+from decimal import Decimal
+from enum import Enum
+from numbers import Real
+from typing import Any, SupportsIndex, TypeVar, cast
+from uuid import UUID
+
+import msgspec
+
+from coordd.errors import InvalidError
+from coordd.messages.command import Fence
+from coordd.messages.entry import UNREADABLE
+
+T = TypeVar("T")
+
+_BINARY = (bytes, bytearray, memoryview)
+_MAX_S = 1e10
+_encoder = msgspec.msgpack.Encoder()
+
+
+class ArgumentTypeError(InvalidError, TypeError):
+    """An argument has the wrong type. Nothing was sent."""
+
+
+def wrong_type(name: str, expected: str, value: object) -> ArgumentTypeError:
+    return ArgumentTypeError(f"{name} must be {expected}, not {'None' if value is None else type(value).__name__}")
+
+
+def as_str(name: str, value: object) -> str:
+    """Accept a string, or a value that messages encode as one, such as a UUID or an enum member."""
+    if type(value) is str:
+        return value
+    if isinstance(value, Enum | UUID | Decimal | date | time) and isinstance(text := msgspec.to_builtins(value), str):
+        return text
+    if isinstance(value, str):
+        return str.__str__(value)
+    raise wrong_type(name, "a str", value)
+
+
+def as_bytes(name: str, value: object) -> bytes:
+    """Accept bytes, or a string, which is encoded as UTF-8."""
+    if type(value) is bytes:
+        return value
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, _BINARY):
+        return bytes(value)
+    raise wrong_type(name, "str or bytes", value)
+
+
+def as_int(name: str, value: Any) -> int:
+    """Accept a whole number, but not a bool."""
+    if type(value) is int:
+        return value
+    number = value.value if isinstance(value, Enum) else value
+    if isinstance(number, float) and number.is_integer():
+        return int(number)
+    if isinstance(number, SupportsIndex) and not isinstance(number, bool):
+        return operator.index(number)
+    raise wrong_type(name, "an int", value)
+
+
+def as_number(name: str, value: object) -> float:
+    """Accept any real number, such as a duration in seconds. The caller checks its range."""
+    if type(value) is float or type(value) is int:
+        return value
+    if isinstance(value, Real | Decimal):
+        return float(value)
+    raise wrong_type(name, "a number", value)
+
+
+def as_seconds(name: str, value: object) -> float:
+    """Accept a finite duration. Raises: InvalidError for other numbers."""
+    if not isinstance(value, int | float | Real | Decimal):
+        raise wrong_type(name, "a number of seconds", value)
+    if not abs(seconds := as_number(name, value)) <= _MAX_S:
+        raise InvalidError(f"{name} must be a finite number of seconds, not {seconds!r}")
+    return seconds
+
+
+def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
+    """Accept one of these strings. Raises: InvalidError for another string."""
+    text = as_str(name, value)
+    if text not in choices:
+        raise InvalidError(f"{name} must be one of {', '.join(map(repr, choices))}, not {text[:32]!r}")
+    return cast(T, text)
+
+
+def as_bool(name: str, value: object) -> bool:
+    """Accept a bool, an int or None. A string is refused, since "false" would be true."""
+    if value is None or isinstance(value, int):
+        return bool(value)
+    raise wrong_type(name, "a bool", value)
+
+
+def as_tuple(name: str, value: object, convert: Callable[[str, Any], T]) -> tuple[T, ...]:
+    """Accept any iterable but a string, and convert its items: `as_tuple("tags", tags, as_str)`."""
+    if isinstance(value, (str, *_BINARY)) or not isinstance(value, Iterable):
+        raise wrong_type(name, "a list or tuple", value)
+    return tuple(convert(f"{name}[{position}]", item) for position, item in enumerate(value))
+
+
+def as_str_dict(name: str, value: Any) -> dict[str, str]:
+    """Accept a mapping of strings to strings, or a list of such pairs."""
+    try:
+        items = dict(value).items()
+    except (TypeError, ValueError):
+        raise wrong_type(name, "a dict", value) from None
+    return {as_str(f"each key of {name}", key): as_str(f"{name}[{key!r}]", item) for key, item in items}
+
+
+def as_instance(name: str, value: object, kind: type[T]) -> T:
+    if isinstance(value, kind):
+        return value
+    raise wrong_type(name, f"{'an' if kind.__name__[0] in 'AEIOU' else 'a'} {kind.__name__}", value)
+
+
+def as_callable(name: str, value: T) -> T:
+    if callable(value):
+        return value
+    raise wrong_type(name, "callable", value)
+
+
+def as_function(name: str, value: T) -> T:
+    """Accept a callback whose result nobody awaits. A coroutine function would never run."""
+    if inspect.iscoroutinefunction(value):
+        raise ArgumentTypeError(f"{name} must be a plain function, not a coroutine function")
+    return as_callable(name, value)
+
+
+def as_fence(name: str, value: object) -> Fence:
+    """Accept a Fence, or its fields as a pair. A token from the environment is still a string."""
+    match value:
+        case Fence(lock, token) | (lock, token):
+            return Fence(as_str(f"{name}.lock", lock), as_int(f"{name}.token", token))
+    raise wrong_type(name, "a Fence", value)
+
+
+def require_decodable(name: str, value: object, decoder: "msgspec.msgpack.Decoder[Any]") -> None:
+    """Check a message that the caller has built, whose constructor checks no types."""
+    try:
+        decoder.decode(_encoder.encode(value))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise InvalidError(f"{name} contains a number or string that can't be encoded: {error}") from error
+    except (*UNREADABLE, TypeError) as error:
+        raise ArgumentTypeError(f"invalid {_wrong_field(name, value) or f'{name}: {error}'}") from error
+
+
+def _wrong_field(path: str, value: object) -> str:
+    """Return the path and the error of the innermost field that can't be decoded, or ""."""
+    if isinstance(value, tuple | list):
+        return next(filter(None, (_wrong_field(f"{path}[{number}]", item) for number, item in enumerate(value))), "")
+    for field in msgspec.structs.fields(value) if isinstance(value, msgspec.Struct) else ():
+        item, inner = getattr(value, field.name), f"{path}.{field.name}"
+        try:
+            msgspec.msgpack.decode(_encoder.encode(item), type=field.type)
+        except (*UNREADABLE, TypeError) as error:
+            return _wrong_field(inner, item) or f"{inner}: {error}"
+    return ""
+
+
+def optional(convert: Callable[[str, Any], T], name: str, value: object) -> T | None:
+    """Accept None, or what `convert` accepts: `optional(as_number, "wait", wait)`."""
+    return None if value is None else convert(name, value)
