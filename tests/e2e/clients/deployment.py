@@ -75,6 +75,7 @@ class Deployment:
 
     def _start_agent(self, name: str, source: str = "") -> AgentProcess:
         agent = self._stack.enter_context(AgentProcess(self.cluster, name, source=source))
+        (agent.directory / "token").touch(0o600)
         (agent.directory / "token").write_text(self.create_token("agent"))
         agent.configure('token_file = "token"')
         agent.start()

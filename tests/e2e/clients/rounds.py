@@ -1,15 +1,14 @@
 """Runs all trials of a fault concurrently, through one occurrence of it."""
 
 import asyncio
-import logging
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 
 from coordd.client import AsyncClient, settings
 from tests.e2e.clients import faults
 from tests.e2e.clients.cases import CASES
 from tests.e2e.clients.deployment import ROOT_TOKEN, Deployment
 from tests.e2e.clients.faults import Fault
+from tests.e2e.clients.log import collect_warnings
 from tests.e2e.clients.trial import Round, Trial, Variant
 from tests.support.waiting import TIMEOUT_S
 
@@ -30,31 +29,11 @@ Trials = dict[tuple[Variant, str], Trial]
 """The trials of a round, by variant and name of the case."""
 
 
-class _Recorder(logging.Handler):
-    def __init__(self) -> None:
-        super().__init__()
-        self.records: list[logging.LogRecord] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        record.message = record.getMessage()
-        self.records.append(record)
-
-
-@contextmanager
-def _recorded_log() -> Iterator[list[logging.LogRecord]]:
-    logger, recorder = logging.getLogger("coordd"), _Recorder()
-    logger.addHandler(recorder)
-    try:
-        yield recorder.records
-    finally:
-        logger.removeHandler(recorder)
-
-
 async def run_round(deployment: Deployment, fault: Fault, variants: Iterable[Variant]) -> Trials:
     addresses = [server.address for server in deployment.cluster.servers]
-    with _recorded_log() as log:
+    with collect_warnings():
         async with AsyncClient(addresses, token=ROOT_TOKEN, timeout=TIMEOUT_S) as admin, asyncio.TaskGroup() as tasks:
-            round_ = Round(deployment, fault, admin, log)
+            round_ = Round(deployment, fault, admin)
             trials = {(variant, case): Trial(round_, variant) for variant in variants for case in CASES}
             for (_, case), trial in trials.items():
                 tasks.create_task(trial.run(CASES[case]))

@@ -1,7 +1,7 @@
 """What a case works with: its client, an administrator's client, and the phases of the fault."""
 
 import asyncio
-import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
@@ -14,6 +14,7 @@ from tests.e2e.clients.deployment import PREFIX, Deployment
 from tests.e2e.clients.differences import AGENT_STOPS, WITHOUT_QUORUM, Situation, listed_errors
 from tests.e2e.clients.facade import Library
 from tests.e2e.clients.faults import Fault
+from tests.e2e.clients.log import WARNINGS
 from tests.support.waiting import TIMEOUT_S, eventually
 
 T = TypeVar("T")
@@ -52,7 +53,6 @@ class Round:
     deployment: Deployment
     fault: Fault
     admin: AsyncClient
-    log: list[logging.LogRecord]
     began: asyncio.Event = field(default_factory=asyncio.Event)
     began_at: float = 0.0
     """The time of `began`, on the library's clock."""
@@ -80,12 +80,15 @@ class Trial:
         self.url = deployment.proxy_url if variant.route == "proxy" else self.agent.http
         address = {"COORD_HTTP": self.url} if variant.is_http else {"COORD_AGENT": str(self.agent.socket)}
         self.environment = address | {"COORD_TOKEN_FILE": str(deployment.token_file)}
-        self.client = self.library.connect(self.environment, timeout=TIMEOUT_S)
+        self.warnings: list[str] = []
+        self.client: Any = None
         self.stack = AsyncExitStack()
         self._deadline = asyncio.timeout(None)
 
     async def run(self, case: Callable[["Trial"], Awaitable[None]]) -> None:
+        WARNINGS.set(self.warnings)
         try:
+            self.client = self.library.connect(self.environment, timeout=TIMEOUT_S)
             async with self._deadline, self.client, self.stack:
                 self._restart_deadline()
                 assert type(self.client.target).__name__ == self.variant.client
@@ -93,6 +96,7 @@ class Trial:
                 assert self.awaits_recovery.is_set(), "the case has not gone through the fault"
         except BaseException as error:  # pytest's own failures are no `Exception`
             self.failure = error
+            error.add_note(f"warnings: {self.warnings}")
         finally:
             self.is_prepared.set()
             self.awaits_recovery.set()
@@ -109,7 +113,8 @@ class Trial:
         await self._wait_for_round(self.round.ended)
 
     def set_timeout(self, *, short: bool) -> None:
-        self.client.target.timeout = _OUTAGE_TIMEOUT_S if short else TIMEOUT_S
+        if self.client is not None:
+            self.client.target.timeout = _OUTAGE_TIMEOUT_S if short else TIMEOUT_S
 
     async def _wait_for_round(self, event: asyncio.Event) -> None:
         self._deadline.reschedule(None)
@@ -153,6 +158,13 @@ class Trial:
             return await call()
         assert outcome.may_have_taken_effect, f"the call took effect, although it raised {outcome!r}"
         return None
+
+    async def outlast(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Make a call under the fault that retries by itself, and return its result after the recovery."""
+        await self.fault_begins()
+        task = self.start(call())
+        await self.fault_ends()
+        return await task
 
     async def _call_under_fault(self, call: Callable[[], Awaitable[T]], *, needs_quorum: bool) -> T | CoorddError:
         await self.fault_begins()
@@ -199,15 +211,11 @@ class Trial:
         """Return one of the trial's keys, as the administrator reads it from the servers."""
         return await self.admin.kv_get(self.name + suffix)
 
-    async def until_logged(self) -> None:
-        """Wait for a warning of the library that names one of the trial's keys, locks or services."""
+    async def until_logged(self, pattern: str) -> None:
+        await self.until(lambda: any(re.search(pattern, text) for text in self.warnings), f"a warning with {pattern!r}")
 
-        def is_logged() -> bool:
-            return any(record.levelno >= logging.WARNING and self.name in record.message for record in self.round.log)
-
-        await self.until(is_logged, "a warning in the log")
-
-    async def until_reported(self, subject: Any) -> None:
-        """Wait until an object with background work reports a failure, in its `error` and in the log."""
+    async def until_reported(self, subject: Any, pattern: str = "") -> None:
+        """Wait until an object with background work reports a failure in its `error`, and in a warning that matches
+        `pattern`. By default the warning must name the trial's key, lock or service."""
         assert isinstance(await self.until(lambda: subject.error, "`error` to be set"), CoorddError)
-        await self.until_logged()
+        await self.until_logged(pattern or self.name)

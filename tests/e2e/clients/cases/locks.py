@@ -108,7 +108,7 @@ async def refused_fence_reports_the_loss(t: Trial) -> None:
 async def shared_lock_is_upgraded_and_downgraded(t: Trial) -> None:
     async with t.client.lock(t.name, ttl=LONG_TTL_S, shared=True) as lock:
         assert (await _is_free(t, shared=True), await _is_free(t)) == (True, False)
-        await t.write(lock.upgrade)
+        await t.outlast(lock.upgrade)
         assert not await _is_free(t, shared=True)
         await lock.downgrade()
         assert (await _is_free(t, shared=True), await _is_free(t)) == (True, False)
@@ -143,7 +143,7 @@ async def leader_proclaims_and_resigns(t: Trial) -> None:
     election = t.client.election(t.name, "first", ttl=LONG_TTL_S)
     await election.campaign()
     assert await t.client.leader(t.name) == Leader(b"first", election.session)
-    await t.write(lambda: election.proclaim("second"))
+    await t.outlast(lambda: election.proclaim("second"))
     assert election.value == "second"
     assert await t.admin.leader(t.name) == Leader(b"second", election.session)
     await t.admin.kv_delete(f"{t.name}/.lock")

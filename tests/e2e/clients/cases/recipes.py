@@ -53,12 +53,13 @@ async def service_is_kept_or_reports_why_not(t: Trial) -> None:
 
 async def barrier_opens_when_all_have_arrived(t: Trial) -> None:
     barrier = t.library.Barrier(t.client, t.name, 2, party="tested")
-    arriving = t.start_waiting(barrier.arrive)
+    arriving = t.start(barrier.arrive())
     await t.until(t.stored, "the first party")
     await t.fault_ends()
     assert not arriving.done(), arriving
     await AsyncBarrier(t.admin, t.name, 2).arrive()
     await arriving
+    assert barrier.error is None
     with pytest.raises(TimedOutError):
         await barrier.arrive(wait=0.1)
 
@@ -114,14 +115,14 @@ async def job_is_queued_once(t: Trial) -> None:
 
 async def waiting_worker_gets_a_job(t: Trial) -> None:
     queue = t.library.WorkQueue(t.client, t.name, ttl=LONG_TTL_S, tries=2, backoff=0)
-    taking = t.start_waiting(queue.take)
+    taking = t.start(queue.take(wait=LONG_TTL_S))
     await t.fault_ends()
     await AsyncWorkQueue(t.admin, t.name).put("mail")
     with pytest.raises(ZeroDivisionError):
         async with await taking:
             raise ZeroDivisionError
     job = await queue.take()
-    assert job.failures == 1
+    assert (job.failures, queue.error) == (1, None)
     await queue.put_back(job)
     await job.lock.release()
     async with await queue.failed.take() as job:
@@ -135,11 +136,9 @@ async def job_that_ends_under_the_fault_is_done(t: Trial) -> None:
 
     async def work() -> None:
         async with job:
-            await t.round.began.wait()
+            job.lock.check()
 
-    working = t.start(work())
-    await t.fault_ends()
-    await working
+    await t.outlast(work)
     assert await t.admin.kv_keys(t.name) == ()
 
 

@@ -10,6 +10,7 @@ from coordd.messages.command import AclDeleteToken, Register, ServiceDefinition
 from coordd.messages.query import Query
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
 
+_OUTAGE = "subscriptions may be outdated|watching for changes failed"
 _CONFIRMATION_DELAY_S = 3.0
 """A confirmation that was sent before an outage may arrive this much later."""
 
@@ -67,7 +68,7 @@ class _Feed:
         await t.fault_begins()
         if t.fault.is_outage:
             await t.until(self.freshness.age, "the view to age")
-            await (t.until_logged() if self.subscribed is None else t.until_reported(self.subscribed))
+            await (t.until_logged(_OUTAGE) if self.subscribed is None else t.until_reported(self.subscribed, _OUTAGE))
             now = settings.clock()
             assert self.freshness.age(now) >= now - t.round.began_at - _CONFIRMATION_DELAY_S
             assert self.freshness.current_at < self.freshness.exceeds_at(0.0) < now
@@ -112,7 +113,7 @@ async def subscription_ends_when_its_token_is_deleted(t: Trial) -> None:
     assert not any(view.value.pairs for view in feed.views)
     await t.until(feed.freshness.age, "the view to age")
     if feed.subscribed is not None:
-        await t.until_reported(feed.subscribed)
+        await t.until_reported(feed.subscribed, "subscription has ended")
         assert feed.subscribed.ended
 
 
@@ -154,6 +155,6 @@ async def observer_logs_an_outage(t: Trial) -> None:
     await t.fault_begins()
     first = t.start(anext(t.client.observe(t.name)))
     if t.fault.is_outage:
-        await t.until_logged()
+        await t.until_logged(_OUTAGE)
     await t.fault_ends()
     assert await first is None
