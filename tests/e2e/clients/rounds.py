@@ -14,16 +14,18 @@ from tests.support.waiting import TIMEOUT_S
 
 CLIENTS = tuple(map(Variant, ("Client", "AsyncClient", "HttpClient", "AsyncHttpClient")))
 _BEHIND_PROXY = tuple(Variant(each.client, "proxy") for each in CLIENTS if each.is_http)
-_WITH_RELEASED_AGENT = tuple(Variant(each.client, "released_agent") for each in CLIENTS)
+_RELEASED_OVER_HTTP = tuple(Variant(each.client, "released_agent") for each in CLIENTS if each.is_http)
+_RELEASED_ON_SOCKET = tuple(Variant(each.client, "released_agent") for each in CLIENTS if not each.is_http)
 
 ROUNDS: dict[Fault, tuple[Variant, ...]] = {
-    faults.NO_FAULT: CLIENTS + _WITH_RELEASED_AGENT,
+    faults.NO_FAULT: CLIENTS + _RELEASED_ON_SOCKET,
     faults.LEADER_KILLED: CLIENTS,
     faults.AGENT_RESTARTED: CLIENTS + _BEHIND_PROXY,
     faults.AGENT_DOWN: CLIENTS,
-    faults.QUORUM_LOST: CLIENTS,
+    faults.QUORUM_LOST: CLIENTS + _RELEASED_OVER_HTTP,
     faults.TOKEN_ROTATED: CLIENTS + _BEHIND_PROXY,
 }
+"""The other routes are spread over the rounds, since more trials at once would overload a busy host."""
 
 Trials = dict[tuple[Variant, str], Trial]
 """The trials of a round, by variant and name of the case."""

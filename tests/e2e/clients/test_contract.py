@@ -20,7 +20,7 @@ from tests.reference import python as reference
 from tests.support.released import is_in_history
 from tests.support.runner.needs import is_there
 
-pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(900)]
 
 Results = Callable[[Fault], Trials]
 

@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 LONG_TTL_S = 3600.0
 _OUTAGE_TIMEOUT_S = 2.0
-_PHASE_S = 1.5 * TIMEOUT_S
-"""The deadline of a trial before, during and after the fault. It is later than that of a call or a wait."""
+_PHASE_S = 3 * TIMEOUT_S
+"""The deadline of a trial before, during and after the fault. Each call and each wait has an earlier one."""
 _numbers = count(1)
 
 

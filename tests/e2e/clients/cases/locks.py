@@ -12,17 +12,19 @@ from coordd.messages.query import ListLocks
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
 
 
-async def _is_free(t: Trial, suffix: str = "", **options: Any) -> bool:
-    try:
-        async with t.admin.lock(t.name + suffix, ttl=LONG_TTL_S, wait=0, **options):
-            return True
-    except ConflictError:
-        return False
+async def _read_locks(t: Trial, suffix: str = "") -> Any:
+    result: Any = await t.admin.read(ListLocks(t.name + suffix))
+    return result.value.locks
+
+
+async def _holders(t: Trial, suffix: str = "") -> dict[str, str]:
+    """Return the mode of each session that holds the lock at the servers."""
+    holders = [holder for lock in await _read_locks(t, suffix) for holder in lock.holders]
+    return {holder.session: "shared" if holder.shared else "exclusive" for holder in holders}
 
 
 async def _waiters(t: Trial) -> list[str]:
-    result: Any = await t.admin.read(ListLocks(t.name))
-    return [waiter.session for lock in result.value.locks for waiter in lock.waiters]
+    return [waiter.session for lock in await _read_locks(t) for waiter in lock.waiters]
 
 
 async def lock_is_acquired(t: Trial) -> None:
@@ -34,10 +36,10 @@ async def lock_is_acquired(t: Trial) -> None:
     lock: Any = await t.write(acquire)
     lock.check()
     assert (lock.name, lock.is_fenced, lock.fence) == (t.name, True, Fence(t.name, lock.token))
-    assert not await _is_free(t)
+    assert await _holders(t) == {lock.session: "exclusive"}
     assert await _waiters(t) == []
     await lock.release()
-    assert await _is_free(t)
+    assert await _holders(t) == {}
     with pytest.raises(LockLostError):
         lock.check()
 
@@ -46,7 +48,7 @@ async def lock_is_released(t: Trial) -> None:
     lock = t.client.lock(t.name, ttl=LONG_TTL_S)
     await lock.acquire()
     await t.write(lock.release)
-    assert await _is_free(t)
+    assert await _holders(t) == {}
     assert not lock.lost.is_set()
 
 
@@ -69,7 +71,7 @@ async def lock_is_renewed_or_reports_its_loss(t: Trial) -> None:
         await t.until(lambda: lowest.append(left := lock.left) or left > min(lowest) or lock.why_lost, "a renewal")
         assert (lock.why_lost, lock.error, on_lost.is_set(), lock.lost.is_set()) == ("", None, False, False)
         assert lock.why_at_risk
-        assert not await _is_free(t)
+        assert await _holders(t) == {lock.session: "exclusive"}
 
 
 async def waiter_keeps_its_position(t: Trial) -> None:
@@ -107,11 +109,11 @@ async def refused_fence_reports_the_loss(t: Trial) -> None:
 
 async def shared_lock_is_upgraded_and_downgraded(t: Trial) -> None:
     async with t.client.lock(t.name, ttl=LONG_TTL_S, shared=True) as lock:
-        assert (await _is_free(t, shared=True), await _is_free(t)) == (True, False)
+        assert await _holders(t) == {lock.session: "shared"}
         await t.outlast(lock.upgrade)
-        assert not await _is_free(t, shared=True)
+        assert await _holders(t) == {lock.session: "exclusive"}
         await lock.downgrade()
-        assert (await _is_free(t, shared=True), await _is_free(t)) == (True, False)
+        assert await _holders(t) == {lock.session: "shared"}
 
 
 async def several_locks_are_kept(t: Trial) -> None:
@@ -123,16 +125,15 @@ async def several_locks_are_kept(t: Trial) -> None:
         await t.fault_ends()
         assert both.names == tuple(both.tokens) == names
         assert third.session == both.session_for(t.client)
-        assert [await _is_free(t, f"/{name}") for name in "abc"] == [False] * 3
-    assert [await _is_free(t, f"/{name}") for name in "abc"] == [True] * 3
+        assert [await _holders(t, f"/{name}") for name in "abc"] == [{both.session: "exclusive"}] * 3
+    assert [await _holders(t, f"/{name}") for name in "abc"] == [{}] * 3
 
 
 async def semaphore_slot_is_kept_and_watched(t: Trial) -> None:
     slot = t.client.lock(t.name, ttl=LONG_TTL_S, limit=2)
     await slot.acquire()
     await t.fault_ends()
-    async with t.admin.lock(t.name, ttl=LONG_TTL_S, limit=2):
-        assert not await _is_free(t, limit=2)
+    assert slot.session in {pair.session for pair in await t.admin.kv_list(f"{t.name}/")}
     slot.check()
     await t.admin.kv_delete_prefix(f"{t.name}/")
     await t.until(slot.lost.is_set, "the loss of the slot")
@@ -150,4 +151,4 @@ async def leader_proclaims_and_resigns(t: Trial) -> None:
     assert await t.until(lambda: t.admin.leader(t.name), "the key to return") == Leader(b"second", election.session)
     await election.resign()
     assert await t.client.leader(t.name) is None
-    assert await _is_free(t)
+    assert await _holders(t) == {}
