@@ -17,6 +17,7 @@ from coordd.client.arguments import (
     as_bytes,
     as_choice,
     as_fence,
+    as_instance,
     as_int,
     as_seconds,
     as_str,
@@ -24,6 +25,7 @@ from coordd.client.arguments import (
     optional,
     require_decodable,
 )
+from coordd.client.freshness import Freshness
 from coordd.errors import ConflictError, InvalidError, TransportError
 from coordd.messages import codec, reasons
 from coordd.messages.archive import RESTORE_ROWS_TAG, FollowLog, SaveRequest
@@ -204,6 +206,14 @@ def require_readable(body: Read) -> Read:
     return body
 
 
+def subscription_token(query: Query, token: str | None, freshness: Freshness | None = None) -> str | None:
+    """Check the arguments that all clients' `subscribe` have, and return the token."""
+    require_readable(Read(query))
+    if freshness is not None:
+        as_instance("freshness", freshness, Freshness)
+    return optional(as_str, "token", token)
+
+
 def kv_get(key: str, consistency: Consistency) -> ClientRequest[KvPair | None]:
     def result(reply: ReplyBody) -> KvPair | None:
         return next(iter(expect(expect(reply, ReadResult).value, KvPairs).pairs), None)
@@ -226,10 +236,10 @@ def kv_put(
         as_str("key", key),
         as_bytes("value", value),
         as_int("flags", flags),
-        optional(as_int, "cas", cas),
-        optional(as_str, "acquire", acquire),
-        optional(as_str, "release", release),
-        optional(as_fence, "fence", fence),
+        cas if cas is None else as_int("cas", cas),  # `optional` would cost a call on the hottest path
+        acquire if acquire is None else as_str("acquire", acquire),
+        release if release is None else as_str("release", release),
+        fence if fence is None else as_fence("fence", fence),
     )
     return _done(command)
 

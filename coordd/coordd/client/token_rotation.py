@@ -28,6 +28,7 @@ from coordd.errors import ConfigError
 from coordd.messages.client import Body, Error, ReadResult, Renewed, RenewSession, Write, Written
 from coordd.messages.command import CreateSession, has_type
 from coordd.messages.entry import UNREADABLE
+from coordd.messages.reasons import UNKNOWN_TOKEN, reason_of
 
 REREAD_S = 1.0
 _GRACE_S = 2.0
@@ -95,7 +96,7 @@ class TokenRotation:
         has the tokens that the request has tried, and `error` answers the last of them."""
         with self._lock:
             self._reread(now)
-            if _is_unknown_token(error):
+            if reason_of(error) == UNKNOWN_TOKEN:
                 self._discard(denied[-1], now)
             candidates = (self.token,) if self._is_backing_off(now) else (self.token, self._latest)
             return next((token for token in candidates if token and token not in denied), None)
@@ -161,12 +162,6 @@ def _is_special(path: Path) -> bool:
         return not stat.S_ISREG(path.stat().st_mode)
     except OSError:
         return False
-
-
-def _is_unknown_token(error: Error) -> bool:
-    """Return whether a denial says that the token does not exist. All released servers and agents
-    begin it with these words, which contain nothing from the request."""
-    return error.text.startswith("ACL token not found: it is unknown")
 
 
 def _owned_session_ttl(body: Write) -> float:

@@ -1,4 +1,7 @@
 import asyncio
+
+"""Tests how background work reports its failures."""
+
 import logging
 import threading
 
