@@ -69,7 +69,7 @@ class Subscribed:
             return NoLeaderError(UNCONFIRMED)
         return NoAnswerError(f"no {'agent' if self._client.agent else 'server'} can be reached")
 
-    def fail(self, error: CoorddError) -> None:
+    def _fail(self, error: CoorddError) -> None:
         """Record the error that has ended the subscription. Only for the client's own threads."""
         self._final_error, self.ended = error, True
         self.freshness.lapse()
@@ -338,7 +338,7 @@ class Client(AnyClient):
             if subscribed.ended:
                 continue
             if isinstance(view, CoorddError):
-                subscribed.fail(view)
+                subscribed._fail(view)
             show(subscribed.callback, view)
             with suppress(TransportError):
                 self._hand_over(subscribed.taken)
