@@ -22,7 +22,7 @@ class Situation(Enum):
     READ_INTERRUPTED = "the agent exits during a read"
     WRITE_INTERRUPTED = "the agent exits during a write"
     INFO = "`info()` without `agent` permission"
-    CLOSED = "a call after `close()`"
+    CLOSED = "`close()` was called"
 
 
 AGENT_STOPS = (Situation.AGENT_DOWN, Situation.READ_INTERRUPTED, Situation.WRITE_INTERRUPTED)

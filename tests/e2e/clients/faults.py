@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tests.e2e.clients.deployment import ROOT_TOKEN, Deployment
 from tests.support.cluster import ServerProcess
-from tests.support.waiting import wait_for
+from tests.support.waiting import TIMEOUT_S, wait_for
 
 _STALL_S = 0.5
 
@@ -65,9 +65,16 @@ def leader_killed(deployment: Deployment, start_calls: Callable[[], None]) -> No
     deployment.cluster.metrics(leader, ROOT_TOKEN)
 
 
-def agent_restarted(deployment: Deployment, start_calls: Callable[[], None]) -> None:
+def agent_killed(deployment: Deployment, start_calls: Callable[[], None]) -> None:
     with _stalled_commits(deployment, start_calls):
         deployment.agent.kill()
+    deployment.agent.start()
+
+
+def agent_restarted(deployment: Deployment, start_calls: Callable[[], None]) -> None:
+    with _stalled_commits(deployment, start_calls):
+        deployment.agent.process.terminate()
+    deployment.agent.process.wait(TIMEOUT_S)
     deployment.agent.start()
 
 
@@ -98,6 +105,7 @@ def token_rotated(deployment: Deployment, start_calls: Callable[[], None]) -> No
 
 NO_FAULT = Fault(no_fault)
 LEADER_KILLED = Fault(leader_killed)
+AGENT_KILLED = Fault(agent_killed, stops_agent=True)
 AGENT_RESTARTED = Fault(agent_restarted, stops_agent=True)
 AGENT_DOWN = Fault(agent_down, is_outage=True, stops_agent=True)
 QUORUM_LOST = Fault(quorum_lost, is_outage=True)

@@ -20,7 +20,8 @@ _RELEASED_ON_SOCKET = tuple(Variant(each.client, "released_agent") for each in C
 ROUNDS: dict[Fault, tuple[Variant, ...]] = {
     faults.NO_FAULT: CLIENTS + _RELEASED_ON_SOCKET,
     faults.LEADER_KILLED: CLIENTS,
-    faults.AGENT_RESTARTED: CLIENTS + _BEHIND_PROXY,
+    faults.AGENT_KILLED: CLIENTS + _BEHIND_PROXY,
+    faults.AGENT_RESTARTED: CLIENTS,
     faults.AGENT_DOWN: CLIENTS,
     faults.QUORUM_LOST: CLIENTS + _RELEASED_OVER_HTTP,
     faults.TOKEN_ROTATED: CLIENTS + _BEHIND_PROXY,

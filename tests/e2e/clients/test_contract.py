@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.xdist_group("contract"), pytest.mark.timeout(900)]
 
 Results = Callable[[Fault], Trials]
 
+has_history = cache(is_in_history)
+
 _ONLY_FOR_THE_CLIENT = {"Freshness.confirm", "Freshness.lapse"}
 """A client calls these itself, on the object that an application reads."""
 
@@ -34,9 +36,6 @@ def find_obstacle(variant: Variant) -> str:
     if variant.route == "released_agent" and not has_history():
         return "the last release is not in the repository's history"
     return ""
-
-
-has_history = cache(is_in_history)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +74,7 @@ def test_table_has_the_situations_of_the_suite() -> None:
 
 @pytest.mark.parametrize("variant", CLIENTS, ids=lambda variant: variant.name)
 def test_table_lists_only_errors_that_occur(results: Results, variant: Variant) -> None:
-    rounds = results(faults.AGENT_RESTARTED), results(faults.AGENT_DOWN)
+    rounds = results(faults.AGENT_KILLED), results(faults.AGENT_DOWN)
     raised = {name for trials in rounds for case in CASES for name in trials[variant, case].raised}
     assert raised == listed_errors(variant.client, *AGENT_STOPS, outlasts_timeout=True)
 

@@ -1,25 +1,20 @@
-"""One suite of lock tests for all four clients, against a real agent."""
+"""Locks across forks and cancellation, for all four clients. `tests/e2e/clients` tests the rest."""
 
 import asyncio
 import inspect
 import re
 import subprocess
 import sys
-import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
-from coordd.client import AsyncClient, AsyncHttpClient, Client
-from coordd.client.http_client import HttpClient
-from coordd.errors import ConflictError, LockLostError, LockTakenError
-from coordd.messages.lock import ForceLockRelease
-from coordd.messages.query import ListLocks
+from coordd.client import Client, connect_async
+from coordd.errors import ConflictError
 from coordd.testing import Cluster, LocalAgent
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.processes
 
@@ -44,23 +39,11 @@ def rival(agent: LocalAgent) -> Iterator[Client]:
         yield client
 
 
-@pytest_asyncio.fixture(params=KINDS)
+@pytest_asyncio.fixture(params=["AsyncClient", "AsyncHttpClient"])
 async def tested(request: pytest.FixtureRequest, agent: LocalAgent) -> AsyncIterator[Any]:
-    async with AsyncExitStack() as stack:
-        if request.param == "AsyncClient":
-            yield await stack.enter_async_context(AsyncClient(agent=str(agent.socket), timeout=TIMEOUT_S))
-        elif request.param == "AsyncHttpClient":
-            yield await stack.enter_async_context(AsyncHttpClient(agent.http, timeout=TIMEOUT_S))
-        elif request.param == "Client":
-            yield stack.enter_context(Client(agent=str(agent.socket), timeout=TIMEOUT_S))
-        else:
-            yield stack.enter_context(HttpClient(agent.http, timeout=TIMEOUT_S))
-
-
-async def call(method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Call a method of any client without blocking the event loop."""
-    result = await asyncio.to_thread(method, *arguments, **options)
-    return await result if inspect.isawaitable(result) else result
+    address = {"COORD_AGENT": str(agent.socket)} if request.param == "AsyncClient" else {"COORD_HTTP": agent.http}
+    async with connect_async(address, timeout=TIMEOUT_S) as client:
+        yield client
 
 
 def is_free(rival: Client, name: str, **options: Any) -> bool:
@@ -71,73 +54,6 @@ def is_free(rival: Client, name: str, **options: Any) -> bool:
         return False
 
 
-async def test_lock_excludes_others_until_it_is_released(tested: Any, rival: Client, name: str) -> None:
-    lock = tested.lock(name, ttl=TTL)
-    await call(lock.acquire)
-    lock.check()
-    assert not is_free(rival, name)
-    await call(lock.release)
-    assert is_free(rival, name)
-    with pytest.raises(LockLostError):
-        lock.check()
-
-
-async def test_waiter_times_out_or_gets_a_higher_token(tested: Any, rival: Client, name: str) -> None:
-    with rival.lock(name, ttl=TTL) as first:
-        token = first.token
-        with pytest.raises(ConflictError):
-            await call(tested.lock(name, ttl=TTL, wait=0).acquire)
-        with pytest.raises(LockTakenError):
-            await call(tested.lock(name, ttl=TTL, wait=0.2).acquire)
-        second = tested.lock(name, ttl=TTL, wait=60)
-        waiting = asyncio.create_task(call(second.acquire))
-        await eventually(lambda: any(waiter.session == second.session for waiter in waiters(rival, name)))
-    await waiting
-    assert second.token > token
-    await call(second.release)
-
-
-def waiters(rival: Client, name: str) -> Any:
-    result: Any = rival.read(ListLocks(name)).value
-    return result.locks[0].waiters
-
-
-async def test_shared_lock_is_upgraded_and_downgraded(tested: Any, rival: Client, name: str) -> None:
-    lock = tested.lock(name, ttl=TTL, shared=True)
-    await call(lock.acquire)
-    assert (is_free(rival, name, shared=True), is_free(rival, name)) == (True, False)
-    await call(lock.upgrade)
-    assert not is_free(rival, name, shared=True)
-    await call(lock.downgrade)
-    assert is_free(rival, name, shared=True)
-    await call(lock.release)
-
-
-async def test_refused_fence_reports_the_loss(tested: Any, rival: Client, name: str) -> None:
-    lost = threading.Event()
-    lock = tested.lock(name, ttl=TTL, on_lost=lost.set)
-    await call(lock.acquire)
-    fence = lock.fence
-    assert (await call(tested.kv_put, name, "1", fence=fence)).ok
-    rival.write(ForceLockRelease(name, "a test"))
-    with pytest.raises(ConflictError):
-        await call(tested.kv_put, name, "2", fence=fence)
-    await eventually(lost.is_set)
-    with pytest.raises(LockLostError, match="refused"):
-        lock.check()
-
-
-async def test_lock_is_renewed_until_its_session_is_destroyed(tested: Any, rival: Client, name: str) -> None:
-    lock = tested.lock(name, ttl=15)
-    await call(lock.acquire)
-    lowest = [lock.left]
-    await eventually(lambda: lowest.append(min(lowest[-1], left := lock.left)) or left > lowest[-1] + 1)
-    rival.destroy_session(lock.session)
-    await eventually(lock.lost.is_set)
-    assert lock.why_lost == "its session has ended"
-
-
-@pytest.mark.parametrize("tested", ["AsyncClient", "AsyncHttpClient"], indirect=True)
 async def test_leader_that_is_cancelled_while_it_resigns_releases_the_lock(
     tested: Any, rival: Client, name: str
 ) -> None:

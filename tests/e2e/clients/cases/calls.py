@@ -10,7 +10,7 @@ import pytest
 from coordd.client import KvGet
 from coordd.errors import CoorddError, DeniedError, NotFoundError
 from coordd.messages.command import CheckDefinition, KvPut, Register, ServiceDefinition
-from coordd.messages.query import ListSessions
+from coordd.messages.query import ListSessions, Transacted
 from tests.e2e.clients.differences import Situation
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
 from tests.support.waiting import TIMEOUT_S
@@ -92,7 +92,10 @@ async def transaction_is_applied_once(t: Trial) -> None:
         library.get(t.name),
     )
     done = await t.write(lambda: t.client.transact(steps), t.stored)
-    assert done is None or (done.errors, done.keys[-1][1].value) == ((), b"1")
+    if isinstance(done, Transacted):
+        assert (done.errors, done.keys[-1][1].value) == ((), b"1")
+    else:  # the reply was lost, and the servers keep only the outcome for a retry
+        assert done is None or done.ok
     assert [error.step for error in (await t.client.transact(steps)).errors] == [0]
     await _assert_written_once(t, b"1")
     assert (await t.stored("/old"), await t.admin.instances(t.name)) == (None, ())
@@ -200,7 +203,7 @@ async def info_needs_permission_as_listed(t: Trial) -> None:
 async def close_ends_calls_as_listed(t: Trial) -> None:
     await t.read(lambda: t.client.kv_get(t.name))
     assert t.client.timeout == TIMEOUT_S
-    assert len(t.client.connected) == 1
+    await t.until(lambda: len(t.client.connected) == 1, "a connection to the agent")
     t.client.close()
     await _assert_raises_as_listed(t, Situation.CLOSED, t.client.kv_get(t.name))
 

@@ -74,6 +74,16 @@ async def lock_is_renewed_or_reports_its_loss(t: Trial) -> None:
         assert await _holders(t) == {lock.session: "exclusive"}
 
 
+async def lock_reports_the_end_of_its_session(t: Trial) -> None:
+    await t.fault_ends()
+    lock = t.client.lock(t.name, ttl=t.ttl)
+    await lock.acquire()
+    await t.admin.destroy_session(lock.session)
+    await t.until(lock.lost.is_set, "the loss")
+    await t.until_reported(lock)
+    assert lock.why_lost == "its session has ended"
+
+
 async def waiter_keeps_its_position(t: Trial) -> None:
     waiter = t.client.lock(t.name, ttl=LONG_TTL_S)
     async with t.admin.lock(t.name, ttl=LONG_TTL_S) as holder:

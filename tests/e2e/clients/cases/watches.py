@@ -8,6 +8,7 @@ from coordd.client import KvGet, Leader, ServiceHealth, View, settings
 from coordd.errors import CoorddError, DeniedError
 from coordd.messages.command import AclDeleteToken, Register, ServiceDefinition
 from coordd.messages.query import Query
+from tests.e2e.clients.differences import Situation
 from tests.e2e.clients.trial import LONG_TTL_S, Trial
 
 _OUTAGE = "subscriptions may be outdated|watching for changes failed"
@@ -57,6 +58,7 @@ class _Feed:
 
     async def until_current(self) -> None:
         await self._t.until(lambda: self.freshness.is_current() and not self.freshness.age(), "a current view")
+        assert self.freshness.current_at <= self.freshness.exceeds_at(0.0)
         if self.subscribed is not None:
             await self._t.until(lambda: self.subscribed.error is None, "`error` to be cleared")
             assert not self.subscribed.ended
@@ -71,7 +73,7 @@ class _Feed:
             await (t.until_logged(_OUTAGE) if self.subscribed is None else t.until_reported(self.subscribed, _OUTAGE))
             now = settings.clock()
             assert self.freshness.age(now) >= now - t.round.began_at - _CONFIRMATION_DELAY_S
-            assert self.freshness.current_at < self.freshness.exceeds_at(0.0) < now
+            assert self.freshness.exceeds_at(0.0) < now
         await t.fault_ends()
 
 
@@ -115,6 +117,32 @@ async def subscription_ends_when_its_token_is_deleted(t: Trial) -> None:
     if feed.subscribed is not None:
         await t.until_reported(feed.subscribed, "subscription has ended")
         assert feed.subscribed.ended
+
+
+async def close_ends_subscriptions_as_listed(t: Trial) -> None:
+    feed = _Feed(t, KvGet(t.name))
+    await feed.until_shows("value", [])
+    await t.fault_ends()
+    t.client.close()
+    await t.until(lambda: feed.errors if t.variant.is_async else feed.subscribed.ended, "the subscription to end")
+    assert {type(error).__name__ for error in feed.errors} == t.listed_errors(Situation.CLOSED)
+    await t.until(feed.freshness.age, "the view to age")
+
+
+async def caches_follow_or_report_their_age(t: Trial) -> None:
+    await t.admin.kv_put(f"{t.name}/limit", "1")
+    async with t.library.KvCache(t.client, f"{t.name}/") as keys, t.library.ServiceCache(t.client, t.name) as service:
+        await t.fault_begins()
+        if t.fault.is_outage:
+            await t.until(lambda: keys.freshness.age() and service.freshness.age(), "the caches to age")
+            await t.until_logged(_OUTAGE)
+        assert (keys.values, service.instances) == ({"limit": "1"}, ())
+        await t.fault_ends()
+        await t.admin.kv_put(f"{t.name}/limit", "2")
+        await t.admin.write(Register(t.name, "192.0.2.1", services=(ServiceDefinition("a", t.name, port=80),)))
+        await t.until(lambda: keys.values == {"limit": "2"} and service.instances, "the changes")
+        await t.until(lambda: not (keys.freshness.age() or service.freshness.age()), "current caches")
+        await t.until(lambda: keys.error is service.error is None, "`error` to be cleared")
 
 
 async def changes_arrive_once_and_in_order(t: Trial) -> None:
