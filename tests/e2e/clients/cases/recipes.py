@@ -64,6 +64,23 @@ async def barrier_opens_when_all_have_arrived(t: Trial) -> None:
         await barrier.arrive(wait=0.1)
 
 
+async def waits_that_begin_under_the_fault_report_it(t: Trial) -> None:
+    barrier = t.library.Barrier(t.client, f"{t.name}/barrier", 1)
+    queue = t.library.WorkQueue(t.client, f"{t.name}/queue", ttl=LONG_TTL_S)
+    await queue.put("mail")
+    await t.fault_begins()
+    arriving, taking = t.start(barrier.arrive(wait=LONG_TTL_S)), t.start(queue.take(wait=LONG_TTL_S))
+    if t.fault.is_outage:
+        await t.until_reported(barrier, f"{t.name}/barrier")
+        await t.until_reported(queue, f"{t.name}/queue")
+    await t.fault_ends()
+    await arriving
+    assert (await t.client.kv_get(f"{t.name}/barrier")).version == 1
+    async with await taking as job:
+        assert job.value == b"mail"
+    assert (barrier.error, queue.error) == (None, None)
+
+
 async def rate_limit_follows_its_members(t: Trial) -> None:
     async with t.library.RateLimit(t.client, t.name, 1000, ttl=LONG_TTL_S) as limit:
         await t.fault_begins()
@@ -101,6 +118,17 @@ async def shards_are_kept_and_handed_over(t: Trial) -> None:
             (leaving,) = (await following).leaving
         shards.lock(1 - leaving).check()
         assert shards.error is None
+
+
+async def shards_stop_in_an_outage(t: Trial) -> None:
+    async with t.library.Shards(t.client, t.name, 1, ttl=t.ttl) as shards:
+        assert list((await anext(shards.changes())).gained) == [0]
+        await t.fault_begins()
+        if t.fault.is_outage:
+            await t.until(shards.lock(0).lost.is_set, "the loss of the shard")
+            await t.until_reported(shards)
+        await t.fault_ends()
+        assert shards.lock(0).lost.is_set() == t.fault.is_outage
 
 
 async def job_is_queued_once(t: Trial) -> None:
