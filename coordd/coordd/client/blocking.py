@@ -63,6 +63,8 @@ class Subscribed:
         """The error that has ended the subscription, or why its view is not confirmed, or None."""
         if self.ended:
             return self._final_error
+        if self.state is not None and self.state.refusals and self._client.connected:
+            return self.state.refusal
         if not is_overdue(self.freshness):
             return None
         if self._client.connected:
