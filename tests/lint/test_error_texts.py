@@ -16,11 +16,13 @@ ROOT = Path(__file__).parents[2]
 ALLOWED = {
     "reasons.derive": "recognizes the texts of older versions",
     # A library's exception has the detail only in its text.
+    "calls._with_field_names": "msgspec's path",
     "config._describe_toml_error": "tomllib's line and column",
     "connections.storage_error": "sqlite3's failure to decode a column",
     "consul_json.file_type_error_message": "msgspec's path and types",
     "consul_json.type_error_message": "msgspec's path and types",
     "schedule._try": "removes an errno from a check's output",
+    "tls.require_usable": "removes an errno from ssl's message",
     # These edit a message for display. The class, reason and exit status don't depend on it.
     "agent.reload": "prints each line by itself",
     "call._report": "replaces the last sentence, which follows any quoted name",

@@ -13,7 +13,7 @@ from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from numbers import Real
-from typing import Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsFloat, SupportsIndex, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -47,6 +47,12 @@ def as_str(name: str, value: object) -> str:
     if isinstance(value, str):
         return str.__str__(value)
     raise wrong_type(name, "a str", value)
+
+
+def as_name(name: str, value: object) -> str:
+    """Accept the name of a lock, from which keys are derived. A member of a `(str, Enum)` is formatted
+    as "Class.MEMBER" in those keys, and processes of all versions must use the same ones."""
+    return value if isinstance(value, str) and isinstance(value, Enum) else as_str(name, value)
 
 
 def as_bytes(name: str, value: object) -> bytes:
@@ -103,8 +109,8 @@ def as_choice(name: str, value: T, choices: tuple[T, ...]) -> T:
 
 
 def as_bool(name: str, value: object) -> bool:
-    """Accept a bool, an int or None. A string is refused, since "false" would be true."""
-    if value is None or isinstance(value, int):
+    """Accept a bool, a number or an empty value. Another string is refused, since "false" would be true."""
+    if not value or isinstance(value, (int, SupportsFloat)):
         return bool(value)
     raise wrong_type(name, "a bool", value)
 
