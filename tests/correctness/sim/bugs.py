@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.correctness.sim.mutation import Edit, read_table
 
-PROGRESS, PARTIAL_FAILURES, OPERATOR = "progress", "partial failures", "operator"
+PROGRESS, PARTIAL_FAILURES, APPLICATIONS, OPERATOR = "progress", "partial failures", "applications", "operator"
 """The `rule` of bugs that only one of the simulations with real agents can detect."""
 
 

@@ -143,6 +143,12 @@ class SimulatedHost:
         )
         return self._clients[-1]
 
+    def listener(self, ip: str, port: int) -> Listener:
+        """Return the agent's listener on a TCP port. Raises: ConnectionRefusedError."""
+        if (listener := self.listeners.get(f"{ip}:{port}")) is None:
+            raise ConnectionRefusedError
+        return listener
+
     async def dns(self, name: str, kind: str = "A") -> dnslib.DNSRecord:
         """Send a DNS query over UDP. Raises: TimeoutError."""
         async with asyncio.timeout(DNS_TIMEOUT_S):

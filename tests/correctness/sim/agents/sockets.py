@@ -100,15 +100,19 @@ class Listener(_Bound):
 
     def connect(self, source: str = LOOPBACK) -> tuple[asyncio.StreamReader, Stream]:
         """Open a connection from the running loop. Raises: ConnectionRefusedError."""
+        reader = asyncio.StreamReader()
+        return reader, self.open(running_loop(), asyncio.StreamReaderProtocol(reader), source)
+
+    def open(self, loop: VirtualLoop, protocol: asyncio.BaseProtocol, source: str = LOOPBACK) -> Stream:
+        """Open a connection for a protocol on `loop`. Raises: ConnectionRefusedError."""
         if self.is_closed:
             raise ConnectionRefusedError
-        client, server = Stream(running_loop(), self._name[0]), Stream(self._loop, source)
+        client, server = Stream(loop, self._name[0]), Stream(self._loop, source)
         client.peer, server.peer = server, client
         self._backlog.append((server, source))
         self._loop.notify(self._descriptor)
-        reader = asyncio.StreamReader()
-        client.attach(asyncio.StreamReaderProtocol(reader))
-        return reader, client
+        client.attach(protocol)
+        return client
 
     def accept(self) -> tuple[Stream, tuple[str, int]]:
         if not self._backlog:
