@@ -6,6 +6,7 @@ reaches, so a reader that shows anything else shows a state that never existed.
 """
 
 import math
+import re
 from bisect import bisect_left
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ REFUSED = "refused"
 """The value of a view that can't be read: for lack of permission, or because etcd's API is off for
 its keys."""
 ETCD_PREFIX, ETCD_END = "etcd/", "etcd0"
+_SERVER = re.compile(r"s\d+$")
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,8 @@ CRITICAL = Subject(
     ListChecks(status="critical"),
     lambda result: frozenset((info.node, info.check.id) for info in result.checks),
     "/v1/health/state/critical?",
-    lambda checks: frozenset((check["Node"], check["CheckID"]) for check in checks),
+    # The agent adds a check for each failed server, which is not in the state.
+    lambda checks: frozenset((check["Node"], check["CheckID"]) for check in checks if not _SERVER.match(check["Node"])),
 )
 KEYS = Subject(
     "keys", KvList("app/", keys_only=True), lambda result: frozenset(result.keys), "/v1/kv/app/?keys&", frozenset
