@@ -8,7 +8,7 @@
 A test that waits costs only the CPU time of the heartbeats in between. `fixtures` shows how to use
 the harness from pytest.
 
-`python -m tests.correctness.sim.agents --seeds 1..20` runs the two simulations that are built on it,
+`python -m tests.correctness.sim.agents --seeds 1..20` runs the three simulations that are built on it,
 or one of them with `--only`. With `--trace FILE` it records every message, fault and value of a run.
 
     simulation     `views`: the two phases of a run, and the deadlines that readers must meet
@@ -18,6 +18,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
     faults         faults of servers, agents and links
     partial_failures/
                    `partial-failures`: one bad server, link or neighbour must cost nobody a lock
+    applications/  `applications`: the HTTP clients, and the files that `coordctl template` writes
     operator/      an operator who follows the manual; it has its own command
     runs           the outcome and the trace of a run
     command        the command line
@@ -34,7 +35,7 @@ or one of them with `--only`. With `--trace FILE` it records every message, faul
     sockets        an agent's TCP and UDP sockets
     http, grpc     clients for those sockets
 
-Checks that open sockets or start programs don't work here, and neither does TLS. Except in
+Health checks that open sockets or start programs don't work here, and neither does TLS. Except in
 `operator/`, servers skip the bootstrap protocol, and find each other only through their settings and
 the configuration.
 """

@@ -14,5 +14,6 @@ from tests.correctness.sim.agents.system import fix_hash_seed
 
 if __name__ == "__main__":
     fix_hash_seed()
+    applications.preload()
     simulations = {"views": views.run, "partial-failures": partial_failures.run, "applications": applications.run}
     sys.exit(main("python -m tests.correctness.sim.agents", __doc__, simulations))

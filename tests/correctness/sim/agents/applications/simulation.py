@@ -11,6 +11,7 @@ Values, ages and warnings are checked in all phases.
 
 import asyncio
 import contextlib
+import importlib
 import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -59,6 +60,18 @@ class _Plan:
     def draw(cls, rng: SeededRandom) -> "_Plan":
         outages = [_LOST_QUORUM, _LOST_QUORUM, _NO_SERVERS, _NEW_CLUSTER, _CUT_OFF, _AGENTS_DOWN, _AGENTS_FROZEN]
         return cls(rng.choice(outages), rng.happens(0.5), rng.happens(0.3), rng.happens(0.2))
+
+
+def preload() -> None:
+    """Import what `coordctl template` needs, so that forked runs don't each pay for that."""
+    for module in (
+        "commands.template",
+        "connect",
+        "watching.templates",
+        "consul.go_evaluation",
+        "consul.template_functions",
+    ):
+        importlib.import_module(f"coordd_cli.{module}")
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
