@@ -82,11 +82,11 @@ class Process(ThreadGroup):
     @contextlib.contextmanager
     def enter(self) -> Iterator[None]:
         outer = os.environ, sys.stderr
-        os.environ, sys.stderr = self.environ, self._stderr  # type: ignore[assignment]  # noqa: B003
+        os.environ, sys.stderr = self.environ, self._stderr  # type: ignore[assignment]
         try:
             yield
         finally:
-            os.environ, sys.stderr = outer  # noqa: B003
+            os.environ, sys.stderr = outer
 
 
 def _current_process() -> Process | None:
