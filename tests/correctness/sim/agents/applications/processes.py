@@ -181,6 +181,9 @@ async def _open_connection(host: str, port: int) -> tuple[asyncio.StreamReader, 
 class Command:
     """A child process, with the methods of `subprocess.Popen`."""
 
+    pid = 1 << 30
+    """Above any real process ID."""
+
     def __init__(self, arguments: Sequence[str], **options: object) -> None:
         process = _require_process()
         self.args = arguments
@@ -208,11 +211,14 @@ class Command:
         self.wait(timeout)
         return None, None
 
-    def terminate(self) -> None:
-        self.exit(-signal.SIGTERM)
 
-    def kill(self) -> None:
-        self.exit(-signal.SIGKILL)
+def _kill(pid: int, number: int) -> None:
+    """Signal the calling process's command, or its process group."""
+    command = _require_process().command
+    if command is None or abs(pid) != command.pid or command.returncode is not None:
+        raise ProcessLookupError
+    if number:
+        command.exit(-number)
 
 
 @contextlib.contextmanager
@@ -224,8 +230,10 @@ def virtual_processes() -> Iterator[None]:
         with (
             virtual_threading(running_loop()),
             mock.patch.object(socket, "create_connection", _BlockingSocket),
+            mock.patch.object(socket.socket, "shutdown", _BlockingSocket.shutdown),
             mock.patch.object(asyncio, "open_connection", _open_connection),
             mock.patch.object(subprocess, "Popen", Command),
+            mock.patch.object(os, "kill", _kill),
             mock.patch.object(signal, "signal"),
         ):
             yield

@@ -63,11 +63,12 @@ class _Plan:
 
 
 def preload() -> None:
-    """Import what `coordctl template` needs, so that forked runs don't each pay for that."""
+    """Import what `coordctl template` needs, before a run replaces anything, and before runs are forked."""
     for module in (
         "commands.template",
         "connect",
-        "watching.templates",
+        "watching.subscriber",
+        "watching.template_core",
         "consul.go_evaluation",
         "consul.template_functions",
     ):
@@ -75,6 +76,8 @@ def preload() -> None:
 
 
 def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
+    preload()
+
     async def simulate(outcome: Outcome) -> None:
         async with SimulatedCluster(3, seed=seed, trace_file=trace_file) as cluster:
             with tracing(cluster, frames=trace_file is not None), virtual_processes():

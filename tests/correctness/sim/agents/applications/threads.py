@@ -10,6 +10,7 @@ A thread may block in `time.sleep`, in `Thread.join`, in `wait_until`, and in wh
 
 import _thread
 import contextlib
+import ctypes
 import queue
 import sys
 import threading
@@ -23,6 +24,7 @@ from tests.correctness.sim.agents.loop import VirtualLoop
 from tests.support.waiting import TIMEOUT_S
 
 _REAL_START, _REAL_JOIN, _REAL_SLEEP = threading.Thread.start, threading.Thread.join, time.sleep
+_REAL_IS_ALIVE = threading.Thread.is_alive
 _running: "VirtualThread | None" = None
 
 
@@ -92,7 +94,9 @@ class VirtualThread:
             _running = None
         if not has_blocked:
             self._finish()
-            stack = traceback.format_stack(sys._current_frames()[self._thread.ident or 0])
+            stack = traceback.format_stack(sys._current_frames()[ident := self._thread.ident or 0])
+            # Otherwise the thread would continue after the simulation, with real sockets.
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(ident), ctypes.py_object(Killed))
             raise AssertionError(f"a thread blocks in a call that is not simulated:\n{''.join(stack)}")
         if self.is_done:
             _REAL_JOIN(self._thread)
@@ -185,6 +189,11 @@ def _join(thread: threading.Thread, timeout: float | None = None) -> None:
         other.exited.wait_until(lambda: other.is_done, timeout)
 
 
+def _is_alive(thread: threading.Thread) -> bool:
+    caller = current_thread()
+    return _REAL_IS_ALIVE(thread) if caller is None else thread in caller.group.threads
+
+
 def _sleep(seconds: float) -> None:
     if current_thread() is None:
         _REAL_SLEEP(seconds)
@@ -199,10 +208,19 @@ def _allocate_lock() -> Any:
 @contextlib.contextmanager
 def virtual_threading(loop: VirtualLoop) -> Iterator[None]:
     """Make the standard library's blocking calls virtual for the threads of each `ThreadGroup`."""
+    # The C implementation of SimpleQueue has a lock of its own, and modules bind the class at import.
+    importers = [
+        module
+        for name, module in sys.modules.items()
+        if name.startswith(("coordd", "queue")) and vars(module).get("SimpleQueue") is queue.SimpleQueue
+    ]
     with (
-        mock.patch.multiple(threading.Thread, start=_start, join=_join),
+        contextlib.ExitStack() as stack,
+        mock.patch.multiple(threading.Thread, start=_start, join=_join, is_alive=_is_alive),
         mock.patch.multiple(threading, _allocate_lock=_allocate_lock, _time=loop.time),
-        mock.patch.multiple(queue, SimpleQueue=queue._PySimpleQueue, time=loop.time),  # type: ignore[attr-defined]
+        mock.patch.object(queue, "time", loop.time),
         mock.patch.object(time, "sleep", _sleep),
     ):
+        for module in importers:
+            stack.enter_context(mock.patch.object(module, "SimpleQueue", queue._PySimpleQueue))  # type: ignore[attr-defined]
         yield
