@@ -224,10 +224,23 @@ def _kill(pid: int, number: int) -> None:
 @contextlib.contextmanager
 def virtual_processes() -> Iterator[None]:
     """Put processes on the running loop. Use this inside a `SimulatedCluster`."""
-    handler = _WarningHandler()
-    logging.getLogger().addHandler(handler)
-    try:
+    add_filter = logging.Logger.addFilter
+
+    def add_own_filter(logger: logging.Logger, accepts: Callable[[logging.LogRecord], bool]) -> None:
+        """Filter only the calling process's records, because all processes share the loggers."""
+        owner = _current_process()
+
+        def accepts_if_own(record: logging.LogRecord) -> bool:
+            return _current_process() is not owner or accepts(record)
+
+        add_filter(logger, accepts_if_own)
+        stack.callback(logger.removeFilter, accepts_if_own)
+
+    with contextlib.ExitStack() as stack:
+        logging.getLogger().addHandler(handler := _WarningHandler())
+        stack.callback(logging.getLogger().removeHandler, handler)
         with (
+            mock.patch.object(logging.Logger, "addFilter", add_own_filter),
             virtual_threading(running_loop()),
             mock.patch.object(socket, "create_connection", _BlockingSocket),
             mock.patch.object(socket.socket, "shutdown", _BlockingSocket.shutdown),
@@ -237,5 +250,3 @@ def virtual_processes() -> Iterator[None]:
             mock.patch.object(signal, "signal"),
         ):
             yield
-    finally:
-        logging.getLogger().removeHandler(handler)
