@@ -4,7 +4,8 @@
     random faults    as in `views`; a template's command may begin to hang
     outage           longer than the deadline for warnings
     recovery         a minority of the servers may stay down
-    steady state     each view and file is current and has age 0, also while its lists are empty
+    steady state     each view and file is current and has age 0, even after a restore, with empty lists,
+                     and after a lost permission has returned
 
 Values, ages and warnings are checked in all phases.
 """
@@ -39,6 +40,8 @@ from tests.correctness.sim.agents.simulation import BOOTSTRAP_S, FAILOVER_S, HEA
 from tests.correctness.sim.randomness import SeededRandom
 
 _FAULTS_S, _OUTAGE_S, _STEADY_S = 3.0, WARN_S + 0.5, 6.0
+_GRANT_S = 5.0
+"""How long a template may take to notice a grant that changes no result."""
 _CHECK_S = 0.1
 _WRITE_S = 0.006
 """About the time from the start of a write to its response."""
@@ -55,11 +58,13 @@ class _Plan:
     starts_in_outage: bool
     """Whether one template and one subscriber start during the outage."""
     restores: bool
+    hides_backend: bool
+    """Whether the token loses a permission for a while."""
 
     @classmethod
     def draw(cls, rng: SeededRandom) -> "_Plan":
         outages = [_LOST_QUORUM, _LOST_QUORUM, _NO_SERVERS, _NEW_CLUSTER, _CUT_OFF, _AGENTS_DOWN, _AGENTS_FROZEN]
-        return cls(rng.choice(outages), rng.happens(0.5), rng.happens(0.3), rng.happens(0.2))
+        return cls(rng.choice(outages), rng.happens(0.5), rng.happens(0.3), rng.happens(0.2), rng.happens(0.3))
 
 
 def preload() -> None:
@@ -237,7 +242,23 @@ class _Simulation:
             with contextlib.suppress(CoorddError):
                 await self._workload.restore()
         await self._workload.empty_lists(_STEADY_S / 2)
-        await asyncio.sleep(_STEADY_S / 2)
+        if self._plan.hides_backend:
+            await self._hide_backend()
+        else:
+            await asyncio.sleep(_STEADY_S / 2)
+
+    async def _hide_backend(self) -> None:
+        """Check that a template keeps a backend that its token may no longer read."""
+        self._outcome.counts["lost permissions"] += 1
+        async with self._workload.hiding_a_backend(quiet_s=_GRANT_S + 0.5) as node:
+            self._cluster.record("user", f"the token may not read {node}")
+            for template in self._templates:
+                template.backends.excuse(HEALTHY_S)
+            await asyncio.sleep(HEALTHY_S)
+            for template in self._templates:
+                if f"backend {node} " not in template.content:
+                    self._fail(template, f"has dropped the backend {node}, which its token may no longer read")
+                template.backends.excuse(_GRANT_S - HEALTHY_S)  # the deadline adds HEALTHY_S
 
     # --- the checks ---------------------------------------------------------------------------------------------------
 

@@ -81,6 +81,7 @@ class Template:
         ]
         for section, word in zip(self.sections, ("key", "backend"), strict=True):
             section.kind, section.word = syntax.name, word
+        self.backends = self.sections[1]
         self._rng = rng
         self._fail = fail
         directory = cluster.directory / f"{host.name}-{syntax.name.split()[0]}"
@@ -92,7 +93,7 @@ class Template:
         self.process.environ = {"COORD_HTTP": self.process.url, "COORD_TOKEN_FILE": str(token_file)}
         timeout = ("--command-timeout", f"{COMMAND_TIMEOUT_S}s") if self.has_timeout else ()
         self._arguments = ["template", *syntax.options, *timeout, f"{source}:{self._file}", "--", _COMMAND]
-        self._content = self._loaded = ""
+        self.content = self._loaded = ""
         """The file as last seen, and as the last command has read it."""
         self._loaded_at = math.inf
         """The last time at which the file was loaded, or a running command kept the next one from starting."""
@@ -116,7 +117,7 @@ class Template:
         """Read the file, and check the command."""
         self._read_file()
         now, command = time.monotonic(), self.process.command
-        if self._content == self._loaded or (command is not None and command.returncode != 0):
+        if self.content == self._loaded or (command is not None and command.returncode != 0):
             self._loaded_at = now
         elif now - self._loaded_at > _LATE_S:
             self._fail(self, "has changed its file without running the command")
@@ -133,7 +134,7 @@ class Template:
     def _on_command(self, arguments: Sequence[str]) -> float:
         assert list(arguments) == [_COMMAND]
         self._read_file()
-        self._loaded = self._content
+        self._loaded = self.content
         if self.hangs_next:
             self.hangs_next, self.hangs = False, self.hangs + 1
             return math.inf
@@ -141,8 +142,8 @@ class Template:
 
     def _read_file(self) -> None:
         content = self._file.read_text() if self._file.exists() else ""
-        if content != self._content:
-            self._content = content
+        if content != self.content:
+            self.content = content
             for section in self.sections:
                 section.observe_file(content)
 
@@ -158,6 +159,10 @@ class _Section(ProcessReader):
     @property
     def true_age_s(self) -> float:
         return min(super().true_age_s, time.monotonic() - self.held_up_until)
+
+    def excuse(self, seconds: float) -> None:
+        """Count the section as current for this long."""
+        self._excused_until = time.monotonic() + seconds
 
     def observe_file(self, content: str) -> None:
         lines = (line.split() for line in content.splitlines())

@@ -9,7 +9,7 @@ import contextlib
 import io
 import itertools
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import archives
@@ -85,6 +85,23 @@ class Workload:
         async with self._lists:
             await asyncio.gather(*map(self._write, self._removals()))
             await asyncio.sleep(seconds)
+
+    @contextlib.asynccontextmanager
+    async def hiding_a_backend(self, quiet_s: float) -> AsyncIterator[str]:
+        """Take the token's permission for one backend's node, and yield its name. The backend may be
+        removed just before the permission returns, so that the grant changes no result. The lists
+        then stay unchanged for `quiet_s`."""
+        rng, (visible, hidden) = self._rng.branch("hiding"), _VISIBLE_NODES
+        async with self._lists:
+            await self._write(self._backend(hidden))
+            await asyncio.sleep(1.0)
+            await self._cluster.put_token(PROXY, _RULES | {"node_prefix": {visible: "read"}})
+            await self._write(rng.choice([self._backend(visible), Deregister(visible, service_id="web")]))
+            yield hidden
+            if rng.happens(0.5):
+                await self._write(Deregister(hidden, service_id="web"))
+            await self._cluster.put_token(PROXY, _RULES)
+            await asyncio.sleep(quiet_s)
 
     async def _rotate_credentials(self) -> None:
         rng = self._rng.branch("credentials")
