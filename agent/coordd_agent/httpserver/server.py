@@ -213,7 +213,8 @@ class HttpServer:
         self._listener = listener
         self._tls = tls
         self.memory = BodyMemory() if memory is None else memory
-        self._connections: set[Counted] = set()
+        self._connections: dict[Counted, None] = {}
+        """Ordered, so that a simulated run closes them in the same order each time."""
         self._crowded: set[Counted] = set()
         """The surplus connections. They are in `_connections` too."""
         self._counts = counts or ConnectionCounts()
@@ -280,7 +281,7 @@ class HttpServer:
         """Count a connection. `is_recorded` means that the metrics already include its
         rejection."""
         limit = self._reached_limit(connection.address)
-        self._connections.add(connection)
+        self._connections[connection] = None
         if limit is None:
             self._counts.add(connection.address)
             return
@@ -311,7 +312,7 @@ class HttpServer:
     def _unregister(self, connection: Counted) -> None:
         if connection not in self._connections:
             return
-        self._connections.discard(connection)
+        del self._connections[connection]
         if connection in self._crowded:
             self._crowded.discard(connection)
         else:
