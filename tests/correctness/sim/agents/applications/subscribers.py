@@ -6,7 +6,6 @@ Unlike the readers of the `views` simulation, these never retry: the library mus
 import contextlib
 import math
 import queue
-import re
 import time
 from collections.abc import Callable
 
@@ -25,8 +24,7 @@ HTTP_AGE_TOLERANCE_S = 6.5
 """How much older than its reported age a view may be."""
 WARN_S = 15.5
 """The deadline for a warning, with half a second for a leader to notice that it has lost its quorum."""
-_OUTDATED = re.compile(r"outdated|can't be reached")
-_RECOVERED = re.compile(r"(current|reachable) again")
+_OUTDATED, _RECOVERED = "may be outdated", "current again"
 
 
 class ProcessReader(Reader):
@@ -55,9 +53,9 @@ class ProcessReader(Reader):
     def is_warning(self) -> bool:
         """Return whether the process has warned about an old view, and has not reported a recovery since."""
         for line in reversed(self.process.output):
-            if _RECOVERED.search(line.text):
+            if _RECOVERED in line.text:
                 return False
-            if _OUTDATED.search(line.text):
+            if _OUTDATED in line.text:
                 return True
         return False
 
