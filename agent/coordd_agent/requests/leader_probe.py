@@ -24,20 +24,21 @@ class LeaderProbe:
         self.has_failed = False
         """Whether the last probe has failed. Probes then continue until one succeeds."""
         self._requests, self._token = requests, token
-        self._waits: set[asyncio.Timeout] = set()
+        self._waits: dict[asyncio.Timeout, None] = {}
+        """Ordered, so that a simulated run ends them in the same order each time."""
         self._is_running = False
 
     @asynccontextmanager
     async def while_reachable(self) -> AsyncIterator[None]:
         """Run the block until a probe fails. Raises: TimeoutError."""
         async with asyncio.timeout(None) as wait:
-            self._waits.add(wait)
+            self._waits[wait] = None
             if not self._is_running:
                 self._schedule()
             try:
                 yield
             finally:
-                self._waits.discard(wait)
+                self._waits.pop(wait, None)
 
     def _schedule(self) -> None:
         self._is_running = bool(self._waits) or self.has_failed
@@ -54,5 +55,5 @@ class LeaderProbe:
     def _on_reply(self, reply: ReadResult | CoorddError) -> None:
         self.has_failed = isinstance(reply, CoorddError) and reply.retryable and not isinstance(reply, BusyError)
         while self.has_failed and self._waits:
-            self._waits.pop().reschedule(0)
+            self._waits.popitem()[0].reschedule(0)
         self._schedule()
