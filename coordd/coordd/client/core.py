@@ -32,6 +32,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Set
 from functools import partial
 from types import MappingProxyType
+from typing import get_args
 
 import msgspec
 
@@ -98,6 +99,7 @@ _LIST_LEADERLESS_S = 2.0
 """Maximum backoff for server list requests while the list names no leader and no listed server is
 reachable."""
 _DETOUR_LOG_S = 60.0
+_LOCAL_KINDS = frozenset(get_args(LocalBody))
 
 Result = ReplyBody | RequestError
 
@@ -208,7 +210,7 @@ class ClientCore:
         datacenter = "" if isinstance(body, Elsewhere | DatacentersRequest) else self.datacenter
         if datacenter:
             require_forwardable(body, server, datacenter)
-        if type(body) is not Write and isinstance(body, LocalBody):
+        if type(body) in _LOCAL_KINDS:
             require_decodable(body)  # an agent would not answer
         if numbered and or_once and now < self._unregistered_until:
             numbered = False
@@ -425,7 +427,11 @@ class ClientCore:
         return completed
 
     def take_views(self) -> list[tuple[Subscription, View | RequestError]]:
-        return self._placement.take_views()
+        views = self._placement.take_views()
+        for subscription, view in views:
+            if subscription.rotation is not None and not subscription.denied:  # or the view may be the last token's
+                subscription.rotation.answered(subscription.token, None, view)
+        return views
 
     # --- internal requests ---------- --------------------------------------------------------------------------------
 
@@ -434,7 +440,7 @@ class ClientCore:
         while completed := self._exchange.take_completed():
             for call, result in completed:
                 if call.rotation is not None:
-                    call.rotation.answered(call.token, result)
+                    call.rotation.answered(call.token, call.body, result)
                 callback = self._callbacks.pop(call, None)
                 if callback is None:
                     self._completed.append((call, result))
