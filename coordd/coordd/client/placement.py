@@ -159,7 +159,7 @@ class Placement:
                 if code == "no-leader" and not subscription.raw:  # the view may stem from a damaged state
                     subscription.checkpoint = None
                 delay = doubled(_MIN_SUBSCRIBE_BACKOFF, _MAX_SUBSCRIBE_BACKOFF, subscription.refusals)
-                subscription.refusals, subscription.refusal = subscription.refusals + 1, request_error(code, text)
+                subscription.refusals, subscription.refusal = subscription.refusals + 1, error_of(body)
                 if subscription.refusals == _REFUSALS_BEFORE_WARNING:
                     kind = type(subscription.query).__name__
                     self._log(f"a subscription to {kind} keeps being rejected: {text}")
