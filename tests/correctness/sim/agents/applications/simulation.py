@@ -36,6 +36,7 @@ from tests.correctness.sim.agents.cluster import MANAGEMENT_TOKEN, SimulatedClus
 from tests.correctness.sim.agents.faults import HEALTHY_HOSTS, Faults, ServerFaults
 from tests.correctness.sim.agents.host import SimulatedHost
 from tests.correctness.sim.agents.runs import Outcome, run_virtually, tracing
+from tests.correctness.sim.agents.server import ServerOptions
 from tests.correctness.sim.agents.simulation import BOOTSTRAP_S, FAILOVER_S, HEALTHY_S
 from tests.correctness.sim.randomness import SeededRandom
 
@@ -43,6 +44,8 @@ _FAULTS_S, _OUTAGE_S, _STEADY_S = 3.0, WARN_S + 0.5, 6.0
 _GRANT_S = 5.0
 """How long a template may take to notice a grant that changes no result."""
 _CHECK_S = 0.1
+_OPTIONS = ServerOptions(tick_s=0.25)
+"""Most of a run is waiting, and so most of its CPU time would be the servers' periodic work."""
 _WRITE_S = 0.006
 """About the time from the start of a write to its response."""
 _SUBJECTS = (workload.USER, workload.ALLOWED, workload.BACKENDS, workload.PROXY_KEYS)
@@ -84,7 +87,7 @@ def run(seed: int, trace_file: TextIO | None = None) -> Outcome:
     preload()
 
     async def simulate(outcome: Outcome) -> None:
-        async with SimulatedCluster(3, seed=seed, trace_file=trace_file) as cluster:
+        async with SimulatedCluster(3, seed=seed, options=_OPTIONS, trace_file=trace_file) as cluster:
             with tracing(cluster, frames=trace_file is not None), virtual_processes():
                 await _Simulation(cluster, SeededRandom(f"applications/{seed}"), outcome).run()
 
