@@ -23,14 +23,13 @@ The contract:
    query instead. For a large result it then asks only for the index, or waits longer.
 """
 
-import logging
 import threading
 
 import msgspec
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client.background import TaskStatus
+from coordd.client.background import TaskStatus, subscription_log
 from coordd.client.freshness import Freshness
 from coordd.client.progress import CURRENT_AGAIN, SLACK_S, STALE_S, UNCONFIRMED, WARN_S, stale_warning
 from coordd.client.request_types import ClientRequest
@@ -49,7 +48,9 @@ _LARGE_BYTES = 8 * 1024
 _BYTES_PER_S, _MAX_WAIT_S = 32 * 1024, 7.0
 """A plain blocking query returns an unchanged result again. It waits longer to stay below this rate."""
 
-_log = logging.getLogger("coordd.client")
+
+class RateLimitedError(AgentUnreachableError):
+    """The agent or a proxy has refused a request with status 429."""
 
 
 def _read_result(reply: ReplyBody) -> ReadResult:
@@ -61,7 +62,7 @@ class QueryLog:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._status = TaskStatus("watching for changes")
+        self._status = TaskStatus("watching for changes", subscription_log)
         self._failing: dict[object, type[CoorddError]] = {}
         self._stale: set[object] = set()
 
@@ -79,14 +80,14 @@ class QueryLog:
     def stale(self, query: object, age_s: float) -> None:
         with self._lock:
             if not self._stale:
-                _log.warning("%s", stale_warning(age_s))
+                subscription_log.warning("%s", stale_warning(age_s))
             self._stale.add(query)
 
     def current(self, query: object) -> None:
         with self._lock:
             self._stale.discard(query)
             if not self._stale:
-                _log.warning("%s", CURRENT_AGAIN)
+                subscription_log.warning("%s", CURRENT_AGAIN)
 
     def forget(self, query: object) -> None:
         with self._lock:
@@ -270,9 +271,10 @@ class BlockingQuery(RepeatedRead):
         return view
 
     def failed(self, error: CoorddError, now: float) -> float:
-        self._is_answered = False
-        if isinstance(error, AgentUnreachableError):  # the agent may come back with another version
-            self._is_plain = False
+        if not isinstance(error, RateLimitedError):  # a request that does not wait would add to the overload
+            self._is_answered = False
+            if isinstance(error, AgentUnreachableError):  # the agent may come back with another version
+                self._is_plain = False
         if self._view is None:
             self._must_read = not (self._accepts_stale and isinstance(error, NoLeaderError | TimedOutError))
         else:
@@ -280,9 +282,11 @@ class BlockingQuery(RepeatedRead):
         return super().failed(error, now)
 
     def _view_received(self, result: ReadResult, status: ViewStatus, now: float) -> View | None:
-        is_older = status.applied <= self._seen.applied and not status.reset
+        delivered = self._view.index if self._view is not None else 0
+        is_older = status.applied <= max(self._seen.applied, delivered - 1) and not status.reset
         if not status.unchanged and is_older and not self._is_same(result):
             self._must_read = True  # only the leader knows whether the agent lags, or entries were lost
+            self.index = max(self.index, delivered)  # an older view with the same value may have lowered it
             return None
         self.confirm(result, now)
         if status.unchanged:

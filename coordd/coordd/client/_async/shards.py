@@ -16,10 +16,10 @@ from typing import NamedTuple, Self
 
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
-from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, is_transient
 from coordd.client._async.shell import sleep
-from coordd.client.arguments import as_int, as_str
+from coordd.client.arguments import as_int, as_name
 from coordd.errors import ConflictError, CoorddError
 from coordd.types import Index
 
@@ -46,7 +46,7 @@ class AsyncShards:
     process dies, others get its shards after `ttl` seconds."""
 
     def __init__(self, client: AsyncRequests, name: str, count: int, *, ttl: float = 15.0) -> None:
-        self.name = as_str("name", name)
+        self.name = as_name("name", name)
         self.count = as_int("count", count)
         self._client = as_client(client)
         self._ttl = ttl
@@ -108,7 +108,7 @@ class AsyncShards:
             wait = _HAND_OVER_S if wanted - self._held.keys() else _WATCH_S
 
     async def _release(self, shards: list[int]) -> None:
-        limit = for_timeout(self._client.timeout)
+        limit = for_timeout(timeout_of(self._client))
         for shard in shards:
             if (lock := self._held.pop(shard, None)) is not None:
                 await release_or_log(lock, limit)
