@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from coordd.client.links import Connector
+from coordd.client.connections.links import Connector
 from coordd.transport.clients import ClientSocket, Connection, Context
 from coordd_agent import etcd
 from coordd_agent.dns import server as dns_server

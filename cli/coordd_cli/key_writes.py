@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from coordd.client import elections, semaphores
+from coordd.client.recipes import elections, semaphores
 from coordd.errors import ConflictError, RequestError, reworded
 from coordd.messages.codec import MAX_VALUE_BYTES
 from coordd.messages.command import Command, Done, KvPut

@@ -73,7 +73,7 @@ def test_functions_stay_short() -> None:
 
 
 def test_no_source_directory_is_crowded() -> None:
-    """`messages` and `client` stay flat, because programs import their modules."""
+    """`messages` stays flat, because programs import its modules."""
     entries = {
         (directory, module.relative_to(directory).parts[0])
         for module in product_modules()
@@ -82,7 +82,7 @@ def test_no_source_directory_is_crowded() -> None:
     crowded = {
         relative(directory) for directory, count in Counter(directory for directory, _ in entries).items() if count > 27
     }
-    assert crowded == {"coordd/coordd/client", "coordd/coordd/messages"}
+    assert crowded == {"coordd/coordd/messages"}
     assert len([*(ROOT / "coordd" / "coordd").glob("[!_]*.py")]) <= 10
 
 
@@ -216,6 +216,11 @@ FORBIDDEN: dict[str, list[Import]] = {
         Import(importer, imported)
         for importer in [*PROGRAMS, planted("client")]
         for imported in ["coordd.transport.peers", planted("transport"), planted("gateway")]
+    ],
+    "client-sans-io": [
+        Import(planted(f"client.{package}"), imported)
+        for package in ("protocol", "procedures", "recipes")
+        for imported in (planted("client.connections"), planted("client._async"), "asyncio")
     ],
     "messages": [
         Import(planted("messages"), "coordd.settings.config"),

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from coordd.client.fleet import slowdown
+from coordd.client.protocol.fleet import slowdown
 from coordd.errors import ConflictError, CoorddError, DeniedError, NotFoundError
 from coordd.lru import LruCache
 from coordd.messages.client import AgentBeat, HeartbeatAck

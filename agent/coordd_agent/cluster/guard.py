@@ -1,7 +1,7 @@
 """Keeps an agent from moving by itself from a cluster with access control to one without.
 
 While its cluster has access control, the agent's client sends requests only to servers that have
-reported that cluster's id (`coordd/client/admission.py`). If only another cluster responds, a
+reported that cluster's id (`coordd/client/protocol/admission.py`). If only another cluster responds, a
 second client without a token asks that cluster whether it has access control. The agent accepts it
 once it has, or once the setting `accept_cluster` names it. agent/DESIGN.md has the contract.
 """
@@ -12,9 +12,9 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping
 
 from coordd.backoff import Backoff
-from coordd.client.admission import Candidates
 from coordd.client.aio import AsyncClient
-from coordd.client.links import Connector
+from coordd.client.connections.links import Connector
+from coordd.client.protocol.admission import Candidates
 from coordd.errors import CoorddError, StorageError
 from coordd.messages.query import ResolveToken, TokenRules
 from coordd_agent.services.persistence import KnownCluster, Persistence

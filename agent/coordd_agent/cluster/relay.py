@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from coordd.backoff import time_to_work
 from coordd.client import settings
-from coordd.client.deltas import split_changes
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.deltas import split_changes
 from coordd.errors import BusyError, CoorddError, NoLeaderError, NotFoundError, RequestError
 from coordd.messages.client import Credit, Error, Keepalive, Ok, Progress, ReplyBody, Subscribe, Unsubscribe, View
 from coordd.messages.query import QueryResult

@@ -16,7 +16,7 @@ import msgspec
 from coordd.backoff import RetryPolicy
 from coordd.client import ClientRequest, request_types, settings
 from coordd.client.freshness import Freshness
-from coordd.client.progress import SLACK_S, STALE_S
+from coordd.client.protocol.progress import SLACK_S, STALE_S
 from coordd.errors import CoorddError, NoPathError, TimedOutError
 from coordd.messages import codec
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, Servers, ServersRequest, View

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.pages import Pages
+from coordd.client.procedures.pages import Pages
 from coordd.errors import ConflictError, CoorddError, InvalidError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody
 from coordd.messages.query import Query

@@ -10,7 +10,7 @@ follow it. Results are never shared between tokens.
 | programs that poll over HTTP | `borrow` | for a few seconds |
 
 Each view has one age, its `Freshness`. Only the client library confirms it, from the servers'
-progress reports (`coordd/client/progress.py`).
+progress reports (`coordd/client/protocol/progress.py`).
 
 Lists of the catalog arrive as deltas (`coordd/messages/stream.py`), so blocking queries for them
 follow the whole result and are answered from it. Other blocking queries follow only the index.
@@ -37,8 +37,8 @@ from typing import NamedTuple
 import msgspec
 
 from coordd.backoff import RetryPolicy
-from coordd.client.deltas import difference, entries_of
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.deltas import difference, entries_of
 from coordd.errors import CoorddError, InvalidError, NoLeaderError, NoPathError, TransportError
 from coordd.messages.client import View
 from coordd.messages.prepared_query import PreparedQueries

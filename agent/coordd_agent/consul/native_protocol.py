@@ -3,7 +3,7 @@ agent's socket."""
 
 from typing import cast
 
-from coordd.client.calls import is_unnumbered_write
+from coordd.client.protocol.calls import is_unnumbered_write
 from coordd.errors import CoorddError, TransportError
 from coordd.messages.client import (
     AgentBeat,

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from coordd.client.protocol.routing import cluster_of
 from coordd.client.request_types import expect
-from coordd.client.routing import cluster_of
 from coordd.errors import BusyError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvent, KvEvents, ListKvEvents

@@ -29,8 +29,8 @@ from msgspec.structs import replace
 
 from coordd import limits
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
+from coordd.client.protocol.routing import cluster_of
 from coordd.client.request_types import expect
-from coordd.client.routing import cluster_of
 from coordd.errors import CompactedError, ConflictError, CoorddError, DeniedError, HistoryOffError, RequestError
 from coordd.messages.client import Consistency, Read, ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, GetHistory, HistoryInfo, KvEvents, ListKvEvents

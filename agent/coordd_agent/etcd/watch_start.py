@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from coordd.client.protocol.routing import cluster_of
 from coordd.client.request_types import expect
-from coordd.client.routing import cluster_of
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents
 from coordd.quotas import Held

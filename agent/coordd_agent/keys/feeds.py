@@ -34,7 +34,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from coordd.backoff import RetryPolicy
-from coordd.client.routing import cluster_of
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CoorddError
 from coordd.lru import LruCache
 from coordd.messages.client import Read, ReadResult, ReplyBody, View

@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from coordd.client.routing import cluster_of
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.key_bytes import behind, bytes_of, is_own_text, ordered_part, text_of

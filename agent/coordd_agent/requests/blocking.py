@@ -4,7 +4,7 @@ The subscription only wakes the query, because its result may predate a write th
 before the request. The view and the read may come from different servers, so they can disagree.
 `decide` then says what to wait for next.
 
-The library's subscriptions over HTTP (`coordd/client/blocking_query.py`) need no such read. `poll`
+The library's subscriptions over HTTP (`coordd/client/protocol/blocking_query.py`) need no such read. `poll`
 answers them from the view alone, with its age, and leaves out a value that the client has.
 """
 

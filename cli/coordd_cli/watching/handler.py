@@ -39,7 +39,7 @@ def retry_backoff() -> Backoff:
 def print_when_possible(text: bytes, note: Callable[[str], None]) -> None:
     """Print all of the text. If the disk is full, wait until there is space for the rest. A pipe
     that nobody reads is reported once."""
-    from coordd.client.progress import WARN_S
+    from coordd.client.protocol.progress import WARN_S
 
     sys.stdout.flush()
     pause = retry_backoff()
@@ -71,7 +71,7 @@ class CommandTimer:
 
     def warning(self, now: float) -> str:
         """Return the warning once it is due, and otherwise ""."""
-        from coordd.client.progress import WARN_S
+        from coordd.client.protocol.progress import WARN_S
 
         if self._has_warned or (age := now - self._started_at) <= WARN_S:
             return ""

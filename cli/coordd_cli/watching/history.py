@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from coordd.client import AnyClient, Changes
 from coordd.client._sync.following import retry_transient
-from coordd.client.changes import Following, begin
+from coordd.client.procedures.changes import Following, begin
 from coordd.errors import CompactedError
 from coordd_cli.watching.changes import Seen
 

@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 from coordd.access.authorizer import Authorizer, authorizer_of
 from coordd.client.freshness import Freshness
-from coordd.client.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
+from coordd.client.protocol.progress import CURRENT_AGAIN, STALE_S, WARN_S, stale_warning
 from coordd.errors import BusyError, ConflictError, CoorddError, DeniedError, NoLeaderError, NoPathError, RequestError
 from coordd.messages.client import ReadResult, View
 from coordd.messages.query import KvList, Query, QueryResult, ResolveToken, TokenRules

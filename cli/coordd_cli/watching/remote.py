@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from coordd.client import AnyClient, request_types, settings
-from coordd.client.blocking_query import BlockingQuery, QueryLog
-from coordd.client.long_poll import LongPoll
+from coordd.client.connections.long_poll import LongPoll
+from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog
 from coordd.errors import CoorddError
 from coordd.messages.client import View
 from coordd.messages.query import Query

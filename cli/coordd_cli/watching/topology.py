@@ -8,7 +8,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from coordd.client import AnyClient, request_types
-from coordd.client.long_poll import LongPoll
+from coordd.client.connections.long_poll import LongPoll
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, Servers, ServersRequest, View
 from coordd.messages.datacenter import DatacenterInfo, Datacenters, DatacentersRequest

@@ -36,9 +36,10 @@ from coordd.backups.archive_file import (
     read,
 )
 from coordd.backups.tar_stream import Budget
-from coordd.client import archives, request_types
+from coordd.client import request_types
+from coordd.client.procedures import archives
+from coordd.client.procedures.steps import Steps
 from coordd.client.request_types import ClientRequest
-from coordd.client.steps import Steps
 from coordd.errors import (
     BusyError,
     ConflictError,

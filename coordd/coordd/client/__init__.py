@@ -9,15 +9,15 @@
 `HttpClient` and `AsyncHttpClient` use an agent's HTTP API, which is open to every user of the host.
 `connect()` and `connect_async()` choose by the environment.
 
-**Layers**, from the outside in:
+**Layout**, from the outside in:
 
-- `_async/` has the methods of `AsyncClient`, and locks, elections, queues and the like, written
-  as coroutines. `_sync/` is generated from it, without `async` and `await`.
-- `request_types.py` builds each request and turns its reply into a result or an error.
-- `aio.py` and `blocking.py` are the two shells. They own the event loop or the thread, and wait.
-- `links.py` opens and closes connections and moves frames between them and the core.
-- `core.py` and `exchange.py` are the protocol, without I/O. They choose the server, repeat requests
-  and decide how each call ends.
+- This directory has the four clients (`blocking.py`, `aio.py`, `http_client.py`,
+  `async_http_client.py`), which own the threads or the event loop, and what callers pass to them.
+- `_async/` has the clients' methods, and the classes of locks, elections, queues and other recipes,
+  written as coroutines. `_sync/` is generated from it, without `async` and `await`.
+- `recipes/` has the rules of those recipes, and `procedures/` other operations of several requests.
+- `connections/` moves messages over ZeroMQ or HTTP.
+- `protocol/` chooses the server, repeats requests and decides how each call ends, without I/O.
 
 **Errors** are those of `coordd.errors`. After an OutcomeUnknownError or an InternalError a write
 may have taken effect. After any other RequestError it has not. A TransportError says nothing about
@@ -27,13 +27,14 @@ that: it comes, for example, when the client is closed while the write is under 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from coordd import aliases
 from coordd.client._sync.election import Election
 from coordd.client._sync.lock import Lock
 from coordd.client.any_client import AnyClient
 from coordd.client.blocking import Client, Subscribed
-from coordd.client.changes import Changes
-from coordd.client.elections import Leader
 from coordd.client.freshness import Freshness
+from coordd.client.procedures.changes import Changes
+from coordd.client.recipes.elections import Leader
 from coordd.client.request_types import ClientRequest
 from coordd.messages.client import View
 from coordd.messages.command import Fence
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
     from coordd.client.aio import AsyncClient
     from coordd.client.async_http_client import AsyncHttpClient
     from coordd.client.connecting import connect, connect_async
-    from coordd.client.http_base import Tls
+    from coordd.client.connections.http_base import Tls
     from coordd.client.http_client import HttpClient
 
 __all__ = [
@@ -138,7 +139,7 @@ _LAZY_TOP = {
     "aio": ("AsyncClient",),
     "async_http_client": ("AsyncHttpClient",),
     "connecting": ("connect", "connect_async"),
-    "http_base": ("Tls",),
+    "connections.http_base": ("Tls",),
     "http_client": ("HttpClient",),
 }
 
@@ -149,6 +150,8 @@ def _import_name(name: str) -> object:
         for module, names in table.items():
             if name in names:
                 return getattr(import_module(f"coordd.client.{package}{module}"), name)
+    if f"{__name__}.{name}" in aliases.MODULES:  # such as `coordd.client.locks`, after `import coordd.client`
+        return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -17,18 +17,19 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import Self, TypeVar
 
-from coordd.client import forks, request_types, settings
+from coordd.client import request_types, settings
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
-from coordd.client.admission import Candidates
-from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
+from coordd.client.connections import forks
+from coordd.client.connections.links import AllLinks, Connector
 from coordd.client.freshness import Freshness
-from coordd.client.groups import CoreWithGroups
-from coordd.client.links import AllLinks, Connector
-from coordd.client.renewals import watched
+from coordd.client.protocol.admission import Candidates
+from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
+from coordd.client.protocol.groups import CoreWithGroups
+from coordd.client.protocol.uploads import MEDIUM_BYTES
+from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile
-from coordd.client.uploads import MEDIUM_BYTES
 from coordd.errors import CoorddError, NoLeaderError, TransportError
 from coordd.messages.client import Body, Keepalive, ReplyBody, ServerInfo, View, Write
 from coordd.messages.query import Query

@@ -12,14 +12,15 @@ from typing import Any, Self, TypeAlias, TypeVar, cast
 from urllib.parse import urlsplit
 
 from coordd import limits
-from coordd.client import forks, request_types, settings
+from coordd.client import request_types, settings
 from coordd.client._async.following import views
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.requests import AsyncRequests
-from coordd.client.blocking_query import BlockingQuery, QueryLog
+from coordd.client.connections import forks
+from coordd.client.connections.http_base import ANSWER_S, Attempts, HttpAgent, Tls
 from coordd.client.freshness import Freshness
-from coordd.client.http_base import ANSWER_S, Attempts, HttpAgent, Tls
-from coordd.client.renewals import watched
+from coordd.client.protocol.blocking_query import BlockingQuery, QueryLog
+from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.client.token_rotation import TokenFile

@@ -17,20 +17,21 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
-from coordd.client import forks, request_types, settings
+from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
 from coordd.client.background import subscription_log
-from coordd.client.calls import Call
-from coordd.client.core import ATTEMPT_TIMEOUT_S, ClientCore
+from coordd.client.connections import forks
+from coordd.client.connections.links import AllLinks
 from coordd.client.freshness import Freshness
-from coordd.client.groups import CoreWithGroups
-from coordd.client.links import AllLinks
-from coordd.client.progress import UNCONFIRMED, is_overdue
-from coordd.client.renewals import watched
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, ClientCore
+from coordd.client.protocol.groups import CoreWithGroups
+from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
+from coordd.client.protocol.subscriptions import Subscription
+from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
-from coordd.client.subscriptions import Subscription
 from coordd.client.token_rotation import TokenFile
 from coordd.errors import ConfigError, CoorddError, NoAnswerError, NoLeaderError, RequestError, TransportError
 from coordd.messages.client import View

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from coordd.client import settings
 from coordd.client.any_client import AnyClient
 from coordd.client.blocking import Client
-from coordd.client.http_base import Tls
+from coordd.client.connections.http_base import Tls
 from coordd.client.http_client import HttpClient
 from coordd.settings.formats import without_quotes
 

@@ -13,16 +13,17 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from coordd import limits
-from coordd.client import forks, request_types, settings
+from coordd.client import request_types, settings
 from coordd.client._sync.renewer import Renewer
 from coordd.client._sync.shell import begin
 from coordd.client.any_client import AnyClient
 from coordd.client.arguments import as_function
 from coordd.client.blocking import log_final_error
-from coordd.client.blocking_query import WAIT_S, BlockingQuery, QueryLog
-from coordd.client.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
-from coordd.client.long_poll import LongPoll
-from coordd.client.renewals import watched
+from coordd.client.connections import forks
+from coordd.client.connections.http_base import ANSWER_S, PATH, Attempts, HttpAgent, Tls
+from coordd.client.connections.long_poll import LongPoll
+from coordd.client.protocol.blocking_query import WAIT_S, BlockingQuery, QueryLog
+from coordd.client.recipes.renewals import watched
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import seconds
 from coordd.client.token_rotation import TokenFile

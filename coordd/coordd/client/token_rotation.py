@@ -22,8 +22,8 @@ from typing import TypeAlias
 import msgspec
 
 from coordd.access.token_file import read_secret
-from coordd.client import forks
 from coordd.client.background import TaskStatus
+from coordd.client.connections import forks
 from coordd.errors import ConfigError, CoorddError
 from coordd.messages.client import Body, Error, ReadResult, Renewed, RenewSession, Write, Written
 from coordd.messages.command import CreateSession, has_type

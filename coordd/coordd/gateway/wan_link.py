@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from coordd.client import request_types
 from coordd.client.aio import AsyncClient
-from coordd.client.calls import policy_of
+from coordd.client.protocol.calls import policy_of
 from coordd.errors import CoorddError, InvalidError, NoPathError, OutcomeUnknownError
 from coordd.messages import gateway
 from coordd.messages.archive import FollowLog, SaveRequest

@@ -18,9 +18,9 @@ from typing import get_args
 import msgspec
 import zmq
 
-from coordd.client.core import ClientCore, Result
-from coordd.client.links import Links
-from coordd.client.subscriptions import Subscription
+from coordd.client.connections.links import Links
+from coordd.client.protocol.core import ClientCore, Result
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.errors import RequestError
 from coordd.messages import codec
 from coordd.messages.client import AgentBeat, Body, HeartbeatAck, Read, ReplyBody, ServersRequest, Write

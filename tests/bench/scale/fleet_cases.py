@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from coordd.client.fleet import slowdown
+from coordd.client.protocol.fleet import slowdown
 from coordd.messages.levels import SUPPORTED
 from coordd.processes.children import wait_for
 from coordd.server.leader.detection import heartbeat_interval

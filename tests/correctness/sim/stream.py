@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TextIO
 from unittest import mock
 
-from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.client.protocol.subscriptions import Subscription, Subscriptions
 from coordd.messages import command as c
 from coordd.messages.archive import ArchiveInfo, BeginRestore, ClearRestore, FinishRestore, RestoreRows
 from coordd.messages.client import (

@@ -5,7 +5,7 @@ import threading
 
 from coordd.backups.archive_file import Archive, ArchiveWriter, read
 from coordd.client import Client
-from coordd.client.archives import restore, save
+from coordd.client.procedures.archives import restore, save
 from coordd.errors import NotFoundError
 from coordd.messages.archive import ArchiveInfo
 from tests.support.cluster import TRANSIENT_ERRORS, ServerCluster, get_value

@@ -10,7 +10,8 @@ import pytest
 
 from coordd.backups import with_groups
 from coordd.backups.archive_file import ArchiveWriter
-from coordd.client import Client, archives, request_types
+from coordd.client import Client, request_types
+from coordd.client.procedures import archives
 from coordd.client.request_types import ClientRequest
 from coordd.messages.client import Read
 from coordd.messages.groups import GroupInfo

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordd.client import Client, KvGet
-from coordd.client.routing import cluster_of
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CompactedError, ConflictError
 from coordd.messages.client import View
 from coordd.messages.groups import Groups, ListGroups, MoveKeys

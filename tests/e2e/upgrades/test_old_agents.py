@@ -18,7 +18,8 @@ from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
 
 RELEASED = """
-from coordd.client import core, http_client
+from coordd.client.protocol import core
+from coordd.client import http_client
 from coordd.errors import TransportError
 from coordd.messages.client import Info, Read, Written
 from coordd.messages.command import AcquiredLocks

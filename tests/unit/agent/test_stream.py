@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from coordd.client import deltas
-from coordd.client.deltas import Assembler
 from coordd.client.freshness import Freshness
+from coordd.client.protocol import deltas
+from coordd.client.protocol.deltas import Assembler
 from coordd.errors import InvalidError
 from coordd.messages import command as c
 from coordd.messages.client import Read, ReadResult, ReplyBody, Request, Subscribe, View

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coordd.client.semaphores import FLAGS
+from coordd.client.recipes.semaphores import FLAGS
 from coordd.messages.command import KvPut
 from tests.support.shells import ODD_NAMES, operands, pasted
 from tests.unit.cli.small_cluster import SmallCluster

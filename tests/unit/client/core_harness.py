@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
-from coordd.client.calls import Call
-from coordd.client.core import ClientCore
-from coordd.client.exchange import Send
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.core import ClientCore
+from coordd.client.protocol.exchange import Send
 from coordd.errors import RequestError
 from coordd.messages.client import (
     Body,

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from coordd.client import Client
-from coordd.client.servers import ServerList
+from coordd.client.protocol.servers import ServerList
 from coordd.messages.client import PUSHED, Ok, Read, Reply, ServerInfo, Servers, ServersRequest
 from coordd.messages.codec import decode_request, encode_reply
 from coordd.messages.query import KvGet

@@ -2,7 +2,8 @@
 
 import pytest
 
-from coordd.client import archives, request_types
+from coordd.client import request_types
+from coordd.client.procedures import archives
 from coordd.messages.archive import FollowLog, RestoreRows, SaveRequest
 from coordd.messages.client import Body
 from coordd.messages.command import KvPut

@@ -10,9 +10,9 @@ from queue import SimpleQueue
 import pytest
 
 from coordd.client import AsyncHttpClient, Client
-from coordd.client.blocking_query import BlockingQuery
+from coordd.client.connections.long_poll import LongPoll
 from coordd.client.http_client import HttpClient
-from coordd.client.long_poll import LongPoll
+from coordd.client.protocol.blocking_query import BlockingQuery
 from coordd.errors import AgentUnreachableError, CoorddError, DeniedError, NoAnswerError, NoLeaderError, NoPathError
 from coordd.messages.client import Read, ReadResult, Reply, View, ViewStatus
 from coordd.messages.codec import decode_request, encode_reply

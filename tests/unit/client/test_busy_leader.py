@@ -5,7 +5,7 @@ import random
 import msgspec
 import pytest
 
-from coordd.client.core import ClientCore
+from coordd.client.protocol.core import ClientCore
 from coordd.errors import NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError
 from coordd.messages.client import Body, Error, Read, Reply, ReplyBody, ServerInfo, Servers, ServersRequest, Write
 from coordd.messages.codec import decode_request, encode_reply

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd.client.changes import Changes, Following
+from coordd.client.procedures.changes import Changes, Following
 from coordd.errors import CompactedError
 from coordd.messages.client import ReadResult
 from coordd.messages.keyspace import KvEvent, KvEvents, KvPair

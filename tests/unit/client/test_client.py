@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from coordd.client import AsyncClient, Client, ClientRequest, core, request_types, settings
+from coordd.client import AsyncClient, Client, ClientRequest, request_types, settings
 from coordd.client.http_client import HttpClient
+from coordd.client.protocol import core
 from coordd.errors import (
     BusyError,
     ConfigError,

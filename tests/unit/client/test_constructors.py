@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, HttpClient, Tls, connect, connect_async, request_types
-from coordd.client.http_base import HttpAgent
+from coordd.client.connections.http_base import HttpAgent
 from coordd.errors import ConfigError, ConflictError, InvalidError
 from coordd.messages.command import ServiceDefinition
 from coordd.messages.local import RegisterService

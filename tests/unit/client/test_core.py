@@ -6,11 +6,11 @@ import sys
 import msgspec
 import pytest
 
-from coordd.client.calls import Call, Policy, policy_of
-from coordd.client.core import MAX_CALLS, OWN_CALLS, ClientCore
-from coordd.client.sequencing import MAX_WINDOW
-from coordd.client.servers import ServerList
-from coordd.client.subscriptions import CREDIT, Subscription
+from coordd.client.protocol.calls import Call, Policy, policy_of
+from coordd.client.protocol.core import MAX_CALLS, OWN_CALLS, ClientCore
+from coordd.client.protocol.sequencing import MAX_WINDOW
+from coordd.client.protocol.servers import ServerList
+from coordd.client.protocol.subscriptions import CREDIT, Subscription
 from coordd.errors import BusyError, InvalidError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import (

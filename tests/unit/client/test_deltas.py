@@ -1,6 +1,6 @@
 """The core asks for deltas, assembles views, and resumes after a gap or at another server."""
 
-from coordd.client.subscriptions import CREDIT
+from coordd.client.protocol.subscriptions import CREDIT
 from coordd.messages.client import Credit, Error, Request, Subscribe, View
 from coordd.messages.query import ListNodes, NodeInfo, Nodes
 from coordd.messages.stream import Checkpoint, Delta

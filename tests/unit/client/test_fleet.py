@@ -5,7 +5,7 @@ from collections import Counter
 
 from msgspec import Raw
 
-from coordd.client.fleet import Fleet
+from coordd.client.protocol.fleet import Fleet
 from coordd.messages.client import AgentBeat, HeartbeatAck, Keepalive, Ok, Subscribe, Unsubscribe, Write, Written
 from coordd.messages.command import Done, KvPut, encode
 from coordd.messages.query import KvGet

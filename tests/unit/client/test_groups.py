@@ -12,14 +12,15 @@ import msgspec
 import pytest
 import uvloop
 
-from coordd.client import Client, groups, request_types
+from coordd.client import Client, request_types
 from coordd.client.aio import AsyncClient
-from coordd.client.calls import Call
-from coordd.client.core import ClientCore
-from coordd.client.groups import CoreWithGroups
-from coordd.client.pages import Pages
-from coordd.client.routing import INDEXES, NO_SNAPSHOT, KeyRouter
-from coordd.client.subscriptions import Subscription
+from coordd.client.procedures.pages import Pages
+from coordd.client.protocol import groups
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.core import ClientCore
+from coordd.client.protocol.groups import CoreWithGroups
+from coordd.client.protocol.routing import INDEXES, NO_SNAPSHOT, KeyRouter
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.errors import (
     ConflictError,
     CoorddError,
@@ -761,7 +762,7 @@ def test_next_page_of_a_list_is_requested_at_once(
 ) -> None:
     """The group's page is empty, and no timer would wake the client in time."""
     monkeypatch.setattr(groups, "ATTEMPT_TIMEOUT_S", 1000.0)
-    monkeypatch.setattr("coordd.client.core._KEEPALIVE_S", 1000.0)
+    monkeypatch.setattr("coordd.client.protocol.core._KEEPALIVE_S", 1000.0)
     main, group = servers
     move(main, group)
     main.keys["z"] = KvPair("z", b"", 0, 1, 1, 0, 1)

@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from coordd.client import links as links_module
-from coordd.client.calls import Call
-from coordd.client.core import ClientCore
-from coordd.client.links import Links
+from coordd.client.connections import links as links_module
+from coordd.client.connections.links import Links
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.core import ClientCore
 from coordd.errors import ConfigError
 from coordd.messages.client import AgentBeat, HeartbeatAck, Reply
 from coordd.messages.codec import decode_request, encode_reply

@@ -9,10 +9,11 @@ from math import inf, nan
 
 import pytest
 
-from coordd.client import Client, WantedLock, lock_steps, locks, renewals, request_types
+from coordd.client import Client, WantedLock, request_types
 from coordd.client.aio import AsyncClient
-from coordd.client.locks import Guard, Hold, LockSettings, new_hold
-from coordd.client.steps import Steps
+from coordd.client.procedures.steps import Steps
+from coordd.client.recipes import lock_steps, locks, renewals
+from coordd.client.recipes.locks import Guard, Hold, LockSettings, new_hold
 from coordd.errors import (
     ConflictError,
     CoorddError,

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from coordd.client.calls import Call
-from coordd.client.sequencing import MAX_WINDOW
-from coordd.client.uploads import WINDOW_BYTES
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.sequencing import MAX_WINDOW
+from coordd.client.protocol.uploads import WINDOW_BYTES
 from coordd.errors import NoLeaderError, OutcomeUnknownError, TimedOutError
 from coordd.messages.client import (
     PUSHED,

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from coordd.client.freshness import Freshness
-from coordd.client.subscriptions import Subscription
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.messages.client import Error, Ok, Progress, ReplyBody, Request, Subscribe
 from coordd.messages.codec import decode_request
 from coordd.messages.query import KvGet

@@ -6,9 +6,9 @@ from collections import Counter, deque
 import msgspec
 import pytest
 
-from coordd.client.calls import Call
-from coordd.client.core import ClientCore
-from coordd.client.uploads import WINDOW_BYTES
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.core import ClientCore
+from coordd.client.protocol.uploads import WINDOW_BYTES
 from coordd.errors import RequestError
 from coordd.messages import client as wire
 from coordd.messages.codec import decode_request, encode_reply

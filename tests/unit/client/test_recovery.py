@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordd.client.calls import Call, Policy
+from coordd.client.protocol.calls import Call, Policy
 from coordd.messages.client import (
     AgentBeat,
     Body,

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordd.client import request_types
-from coordd.client.http_base import Attempts
+from coordd.client.connections.http_base import Attempts
 from coordd.client.token_rotation import REREAD_S, TokenRotation, open_token_file
 from coordd.errors import DeniedError
 from coordd.messages.client import Error, Keepalive, Ok, Read, ReadResult, RenewSession, Subscribe, View, Write, Written

@@ -5,9 +5,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordd.client.calls import Call
-from coordd.client.exchange import Send
-from coordd.client.sequencing import MAX_WINDOW
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.exchange import Send
+from coordd.client.protocol.sequencing import MAX_WINDOW
 from coordd.errors import DeniedError, OutcomeUnknownError
 from coordd.messages import write_batch
 from coordd.messages.client import (

@@ -6,7 +6,7 @@ from typing import get_args
 import msgspec
 import pytest
 
-from coordd.client.calls import follower_can_serve
+from coordd.client.protocol.calls import follower_can_serve
 from coordd.messages import client as wire
 from coordd.messages import command as c
 from coordd.messages.codec import decode_request, encode_request

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from coordd.client import AsyncClient, AsyncHttpClient, Client, KvGet, KvPairs, connect, connect_async, request_types
-from coordd.client.http_base import ANSWER_S
+from coordd.client.connections.http_base import ANSWER_S
 from coordd.client.http_client import HttpClient
 from coordd.client.request_types import ClientRequest
 from coordd.errors import (

@@ -3,7 +3,7 @@
 import pytest
 
 from coordd.client import Client, run_once
-from coordd.client.runs import are_done, with_turn
+from coordd.client.recipes.runs import are_done, with_turn
 from coordd.errors import InvalidError
 from coordd.messages.query import KvPair
 from coordd.testing import Cluster

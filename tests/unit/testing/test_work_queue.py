@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from coordd.client import Client, WorkQueue, jobs
+from coordd.client import Client, WorkQueue
+from coordd.client.recipes import jobs
 from coordd.errors import InvalidError, NoJobError
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from coordd.client.routing import NO_SNAPSHOT
+from coordd.client.protocol.routing import NO_SNAPSHOT
 from coordd.errors import DeniedError, InvalidError
 from coordd.messages.command import Done, KvDelete, KvDeleteTree, KvPut, LockGrant
 from coordd.messages.query import Keys, KvGet, KvList, KvPair, KvPairs

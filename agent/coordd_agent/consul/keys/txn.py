@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from coordd import limits
 from coordd.client import request_types
-from coordd.client.routing import cluster_of
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import CoorddError
 from coordd.messages.client import Read, ReadResult, Written
 from coordd.messages.command import Done, Failure, KvPut, Step, Transaction

@@ -137,7 +137,7 @@ def _content(call: Call, value: str) -> bytes:
 def _is_there(call: Call, key: str, recurse: bool) -> bool:
     """Return whether there is anything to delete. This is only for the message: it races with the
     delete."""
-    from coordd.client.routing import NO_SNAPSHOT
+    from coordd.client.protocol.routing import NO_SNAPSHOT
 
     if recurse:
         return bool(call.link.read(KvList(key, keys_only=True, after=NO_SNAPSHOT), Keys).keys)

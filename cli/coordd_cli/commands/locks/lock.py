@@ -233,7 +233,7 @@ def _is_locked_key(call: Call, name: str) -> bool:
 
 def _refuse_semaphore(call: Call, name: str) -> None:
     """Raise ConflictError for a semaphore of Consul's clients, whose holders no server knows."""
-    from coordd.client.semaphores import FLAGS
+    from coordd.client.recipes.semaphores import FLAGS
 
     with suppress(DeniedError):
         key = call.link.client.kv_get(f"{name}/.lock")

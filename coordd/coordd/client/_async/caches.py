@@ -20,7 +20,7 @@ from coordd.client._async.shell import Event, Worker, start, subscribe, wait
 from coordd.client.arguments import as_seconds, as_str, optional
 from coordd.client.background import TaskStatus
 from coordd.client.freshness import Freshness
-from coordd.client.progress import UNCONFIRMED, is_overdue
+from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
 from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError
 from coordd.messages.client import View
 from coordd.messages.query import Health, HealthEntry, KvList, KvPairs, Query, ServiceHealth

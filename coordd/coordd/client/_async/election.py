@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import partial
 
 from coordd.backoff import RetryPolicy
-from coordd.client import elections
 from coordd.client._async.following import results
 from coordd.client._async.lock import SURVIVABLE_ERRORS, AsyncLock, release_or_log
 from coordd.client._async.retrying import Limit, for_seconds, retry
 from coordd.client._async.shell import run_to_completion, sleep, start
 from coordd.client.arguments import as_bytes
-from coordd.client.locks import Hold
+from coordd.client.recipes import elections
+from coordd.client.recipes.locks import Hold
 from coordd.errors import ConflictError, CoorddError, DeniedError, LockLostError
 
 

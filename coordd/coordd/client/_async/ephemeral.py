@@ -24,7 +24,7 @@ from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.shell import Event, Worker, join, shielded, start, wait
 from coordd.client.arguments import as_bool, as_bytes, as_int, as_number, as_str, as_str_dict, as_tuple
 from coordd.client.background import TaskStatus
-from coordd.client.locks import MIN_TTL_S
+from coordd.client.recipes.locks import MIN_TTL_S
 from coordd.client.request_types import ClientRequest
 from coordd.client.transactions import delete, if_key
 from coordd.errors import ConfigError, ConflictError, CoorddError, InvalidError, NotFoundError

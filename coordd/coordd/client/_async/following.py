@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from coordd.client import settings
 from coordd.client._async.shell import sleep
-from coordd.client.blocking_query import SLOW_WAIT_S, BlockingQuery, RepeatedRead
+from coordd.client.protocol.blocking_query import SLOW_WAIT_S, BlockingQuery, RepeatedRead
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError
 from coordd.messages.client import ReadResult, View

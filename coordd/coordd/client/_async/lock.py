@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 from coordd.backoff import RetryPolicy
-from coordd.client import forks, lock_steps, locks, request_types, semaphores
+from coordd.client import request_types
 from coordd.client._async.following import results
 from coordd.client._async.renewer import AsyncRenewer
 from coordd.client._async.retrying import Limit, for_seconds, for_timeout, retry
@@ -23,10 +23,12 @@ from coordd.client._async.run import follow_async
 from coordd.client._async.shell import Event, Worker, notify, run_to_completion, shielded, sleep, start
 from coordd.client.arguments import as_function, as_number, optional
 from coordd.client.background import TaskStatus
-from coordd.client.locks import Hold, LockSettings, LockState
+from coordd.client.connections import forks
+from coordd.client.procedures.steps import Steps
+from coordd.client.recipes import lock_steps, locks, semaphores
+from coordd.client.recipes.locks import Hold, LockSettings, LockState
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
-from coordd.client.steps import Steps
 from coordd.errors import (
     ConflictError,
     CoorddError,

@@ -9,13 +9,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from coordd.client import runs
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.requests import AsyncRequests, as_client
 from coordd.client._async.retrying import record, retry
 from coordd.client._async.shell import IS_ASYNC
 from coordd.client.arguments import as_callable, as_function, as_str
 from coordd.client.background import TaskStatus
+from coordd.client.recipes import runs
 from coordd.errors import CoorddError, DeniedError
 
 _log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 from coordd.client._async.shell import Event, Future, Worker, has_ended, notify, sleep, start, wait
 from coordd.client.background import TaskStatus
-from coordd.client.locks import Hold
-from coordd.client.renewals import Renewals
+from coordd.client.recipes.locks import Hold
+from coordd.client.recipes.renewals import Renewals
 from coordd.client.request_types import ClientRequest
 from coordd.client.settings import clock
 from coordd.errors import CoorddError

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from coordd.client import elections, request_types
+from coordd.client import request_types
 from coordd.client._async.election import AsyncElection
 from coordd.client._async.following import results, retry_transient
 from coordd.client._async.lock import AsyncLock
@@ -27,12 +27,13 @@ from coordd.client.arguments import (
     require_decodable,
     wrong_type,
 )
-from coordd.client.changes import Changes, Following, begin
-from coordd.client.elections import Leader
-from coordd.client.locks import LockSettings
-from coordd.client.pages import Pages
+from coordd.client.procedures.changes import Changes, Following, begin
+from coordd.client.procedures.pages import Pages
+from coordd.client.procedures.steps import Steps
+from coordd.client.recipes import elections
+from coordd.client.recipes.elections import Leader
+from coordd.client.recipes.locks import LockSettings
 from coordd.client.request_types import ClientRequest
-from coordd.client.steps import Steps
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.client import Body, Consistency, Info, ReadResult, ReplyBody, Servers
 from coordd.messages.command import (

@@ -18,7 +18,7 @@ from typing import TypeAlias, TypeVar
 from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
 from coordd.client._async.shell import sleep
 from coordd.client.background import TaskStatus
-from coordd.client.locks import LockState
+from coordd.client.recipes.locks import LockState
 from coordd.client.settings import clock
 from coordd.errors import (
     ConflictError,

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from coordd.client.procedures.steps import Steps
 from coordd.client.request_types import ClientRequest
-from coordd.client.steps import Steps
 from coordd.errors import CoorddError
 
 T = TypeVar("T")

@@ -16,13 +16,14 @@ import uuid
 from functools import partial
 from typing import Self
 
-from coordd.client import jobs, request_types
+from coordd.client import request_types
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
 from coordd.client._async.retrying import for_timeout, for_wait, record, retry
 from coordd.client._async.shell import run_to_completion
 from coordd.client.arguments import as_instance, as_int, as_number, as_str, optional
 from coordd.client.background import TaskStatus
+from coordd.client.recipes import jobs
 from coordd.client.settings import clock
 from coordd.client.transactions import if_key
 from coordd.errors import ConflictError, CoorddError, DeniedError, InvalidError, NoJobError

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from coordd.client.routing import INDEXES
+from coordd.client.protocol.routing import INDEXES
 from coordd.errors import CompactedError, NoLeaderError
 from coordd.messages.client import Read, ReadResult, ReplyBody
 from coordd.messages.keyspace import AFTER_ALL_REVISIONS, KvEvents, ListKvEvents

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from coordd.client import AsyncHttpClient, request_types
+from coordd.client.connections.http_base import ANSWER_S, PATH
 from coordd.client.freshness import Freshness
-from coordd.client.http_base import ANSWER_S, PATH
 from coordd.client.request_types import ClientRequest
 from coordd.errors import DeniedError, NoLeaderError
 from coordd.messages.client import Read, ReplyBody, SeenView, View
@@ -86,7 +86,7 @@ async def put(cluster: SimulatedCluster, key: str, value: bytes) -> None:
 def logged(caplog: pytest.LogCaptureFixture, text: str) -> int:
     """Count the application's messages. The agent's own client logs under another name."""
     """Count the reader's messages. Those from `links` are the agent's."""
-    records = (record for record in caplog.records if record.name == "coordd.client.subscriptions")
+    records = (record for record in caplog.records if record.name == "coordd.client.protocol.subscriptions")
     return sum(text in record.getMessage() for record in records if record.module != "links")
 
 

@@ -14,7 +14,8 @@ import pytest
 
 from coordd.backups.archive_file import ArchivedKey
 from coordd.backups.with_groups import _import_timeline
-from coordd.client import elections, request_types, semaphores
+from coordd.client import request_types
+from coordd.client.recipes import elections, semaphores
 from coordd.errors import ConflictError, InvalidError
 from coordd.messages.archive import SaveRequest
 from coordd.messages.client import Error

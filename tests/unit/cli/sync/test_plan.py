@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from coordd.client import semaphores
+from coordd.client.recipes import semaphores
 from coordd.errors import ConfigError, ConflictError
 from coordd.messages.codec import MAX_COMMAND_BYTES
 from coordd.messages.command import KvDelete, KvPut, Transaction

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordd.client import progress
+from coordd.client.protocol import progress
 from coordd_cli.watching import handler
 from tests.support.waiting import TIMEOUT_S, wait_for
 

@@ -3,7 +3,7 @@
 from itertools import count
 
 from coordd.access.authorizer import ALLOW_ALL
-from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.client.protocol.subscriptions import Subscription, Subscriptions
 from coordd.messages import command as c
 from coordd.messages.client import Credit, View, Written
 from coordd.messages.query import Health, Query, ServiceHealth

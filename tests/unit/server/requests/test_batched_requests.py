@@ -8,8 +8,8 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from coordd.client.core import ClientCore, Result
-from coordd.client.links import Links
+from coordd.client.connections.links import Links
+from coordd.client.protocol.core import ClientCore, Result
 from coordd.errors import DeniedError
 from coordd.messages.client import Write, Written
 from coordd.messages.command import AclDeleteToken, Command, Done, KvPut, encode

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordd.access.authorizer import ALLOW_ALL, Authorizer
-from coordd.client.deltas import Assembler
+from coordd.client.protocol.deltas import Assembler
 from coordd.errors import MovedError
 from coordd.messages import command as c
 from coordd.messages.query import Health, KvGet, ListNodes, Query, QueryResult, ServiceHealth

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from coordd.client._async.lock import AsyncLock
-from coordd.client.locks import LockSettings
+from coordd.client.recipes.locks import LockSettings
 from coordd.errors import ConflictError, LockLostError, NoPathError, OutcomeUnknownError
 from coordd.messages.command import KvDeleteTree, KvPut
 from tests.unit.agent.consul.served import ConsulApi
@@ -92,7 +92,7 @@ async def test_holder_that_loses_read_permission_on_its_slot_is_notified(consul:
 
 async def test_holder_keeps_its_slot_during_a_partition(consul: ConsulApi, monkeypatch: pytest.MonkeyPatch) -> None:
     """The semaphore may be in another datacenter. The session stays valid while renewals arrive in time."""
-    monkeypatch.setattr("coordd.client.locks.PAUSE_S", 0.01)
+    monkeypatch.setattr("coordd.client.recipes.locks.PAUSE_S", 0.01)
     lock, faults = semaphore(consul), [NoPathError("cut"), OutcomeUnknownError("no answer")]
     await lock.acquire()
     consul.cluster.proxy.on_request = lambda request: faults.pop() if faults and query_of(request) else None

@@ -18,12 +18,12 @@ the client reconnects. Replies to urgent requests are no such evidence: an overl
 import math
 from collections.abc import Callable
 
-from coordd.client.exchange import Exchange
-from coordd.client.fleet import Fleet
-from coordd.client.lateness import SILENCE_S
-from coordd.client.peers import Link, Peer
-from coordd.client.servers import ServerList
-from coordd.client.uploads import BULK_BYTES
+from coordd.client.protocol.exchange import Exchange
+from coordd.client.protocol.fleet import Fleet
+from coordd.client.protocol.lateness import SILENCE_S
+from coordd.client.protocol.peers import Link, Peer
+from coordd.client.protocol.servers import ServerList
+from coordd.client.protocol.uploads import BULK_BYTES
 from coordd.messages.client import Keepalive
 
 _TICK_S = 0.2

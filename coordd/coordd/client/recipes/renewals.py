@@ -20,7 +20,7 @@ from itertools import islice
 from typing import TypeVar
 
 from coordd.client import request_types
-from coordd.client.locks import Hold
+from coordd.client.recipes.locks import Hold
 from coordd.client.request_types import ClientRequest
 from coordd.errors import ConflictError, DeniedError, InvalidError, NotFoundError
 from coordd.messages.client import Renewed, ReplyBody

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coordd.backoff import doubled
-from coordd.client.exchange import Exchange
-from coordd.client.servers import ServerList
-from coordd.client.subscriptions import Subscription, Subscriptions
+from coordd.client.protocol.exchange import Exchange
+from coordd.client.protocol.servers import ServerList
+from coordd.client.protocol.subscriptions import Subscription, Subscriptions
 from coordd.errors import RequestError
 from coordd.messages.client import Body, Credit, Error, ReplyBody, Unsubscribe, View
 from coordd.messages.reasons import error_of

@@ -31,7 +31,7 @@ from coordd.backoff import RetryPolicy
 from coordd.client import request_types
 from coordd.client.background import TaskStatus, subscription_log
 from coordd.client.freshness import Freshness
-from coordd.client.progress import CURRENT_AGAIN, SLACK_S, STALE_S, UNCONFIRMED, WARN_S, stale_warning
+from coordd.client.protocol.progress import CURRENT_AGAIN, SLACK_S, STALE_S, UNCONFIRMED, WARN_S, stale_warning
 from coordd.client.request_types import ClientRequest
 from coordd.errors import AgentUnreachableError, CoorddError, NoLeaderError, NoPathError, TimedOutError
 from coordd.messages.client import Consistency, Read, ReadResult, ReplyBody, SeenView, View, ViewStatus

@@ -16,17 +16,17 @@ from pathlib import Path
 from typing import Protocol
 
 from coordd.client.background import subscription_log
-from coordd.client.core import ClientCore
-from coordd.client.exchange import Send
-from coordd.client.groups import CoreWithGroups
-from coordd.client.progress import AgeMessage
+from coordd.client.protocol.core import ClientCore
+from coordd.client.protocol.exchange import Send
+from coordd.client.protocol.groups import CoreWithGroups
+from coordd.client.protocol.progress import AgeMessage
 from coordd.client.settings import IPC
 from coordd.errors import CoorddError
 from coordd.resolver.hosts import Resolver, is_numeric
 from coordd.transport.clients import Connection, Context
 from coordd.transport.security import KeyPair
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("coordd.client.links")  # programs configure this name
 
 _SLICE = 256
 _ROUNDS = 64

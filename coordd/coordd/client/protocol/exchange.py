@@ -35,13 +35,13 @@ import random
 from collections import OrderedDict
 from collections.abc import Callable, Set
 
-from coordd.client.call_errors import deadline_error, more_informative, unknown_outcome
-from coordd.client.calls import Call, Policy, retry_delay
-from coordd.client.lateness import QUIET_S, RENEWAL_CHECK_S, Action, check
-from coordd.client.outbox import Outbox, Outgoing, Send
-from coordd.client.sequencing import Numbering
-from coordd.client.servers import ServerList
-from coordd.client.uploads import MEDIUM_BYTES, size_class
+from coordd.client.protocol.call_errors import deadline_error, more_informative, unknown_outcome
+from coordd.client.protocol.calls import Call, Policy, retry_delay
+from coordd.client.protocol.lateness import QUIET_S, RENEWAL_CHECK_S, Action, check
+from coordd.client.protocol.outbox import Outbox, Outgoing, Send
+from coordd.client.protocol.sequencing import Numbering
+from coordd.client.protocol.servers import ServerList
+from coordd.client.protocol.uploads import MEDIUM_BYTES, size_class
 from coordd.errors import DeniedError, NoAnswerError, NoLeaderError, OutcomeUnknownError, RequestError, TimedOutError
 from coordd.messages.client import (
     AgentBeat,

@@ -20,8 +20,9 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coordd import limits
-from coordd.client import blocking_query, request_types, settings
-from coordd.client.calls import policy_of, require_decodable, require_forwardable
+from coordd.client import request_types, settings
+from coordd.client.protocol import blocking_query
+from coordd.client.protocol.calls import policy_of, require_decodable, require_forwardable
 from coordd.client.request_types import ClientRequest
 from coordd.client.token_rotation import TokenFile, TokenRotation
 from coordd.errors import (

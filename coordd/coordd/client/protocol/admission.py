@@ -16,8 +16,8 @@ import math
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from coordd.client.exchange import Exchange
-from coordd.client.servers import ServerList
+from coordd.client.protocol.exchange import Exchange
+from coordd.client.protocol.servers import ServerList
 from coordd.messages.client import ReplyBody, Servers, ServersRequest
 
 _ANSWER_S = 5.0

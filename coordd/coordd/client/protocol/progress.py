@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from coordd.backoff import doubled
 from coordd.client.freshness import Freshness
-from coordd.client.subscriptions import Subscription
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.messages.client import Progress
 
 STALE_S = 3.0

@@ -7,9 +7,9 @@ from typing import Self
 from coordd.backoff import MAX_RETRY_S
 from coordd.client import settings
 from coordd.client.blocking import show
-from coordd.client.blocking_query import BlockingQuery, RepeatedRead
 from coordd.client.freshness import Freshness
-from coordd.client.progress import UNCONFIRMED, is_overdue
+from coordd.client.protocol.blocking_query import BlockingQuery, RepeatedRead
+from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
 from coordd.client.request_types import ClientRequest
 from coordd.errors import CoorddError, NoLeaderError
 from coordd.messages.client import ReadResult, View

@@ -1,7 +1,7 @@
 """The errors of calls that got no result. Each says whether the request may have taken effect."""
 
-from coordd.client.calls import Call
-from coordd.client.servers import ServerList
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.servers import ServerList
 from coordd.errors import (
     BusyError,
     NoAnswerError,

@@ -12,7 +12,7 @@ from lowest outstanding to newest within `MAX_WINDOW`.
 from collections import OrderedDict
 from collections.abc import Iterator
 
-from coordd.client.calls import Call
+from coordd.client.protocol.calls import Call
 from coordd.errors import invariant
 
 MAX_WINDOW = 768

@@ -6,9 +6,9 @@ call with its own attempts, so a retry can go to a server that does not read bat
 
 import msgspec
 
-from coordd.client.calls import Call
-from coordd.client.sequencing import Numbering
-from coordd.client.servers import ServerList
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.sequencing import Numbering
+from coordd.client.protocol.servers import ServerList
 from coordd.messages import write_batch
 from coordd.messages.client import PROTOCOL_VERSION, Body, Read, Request, Write
 from coordd.messages.codec import encode_request, wrap_for_forwarding

@@ -29,8 +29,8 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from coordd.client.deltas import Assembler
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.deltas import Assembler
 from coordd.client.token_rotation import TokenRotation
 from coordd.errors import RequestError
 from coordd.messages.client import Subscribe, View

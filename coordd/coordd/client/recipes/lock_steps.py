@@ -15,9 +15,10 @@ import os
 import socket
 from collections.abc import Callable
 
-from coordd.client import request_types, semaphores
-from coordd.client.locks import Hold
-from coordd.client.steps import Steps
+from coordd.client import request_types
+from coordd.client.procedures.steps import Steps
+from coordd.client.recipes import semaphores
+from coordd.client.recipes.locks import Hold
 from coordd.errors import (
     ConflictError,
     CoorddError,

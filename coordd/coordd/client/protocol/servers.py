@@ -33,7 +33,7 @@ import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from types import MappingProxyType
 
-from coordd.client.peers import Leader, Link, Origin, Peer
+from coordd.client.protocol.peers import Leader, Link, Origin, Peer
 from coordd.messages.client import ServerInfo, Servers
 
 MAX_SERVERS = 32

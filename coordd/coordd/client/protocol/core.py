@@ -37,18 +37,18 @@ from typing import get_args
 import msgspec
 
 from coordd.backoff import doubled
-from coordd.client.admission import Admission
-from coordd.client.calls import Call, Policy, policy_of, require_decodable, require_forwardable
-from coordd.client.exchange import Exchange, Send
-from coordd.client.fleet import Fleet
-from coordd.client.lanes import Lanes
-from coordd.client.placement import Placement
-from coordd.client.probes import Prober
-from coordd.client.sequencing import Numbering
-from coordd.client.servers import ASK_S, ClusterSwitch, ServerList
-from coordd.client.subscriptions import Subscription
+from coordd.client.protocol.admission import Admission
+from coordd.client.protocol.calls import Call, Policy, policy_of, require_decodable, require_forwardable
+from coordd.client.protocol.exchange import Exchange, Send
+from coordd.client.protocol.fleet import Fleet
+from coordd.client.protocol.lanes import Lanes
+from coordd.client.protocol.placement import Placement
+from coordd.client.protocol.probes import Prober
+from coordd.client.protocol.sequencing import Numbering
+from coordd.client.protocol.servers import ASK_S, ClusterSwitch, ServerList
+from coordd.client.protocol.subscriptions import Subscription
+from coordd.client.protocol.uploads import BULK_BYTES
 from coordd.client.token_rotation import TokenRotation
-from coordd.client.uploads import BULK_BYTES
 from coordd.errors import BusyError, DeniedError, InvalidError, RequestError, TransportError
 from coordd.messages.client import (
     PUSHED,

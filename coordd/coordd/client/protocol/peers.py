@@ -5,8 +5,8 @@ import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordd.client.progress import Report
-from coordd.client.uploads import Uploads
+from coordd.client.protocol.progress import Report
+from coordd.client.protocol.uploads import Uploads
 
 
 class Origin(enum.IntEnum):

@@ -19,7 +19,7 @@ never read again.
 
 from msgspec.structs import replace
 
-from coordd.client.routing import cluster_of
+from coordd.client.protocol.routing import cluster_of
 from coordd.errors import ConflictError, RequestError
 from coordd.messages.client import Consistency, ReadResult
 from coordd.messages.pages import first_page, joined, next_page

@@ -14,9 +14,9 @@ A ping can't overtake a large write. Meanwhile pings on the urgent connection co
 import enum
 from typing import NamedTuple
 
-from coordd.client.calls import Call
-from coordd.client.peers import Link
-from coordd.client.uploads import BULK_BYTES, LARGE_BYTES, MEDIUM_BYTES
+from coordd.client.protocol.calls import Call
+from coordd.client.protocol.peers import Link
+from coordd.client.protocol.uploads import BULK_BYTES, LARGE_BYTES, MEDIUM_BYTES
 from coordd.messages.client import AgentBeat, RenewSession, is_urgent
 
 SILENCE_S = 1.0

@@ -19,8 +19,8 @@ from collections.abc import Callable
 import msgspec
 
 from coordd.client import request_types
+from coordd.client.procedures.steps import Steps
 from coordd.client.request_types import ClientRequest
-from coordd.client.steps import Steps
 from coordd.errors import ConflictError, LockLostError, LockTakenError
 from coordd.messages.command import Done
 from coordd.messages.keyspace import lease_session

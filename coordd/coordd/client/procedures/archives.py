@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from coordd.backups.archive_file import ArchiveWriter
 from coordd.client import request_types
-from coordd.client.steps import Steps
+from coordd.client.procedures.steps import Steps
 from coordd.errors import BusyError, CoorddError, NotFoundError
 from coordd.messages.archive import (
     EMPTY_PORTION,

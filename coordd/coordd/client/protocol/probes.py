@@ -13,13 +13,13 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from coordd.client.calls import Call, Policy
-from coordd.client.exchange import Exchange
-from coordd.client.peers import Link
-from coordd.client.placement import Placement
-from coordd.client.progress import SLACK_S, WARN_S, Report, StaleWarning, Watchdog, confirm
-from coordd.client.servers import ServerList
-from coordd.client.subscriptions import Subscription
+from coordd.client.protocol.calls import Call, Policy
+from coordd.client.protocol.exchange import Exchange
+from coordd.client.protocol.peers import Link
+from coordd.client.protocol.placement import Placement
+from coordd.client.protocol.progress import SLACK_S, WARN_S, Report, StaleWarning, Watchdog, confirm
+from coordd.client.protocol.servers import ServerList
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.errors import NoAnswerError, NotFoundError, RequestError
 from coordd.messages.client import HeartbeatAck, Keepalive, Ok, Progress, ReplyBody
 

@@ -34,12 +34,12 @@ from collections.abc import Set
 from typing import NamedTuple
 
 from coordd.client import request_types
-from coordd.client.calls import Call, Policy, is_unnumbered_write, retry_delay
-from coordd.client.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS, ClientCore, Result
 from coordd.client.freshness import Freshness
+from coordd.client.protocol.calls import Call, Policy, is_unnumbered_write, retry_delay
+from coordd.client.protocol.core import ATTEMPT_TIMEOUT_S, MAX_CALLS, OWN_CALLS, ClientCore, Result
+from coordd.client.protocol.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
+from coordd.client.protocol.subscriptions import Subscription
 from coordd.client.request_types import ClientRequest
-from coordd.client.routing import KeyRouter, Route, is_moved, next_part, with_group_offset
-from coordd.client.subscriptions import Subscription
 from coordd.errors import BusyError, MovedError, NoLeaderError, RequestError
 from coordd.messages.client import Body, Read, ReadResult, ReplyBody, View, Write
 from coordd.messages.datacenter import Elsewhere

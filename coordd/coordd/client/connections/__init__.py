@@ -1,0 +1,1 @@
+"""Connects the protocol to the outside: ZeroMQ's sockets and HTTP, and their fate in a forked process."""
