@@ -111,6 +111,7 @@ from coordd.pause import Pause
 import coordd.backoff, coordd.client.http_client
 
 assert coordd.client.over_http is coordd.client.http_client
+assert coordd.client.runs is coordd.client.recipes.runs
 assert kept.AsyncService is coordd.client.AsyncService
 assert with_threads.lock.Lock is coordd.client.Lock
 assert blocking.Service is coordd.client.Service
