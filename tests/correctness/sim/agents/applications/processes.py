@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, NamedTuple
 from unittest import mock
 
+from coordd.client.background import subscription_log
 from tests.correctness.sim.agents.applications.threads import ThreadGroup, Waiters, current_thread, virtual_threading
 from tests.correctness.sim.agents.cluster import SimulatedCluster
 from tests.correctness.sim.agents.host import SimulatedHost
@@ -51,6 +52,7 @@ class Process(ThreadGroup):
         """The last command that the process has started."""
         self._cluster = cluster
         self._stderr = _Stderr(self)
+        self._is_log_disabled = False
 
     def print(self, text: str) -> None:
         self.output.append(Line(time.monotonic(), text))
@@ -81,12 +83,14 @@ class Process(ThreadGroup):
 
     @contextlib.contextmanager
     def enter(self) -> Iterator[None]:
-        outer = os.environ, sys.stderr
-        os.environ, sys.stderr = self.environ, self._stderr  # type: ignore[assignment]
+        """Switch to this process's copy of the global state that `coordctl` uses."""
+        outer = os.environ, sys.stderr, subscription_log.disabled
+        os.environ, sys.stderr, subscription_log.disabled = self.environ, self._stderr, self._is_log_disabled
         try:
             yield
         finally:
-            os.environ, sys.stderr = outer
+            self._is_log_disabled = subscription_log.disabled
+            os.environ, sys.stderr, subscription_log.disabled = outer
 
 
 def _current_process() -> Process | None:
@@ -224,24 +228,11 @@ def _kill(pid: int, number: int) -> None:
 @contextlib.contextmanager
 def virtual_processes() -> Iterator[None]:
     """Put processes on the running loop. Use this inside a `SimulatedCluster`."""
-    add_filter = logging.Logger.addFilter
-
-    def add_own_filter(logger: logging.Logger, accepts: Callable[[logging.LogRecord], bool]) -> None:
-        """Filter only the calling process's records, because all processes share the loggers."""
-        owner = _current_process()
-
-        def accepts_if_own(record: logging.LogRecord) -> bool:
-            return _current_process() is not owner or accepts(record)
-
-        add_filter(logger, accepts_if_own)
-        stack.callback(logger.removeFilter, accepts_if_own)
-
-    with contextlib.ExitStack() as stack:
-        logging.getLogger().addHandler(handler := _WarningHandler())
-        stack.callback(logging.getLogger().removeHandler, handler)
+    logging.getLogger().addHandler(handler := _WarningHandler())
+    try:
         with (
-            mock.patch.object(logging.Logger, "addFilter", add_own_filter),
             virtual_threading(running_loop()),
+            mock.patch.object(subscription_log, "disabled", False),
             mock.patch.object(socket, "create_connection", _BlockingSocket),
             mock.patch.object(socket.socket, "shutdown", _BlockingSocket.shutdown),
             mock.patch.object(asyncio, "open_connection", _open_connection),
@@ -250,3 +241,5 @@ def virtual_processes() -> Iterator[None]:
             mock.patch.object(signal, "signal"),
         ):
             yield
+    finally:
+        logging.getLogger().removeHandler(handler)
