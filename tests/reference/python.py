@@ -14,7 +14,6 @@ from tests.reference import markdown
 
 PUBLIC: dict[str, tuple[str, ...] | None] = {
     "coordd.client": None,
-    "coordd.client.http_client": ("HttpClient", "Tls"),
     "coordd.client.transactions": ("if_key", "if_node", "if_service", "if_check", "put", "delete", "deregister", "get"),
     "coordd.messages.command": ("Done",),
     "coordd.messages.query": ("Transacted",),
