@@ -1,7 +1,7 @@
 """Applications that write over HTTP.
 
-Each write creates a key of its own. So a write that was applied twice leaves a key whose modify index
-differs from its create index.
+Each write creates a key of its own, on condition that the key does not exist. So a retry that is
+applied again finds the key, and reports a failed condition. A plain put would leave no trace of that.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from coordd.client.async_http_client import AsyncHttpClient
 from coordd.client.http_client import HttpClient
 from coordd.errors import CoorddError, OutcomeUnknownError
-from coordd.messages.query import KvList
+from coordd.messages.command import Done
 from tests.correctness.sim.agents.applications.processes import Process
 from tests.correctness.sim.agents.applications.workload import PROXY, WRITTEN_PREFIX
 from tests.correctness.sim.agents.cluster import SimulatedCluster
@@ -50,18 +50,21 @@ class Writers:
     async def _write_async(self, url: str, key: str) -> None:
         try:
             async with AsyncHttpClient(url, token=PROXY) as client:
-                await client.kv_put(key, b"")
-            self._errors[key] = None
+                self._acknowledged(key, await client.kv_put(key, b"", cas=0))
         except CoorddError as error:
             self._errors[key] = error
 
     def _write_blocking(self, url: str, key: str) -> None:
         try:
             with HttpClient(url, token=PROXY) as client:
-                client.kv_put(key, b"")
-            self._errors[key] = None
+                self._acknowledged(key, client.kv_put(key, b"", cas=0))
         except CoorddError as error:
             self._errors[key] = error
+
+    def _acknowledged(self, key: str, result: Done) -> None:
+        self._errors[key] = None
+        if not result.ok:
+            self._fail("a write", f"was applied twice: {key}")
 
     def forget(self) -> None:
         """Expect nothing of the writes so far, because the cluster has lost them."""
@@ -70,13 +73,9 @@ class Writers:
     async def check(self) -> None:
         """Compare the outcome of each write with the cluster's state."""
         errors = dict(self._errors)
-        listed = (await self._cluster.client().read(KvList(WRITTEN_PREFIX))).value
-        pairs = {pair.key: pair for pair in listed.pairs}
-        for key, pair in pairs.items():
-            if pair.modify_index != pair.create_index:
-                self._fail("a write", f"was applied twice: {key} at {pair.create_index} and {pair.modify_index}")
+        stored = {pair.key for pair in await self._cluster.client().kv_list(WRITTEN_PREFIX)}
         for key, error in errors.items():
-            if error is None and key not in pairs:
+            if error is None and key not in stored:
                 self._fail("a write", f"was acknowledged and lost: {key}")
-            elif error is not None and not isinstance(error, OutcomeUnknownError) and key in pairs:
+            elif error is not None and not isinstance(error, OutcomeUnknownError) and key in stored:
                 self._fail("a write", f"was applied although it failed: {key} with {error!r}")
