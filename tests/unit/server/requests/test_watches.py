@@ -343,11 +343,11 @@ def test_token_quota_spans_connections_and_capacity_is_reserved_for_management()
         block(watches, 24, KvGet("a"), connection=b"24", trust_level="known", token="one")
     for request in range(25, 31):
         block(watches, request, KvGet("a"), connection=b"%d" % request, trust_level="known", token="two")
-    with pytest.raises(BusyError, match="subscriptions; try"):
+    with pytest.raises(BusyError, match=r"subscriptions \(at most 32\); try"):
         block(watches, 31, KvGet("a"), connection=b"31", trust_level="known", token="two")
     for request in (32, 33):
         subscribe(watches, request, KvGet("a"), connection=b"32", token="root")
-    with pytest.raises(BusyError, match="subscriptions; try"):
+    with pytest.raises(BusyError, match=r"subscriptions \(at most 32\); try"):
         subscribe(watches, 34, KvGet("a"), connection=b"32", token="root")
 
 
