@@ -1,5 +1,7 @@
 """A request whose HEADERS and DATA arrive in one read is handled as if they had arrived separately."""
 
+import re
+
 import pytest
 
 from coordd_agent.etcd.connection import wire
@@ -91,7 +93,10 @@ async def test_memory_quota_counts_the_stream_and_the_body() -> None:
     for memory in range(4_000, 36_000, 4_000):
         together = await exchange([GREETING, b"".join(frames)], memory)
         assert together == await exchange([GREETING, *frames], memory)
-        outcomes.add(together[0][-1])
+        last = together[0][-1]
+        outcomes.add(
+            (last.kind, re.sub(rb"\(at most [\d,]+\)", b"", last.payload.partition(b"coordd: ")[2]), len(together[0]))
+        )
     assert len(outcomes) == 3
 
 
