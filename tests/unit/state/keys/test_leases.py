@@ -2,10 +2,12 @@
 
 import random
 
+import msgspec
 import pytest
 
 from coordd.messages import command as c
 from coordd.messages import keyspace as k
+from coordd.messages.command import Failure
 from coordd.messages.key_bytes import bytes_of, text_of
 from coordd.messages.levels import SUPPORTED
 from coordd.messages.query import KvGet, KvList
@@ -59,7 +61,10 @@ def test_bulk_deletion_changes_the_same_rows_as_single_deletions(seed: int, monk
     rng, state, old = random.Random(seed), with_leases(), with_leases(12)
     for _ in range(300):
         command = random_command(rng)
-        assert state.run(command) == old.run(command)
+        result = state.run(command)
+        if isinstance(result, Failure):  # level 12 keeps no reason
+            result = msgspec.structs.replace(result, reason="")
+        assert result == old.run(command)
         assert_counts_match_keys(state)
     content, expected = state.content(), old.content()
     content["topics"] = [row for row in content["topics"] if row[0] != "servers"]  # level 12 lacks that topic
