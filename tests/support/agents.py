@@ -61,7 +61,7 @@ class AgentProcess(LocalAgent):
         sync_interval_s: int = 5,
         source: str = "",
     ) -> None:
-        """`source` is the PYTHONPATH of another version of coordd."""
+        """Configure the agent. `source` is the PYTHONPATH of another version of coordd."""
         self._source = source
         dns_port, http_port = own_ports(2)
         super().__init__(cluster.directory / f"agent-{name}", name, (dns_port, http_port))

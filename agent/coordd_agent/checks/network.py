@@ -106,7 +106,8 @@ class Stream(NamedTuple):
 
 class Network:
     def __init__(self, allow_link_local: bool, tls: CheckSettings | None = None) -> None:
-        """`tls` names the client certificate, and the CAs for checks that name none."""
+        """Create the prober. `tls` names the client certificate, and the CAs for checks that name
+        none."""
         self._tls = tls or CheckSettings()
         self.allow_link_local = allow_link_local
         """Whether HTTP checks may connect to link-local addresses."""

@@ -43,7 +43,8 @@ _HTTP_STATUS = {
 
 class EtcdError(Exception):
     def __init__(self, code: int, text: str, reason: str = "") -> None:
-        """`reason` names the cause for this agent's logs and metrics. It is not sent."""
+        """Create the error. `reason` names the cause for this agent's logs and metrics. It is not
+        sent."""
         super().__init__(text)
         self.code = code
         self.text = text

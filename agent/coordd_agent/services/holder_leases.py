@@ -36,7 +36,7 @@ class _Lease(NamedTuple):
 
 class HolderLeases:
     def __init__(self, registry: Registry, set_timer: Callable[[str, float], None]) -> None:
-        """`set_timer` makes a TTL check expire in so many seconds."""
+        """Track the leases. `set_timer` makes a TTL check expire in so many seconds."""
         self._registry = registry
         self._set_timer = set_timer
         self._leases: dict[str, dict[str, _Lease]] = {}

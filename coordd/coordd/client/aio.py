@@ -132,8 +132,8 @@ class AsyncClient(AsyncRequests):
 
     @property
     def token(self) -> str:
-        """The default token for requests. Setting it replaces `token_file`, and affects no existing
-        subscription."""
+        """Return the default token for requests. Setting it replaces `token_file`, and affects no
+        existing subscription."""
         root = self._core.root
         return root.token if root.rotation is None else root.rotation.token
 

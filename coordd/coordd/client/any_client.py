@@ -22,11 +22,12 @@ class AnySubscribed(Protocol):
 
     @property
     def error(self) -> CoorddError | None:
-        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+        """Return the error that has ended the subscription, or why its view is not confirmed, or
+        None."""
 
     @property
     def ended(self) -> bool:
-        """Whether the subscription was closed, or has failed for good."""
+        """Return whether the subscription was closed, or has failed for good."""
 
     def close(self) -> None: ...
 

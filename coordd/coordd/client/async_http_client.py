@@ -90,7 +90,7 @@ class AsyncHttpClient(AsyncRequests):
 
     @property
     def connected(self) -> frozenset[str]:
-        """The agent's address if it has answered the last request, otherwise empty."""
+        """Return the agent's address if it has answered the last request, otherwise empty."""
         return frozenset() if self._closed else self._connected
 
     def close(self) -> None:

@@ -15,7 +15,8 @@ class TaskStatus:
     the recovery."""
 
     def __init__(self, task: str, log: logging.Logger = _log) -> None:
-        """`task` is the subject of the log messages, such as "renewing service 'web'"."""
+        """Start without a failure. `task` is the subject of the log messages, such as "renewing
+        service 'web'"."""
         self._task, self._log = task, log
         self.error: CoorddError | None = None
         """Why the last attempt failed, or None if it succeeded."""

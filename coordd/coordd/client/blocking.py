@@ -62,7 +62,8 @@ class Subscribed:
 
     @property
     def error(self) -> CoorddError | None:
-        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+        """Return the error that has ended the subscription, or why its view is not confirmed, or
+        None."""
         if self.ended:
             return self._final_error
         if self.state is not None and self.state.refusals and self._client.connected:

@@ -133,8 +133,8 @@ class HttpClient(AnyClient):
 
     @property
     def connected(self) -> frozenset[str]:
-        """The agent's address if it has answered the last request, otherwise empty. Whether the
-        agent reaches its servers shows in the `freshness` of a subscription."""
+        """Return the agent's address if it has answered the last request, otherwise empty. Whether
+        the agent reaches its servers shows in the `freshness` of a subscription."""
         return self._connected
 
     def close(self) -> None:

@@ -45,7 +45,8 @@ class TokenRotation:
     """The token of one token file. Thread-safe. `now` is in seconds of a monotonic clock."""
 
     def __init__(self, token: str, read: Callable[[], str], name: str) -> None:
-        """`read` returns the file's token, or raises ConfigError. `name` is the file in log messages."""
+        """Read the first token. `read` returns the file's token, or raises ConfigError. `name` is
+        the file in log messages."""
         self.token = token
         """The token for new requests."""
         self.status = TaskStatus("reloading the token")

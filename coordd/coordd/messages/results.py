@@ -369,7 +369,8 @@ class Transacted(Wire, frozen=True, tag="rx"):
 
     @property
     def ok(self) -> bool:
-        """Whether the transaction took effect. The result itself is always true, as `Done` is."""
+        """Return whether the transaction took effect. The result itself is always true, as `Done`
+        is."""
         return not self.errors
 
     def __bool__(self) -> bool:

@@ -149,8 +149,8 @@ class Trial:
     async def write(
         self, call: Callable[[], Awaitable[T]], took_effect: Callable[[], Awaitable[object]] | None = None
     ) -> T | None:
-        """Like `read`, but return None in place of repeating a failed call that `took_effect`. Omit that for an
-        idempotent call."""
+        """Work like `read`, but return None in place of repeating a failed call that `took_effect`.
+        Omit that for an idempotent call."""
         outcome = await self._call_under_fault(call, needs_quorum=True)
         if not isinstance(outcome, CoorddError):
             return outcome

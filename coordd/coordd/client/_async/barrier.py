@@ -61,7 +61,7 @@ class AsyncBarrier:
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the last attempt to arrive, wait or withdraw failed, or None if it succeeded."""
+        """Return why the last attempt to arrive, wait or withdraw failed, or None if it succeeded."""
         return self._status.error
 
     async def arrive(self, wait: float | None = None) -> None:

@@ -76,7 +76,7 @@ class _AsyncEphemeral(ABC):
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the last attempt to create, renew or remove it failed, or None after a success."""
+        """Return why the last attempt to create, renew or remove it failed, or None after a success."""
         return self._status.error
 
     @abstractmethod

@@ -86,7 +86,7 @@ class AsyncLock(LockState):
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the last renewal, watch or retried step failed, or None if they succeeded. A
+        """Return why the last renewal, watch or retried step failed, or None if they succeeded. A
         LockLostError once the lock is lost."""
         hold = self._hold
         if hold is None:

@@ -43,7 +43,7 @@ class AsyncRateLimit:
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the membership can't be renewed or `members` can't be updated, or None."""
+        """Return why the membership can't be renewed or `members` can't be updated, or None."""
         return self._group.error
 
     async def __aenter__(self) -> Self:

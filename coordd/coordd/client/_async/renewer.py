@@ -44,7 +44,7 @@ class AsyncRenewer:
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the last renewal failed, or None if it succeeded."""
+        """Return why the last renewal failed, or None if it succeeded."""
         return self._status.error
 
     @property

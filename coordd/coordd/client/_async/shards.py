@@ -55,8 +55,8 @@ class AsyncShards:
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the membership or a shard can't be renewed, or `changes` can't follow the members, or
-        None."""
+        """Return why the membership or a shard can't be renewed, or `changes` can't follow the
+        members, or None."""
         return self._group.error or next(filter(None, (lock.error for lock in [*self._held.values()])), None)
 
     async def __aenter__(self) -> Self:

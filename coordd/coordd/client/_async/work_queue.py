@@ -113,7 +113,7 @@ class AsyncWorkQueue:
 
     @property
     def error(self) -> CoorddError | None:
-        """Why the last attempt to take or postpone a job failed, or None if it succeeded."""
+        """Return why the last attempt to take or postpone a job failed, or None if it succeeded."""
         return self._status.error
 
     @property

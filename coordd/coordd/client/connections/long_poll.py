@@ -31,9 +31,10 @@ class LongPoll:
         wait_s: float = 60.0,
         interval_s: float = 0.0,
     ) -> None:
-        """`read` waits at most `wait_s` for a change after an index, or returns immediately for index
-        0. It is called again `interval_s` after each result. `callback` receives each new result, and
-        the final error. With `survives_cuts`, a NoPathError is passed to `callback` but is not final."""
+        """Start the thread. `read` waits at most `wait_s` for a change after an index, or returns
+        immediately for index 0. It is called again `interval_s` after each result. `callback`
+        receives each new result, and the final error. With `survives_cuts`, a NoPathError is passed
+        to `callback` but is not final."""
         state = RepeatedRead(settings.clock(), wait_s=wait_s + interval_s, survives_cuts=survives_cuts)
 
         def attempt() -> ReadResult:
@@ -77,7 +78,8 @@ class LongPoll:
 
     @property
     def error(self) -> CoorddError | None:
-        """The error that has ended the subscription, or why its view is not confirmed, or None."""
+        """Return the error that has ended the subscription, or why its view is not confirmed, or
+        None."""
         error = self._state.error
         if error is None and not self.ended and is_overdue(self.freshness):  # the read is still pending
             return NoLeaderError(UNCONFIRMED)
@@ -85,7 +87,7 @@ class LongPoll:
 
     @property
     def ended(self) -> bool:
-        """Whether the subscription was closed, or has failed for good."""
+        """Return whether the subscription was closed, or has failed for good."""
         return self._ended.is_set()
 
     def close(self) -> None:

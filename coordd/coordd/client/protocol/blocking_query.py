@@ -109,8 +109,8 @@ class RepeatedRead:
         freshness: Freshness | None = None,
         log: QueryLog | None = None,
     ) -> None:
-        """`wait_s` is the usual time between two replies. With `survives_cuts`, a NoPathError is not
-        permanent."""
+        """Begin without a result. `wait_s` is the usual time between two replies. With
+        `survives_cuts`, a NoPathError is not permanent."""
         self.freshness = freshness or Freshness(now)
         self.error: CoorddError | None = None
         """Why the last attempt failed or could not confirm the view, or None."""

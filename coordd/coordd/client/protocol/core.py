@@ -119,8 +119,8 @@ class ClientCore:
         datacenter: str = "",
         rotation: TokenRotation | None = None,
     ) -> None:
-        """With a `datacenter`, the servers forward all of the application's requests to it. A
-        `rotation` supplies the client's own token, in place of `token`."""
+        """Create the core. With a `datacenter`, the servers forward all of the application's
+        requests to it. A `rotation` supplies the client's own token, in place of `token`."""
         self.datacenter = datacenter
         self.servers = ServerList(seeds, rng, other_keys)
         self.fleet = Fleet(rng)

@@ -182,7 +182,7 @@ class Hold:
 
     @property
     def is_kept(self) -> bool:
-        """Whether the lock is held, and its holder still wants it."""
+        """Return whether the lock is held, and its holder still wants it."""
         return bool(self.tokens) and not self.releasing and not self.guard.lost
 
     @property
