@@ -46,9 +46,9 @@ class App:
         acl = ("--token-file", root, "acl")
         run_coordctl(cluster, *acl, "policy", "write", name, documented_policy(name, upstream))
         run_coordctl(cluster, *acl, "token", "create", "--policy", name, "--out", token)
-        identities = ("--node-identity", f"{name}-host", "--service-identity", name)
+        identities = ("--node-identity", name, "--service-identity", name)
         run_coordctl(cluster, *acl, "token", "create", *identities, "--out", agent_token)
-        self.agent = stack.enter_context(AgentProcess(cluster, f"{name}-host"))
+        self.agent = stack.enter_context(AgentProcess(cluster, name[:2], node=name))
         self.agent.configure(f'token_file = "{agent_token}"')
         environment = {key: value for key, value in os.environ.items() if not key.startswith("COORD_")}
         environment |= {"COORD_HTTP": self.agent.http, "COORD_TOKEN_FILE": str(token), "HOME": "/nonexistent"}

@@ -77,7 +77,7 @@ def test_ordinary_user_sees_what_the_token_allows(installed: dict[str, Container
 def test_ordinary_user_runs_the_manuals_python_programs(installed: dict[str, Container]) -> None:
     h1 = installed["h1"]
     h1.shell("useradd --create-home --shell /bin/bash app")
-    create_token, run = re.findall(r"```sh\n(.*?)\n```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
+    create_token, run, *_ = re.findall(r"```sh\n(.*?)\n```", (ROOT / "docs/python.md").read_text(), re.DOTALL)
 
     def app(lines: str, status: int = 0) -> str:
         return h1.shell(f"runuser -l app -c {shlex.quote(lines)} 2>&1", status)

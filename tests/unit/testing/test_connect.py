@@ -211,7 +211,9 @@ async def test_http_write_that_gets_a_server_error_has_an_unknown_outcome(kind: 
         error = await error_of(kind, address, write)
         assert error.may_have_taken_effect == isinstance(error, OutcomeUnknownError) == (status >= 500)
         assert isinstance(error, TransportError)  # programs written for 0.2.0 catch this type
-        assert type(await error_of(kind, address, request_types.read(KvGet("a")))) is AgentUnreachableError
+        error = await error_of(kind, address, request_types.read(KvGet("a")))
+        assert isinstance(error, AgentUnreachableError)
+        assert not error.may_have_taken_effect
 
 
 @pytest.mark.parametrize("kind", [HttpClient, AsyncHttpClient])
