@@ -38,3 +38,9 @@ def test_lock_file_satisfies_all_requirements() -> None:
 
 def test_missing_and_outdated_versions_are_detected() -> None:
     assert unsatisfied(["no-such-package", "pytest>=1000"]) == {"no-such-package", "pytest>=1000"}
+
+
+def test_no_dependency_has_an_upper_bound() -> None:
+    """Applications install coordd beside their own dependencies, whose versions it must not restrict."""
+    requirements = map(Requirement, PYPROJECT["project"]["dependencies"])
+    assert [str(each) for each in requirements if any(bound.operator != ">=" for bound in each.specifier)] == []
