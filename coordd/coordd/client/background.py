@@ -5,7 +5,7 @@ import logging
 from coordd.errors import CoorddError, InternalError
 
 _log = logging.getLogger("coordd.client")
-subscription_log = logging.getLogger("coordd.client.protocol.subscriptions")
+subscription_log = logging.getLogger("coordd.client.subscriptions")
 """Logs what a subscription's `freshness` and `error` show too, so a program that reports those can
 disable it."""
 

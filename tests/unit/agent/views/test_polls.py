@@ -86,7 +86,7 @@ async def put(cluster: SimulatedCluster, key: str, value: bytes) -> None:
 def logged(caplog: pytest.LogCaptureFixture, text: str) -> int:
     """Count the application's messages. The agent's own client logs under another name."""
     """Count the reader's messages. Those from `links` are the agent's."""
-    records = (record for record in caplog.records if record.name == "coordd.client.protocol.subscriptions")
+    records = (record for record in caplog.records if record.name == "coordd.client.subscriptions")
     return sum(text in record.getMessage() for record in records if record.module != "links")
 
 
