@@ -141,7 +141,7 @@ class Latest:
     ) -> None:
         self.results: dict[AnyQuery, Result] = {}
         self.errors: dict[AnyQuery, CoorddError] = {}
-        """The queries that have failed for good."""
+        """The queries that have failed permanently."""
         self.version = 0
         """Rises whenever a result or an error changes."""
         self.is_filtered = False

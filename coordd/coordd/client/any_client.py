@@ -27,7 +27,7 @@ class AnySubscribed(Protocol):
 
     @property
     def ended(self) -> bool:
-        """Return whether the subscription was closed, or has failed for good."""
+        """Return whether the subscription was closed, or has failed permanently."""
 
     def close(self) -> None: ...
 

@@ -15,7 +15,7 @@ from typing import Self
 
 from coordd.backoff import RetryPolicy
 from coordd.client import request_types
-from coordd.client._async.requests import AsyncRequests, as_client
+from coordd.client._async.requests import AsyncRequests, as_client, healthy_instances
 from coordd.client._async.shell import Event, Worker, start, subscribe, wait
 from coordd.client.arguments import as_seconds, as_str, optional
 from coordd.client.background import TaskStatus
@@ -23,7 +23,7 @@ from coordd.client.freshness import Freshness
 from coordd.client.protocol.progress import UNCONFIRMED, is_overdue
 from coordd.errors import CoorddError, DeniedError, InvalidError, NoAnswerError, NoLeaderError
 from coordd.messages.client import View
-from coordd.messages.query import Health, HealthEntry, KvList, KvPairs, Query, ServiceHealth
+from coordd.messages.query import HealthEntry, KvList, KvPairs, Query, ServiceHealth
 
 
 class _AsyncCache(ABC):
@@ -128,8 +128,7 @@ class AsyncServiceCache(_AsyncCache):
         """The instances without a critical check, as in DNS."""
 
     def _store(self, view: View) -> None:
-        entries = request_types.expect(view.value, Health).entries
-        self.instances = tuple(entry for entry in entries if entry.status != "critical")
+        self.instances = healthy_instances(view.value)
 
 
 class AsyncKvCache(_AsyncCache):

@@ -48,7 +48,18 @@ from coordd.messages.command import (
     command_decoder,
 )
 from coordd.messages.lock import WantedLock
-from coordd.messages.query import Health, HealthEntry, Keys, KvList, KvPair, KvPairs, Query, ServiceHealth, Transacted
+from coordd.messages.query import (
+    Health,
+    HealthEntry,
+    Keys,
+    KvList,
+    KvPair,
+    KvPairs,
+    Query,
+    QueryResult,
+    ServiceHealth,
+    Transacted,
+)
 from coordd.types import Index
 
 T = TypeVar("T")
@@ -255,8 +266,7 @@ class AsyncRequests(ABC):
     async def instances(self, service: str, *, consistency: Consistency = "default") -> tuple[HealthEntry, ...]:
         """Return the instances of a service without a critical check, as DNS does."""
         result = await self.read(ServiceHealth(as_str("service", service)), consistency=consistency)
-        entries = request_types.expect(result.value, Health).entries
-        return tuple(entry for entry in entries if entry.status != "critical")
+        return healthy_instances(result.value)
 
     async def servers(self) -> Servers:
         return await self.ask(request_types.servers())
@@ -391,6 +401,11 @@ class AsyncRequests(ABC):
             if last != (leader,):
                 last = (leader,)
                 yield leader
+
+
+def healthy_instances(result: QueryResult) -> tuple[HealthEntry, ...]:
+    """Return the instances without a critical check from the result of `ServiceHealth`."""
+    return tuple(entry for entry in request_types.expect(result, Health).entries if entry.status != "critical")
 
 
 def as_client(client: AsyncRequests) -> AsyncRequests:

@@ -87,7 +87,7 @@ class LongPoll:
 
     @property
     def ended(self) -> bool:
-        """Return whether the subscription was closed, or has failed for good."""
+        """Return whether the subscription was closed, or has failed permanently."""
         return self._ended.is_set()
 
     def close(self) -> None:
