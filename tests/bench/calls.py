@@ -1,8 +1,8 @@
 """Count the function calls of a write in each server: `python -m tests.bench.calls`.
 
-Three real servers run in one process. Their event loops are stepped in turn and their clock is frozen, so nothing
-periodic runs between writes, and the counts are exactly repeatable. The output shows calls of Python and built-in
-functions, loop iterations, and the coordd modules that a write enters.
+Three real servers run in one process. Their event loops are stepped in turn and their clocks are frozen, so nothing
+periodic runs between writes, and the counts don't depend on the machine's load. The output shows calls of Python and
+built-in functions, loop iterations, and the coordd modules that a write enters.
 
 - `--clients N` sends N concurrent writes, which arrive together.
 - `--history` enables the key history.
@@ -13,6 +13,7 @@ functions, loop iterations, and the coordd modules that a write enters.
 import argparse
 import hashlib
 import json
+import math
 import random
 import sys
 import time
@@ -37,12 +38,14 @@ from coordd.messages.levels import SUPPORTED
 from coordd.processes.log_output import open_log
 from coordd.processes.sd_notify import ServiceManager
 from coordd.server import daemon as daemons
+from coordd.server.runtime import small_writes
 from coordd.server.settings import ServerSettings
 from coordd.settings.config import load
 from coordd.transport.clients import Connection, Poller, open_context
 from coordd.transport.security import generate
 from coordd.transport.sockets import close_context
 from tests.bench.load import Updater, Watcher, Writer
+from tests.correctness.sim.gc_pause import gc_disabled
 from tests.correctness.sim.simulation import memory_directory
 from tests.support.cluster import ServerCluster
 from tests.support.waiting import TIMEOUT_S
@@ -195,6 +198,10 @@ def cluster_in_memory(
         memory_directory() as directory,
         ServerCluster(directory / "cluster") as files,
         patch.object(daemons, "clock", clock.read),
+        # On a busy machine, real durations would move applies to a task and log writes to their thread.
+        patch.object(daemons, "thread_time_without_gc", lambda: 0.0),
+        patch.object(daemons, "_SLICE_WAIT_S", None),
+        patch.object(small_writes, "_SLOW_S", math.inf),
     ):
         servers = [SteppedServer(load(ServerSettings, process.config)) for process in files.servers]
         cluster = SteppedCluster(servers, clock)
@@ -243,8 +250,9 @@ def count(clients: int, rounds: int, *, history: bool = False, kubernetes: bool 
         costs = [Cost() for _ in cluster.servers]
         for server, cost in zip(cluster.servers, costs, strict=True):
             server.cost = cost
-        for _ in range(rounds):
-            cluster.write(writers)
+        with gc_disabled():  # finalizers of unrelated objects would count as a server's calls
+            for _ in range(rounds):
+                cluster.write(writers)
         return costs
 
 
