@@ -15,7 +15,7 @@ fails at once while the agent restarts, and any request fails after its timeout 
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias, TypeVar
 
-from coordd.backoff import MAX_RETRY_S, MIN_RETRY_S, Backoff
+from coordd.backoff import RetryPolicy
 from coordd.client._async.shell import sleep
 from coordd.client.background import TaskStatus
 from coordd.client.recipes.locks import LockState
@@ -45,9 +45,9 @@ class _DeniedUnrecordedError(NotRecordedError, DeniedError):
     """Released programs catch a missing permission as DeniedError."""
 
 
-def is_transient(error: CoorddError) -> bool:
-    """Return whether an idempotent step may succeed later."""
-    return error.retryable or isinstance(error, NoPathError | UnknownClientError)
+def step_policy() -> RetryPolicy:
+    """Return the retry policy of an idempotent step."""
+    return RetryPolicy(NoPathError, UnknownClientError)
 
 
 def for_seconds(seconds: float) -> Limit:
@@ -70,15 +70,15 @@ def for_wait(deadline: float | None, timeout: float) -> Limit:
 async def retry(status: TaskStatus, limit: Limit, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call `attempt` until it succeeds, and report the retried errors in `status`. Raises: a
     permanent error, or the last one when `limit` is reached."""
-    backoff = Backoff(MIN_RETRY_S, MAX_RETRY_S)
+    policy = step_policy()
     while True:
         try:
             result = await attempt()
         except CoorddError as error:
-            if not is_transient(error) or (left := limit(error)) <= 0:
+            if not policy.retries(error) or (left := limit(error)) <= 0:
                 raise
             status.failed(error)
-            await sleep(min(backoff.next_with_jitter(), left))
+            await sleep(min(policy.delay_after(error), left))
         else:
             status.succeeded()
             return result

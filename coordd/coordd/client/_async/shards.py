@@ -17,7 +17,7 @@ from typing import NamedTuple, Self
 from coordd.client._async.lock import AsyncLock, release_or_log
 from coordd.client._async.members import AsyncMembers
 from coordd.client._async.requests import AsyncRequests, as_client, timeout_of
-from coordd.client._async.retrying import for_timeout, is_transient
+from coordd.client._async.retrying import for_timeout, step_policy
 from coordd.client._async.shell import sleep
 from coordd.client.arguments import as_int, as_name
 from coordd.errors import ConflictError, CoorddError
@@ -90,7 +90,7 @@ class AsyncShards:
                         taken[shard] = token
                 status.succeeded()
             except CoorddError as error:
-                if not is_transient(error):
+                if not step_policy().retries(error):
                     raise
                 status.failed(error)
                 self._group.lock.check()
